@@ -19,6 +19,7 @@ from hpc_fl.comm.launch.hosts import Place
 from hpc_fl.comm.launch.mpirun import handling_signals
 from hpc_fl.comm.launch.supervisor import SSH_FAILED, Supervisor, agent_command
 from hpc_fl.comm.membership_protocol import Rules
+from hpc_fl.comm.open_files import reserve_open_files
 from hpc_fl.comm.torch import addresses
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import EXIT_CONFIG, EXIT_FAILURE, EXIT_OK, ConfigError
@@ -108,6 +109,8 @@ def run_job(job: StoreJob) -> int:
     No worker is left when this returns, as far as its host can be reached.
     """
     address = coordinator_address(job.places, job.interface)
+    # A pipe to its agent, and its connections to the coordinator and to two stores.
+    reserve_open_files(4 * len(job.places), f"the launcher of {len(job.places):,} workers")
     signals: list[signal.Signals] = []
 
     def record(signum: int, _frame: FrameType | None) -> None:

@@ -155,7 +155,7 @@ class Status:
         committed: The generation of its last commit.
         rounds: The number of new rounds that it has committed.
         known: The highest id in the roster that it has read.
-        unheard: The workers of that roster whose pings have not arrived lately.
+        unheard: The workers of that roster that have not answered its pings lately.
         problem: Why it could not connect to its last generation, or "".
     """
 

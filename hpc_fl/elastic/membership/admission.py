@@ -102,13 +102,14 @@ class Admission:
         return admitted
 
     def _accept(self) -> None:
-        with suppress(OSError):
-            connection = Connection(self._listener.accept()[0])
-            connection.socket.setblocking(False)
-            connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._connections.add(connection)
-            self._selector.register(connection.socket, selectors.EVENT_READ, connection)
-            connection.send(challenge=connection.challenge)
+        with suppress(OSError):  # The last connection has been accepted.
+            while True:
+                connection = Connection(self._listener.accept()[0])
+                connection.socket.setblocking(False)
+                connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                self._connections.add(connection)
+                self._selector.register(connection.socket, selectors.EVENT_READ, connection)
+                connection.send(challenge=connection.challenge)
 
     def _read(self, connection: Connection) -> bool:
         """Read from a connection, and return whether that has admitted its worker."""

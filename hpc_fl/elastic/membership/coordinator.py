@@ -7,6 +7,7 @@ it save the last committed round and stop.
 from __future__ import annotations
 
 import json
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from hpc_fl.comm.membership_protocol import ANNOUNCEMENT_KEY, BEAT, VERSION_KEY,
 from hpc_fl.comm.torch.rendezvous import serve_store
 from hpc_fl.elastic.membership.admission import Admission, Connection
 from hpc_fl.elastic.membership.group import Group, Peer
+from hpc_fl.elastic.membership.pings import Pings
 from hpc_fl.errors import EXIT_FAILURE, EXIT_RESUME, ConfigError
 
 _EAGER_SECONDS: Final = 0.005
@@ -67,6 +69,8 @@ class Coordinator:
             self._store = serve_store(address)
             welcome = {"rules": asdict(self._rules), "store": self._store.port}
             self._admission = Admission(address, welcome, ranks, say)
+            self._pings = Pings(None, socket.socket(type=socket.SOCK_DGRAM))
+            self._pings.socket.bind((address, 0))
         except OSError as error:
             raise ConfigError(
                 f"the launcher cannot listen on {address} ({error.strerror}). Set comm.interface to a "
@@ -121,6 +125,7 @@ class Coordinator:
         finally:
             self.code = EXIT_FAILURE if self.code is None else self.code
             self._admission.close()
+            self._pings.socket.close()
             self._meeting = None
             del self._store
 
@@ -132,6 +137,7 @@ class Coordinator:
             self._connections[id_], self.contacted = connection, True
             group.peers[id_] = Peer(connection.contact, connection.slot, connection.spare, heard=now)
         self._read_heartbeats(now)
+        self._ping_late_workers(now)
         self._read_exits()
         finished = [one.finished for one in self._connections.values() if one.finished is not None]
         if not finished:
@@ -157,6 +163,15 @@ class Coordinator:
         texts = self._store.multi_get([status_key(id_) for id_ in ids]) if ids else []
         for id_, text in zip(ids, texts, strict=True):
             self._group.hear(id_, Status(**json.loads(text)), now)
+
+    def _ping_late_workers(self, now: float) -> None:
+        """Tell busy workers from lost ones. A call that holds the interpreter lock stops the heartbeat."""
+        peers, late = self._group.peers, now - 2 * self._rules.interval
+        self._pings.follow(self._published.roster)
+        self._pings.receive(now)
+        for id_ in self._pings.answered.keys() & peers.keys():
+            peers[id_].answered = self._pings.answered[id_]
+        self._pings.ping(now, (id_ for id_, peer in peers.items() if max(peer.heard, peer.answered) < late))
 
     def _read_exits(self) -> None:
         group = self._group

@@ -8,8 +8,10 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from math import inf
 from typing import Final
 
@@ -19,6 +21,8 @@ from hpc_fl.errors import EXIT_FAILURE, EXIT_RESUME, listed
 
 _MOST_STRIKES: Final = 3
 """The run fails when this many generations in a row have failed to connect, or to end a round in time."""
+_MOST_REGROUPINGS: Final = 10
+"""The run fails when it regroups so often without a new round, although no worker exits or is added."""
 
 
 @dataclass(eq=False)
@@ -30,6 +34,7 @@ class Peer:
         spare: Whether it enters only to replace a lost worker.
         status: Its last heartbeat.
         heard: The time at which that heartbeat was first read.
+        answered: The time at which it last answered a ping, as a busy worker does without a heartbeat.
         arrived: The time at which it began to wait for a generation.
     """
 
@@ -39,6 +44,7 @@ class Peer:
     status: Status = field(default_factory=Status)
     heard: float = 0.0
     arrived: float = inf
+    answered: float = -inf
 
 
 class Group:
@@ -69,7 +75,7 @@ class Group:
         self._short_since: float | None = None
         self._committed: Sequence[Contact] = ()
         """The workers of the last generation that committed."""
-        self._strikes = 0
+        self._strikes = self._regroupings = 0
 
     def hear(self, id_: int, status: Status, now: float) -> None:
         """Take note of a worker's heartbeat."""
@@ -81,7 +87,8 @@ class Group:
             advanced or peer.status.committed != status.committed
         ):
             self._committed, self._progress = current.members, now
-            self._strikes = 0 if advanced else self._strikes
+            if advanced:
+                self._strikes = self._regroupings = 0
         peer.arrived = min(peer.arrived, now) if status.waiting else inf
         peer.status = status
 
@@ -99,7 +106,7 @@ class Group:
 
     def unresponsive(self) -> list[Peer]:
         """Return the workers that are silent, or neither train in the current generation nor wait for one."""
-        training = () if self.announcement.broken else self.announcement.members
+        training = set() if self.announcement.broken else set(self.announcement.members)
         return [
             peer
             for id_, peer in self.peers.items()
@@ -110,8 +117,14 @@ class Group:
         """Form the first generation once every founder waits. After ``wait``, half of them are enough."""
         slots = {peer.slot: id_ for id_, peer in self.peers.items() if self._is_ready(id_)}
         ready = [slots[slot] for slot in range(self._ranks) if slot in slots]
-        side, patient = largest_side(ready, self._linked), self._now - self._first_contact < self._rules.wait
-        if patient and len(side) < self._ranks - len(self.unfounded):
+        wanted, patient = (
+            self._ranks - len(self.unfounded),
+            self._now - self._first_contact < self._rules.wait,
+        )
+        if patient and len(ready) < wanted:
+            return
+        side = self._largest_side(ready)
+        if patient and len(side) < wanted:
             return
         members = self._with_newcomers([id_ for id_ in ready if id_ in side])
         if 2 * len(side) >= self._ranks and len(members) >= self._rules.min_ranks:
@@ -144,20 +157,32 @@ class Group:
             return
         committed = [member.id for member in self._committed]
         veterans = [id_ for id_ in dict.fromkeys(committed + previous) if self._is_ready(id_)]
-        side = largest_side(sorted(veterans, key=lambda id_: self.peers[id_].arrived), self._linked)
+        side = self._largest_side(sorted(veterans, key=lambda id_: self.peers[id_].arrived))
         if side.issuperset(previous) and self._could_not_connect(previous, committed):
             return
         members = self._with_newcomers([id_ for id_ in dict.fromkeys(previous + committed) if id_ in side])
         if has_quorum(side, committed, previous) and len(members) >= self._rules.min_ranks:
             self._report(members)
+            self._count_regrouping(previous, members)
             self._announce(members)
         else:
             self._wait_for_workers(len(side.intersection(committed)), len(members))
 
+    def _count_regrouping(self, previous: Sequence[int], members: Sequence[int]) -> None:
+        """End a run whose workers keep being lost and coming back. Exits and additions end by themselves."""
+        self._regroupings += self.peers.keys() >= set(previous) and not set(members) > set(previous)
+        if self._regroupings >= _MOST_REGROUPINGS:
+            self.end = (
+                EXIT_FAILURE,
+                f"the workers have regrouped {_MOST_REGROUPINGS} times without finishing a round, although "
+                "none has exited. Check the network and the hosts' load, or raise "
+                f"elastic.silence={self._rules.silence:g}.",
+            )
+
     def _could_not_connect(self, previous: Sequence[int], committed: Sequence[int]) -> bool:
         """Handle a generation whose workers all live but could not connect. Return True to decide again."""
         problem = next(filter(None, (self.peers[id_].status.problem for id_ in previous)), "")
-        newcomers = [id_ for id_ in previous if id_ not in committed]
+        newcomers = sorted(set(previous).difference(committed))
         if problem and newcomers:
             self.refused |= dict.fromkeys(newcomers, problem)
         elif problem:
@@ -186,7 +211,7 @@ class Group:
 
     def _with_newcomers(self, ids: Sequence[int]) -> list[int]:
         """Return ``ids`` with the waiting workers that reach all of them. Spares only fill vacancies."""
-        ready = [id_ for id_ in self.peers if id_ not in ids and self._is_ready(id_)]
+        ready = [id_ for id_ in sorted(self.peers.keys() - ids) if self._is_ready(id_)]
         members = extend(ids, (id_ for id_ in ready if not self.peers[id_].spare), self._linked)
         wanted = max(self._ranks, len(members))
         return extend(members, ready, self._linked)[:wanted]
@@ -199,10 +224,9 @@ class Group:
         self._progress, self._short_since = self._now, None
 
     def _report(self, ids: Sequence[int]) -> None:
-        before = self.announcement.members
-        changes = [f"{member.name} {self._fate(member.id)}" for member in before if member.id not in ids]
-        contacts = [self.peers[id_].contact for id_ in ids]
-        changes += [f"{contact.name} joins" for contact in contacts if contact not in before]
+        before, after = {member.id: member for member in self.announcement.members}, set(ids)
+        changes = [f"{member.name} {self._fate(id_)}" for id_, member in before.items() if id_ not in after]
+        changes += [f"{self.peers[id_].contact.name} joins" for id_ in ids if id_ not in before]
         if changes:
             self._say(f"{listed(changes)}; continuing with {len(ids)} ranks")
 
@@ -214,7 +238,8 @@ class Group:
         return "cannot reach all other workers" if self._is_ready(id_) else "hangs"
 
     def _is_lost(self, id_: int) -> bool:
-        return id_ not in self.peers or self._now - self.peers[id_].heard > self._rules.silence
+        peer = self.peers.get(id_)
+        return peer is None or self._now - max(peer.heard, peer.answered) > self._rules.silence
 
     def _is_ready(self, id_: int) -> bool:
         """Return whether a worker waits for the next generation and has been heard lately."""
@@ -222,6 +247,20 @@ class Group:
         if peer is None or not peer.status.waiting or self._now - peer.heard > self._rules.silence / 2:
             return False
         return peer.status.left >= self.announcement.generation
+
+    def _largest_side(self, ids: Sequence[int]) -> set[int]:
+        """Return :func:`largest_side`, in which only the workers with a cut link need to be compared."""
+        cut: defaultdict[int, set[int]] = defaultdict(set)
+        among, newest = set(ids), max(ids, default=0)
+        for one in ids:
+            status = self.peers[one].status
+            for other in among.intersection(chain(status.unheard, range(status.known + 1, newest + 1))) - {
+                one
+            }:
+                cut[one].add(other)
+                cut[other].add(one)
+        affected = [id_ for id_ in ids if id_ in cut]
+        return among.difference(affected) | largest_side(affected, lambda one, other: other not in cut[one])
 
     def _linked(self, one: int, other: int) -> bool:
         return self._hears(one, other) and self._hears(other, one)

@@ -14,6 +14,8 @@ from hpc_fl.elastic.membership.base import RunEndedError
 from hpc_fl.errors import ConfigError
 
 _ANSWER_SECONDS: Final = 30.0
+_PING_BUFFER_BYTES: Final = 1 << 20
+"""All workers ping one for which they all wait. The system may grant less."""
 
 
 class Lifeline:
@@ -28,7 +30,7 @@ class Lifeline:
         contact: This worker.
         rules: The limits of the run.
         store_port: The port of the store for heartbeats.
-        ping_socket: The UDP socket that ``contact`` names. The caller closes it.
+        ping_socket: The UDP socket that ``contact`` names, for answering pings. The caller closes it.
         end: The coordinator's last word, once :meth:`read` has received it.
         closed: Whether the connection has ended.
 
@@ -66,6 +68,7 @@ class Lifeline:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         chosen = None if addresses.is_loopback(ticket.address) else addresses.chosen_address(interface)
         self.ping_socket.bind((chosen or self.socket.getsockname()[0], 0))
+        self.ping_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _PING_BUFFER_BYTES)
         hostname = os.environ.get("SLURMD_NODENAME") or socket.gethostname().partition(".")[0]
         greeting = {
             "proof": ticket.prove(str(self._next()["challenge"])),

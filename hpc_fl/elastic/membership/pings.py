@@ -1,48 +1,123 @@
-"""UDP pings between all workers, which show a cut link even if both its ends still reach the store."""
+"""UDP pings, which show a stopped worker, and a cut link even if both its ends still reach the store.
+
+In each beat a worker pings a few others in turn, those that it waits for, and those that owe an answer. While
+an answer is overdue it goes through all others quickly, so that the whole cut is known when they regroup.
+"""
 
 from __future__ import annotations
 
+import os
 import socket
+import subprocess
+import sys
+from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from heapq import nsmallest
 from math import inf
+from typing import Final
 
 from hpc_fl.comm.membership_protocol import Contact
+from hpc_fl.elastic.membership import responder
+
+_IN_TURN: Final = 8
+_MOST: Final = 64
+"""The most pings of each kind in a beat. All their answers fit a socket's default buffer of about 256."""
+
+
+class Responder:
+    """Keeps a :mod:`.responder` running that answers on ``udp``, which it closes at the end."""
+
+    def __init__(self, udp: socket.socket) -> None:
+        self._udp = udp
+        self._process = self._start()
+
+    def _start(self) -> subprocess.Popen[bytes]:
+        descriptor, nowhere = self._udp.fileno(), subprocess.DEVNULL
+        command = [sys.executable, "-I", "-S", responder.__file__, str(descriptor), str(os.getpid())]
+        return subprocess.Popen(command, stdin=nowhere, stdout=nowhere, stderr=nowhere, pass_fds=[descriptor])
+
+    def revive(self) -> None:
+        """Start the process again if it was killed."""
+        if self._process.poll() is not None:
+            self._process = self._start()
+
+    def close(self) -> None:
+        """End the process."""
+        self._process.kill()
+        self._process.wait()
+        self._udp.close()
 
 
 class Pings:
-    """Sends this worker's pings and times those of the others. Only one thread may use it.
+    """Sends pings and times their answers. Only one thread may use it.
 
     Args:
-        own: This worker.
-        udp: The socket that ``own`` names.
+        own: This worker, or None for the coordinator.
+        udp: The socket from which pings are sent.
+
+    Attributes:
+        answered: The time of each worker's last answer.
     """
 
-    def __init__(self, own: Contact, udp: socket.socket) -> None:
+    def __init__(self, own: Contact | None, udp: socket.socket) -> None:
         self._own, self.socket = own, udp
-        self._others: dict[tuple[str, int], Contact] = {}
-        self._heard: dict[int, float] = {}
+        self.answered: dict[int, float] = {}
+        self._roster: Sequence[Contact] = ()
+        self._addresses: dict[int, tuple[str, int]] = {}
+        self._ids: dict[tuple[str, int], int] = {}
+        self._turns: deque[int] = deque()
+        self._pinged: dict[int, float] = {}
+        self._owed: dict[int, float] = {}
+        """The time of each worker's first unanswered ping, or -inf if it has never answered."""
         udp.setblocking(False)
 
     def follow(self, roster: Sequence[Contact]) -> None:
         """Ping the workers of ``roster`` from now on."""
-        self._others = {(one.address, one.port): one for one in roster if one != self._own}
-        self._heard = {one.id: self._heard.get(one.id, -inf) for one in self._others.values()}
+        if roster is self._roster:
+            return
+        known, self._roster = self._addresses, roster
+        self._addresses = {one.id: (one.address, one.port) for one in roster if one != self._own}
+        self._ids = {address: id_ for id_, address in self._addresses.items()}
+        # Each worker begins with the next one, so that none is pinged by all at once.
+        self._turns = deque(
+            sorted(self._addresses, key=lambda id_: (id_ < (self._own.id if self._own else 0), id_))
+        )
+        self._pinged = {id_: self._pinged.get(id_, -inf) for id_ in self._turns}
+        self._owed = {
+            id_: self._owed.get(id_, -inf) for id_ in self._turns if id_ in self._owed or id_ not in known
+        }
 
-    def send(self) -> None:
-        """Ping every other worker."""
-        for address in self._others:
+    def send(self, now: float, awaited: Iterable[int], overdue: tuple[float, float]) -> None:
+        """Send the pings of one beat.
+
+        Args:
+            now: The time.
+            awaited: The workers from which a message is expected.
+            overdue: The range of times from which an unanswered ping is a sign of a new cut.
+        """
+        is_alarmed = any(overdue[0] < since < overdue[1] for since in self._owed.values())
+        in_turn = min(_MOST if is_alarmed else _IN_TURN, len(self._turns))
+        self._turns.rotate(-in_turn)
+        self.ping(now, [*self._owed, *awaited], [self._turns[-1 - place] for place in range(in_turn)])
+
+    def ping(self, now: float, urgent: Iterable[int], others: Iterable[int] = ()) -> None:
+        """Ping ``others``, and as many of ``urgent`` as one beat allows, the least recently pinged first."""
+        known = [id_ for id_ in dict.fromkeys(urgent) if id_ in self._pinged]
+        for id_ in {*others, *nsmallest(_MOST, known, key=self._pinged.__getitem__)}:
+            self._pinged[id_] = now
+            self._owed.setdefault(id_, now)
             with suppress(OSError):  # An unreachable host is noticed by its silence.
-                self.socket.sendto(b"\0", address)
+                self.socket.sendto(b"?", self._addresses[id_])
 
     def receive(self, now: float) -> None:
-        """Take note of the pings that have arrived."""
+        """Take note of the answers that have arrived."""
         with suppress(OSError):
             while True:
-                if sender := self._others.get(self.socket.recvfrom(1)[1]):
-                    self._heard[sender.id] = now
+                if (id_ := self._ids.get(self.socket.recvfrom(1)[1])) is not None:
+                    self.answered[id_] = now
+                    self._owed.pop(id_, None)
 
-    def unheard(self, since: float, among: Iterable[int] | None = None) -> list[int]:
-        """Return the ids of the other workers that have not been heard since a time."""
-        ids = self._heard.keys() if among is None else self._heard.keys() & among
-        return [id_ for id_ in ids if self._heard[id_] < since]
+    def unheard(self, since: float) -> list[int]:
+        """Return the workers that have answered no ping from a time on, or none at all."""
+        return [id_ for id_, first in self._owed.items() if first < since]

@@ -2,7 +2,8 @@
 
 Three threads share the work. The training thread forms generations. The heartbeat talks to the store, and can
 block. The watchdog never blocks: it pings the other workers, and closes the generation's sockets when the
-generation has ended, which wakes the training thread from any collective.
+generation has ended, which wakes the training thread from any collective. A process of its own answers the
+others' pings, also while a long call holds the interpreter lock.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import logging
 import os
 import select
+import socket
 import threading
 import time
 from collections.abc import Mapping
@@ -34,11 +36,13 @@ from hpc_fl.core.versions import release
 from hpc_fl.elastic.membership.base import Generation, Membership, RunEndedError
 from hpc_fl.elastic.membership.heartbeat import Heartbeat
 from hpc_fl.elastic.membership.lifeline import Lifeline
-from hpc_fl.elastic.membership.pings import Pings
+from hpc_fl.elastic.membership.pings import Pings, Responder
 from hpc_fl.errors import EXIT_RESUME, DeadRanksError, TransportError
 
 _EAGER_SECONDS: Final = 0.005
 """The time between two heartbeats in the first second of a wait for the next generation."""
+_STORE_BEATS: Final = 10_000
+"""The most heartbeats per second with which all waiting workers together burden the store."""
 _LAST_SECONDS: Final = 30.0
 """The time that the training thread has to return once the run has ended, before the process exits."""
 
@@ -73,7 +77,9 @@ class StoreMembership(Membership):
         super().__init__(ticket.prove("run id")[:16], line.rules)
         self.name, self.ticket, self._timeout = line.contact.name, ticket, timeout
         self.idle = False
-        self._pings = Pings(line.contact, line.ping_socket)
+        self._responder, udp = Responder(line.ping_socket), socket.socket(type=socket.SOCK_DGRAM)
+        udp.bind((line.contact.address, 0))
+        self._pings = Pings(line.contact, udp)
         self._changed = threading.Condition()
         self._announcement = self._entered = Announcement()
         """The newest announcement, and that of the last generation that this worker entered."""
@@ -240,6 +246,7 @@ class StoreMembership(Membership):
         self._heartbeat.close()
         self._line.close()
         self._pings.socket.close()
+        self._responder.close()
         self._free()
 
     def _status(self, beat: int) -> Status:
@@ -253,8 +260,9 @@ class StoreMembership(Membership):
             return Status(beat, waiting, left, self._committed, self._rounds, *self._links, self._problem)
 
     def _pause(self) -> float:
-        since = self._waiting_since
-        return _EAGER_SECONDS if since is not None and time.monotonic() - since < 1 else self.rules.interval
+        since, eager = self._waiting_since, max(_EAGER_SECONDS, len(self._announcement.roster) / _STORE_BEATS)
+        is_eager = since is not None and time.monotonic() - since < 1
+        return min(eager, self.rules.interval) if is_eager else self.rules.interval
 
     def _announced(self, announcement: Announcement) -> None:
         with self._changed:
@@ -268,7 +276,7 @@ class StoreMembership(Membership):
             now, entered = self._announcement, self._entered
             is_over = now.broken or now.generation > entered.generation or self._line.end is not None
             unguarded = self._store_silence > self.rules.round_timeout  # Nobody else would notice a hang.
-            if is_over or unguarded or any(member.id in silent for member in entered.members):
+            if is_over or unguarded or not {one.id for one in entered.members}.isdisjoint(silent):
                 self.leave()
 
     def _watch(self) -> None:
@@ -277,8 +285,12 @@ class StoreMembership(Membership):
         while not self._closed.is_set():
             roster, pause = self._announcement.roster, BEAT if self.broken else rules.interval
             pings.follow(roster)
-            pings.send()
-            if select.select([] if line.closed else [line.socket], [], [], pause)[0]:
+            pings.send(clock, self._awaited(), (clock - rules.silence, clock - rules.interval))
+            self._responder.revive()
+            poller = select.poll()  # select() takes no descriptor above 1,023.
+            if not line.closed:
+                poller.register(line.socket, select.POLLIN)
+            if poller.poll(1000 * pause):
                 line.read()
             # The time for which this process was suspended must not count as the others' silence.
             now = time.monotonic()
@@ -296,6 +308,16 @@ class StoreMembership(Membership):
             ended = ended if is_over and not self.idle else clock
             if clock - ended > _LAST_SECONDS + rules.silence:
                 self._exit()
+
+    def _awaited(self) -> list[int]:
+        """Return the ids of the workers from which this one expects a message."""
+        with self._changed:
+            mesh, members = self._mesh, self._entered.members
+        return (
+            []
+            if mesh is None
+            else [members[rank].id for rank in mesh.mailbox.awaited() if rank < len(members)]
+        )
 
     def _exit(self) -> None:
         with suppress(OSError):

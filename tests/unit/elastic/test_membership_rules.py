@@ -192,3 +192,39 @@ def test_the_chosen_side_has_no_cut_link_and_cannot_grow(cut, arrived):
     side = largest_side(arrived, lambda one, other: frozenset((one, other)) not in cut)
     assert not any(link <= side for link in cut)
     assert all(any(link <= side | {other} for link in cut) for other in set(arrived) - side)
+
+
+def test_a_worker_without_heartbeats_stays_while_it_answers_pings():
+    cluster = Cluster(3)
+    cluster.frozen.add(0)
+    for _ in range(10):
+        cluster.group.peers[0].answered = cluster.now
+        assert cluster.run(1) == [0, 1, 2]
+    assert cluster.run(3) == [1, 2]
+
+
+def test_regrouping_without_a_round_ends_the_run_and_names_the_silence():
+    cluster = Cluster(2)
+    cluster.slow = True
+    for turn in range(30):
+        cluster.frozen = {turn % 2}
+        cluster.run(3)
+    assert "10 times without finishing a round" in cluster.group.end[1]
+    assert "elastic.silence=2" in cluster.group.end[1]
+
+
+def test_workers_may_exit_one_after_the_other_within_a_round():
+    cluster = Cluster(30)
+    for id_ in range(12):
+        cluster.slow = True
+        cluster.kill(id_)
+        cluster.run(1)
+    assert (cluster.members, cluster.group.end) == (list(range(12, 30)), None)
+
+
+@pytest.mark.parametrize("cut", [1, 100])
+def test_choosing_a_side_looks_at_each_link_once(cut):
+    asked = count()
+    side = largest_side(range(256), lambda one, other: next(asked) >= 0 and (one < cut) == (other < cut))
+    assert side == set(range(cut, 256))
+    assert next(asked) <= 256**2

@@ -49,7 +49,7 @@ def start(stack, ranks, said=None):
 
 
 def count_ranks(generation):
-    values = np.ones(100_000, np.float32)  # long enough for gloo's own allreduce
+    values = np.ones(100_000, np.float32)  # long enough for the ring
     generation.transport.allreduce(values)
     return int(values[0])
 
