@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the system packages that the tests of the virtual cluster and of Slurm need, where they are missing.
+# Installs the system packages that the tests of the virtual cluster, SimGrid and Slurm need, if they are missing.
 # `bash scripts/test.sh --all` calls this. It needs root and apt-get. The tests start a Slurm of their own and do not
 # touch one that the machine belongs to.
 set -euo pipefail
@@ -12,6 +12,7 @@ need_program tc iproute2
 need_program nft nftables
 need_program wireguard-go wireguard-go
 need_program wg wireguard-tools
+need_program smpicc libsimgrid-dev
 need_program munged munge
 need_program slurmctld slurmctld
 need_program slurmd slurmd

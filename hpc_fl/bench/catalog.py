@@ -44,6 +44,10 @@ _ROUNDS: Final = "Rounds of each run."
 TUNE_OPTIONS: Final[Options] = {"n": ("25e6", "Parameters of the transformer, if no configuration is given.")}
 
 # fmt: off
+_BUCKET: Final[Options] = {
+    "n": ("6553600", "Elements of the buffer: a bucket of 25 MB."),
+    "schemes": ("dense,onebit,topk,gossip", "Exchanges to record."),
+}
 _SCALING_CASES: Final[Mapping[str, Options]] = {
     "weak": {
         "codecs": ("identity,bf16,qsgd,onebit,signsgd,topk,randomk,ternary,lowrank", "Codecs to measure."),
@@ -68,10 +72,26 @@ _SCALING_CASES: Final[Mapping[str, Options]] = {
         "schemes": ("", "Schemes of bench collectives in that table (default: all)."),
     },
     "size": {"n": ("105e6", "Elements of each rank's update."), "times": ("3", "Timed exchanges.")},
+    "ranks": {
+        "ranks": ("4,8,16,32,64,256,1024,4096", "Numbers of ranks, which are powers of two; 8 on each node."),
+        **_BUCKET,
+    },
+    "replay": {
+        "ranks": ("64,256,1024", "Numbers of ranks, which are powers of two; 8 on each node."),
+        **_BUCKET,
+        "gbit": ("10", "The rate of a node's link, in Gbit/s."),
+        "latency_us": ("50", "The latency between two nodes, in microseconds."),
+    },
+    "real": {
+        "processes": ("32", "The number of ranks."),
+        "launchers": ("mpirun,torchrun", "The programs that start them."),
+        "rounds": ("5", _ROUNDS),
+    },
     "sweep": {
         "scaling": ("weak", "weak: parties counts per rank; strong: parties is the total."),
         "ranks": ("1,2", "Numbers of ranks."),
         "parties": ("2", "Numbers of parties, with 64 samples each."),
+        "total": ("", "Numbers of parties for strong scaling (default: those of parties)."),
         "params": ("1e6", "Approximate parameter counts of the MLP."),
         "codec": ("identity,onebit", "Values of exchange.codec."),
         "collective": ("auto", "Values of exchange.collective."),
@@ -79,6 +99,7 @@ _SCALING_CASES: Final[Mapping[str, Options]] = {
         "link": ("none", "Link rates of a virtual cluster, such as 1gbit; none uses plain mpirun."),
         "rounds": ("6", "Rounds of each run. The first is a warm-up."),
         "accuracy": ("0", "Also measure the time to this test accuracy, in per cent; 0 does not."),
+        "machine": ("", "A file of hpc-fl probe, to plot the predicted times too."),
         "csv": ("scaling.csv", "The results file. Points that it already has are skipped."),
         "plot": _FIGURE,
     },
@@ -394,7 +415,8 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "rate": _RATE,
     }),
     "scaling": Benchmark("Time and memory as ranks, parties and models grow.", 12, "case=parties rounds=5", {
-        "case": ("weak,growth,parties,memory,size", "Cases to measure; also sweep. growth needs root."),
+        "case": ("weak,growth,parties,memory,size,ranks", "Also replay, real, sweep; growth needs root."),
+        "figure": ("", "A file for the plot of the cases ranks and replay."),
     }, _SCALING_CASES),
 }
 """The benchmarks, by the name of their module in this package.

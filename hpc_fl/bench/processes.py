@@ -70,6 +70,14 @@ def run_worker(
     return _answer(printed)
 
 
+def run_worker_by_torchrun(work: Callable[..., object], *arguments: object, where: int) -> Any:
+    """Call ``work(*arguments)`` as :func:`run_worker` does, on ``where`` ranks that torchrun starts here."""
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    program = [f"--nproc-per-node={where}", *_command(sys.executable, work, arguments)[1:]]
+    with tempfile.TemporaryDirectory() as cache:
+        return _answer(run_command([*launcher, *program], TIME_LIMIT, XDG_CACHE_HOME=cache))
+
+
 def run_on_host(
     work: Callable[..., object],
     *arguments: object,

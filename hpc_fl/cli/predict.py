@@ -84,6 +84,9 @@ def predict(
     step_seconds: Annotated[float | None, typer.Option(help=STEP)] = None,
     plot: Annotated[Path | None, typer.Option("-o", "--plot", help=PLOT)] = None,
     simulate: Annotated[str | None, typer.Option(help=SIMULATE)] = None,
+    buckets: Annotated[
+        int, typer.Option(min=1, help="The number of parts that are exchanged, as under DDP.")
+    ] = 1,
 ) -> None:
     """Predict the time of a round on many ranks, and the best codec.
 
@@ -102,5 +105,7 @@ def predict(
     read = ASSUMED if machine is None else Machine.load(machine)
     read = read.model_copy(update={"kernels": ASSUMED.kernels | read.kernels})  # Fill in missing codecs.
     known, console = read.with_link(gbit, latency_us, step_seconds), wide_terminal()
-    for part in answer(load(settings), known, ranks, nodes, parameters=size, simulated=simulate, plot=plot):
+    for part in answer(
+        load(settings), known, ranks, nodes, parameters=size, simulated=simulate, plot=plot, buckets=buckets
+    ):
         console.print(part, soft_wrap=isinstance(part, str))

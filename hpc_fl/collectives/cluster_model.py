@@ -2,7 +2,7 @@
 
 ::
 
-    seconds = messages * latency + bytes / bandwidth + crowding * computing
+    seconds = messages * latency + bytes / bandwidth + crowding * (computing + handled * message)
 
 The first two terms are from Hockney: The communication challenge for MPP, 1994. The ranks of a node share its
 network link, and the communication pattern (:data:`ROUTES`) decides which fraction of their bytes uses it.
@@ -29,11 +29,13 @@ class Work:
     """One rank's work in an exchange, excluding the handshake.
 
     Attributes:
-        messages: The number of sequential messages.
+        messages: The number of sequential messages. Those that are in flight together count once.
         nbytes: The total bytes in those messages.
         computing: The seconds of computation on dedicated cores.
         route: The communication pattern, a key of :data:`ROUTES`.
         inside: The seconds of additional copies within a node.
+        handled: The messages that Python code sends and receives one by one.
+        sharing: If known, the bytes on the busiest node's link divided by ``nbytes``. It replaces ``route``.
     """
 
     messages: float
@@ -41,6 +43,8 @@ class Work:
     computing: float
     route: str = "all"
     inside: float = 0.0
+    handled: float = 0.0
+    sharing: float | None = None
 
 
 @dataclass(frozen=True)
@@ -54,6 +58,8 @@ class ClusterModel:
         per_node: The number of ranks on each node.
         near: The link between two ranks of a node, by default ``link``.
         crowding: The oversubscription factor (ranks per core, at least 1), which multiplies compute times.
+        levels: With 2, a codec compresses only each node's sum where it can.
+        message: The processor's seconds to send and to receive one message in Python.
     """
 
     ranks: int
@@ -62,6 +68,8 @@ class ClusterModel:
     per_node: int = 1
     near: Link | None = None
     crowding: float = 1.0
+    levels: int = 1
+    message: float = 0.0
 
     @property
     def nodes(self) -> int:
@@ -70,11 +78,22 @@ class ClusterModel:
 
     def network(self, work: Work) -> float:
         """Return the communication time of ``work`` in seconds."""
-        return ROUTES[work.route](self).seconds(work.messages, work.nbytes) + work.inside
+        link = ROUTES[work.route](self) if work.sharing is None else _shared(self, work.sharing)
+        return link.seconds(work.messages, work.nbytes) + work.inside
+
+    def processor(self, work: Work) -> float:
+        """Return the compute time of ``work`` in seconds, including that for its messages."""
+        return self.crowding * (work.computing + work.handled * self.message)
 
     def seconds(self, work: Work) -> float:
         """Return the communication plus compute time of ``work``, assuming that they do not overlap."""
-        return self.network(work) + self.crowding * work.computing
+        return self.network(work) + self.processor(work)
+
+
+def _shared(world: ClusterModel, sharing: float) -> Link:
+    """Return a rank's effective link when its node's link carries ``sharing`` times its bytes."""
+    near = world.near or world.link
+    return Link(world.link.latency, min(near.bandwidth, world.link.bandwidth / sharing)) if sharing else near
 
 
 def _ring(world: ClusterModel) -> Link:

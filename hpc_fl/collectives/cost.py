@@ -10,8 +10,9 @@ from dataclasses import dataclass, field, replace
 from math import prod
 from typing import Any, Final
 
+from hpc_fl.collectives.agreement import RECORD_BYTES
 from hpc_fl.collectives.cluster_model import ClusterModel, Work
-from hpc_fl.collectives.formulas import work_of
+from hpc_fl.collectives.formulas import has_two_levels, work_of
 from hpc_fl.collectives.messages import Link
 from hpc_fl.compression import Codec, LowRank
 from hpc_fl.compression.registry import CODECS
@@ -80,7 +81,12 @@ def forecasts(world: ClusterModel, n: int, shapes: Shapes = ()) -> tuple[Forecas
     works = [(one, work_of(world, codec, n)) for one, codec in made if codec is not None]
     dense = works[0][1]
     return tuple(
-        Forecast(one, work, handshake_seconds(world) + world.seconds(work), _break_even(world, dense, work))
+        Forecast(
+            one,
+            work,
+            handshake_seconds(world, one.collective) + world.seconds(work),
+            _break_even(world, dense, work),
+        )
         for one, work in works
     )
 
@@ -122,9 +128,12 @@ def _gbit(bandwidth: float) -> str:
     return "any" if math.isinf(bandwidth) else f"{8 * bandwidth / 1e9:.3g}"
 
 
-def handshake_seconds(world: ClusterModel) -> float:
+def handshake_seconds(world: ClusterModel, collective: str = "") -> float:
     """Return the seconds of the two small allgathers of each call: the handshake and the NaN check."""
-    return 2 * math.ceil(math.log2(world.ranks)) * world.link.latency
+    link = world.link if world.nodes > 1 else world.near or world.link
+    # In two levels, they pass between the nodes first.
+    peers = world.nodes if has_two_levels(world, collective) else world.ranks
+    return link.seconds(2 * math.ceil(math.log2(peers)), (RECORD_BYTES + 1) * (peers - 1) * world.per_node)
 
 
 def _break_even(world: ClusterModel, dense: Work, work: Work) -> float:

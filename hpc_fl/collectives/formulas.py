@@ -5,28 +5,39 @@ As in docs/algorithms/collectives.md, each of P ranks selects k of n elements, a
 
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from hpc_fl.collectives.cluster_model import ClusterModel, Kernel, Work
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.lowrank import lowrank_bytes
-from hpc_fl.compression import Codec, OneBit
+from hpc_fl.collectives.messages import Link
+from hpc_fl.collectives.rows import FEW_RANKS
+from hpc_fl.collectives.sparse.fixed import KEPT, Bounded, gather_is_cheap
+from hpc_fl.compression import Chunks, Codec, OneBit, SignSGD, TopK
 from hpc_fl.compression.indices import expected_index_bytes
+from hpc_fl.compression.sections import codec_for
 
 
 def dense_work(world: ClusterModel, n: int) -> Work:
     """Return the work of the fastest float32 allreduce: ring, recursive doubling or two-level."""
-    ranks, nodes, steps = world.ranks, world.nodes, math.ceil(math.log2(world.ranks))
+    ranks, nodes, steps = world.ranks, world.nodes, _steps(world)
     add_seconds = world.kernels["identity"].decode * n
     algorithms = [
         Work(2 * (ranks - 1), dense_bytes(n, ranks), add_seconds * (1 - 1 / ranks), "ring"),
         Work(steps, 4 * n * steps, add_seconds * steps, "pairs"),
     ]
     if 1 < nodes < ranks and world.near is not None:
-        # Each rank copies the other ranks' slices to their owners, and reads the sums back.
-        copied = 2 * world.near.seconds(1, 4 * n * (1 - 1 / world.per_node))
-        algorithms += [Work(2 * (nodes - 1), dense_bytes(n, nodes), add_seconds, "ring", copied)]
+        copied = _copy_seconds(world, n)
+        algorithms += [
+            Work(2 * (nodes - 1), dense_bytes(n, nodes), add_seconds, "ring", copied, 2 * (nodes - 1))
+        ]
     return min(algorithms, key=world.seconds)
+
+
+def _steps(world: ClusterModel) -> int:
+    """Return the sequential messages of an allgather or a tree."""
+    return math.ceil(math.log2(world.ranks))
 
 
 def _pass_seconds(world: ClusterModel, n: float) -> float:
@@ -36,7 +47,9 @@ def _pass_seconds(world: ClusterModel, n: float) -> float:
 
 def _halves(world: ClusterModel, _: Codec, kernel: Kernel, n: int) -> Work:
     rounding = 2 * (kernel.encode + kernel.decode) * n * (1 - 1 / world.ranks)
-    return Work(2 * (world.ranks - 1), dense_bytes(n, world.ranks, 2), rounding, "ring")
+    return Work(
+        2 * (world.ranks - 1), dense_bytes(n, world.ranks, 2), rounding, "ring", handled=2 * (world.ranks - 1)
+    )
 
 
 def _sharded(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
@@ -47,12 +60,15 @@ def _sharded(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
     computing = (kernel.encode + kernel.decode * (2 - 1 / world.ranks)) * n
     if type(codec) is not OneBit:  # Its kernel scales the own shard while it encodes the sum.
         computing += _pass_seconds(world, n / world.ranks)
-    return Work(messages, messages * codec.nbytes(min(n, width)), computing)
+    nbytes = messages * codec.nbytes(min(n, width))
+    if world.ranks > FEW_RANKS and type(codec) in (OneBit, SignSGD, Chunks):
+        return Work(1 + _steps(world), nbytes, computing)  # an all-to-all and an allgather of rows
+    return Work(2, nbytes, computing, handled=messages)
 
 
 def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
     """Return the work of the cheapest exact sparse scheme, for uniformly random indices."""
-    ranks, k, steps = world.ranks, codec.most(n), math.ceil(math.log2(world.ranks))
+    ranks, k, steps = world.ranks, codec.most(n), _steps(world)
     unions, whole = (
         [expected_union_size(k, n, 1 << step) for step in range(steps)],
         expected_union_size(k, n, ranks),
@@ -64,14 +80,27 @@ def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
         return per_element * n
 
     split = (1 - 1 / ranks) * (_chosen_bytes(k, n) + _chosen_bytes(whole, n))
-    schemes = (
-        (ranks - 1, (ranks - 1) * _chosen_bytes(k, n), (ranks - 1) * add_seconds(k), "all"),
-        (steps, sum(_chosen_bytes(one, n) for one in unions), sum(map(add_seconds, unions)), "pairs"),
-        (2 * (ranks - 1), split, add_seconds(k) + add_seconds(whole), "all"),
+    own, others = kernel.encode * n + _pass_seconds(world, n), ranks - 1
+    doubled = sum(_chosen_bytes(one, n) for one in unions)
+    works = (
+        Work(1, others * _chosen_bytes(k, n), own + others * add_seconds(k), handled=others),
+        Work(steps, doubled, own + sum(map(add_seconds, unions)), "pairs", handled=steps),
+        Work(2, split, own + add_seconds(k) + add_seconds(whole), handled=2 * others),
     )
-    encode_and_write = kernel.encode * n + _pass_seconds(world, n)
-    works = (Work(*scheme[:2], encode_and_write + scheme[2], scheme[3]) for scheme in schemes)
-    return min(works, key=world.network)
+    # As the reduction chooses: by its default link, on which every message costs a latency.
+    return min(works, key=lambda work: Link().seconds(work.handled, work.nbytes))
+
+
+def _sparse_between_nodes(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
+    """Return the work of the scheme ``auto`` of two levels, among one rank of each node."""
+    ranks, k = world.ranks, codec.most(n)
+    if type(codec) is not TopK or ranks <= FEW_RANKS or not k:
+        return _sparse(world, codec, kernel, n)
+    own = kernel.encode * n + _pass_seconds(world, n)
+    if gather_is_cheap(n, k, ranks, 1):
+        return Work(_steps(world), 8 * k * (ranks - 1), own + (ranks - 1) * kernel.decode * n)
+    nbytes = (ranks - 1) * Bounded(n, k, ranks).row_bytes
+    return Work(1 + _steps(world), nbytes, own + (1 + KEPT) * kernel.decode * n)
 
 
 def expected_union_size(k: float, n: int, ranks: int) -> float:
@@ -86,7 +115,7 @@ def _chosen_bytes(k: float, n: int) -> float:
 def _linear(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
     sums = dense_work(world, codec.nbytes(n) // 4)
     computing = sums.computing + (kernel.encode + kernel.decode) * n + _pass_seconds(world, n)
-    return Work(sums.messages, sums.nbytes, computing, sums.route)
+    return replace(sums, computing=computing)
 
 
 def _lowrank(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
@@ -96,7 +125,9 @@ def _lowrank(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
 
 def _allgather(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
     others = world.ranks - 1
-    return Work(others, others * codec.nbytes(n), (kernel.encode + world.ranks * kernel.decode) * n)
+    return Work(
+        1, others * codec.nbytes(n), (kernel.encode + world.ranks * kernel.decode) * n, handled=others
+    )
 
 
 WORK: Final[Mapping[str, Callable[[ClusterModel, Any, Kernel, int], Work]]] = {
@@ -129,4 +160,23 @@ def work_of(world: ClusterModel, codec: Codec, n: int, collective: str = "") -> 
     name = collective or codec.carried_by[0]
     if world.ranks == 1 and name != "allgather":
         return Work(0, 0, 0.0)
-    return WORK[name](world, codec, world.kernels[codec.name], n)
+    if not has_two_levels(world, name):
+        return WORK[name](world, codec, world.kernels[codec.name], n)
+    places, width = world.per_node, -(-n // world.per_node)
+    link = Link(world.link.latency, world.link.bandwidth / places)
+    across, formula = replace(world, ranks=world.nodes, link=link, per_node=1), WORK[name]
+    formula = _sparse_between_nodes if formula is _sparse else formula
+    work = formula(across, codec_for(codec, 0, width, n), world.kernels[codec.name], width)
+    computing = work.computing + _pass_seconds(world, n)
+    return replace(work, computing=computing, inside=_copy_seconds(world, n), sharing=places)
+
+
+def has_two_levels(world: ClusterModel, collective: str) -> bool:
+    """Return whether a collective compresses only each node's sum."""
+    has_nodes = 1 < world.nodes < world.ranks and world.ranks % world.per_node == 0
+    return world.levels == 2 and has_nodes and collective in ("halves", "sharded", "sparse", "linear")
+
+
+def _copy_seconds(world: ClusterModel, n: int) -> float:
+    """Return the seconds in which a rank copies the others' slices to their owners, and the sums back."""
+    return 2 * (world.near or world.link).seconds(1, 4 * n * (1 - 1 / world.per_node))

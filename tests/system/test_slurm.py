@@ -1,5 +1,6 @@
 """Batch jobs under a real Slurm of four nodes: submitted, interrupted, requeued, ended, refused."""
 
+import csv
 import os
 import shlex
 import signal
@@ -356,3 +357,14 @@ def _rank_of(job: Job, rank: str) -> int:
         except OSError:
             continue
     pytest.fail(f"no process is rank {rank} of job {job.number}")
+
+
+def test_the_scaling_job_draws_its_measurements_against_the_prediction(desk: Desk) -> None:
+    options = "--nodes=2", "--ntasks-per-node=1", "params=2000", "codec=onebit", "rounds=2"
+    job = desk.template("scaling.sbatch", *options)
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    folder = desk.folder / "runs" / f"scaling-{job.number}"
+    with (folder / "scaling.csv").open() as file:
+        points = {(row["scaling"], row["ranks"], row["parties"]) for row in csv.DictReader(file)}
+    assert points == {("weak", "1", "2"), ("weak", "2", "2"), ("strong", "1", "4"), ("strong", "2", "4")}
+    assert (folder / "scaling.png").stat().st_size

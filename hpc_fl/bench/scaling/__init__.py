@@ -1,15 +1,16 @@
 """``hpc-fl bench scaling``: how time, bytes and memory grow with ranks, parties and parameters.
 
-Each case can run alone (``case=parties``) within five minutes on 2 cores. ``sweep`` has no target and runs
-only on request. See docs/benchmarks/scaling.md.
+Each case can run alone (``case=parties``) within five minutes on 2 cores. ``replay``, ``real`` and
+``sweep`` run only on request. See docs/benchmarks/scaling.md.
 """
 
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Final
 
 from hpc_fl.bench import BENCHMARKS, BenchmarkOptions
 from hpc_fl.bench.record import Record
-from hpc_fl.bench.scaling import buffers, growth, parties, sweep, weak
+from hpc_fl.bench.scaling import buffers, growth, parties, ranks, real, replay, sweep, weak
 
 Case = Callable[[BenchmarkOptions], Iterator[list[Record]]]
 CASES: Final[dict[str, Case]] = {
@@ -18,6 +19,9 @@ CASES: Final[dict[str, Case]] = {
     "parties": parties.run,
     "memory": buffers.memory,
     "size": buffers.size,
+    "ranks": ranks.run,
+    "replay": replay.run,
+    "real": real.run,
     "sweep": sweep.run,
 }
 
@@ -31,6 +35,13 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     # Reject an option that no selected case has, before anything is measured.
     accepted = {key: option for own in (benchmark.options, *declared.values()) for key, option in own.items()}
     BenchmarkOptions("scaling", options, accepted)
+    records: list[Record] = []
     for name in chosen:
         given = {key: value for key, value in options.items() if key in declared[name]}
-        yield from CASES[name](BenchmarkOptions(f"scaling case={name}", given, declared[name]))
+        for some in CASES[name](BenchmarkOptions(f"scaling case={name}", given, declared[name])):
+            records += some
+            yield some
+    if path := options.get("figure"):
+        from hpc_fl.bench.scaling.figure import draw  # with matplotlib
+
+        draw(records, Path(path))

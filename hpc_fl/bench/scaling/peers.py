@@ -1,67 +1,76 @@
-"""Rank 0 of a large job, whose peers all send what it sends. It counts the bytes that leave its node."""
+"""The transport of rank 0 of a large job, whose simulated peers all do what it does."""
 
 from collections import defaultdict, deque
+from dataclasses import dataclass
+from typing import Self, cast
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpc_fl.comm.buffers import host_array
-from hpc_fl.comm.transport import RequestGroup
+from hpc_fl.comm.transport import Buffer, RequestGroup, Transport
 
 
-class Echo:
-    """A transport over the world ranks `members`, on nodes of `per_node` consecutive ranks."""
+def simulated_peers(ranks: int, per_node: int) -> Transport:
+    """Return rank 0's transport. It suits exchanges in which all ranks have equal parts of the buffer."""
+    return cast("Transport", _Peers(ranks, per_node))
 
-    name, concurrent, rank, local_rank, node = "echo", True, 0, 0, 0
 
-    def __init__(self, members, per_node, sent=None):
-        self._members, self._per_node, self.size = members, per_node, len(members)
-        self.local_size = sum(member < per_node for member in members)
-        self.sent = [0] if sent is None else sent
-        self._queues = defaultdict(deque)
+class _Peers:
+    name, concurrent, rank, local_rank, node = "simulated peers", True, 0, 0, 0
 
-    def dup(self):
-        return Echo(self._members, self._per_node, self.sent)
+    def __init__(self, size: int, local_size: int) -> None:
+        self.size, self.local_size, self._splits = size, local_size, 0
+        self._sent: defaultdict[tuple[int, int], deque[NDArray[np.uint8]]] = defaultdict(deque)
 
-    def split(self, color, key=None):
-        """Return the node's ranks, or with a `key` the first rank of each node."""
-        members = self._members[: self._per_node] if key is None else self._members[:: self._per_node]
-        return Echo(members, self._per_node, self.sent)
+    def dup(self) -> Self:
+        return type(self)(self.size, self.local_size)
 
-    def allgather(self, send, recv):
-        send, recv = host_array(send).reshape(-1), host_array(recv).reshape(self.size, -1)
-        self.sent[0] += send.nbytes * (self.size - self.local_size)
-        names_nodes = send.dtype == np.int64 and send.tolist() == [0] and self.size > self.local_size > 1
-        recv[:] = np.arange(self.size)[:, None] // self._per_node if names_nodes else send
+    def split(self, color: int, key: int = 0) -> Self:
+        """Return the ranks inside the node and those across the nodes in turn, as two levels ask for them."""
+        self._splits += 1
+        if self._splits % 2:
+            return type(self)(self.local_size, self.local_size)
+        return type(self)(self.size // self.local_size, 1)
 
-    def alltoall(self, send, recv):
-        self.allgather(host_array(send).reshape(self.size, -1)[0], recv)
+    def allgather(self, send: Buffer, recv: Buffer) -> None:
+        mine, rows = host_array(send).reshape(-1), host_array(recv).reshape(self.size, -1)
+        names_node = mine.dtype == np.int64 and mine.tolist() == [0] and self.size > self.local_size > 1
+        rows[:] = np.arange(self.size)[:, None] // self.local_size if names_node else mine
 
-    def isend(self, buf, dest, tag=0):
-        self.sent[0] += buf.nbytes * (dest >= self.local_size)
-        self._queues[dest].append(buf.copy())
-        return RequestGroup([])
+    def alltoall(self, send: Buffer, recv: Buffer) -> None:
+        host_array(recv).reshape(self.size, -1)[:] = host_array(send).reshape(self.size, -1)[0]
 
-    def irecv(self, buf, source, tag=0, shorter="any"):
-        return _Reply(self._queues[source], buf)
+    def allreduce(self, buf: Buffer, op: str = "sum") -> None:
+        host_array(buf)[...] *= self.size if op == "sum" else 1
 
-    def broadcast(self, buf, root=0):
+    def broadcast(self, buf: Buffer, root: int = 0) -> None:
         pass
 
-    def allreduce(self, buf, op="sum"):
-        self.sent[0] += 2 * buf.nbytes * (self.size > self.local_size)
-        buf *= self.size if op == "sum" else 1
-
-    def barrier(self):
+    def barrier(self) -> None:
         pass
 
     close = barrier
 
+    def isend(self, buf: Buffer, dest: int, tag: int = 0) -> RequestGroup:
+        self._sent[dest, tag].append(_bytes_of(buf).copy())
+        return RequestGroup([])
 
+    def irecv(self, buf: Buffer, source: int, tag: int = 0, shorter: str = "any") -> "_Reply":
+        # The source is as far from rank 0 as rank 0 is from the rank that gets the same message.
+        return _Reply(self._sent[-source % self.size, tag], _bytes_of(buf))
+
+
+@dataclass
 class _Reply:
-    def __init__(self, queue, buf):
-        self._queue, self._buf = queue, buf
+    messages: deque[NDArray[np.uint8]]
+    target: NDArray[np.uint8] | None
 
-    def wait(self, timeout=None):
-        if self._buf is not None:
-            message = self._queue.popleft()
-            self._buf[: len(message)], self._buf = message, None
+    def wait(self, timeout: float | None = None) -> None:
+        if self.target is not None:
+            message = self.messages.popleft()
+            self.target[: message.size], self.target = message, None
+
+
+def _bytes_of(buf: Buffer) -> NDArray[np.uint8]:
+    return host_array(buf).reshape(-1).view(np.uint8)

@@ -20,6 +20,9 @@ from hpc_fl.bench.processes import resident, run_worker, synthetic_run, worker
 from hpc_fl.bench.record import Record
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.cluster.prediction import forecast
+from hpc_fl.cluster.prediction.job import workload_of
+from hpc_fl.cluster.prediction.machine import ASSUMED, Machine
 from hpc_fl.collectives.intranode import host_names
 from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.config import make_config
@@ -126,7 +129,7 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Measure each combination of the options that the CSV file lacks, and yield its record."""
     table = SweepResults(Path(opts["csv"]))
     more = {"rounds": opts.number("rounds", 2), "accuracy": opts.number("accuracy", 0)}
-    points = _points(opts)
+    points, machine = _points(opts), Machine.load(Path(opts["machine"])) if opts["machine"] else None
 
     def known() -> Rows:
         results = {point: table.find(asdict(point) | more) for point in points}
@@ -145,21 +148,23 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         seconds, perfect = float(row["seconds"]), _ideal(first, point, rows)
         yield [Record.of(point.series, seconds, baseline, perfect, None, **fields)]
     if opts["plot"]:
-        draw(known(), Path(opts["plot"]))
+        draw(known(), Path(opts["plot"]), machine)
 
 
 def _points(opts: BenchmarkOptions) -> list[Point]:
     """Return the valid combinations and report the others. Raises :class:`ConfigError` if none is valid."""
     kinds = opts.names("scaling", dict.fromkeys(("weak", "strong")))
-    numbers = [sorted(opts.numbers(name)) for name in ("ranks", "parties", "params")]
+    ranks, per_rank, sizes = (sorted(opts.numbers(name)) for name in ("ranks", "parties", "params"))
+    counts = {"weak": per_rank, "strong": sorted(opts.numbers("total")) if opts["total"] else per_rank}
     words: list[list[Any]] = [opts[name].split(",") for name in ("codec", "collective", "topology", "link")]
     for link in words[-1]:
         netns.bits_per_second(link)  # Raises for an invalid rate.
         if link != _NONE and (reason := netns.unavailable_reason(link)):
             raise ConfigError(f"link: {reason}")
     points, refused = [], {}
-    for scaling, count, parties, params, *exchange in product(kinds, *numbers, *words):
-        point = Point(scaling, count, parties, params, *exchange)
+    for point in (
+        Point(kind, *rest) for kind in kinds for rest in product(ranks, counts[kind], sizes, *words)
+    ):
         try:
             make_config(point.config())
             points.append(point)
@@ -176,6 +181,16 @@ def _ideal(first: Point, point: Point, rows: Rows) -> float:
     """Return the round time that ``point`` would have with perfect scaling from ``first``."""
     fewer = 1.0 if point.scaling == "weak" else first.ranks / point.ranks
     return float(rows[first]["seconds"]) * fewer
+
+
+def predicted_seconds(machine: Machine, first: Point, point: Point, rows: Rows) -> float:
+    """Return the cost model's time of a round, with the time of a local step that ``first`` has measured."""
+    small, job = (workload_of(make_config(one.config()), int(rows[one]["n"])) for one in (first, point))
+    step = float(rows[first]["train"]) / (-(-small.cohort // first.ranks) * small.steps)
+    known = machine.model_copy(update={"kernels": ASSUMED.kernels | machine.kernels}).with_link(
+        None, None, step
+    )
+    return next(forecast.rounds(known, job, point.ranks, int(rows[point]["hosts"]))).seconds
 
 
 def measure(fields: Row, rounds: int, accuracy: int) -> dict[str, Any]:
@@ -234,10 +249,10 @@ _PANELS: Final[Mapping[str, Callable[[Rows, Point, Point], float]]] = {
 }
 
 
-def draw(rows: Rows, path: Path) -> None:
+def draw(rows: Rows, path: Path, machine: Machine | None = None) -> None:
     """Plot time, efficiency, bytes and memory against the rank count, and the phases at the most ranks.
 
-    Raises :class:`ConfigError` if the file cannot be written.
+    With a ``machine``, the times are also predicted. Raises ConfigError if the file cannot be written.
     """
     from hpc_fl.engine.report import canvas
 
@@ -253,6 +268,12 @@ def draw(rows: Rows, path: Path) -> None:
                 canvas.curve(axis, [point.ranks for point in points], values, color=colour, label=name)
             axis.set(xlabel="ranks", ylabel=title, ylim=(0, None))
             canvas.integer_ticks(axis)
+        for (name, points), colour in zip(lines.items(), cycle(canvas.STACK), strict=False):
+            if machine is not None:
+                values = [predicted_seconds(machine, points[0], point, rows) for point in points]
+                style: dict[str, Any] = {"color": colour, "marker": "x", "label": f"{name}, predicted"}
+                canvas.curve(axes[0], [point.ranks for point in points], values, ":", **style)
+                axes[0].set_ylim(0, max(axes[0].get_ylim()[1], 1.05 * max(values)))
         last = {name: rows[points[-1]] for name, points in lines.items()}
         ends = [0.0] * len(last)
         for phase, colour in zip(PHASES, canvas.STACK, strict=False):

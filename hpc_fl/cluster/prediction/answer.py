@@ -2,11 +2,13 @@
 
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from rich.table import Table
 from yaml import YAMLError
 
+from hpc_fl.cluster.prediction.coverage import uncounted
 from hpc_fl.cluster.prediction.display import draw, forecast_table, growth_table, machine_table
 from hpc_fl.cluster.prediction.forecast import FLOPS, RoundForecast, nodes_for, rounds
 from hpc_fl.cluster.prediction.job import Workload, workload_of
@@ -30,6 +32,7 @@ def answer(
     parameters: int | None = None,
     simulated: str | None = None,
     plot: Path | None = None,
+    buckets: int = 1,
 ) -> Iterator[Table | str]:
     """Yield the lines and tables that ``hpc-fl predict`` prints, and write the plot.
 
@@ -41,13 +44,14 @@ def answer(
         parameters: A model size that replaces the configured model.
         simulated: A scenario to simulate, as ``key=value,...``.
         plot: The file for the plot, if any.
+        buckets: The number of parts in which the buffer is exchanged.
 
     Raises:
         ConfigError: If an argument is invalid, or the cost model does not cover the configuration.
     """
     nodes = nodes_for(machine, ranks, nodes)
     scenario = None if simulated is None else scenario_of(simulated)
-    job = workload_of(config, parameters)
+    job = replace(workload_of(config, parameters), buckets=buckets)
     per_node = -(-ranks // nodes)
     doubled = [*(1 << power for power in range(ranks.bit_length()) if 1 << power < ranks), ranks]
     growth = {count: list(rounds(machine, job, count, -(-count // per_node))) for count in doubled}
@@ -57,7 +61,10 @@ def answer(
         f"{job.steps:g} local steps each"
     )
     yield forecast_table(forecasts)
-    yield from _advice(machine, job, ranks, nodes, forecasts)
+    if ignored := uncounted(config, step_is_known=machine.step is not None):
+        yield f"not counted, because the cost model lacks them: {', '.join(ignored)}"
+    if not job.masked:
+        yield from _advice(machine, job, ranks, nodes, forecasts)
     yield f"\n{forecasts[0].codec}, {forecasts[0].how}, by number of ranks:"
     yield growth_table({count: some[0] for count, some in growth.items()})
     yield "\nInputs of the prediction:"
@@ -75,7 +82,7 @@ def _advice(
     machine: Machine, job: Workload, ranks: int, nodes: int, forecasts: Sequence[RoundForecast]
 ) -> Iterator[str]:
     """Yield the recommended codec, and how the fastest gossip topology compares with its allreduce."""
-    choice = choose_codec(machine.world(ranks, nodes), job.n, job.shapes)
+    choice = choose_codec(machine.world(ranks, nodes, job.levels), job.n, job.shapes)
     yield f"use {choice.why}"
     allreduce = next(
         one for one in forecasts if (one.codec.split()[0], one.how) == (choice.codec, choice.collective)

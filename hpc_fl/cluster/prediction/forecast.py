@@ -1,18 +1,19 @@
 """Predicts a round's time by phase, for the configured codec and for the alternatives."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from hpc_fl.cluster.prediction.gossip import Gossip
 from hpc_fl.cluster.prediction.job import Workload
 from hpc_fl.cluster.prediction.machine import Machine
-from hpc_fl.collectives.cluster_model import Work
+from hpc_fl.collectives.cluster_model import ClusterModel, Work
 from hpc_fl.collectives.cost import CANDIDATES, choose_codec, handshake_seconds
-from hpc_fl.collectives.formulas import work_of
+from hpc_fl.collectives.formulas import WORK, work_of
 from hpc_fl.compression import Codec, Identity
 from hpc_fl.errors import ConfigError
 
+SECURE: Final = "secure sum"
 MOST_RANKS: Final = 100_000
 FLOPS: Final = 50e9
 """The FLOP/s of a core, assumed when the local step is neither measured nor given."""
@@ -26,7 +27,7 @@ class RoundForecast:
         codec: The codec's name and options.
         how: The name of the collective or the gossip topology.
         compute: The seconds of local training.
-        encode: The seconds of encoding and decoding.
+        encode: The seconds of encoding, decoding, masking and handling messages.
         exchange: The seconds of communication.
         nbytes: The bytes that the rank sends.
         agreed_after: The rounds until the parties' disagreement has shrunk 1,000-fold, or None if unknown.
@@ -50,14 +51,16 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
 
     With ``codec: auto``, the first forecast uses the codec that a run would choose.
     """
-    world = machine.world(ranks, nodes)
+    world = machine.world(ranks, nodes, job.levels)
     step, n = job.flop / FLOPS if machine.step is None else machine.step.value, job.n
     compute = world.crowding * -(-job.cohort // ranks) * job.steps * step  # of all parties on a rank
 
     def forecast(codec: Codec, how: str, work: Work, after: int | None = 1) -> RoundForecast:
         # With allgather, each party on a rank sends its own payload.
         payloads = -(-job.cohort // ranks) if how == "allgather" else 1
-        encode, exchange = world.crowding * work.computing, handshake_seconds(world) + world.network(work)
+        work = replace(work, messages=job.buckets * work.messages, handled=job.buckets * work.handled)
+        encode, exchange = world.processor(work), world.network(work)
+        exchange += handshake_seconds(world, how) if how in WORK else 0.0
         return RoundForecast(
             _named(codec), how, compute, payloads * encode, payloads * exchange, payloads * work.nbytes, after
         )
@@ -70,6 +73,9 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
         chosen = choose_codec(world, n, job.shapes)
         first = next(one.made(n, job.shapes) for one in CANDIDATES if one.codec == chosen.codec)
     assert first is not None
+    if job.masked:  # No other codec or topology can take the place of this one.
+        yield forecast(first, SECURE, _masked(machine, world, first, n))
+        return
     how = job.gossip.schedule.name if job.gossip else job.collective or first.carried_by[0]
     yield (
         gossip_forecast(first, job.gossip)
@@ -83,6 +89,14 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
     for gossip in job.compared if ranks > 2 else ():
         if (gossip.schedule.name, Identity()) != (how, first):
             yield gossip_forecast(Identity(), gossip)
+
+
+def _masked(machine: Machine, world: ClusterModel, codec: Codec, n: int) -> Work:
+    """Return the work of a secure sum, in which a rank adds a mask of its own and one for each other rank."""
+    words, kernel = codec.nbytes(n) // 4, world.kernels[codec.name]
+    sums = work_of(world, Identity(), words)
+    masks = world.ranks * words * machine.mask.value
+    return replace(sums, computing=sums.computing + (kernel.encode + kernel.decode) * n + masks)
 
 
 def _named(codec: Codec) -> str:

@@ -15,8 +15,8 @@ from hpc_fl.data.source import Int64Array
 from hpc_fl.gossip.topology import Schedule, one_peer_exponential, ring
 from hpc_fl.training.cohort import Cohort, FixedCohort
 
-MOST_PARTIES: Final = 1000
-"""The largest graph whose eigenvalues can be computed within a few seconds."""
+MOST_PARTIES: Final = 4096
+"""The largest graph whose matrices and spectral gap can be computed within a few seconds."""
 _ROUNDS: Final = 16
 """The number of rounds to average over when the schedule is not periodic."""
 
@@ -48,11 +48,20 @@ class Gossip:
         host = np.empty(len(self.sizes), np.int64)
         for rank, parties in enumerate(place(self.sizes, min(world.ranks, len(host)))):
             host[list(parties)] = rank
-        sent = self.buffers * fmean(_most_models_sent(host, *edges) for edges in self._edges)
+        sent, leaving = (
+            self.buffers * fmean(_most_models_sent(host, edges, together) for edges in self._edges)
+            for together in (1, world.per_node)
+        )
         kernel, hosted = world.kernels[codec.name], -(-self._present // world.ranks)
         degree = fmean(edges.shape[1] for edges in self._edges) / self._present
         computing = self.buffers * hosted * (kernel.encode + degree * kernel.decode) * n
-        return Work(sent, sent * codec.nbytes(n), computing, "pairs")
+        return Work(
+            min(sent, 1),
+            sent * codec.nbytes(n),
+            computing,
+            handled=sent,
+            sharing=leaving / sent if sent else 0.0,
+        )
 
     @property
     def _present(self) -> int:
@@ -69,14 +78,16 @@ class Gossip:
         return [np.array(list(graph.edges), np.int64).reshape(-1, 2).T for graph in graphs]
 
 
-def _most_models_sent(host: Int64Array, sources: Int64Array, targets: Int64Array) -> int:
-    """Return how many models the busiest rank sends. Each goes once to every other rank with a receiver."""
+def _most_models_sent(host: Int64Array, edges: Int64Array, together: int) -> int:
+    """Return the most models that leave ``together`` consecutive ranks, once for each receiving rank."""
+    sources, targets = edges
     model, receiver = np.divmod(np.unique(sources * len(host) + host[targets]), len(host))
-    return int(np.bincount(host[model[host[model] != receiver]], minlength=1).max())
+    sender = host[model] // together
+    return int(np.bincount(sender[sender != receiver // together], minlength=1).max())
 
 
 def compared(sizes: Int64Array) -> Iterator[Gossip]:
-    """Yield ring and one-peer exponential gossip as alternatives, if there are 3 to 1,000 parties."""
+    """Yield ring and one-peer exponential gossip as alternatives, if there are 3 to 4,096 parties."""
     if 2 < len(sizes) <= MOST_PARTIES:
         everybody = FixedCohort([range(len(sizes))])
         for make in (ring, one_peer_exponential):

@@ -42,6 +42,9 @@ class Workload:
         collective: The configured collective, or empty for ``codec: auto``.
         gossip: The configured gossip, which replaces the collective.
         compared: Other gossip topologies to compare with.
+        levels: The value of ``exchange.levels``.
+        masked: Whether the ranks add pairwise masks.
+        buckets: The number of parts in which the buffer is exchanged.
     """
 
     n: int
@@ -53,6 +56,9 @@ class Workload:
     collective: str = ""
     gossip: Gossip | None = None
     compared: Sequence[Gossip] = ()
+    levels: int = 1
+    masked: bool = False
+    buckets: int = 1
 
 
 def workload_of(config: Config, parameters: int | None = None) -> Workload:
@@ -81,6 +87,8 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
             "training.personal, strategy: predict has no cost model for personal parameters, or for "
             "strategies that use the parties' whole models (ensemble, distil, ditto); remove these keys"
         )
+    if (secure := config.exchange.secure) is not None and secure.by != "masks":
+        raise ConfigError(f"exchange.secure.by: got {secure.by!r}, of which no cost is known; expected masks")
     training, samples, sizes = config.training, 0, np.ones(config.parties, np.int64)
     shapes: tuple[tuple[int, ...], ...] = ()
     if parameters is None or training.steps is None:
@@ -101,6 +109,8 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
         collective="" if config.exchange.codec.name == "auto" else config.exchange.carrier,
         gossip=_gossip(config, sizes),
         compared=tuple(compared(sizes)) if cohort == config.parties else (),
+        levels=config.exchange.levels,
+        masked=secure is not None,
     )
 
 

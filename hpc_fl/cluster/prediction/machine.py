@@ -75,6 +75,8 @@ class Machine(Section):
         within: The link between two ranks on one node.
         kernels: The kernel speeds, by codec.
         step: The seconds of a party's local step, if known.
+        message: The processor's seconds to send and to receive one message in Python.
+        mask: Its seconds per element to generate and add one mask of secure aggregation.
     """
 
     version: Literal[1] = 1
@@ -84,8 +86,10 @@ class Machine(Section):
     within: LinkSpeed
     kernels: dict[str, KernelSpeed]
     step: Estimate | None = None
+    message: Estimate = Estimate.of(30e-6, "assumed")
+    mask: Estimate = Estimate.of(1e-9, "assumed")
 
-    def world(self, ranks: int, nodes: int) -> ClusterModel:
+    def world(self, ranks: int, nodes: int, levels: int = 1) -> ClusterModel:
         """Return the cost model of ``ranks`` ranks spread evenly over ``nodes`` of these nodes."""
         per_node = -(-ranks // nodes)
         return ClusterModel(
@@ -95,6 +99,8 @@ class Machine(Section):
             per_node=per_node,
             near=self.within.link,
             crowding=max(1.0, per_node / (self.places or per_node)),
+            levels=levels,
+            message=self.message.value,
         )
 
     def with_link(
@@ -117,6 +123,8 @@ class Machine(Section):
         for name, kernel in self.kernels.items():
             yield f"{name}: encode", kernel.encode, 1e9, "ns/element"
             yield f"{name}: decode", kernel.decode, 1e9, "ns/element"
+        yield "a message in Python", self.message, 1e6, "us"
+        yield "a mask of secure aggregation", self.mask, 1e9, "ns/element"
         if self.step is not None:
             yield "local step", self.step, 1e3, "ms"
 

@@ -30,7 +30,7 @@ PHASES = dict.fromkeys(("train", "encode", "communicate", "decode", "evaluate", 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"case": "parties", "turns": "3"}, "got 'turns', expected case, parties, cohort, rounds"),
+        ({"case": "parties", "turns": "3"}, "got 'turns', expected case, figure, parties, cohort, rounds"),
         ({"case": "all"}, "case: got 'all'"),
         ({"case": "sweep", "scaling": "both"}, "scaling: got 'both'"),
         ({"case": "sweep", "codec": "zip"}, "none of these combinations"),
@@ -48,7 +48,7 @@ def test_configurations_of_all_cases_are_valid() -> None:
     make_config(parties.config_for(1_000_000, 1000))
     for codec in weak.CODECS:
         make_config(weak.config_for(2, 100, codec))
-    assert set(CASES) == {"weak", "growth", "parties", "memory", "size", "sweep"}
+    assert set(CASES) == {"weak", "growth", "parties", "memory", "size", "ranks", "replay", "real", "sweep"}
 
 
 def test_growth_error_is_zero_when_time_grows_like_the_bytes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -71,7 +71,7 @@ def test_slow_networks_compress_and_fast_ones_do_not() -> None:
 
 def test_a_codec_that_costs_no_computing_pays_on_any_network() -> None:
     free = replace(world(), kernels=dict.fromkeys(KERNELS, Kernel(0.0, 0.0)))
-    assert "pays on any network, and" in choose_codec(free, N, SHAPES).why
+    assert "pays on any network, and" in choose_codec(free, N).why
 
 
 def test_small_buffer_is_sent_uncompressed() -> None:

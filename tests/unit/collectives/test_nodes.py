@@ -1,8 +1,6 @@
 """Two levels, rows and bounded top-k on CPU ranks that play several nodes."""
 
-import cProfile
 import logging
-import pstats
 import re
 from contextlib import closing
 
@@ -11,9 +9,10 @@ import torch
 from gloo_ranks import run_process_groups
 from laws import node_laws
 from laws.node_laws import CASES, LAWS, ONE_LEVEL_LAWS, N
-from laws.simulated_peers import Echo
 from laws.sparse_laws import buffer, everybodys
 
+from hpc_fl.bench.scaling.peers import simulated_peers
+from hpc_fl.bench.scaling.trace import Trace, recording
 from hpc_fl.collectives import (
     Sharded,
     TwoLevels,
@@ -200,19 +199,21 @@ def test_bounded_sum_of_disjoint_selections_keeps_the_largest():
 
 def test_top_k_on_64_ranks_of_one_host_sends_under_a_twelfth_of_dense():
     ledger = Ledger()
-    reduction(Echo(range(64), 64), TopK(ratio=0.01), ledger=ledger).allreduce(buffer(0, 1 << 17))
+    reduction(simulated_peers(64, 64), TopK(ratio=0.01), ledger=ledger).allreduce(buffer(0, 1 << 17))
     assert ledger.total < dense_bytes(1 << 17, 64) / 12
 
 
 def cost_of_one_exchange(codec, ranks, per_node):
     """Return the bytes on a node's link relative to a dense ring's, and the Python calls of one rank."""
-    transport, profile, ledger = Echo(range(ranks), per_node), cProfile.Profile(), Ledger()
-    with closing(reduction(transport, codec, ledger=ledger)) as reducer:
+    trace, ledger = Trace(ranks, per_node), Ledger()
+    with closing(
+        reduction(recording(simulated_peers(ranks, per_node), trace), codec, ledger=ledger)
+    ) as reducer:
         reducer.allreduce(x := torch.randn(BUCKET, generator=torch.Generator().manual_seed(0)))
-        transport.sent[0], counted = 0, ledger.total
-        profile.runcall(reducer.allreduce, x.normal_(generator=torch.Generator().manual_seed(1)))
-    assert ledger.total - counted == pytest.approx(transport.sent[0], rel=0.01)
-    return per_node * transport.sent[0] / dense_bytes(BUCKET, ranks), pstats.Stats(profile).total_calls
+        counted, x = ledger.total, x.normal_(generator=torch.Generator().manual_seed(1))
+        trace.record(lambda: reducer.allreduce(x))
+    assert ledger.total - counted == pytest.approx(trace.link_bytes / per_node, rel=0.01)
+    return trace.link_bytes / dense_bytes(BUCKET, ranks), trace.python_calls
 
 
 @pytest.mark.parametrize(

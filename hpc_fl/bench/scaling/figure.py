@@ -1,0 +1,66 @@
+"""The plot of the cases ``ranks`` and ``replay``, whose markers say how each point was obtained."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from hpc_fl.bench.record import Record
+from hpc_fl.bench.scaling.ranks import CALLS, FILES, LINK, MESSAGES, THREADS, TORCH
+from hpc_fl.bench.scaling.replay import NETWORK
+from hpc_fl.bench.scaling.schemes import SCHEMES
+from hpc_fl.engine.report import canvas
+
+_STYLES: Final[dict[str, dict[str, Any]]] = {
+    "measured": {"marker": "o"},
+    "simulated": {"marker": "s", "markerfacecolor": "white"},
+    "predicted": {"marker": "x", "linestyle": ":"},
+}
+_COLOURS: Final = dict(zip((*SCHEMES, TORCH), canvas.STACK, strict=False))
+_PANELS: Final = {
+    LINK: "bytes on a node's link",
+    MESSAGES: "a rank's messages and collective calls",
+    CALLS: "a rank's Python calls",
+    NETWORK: "network time [s]",
+    THREADS: "a rank's threads",
+    FILES: "a rank's open files",
+}
+
+
+def draw(records: Sequence[Record], path: Path) -> None:
+    """Plot each quantity against the number of ranks. Raises ConfigError if the file cannot be written."""
+    with canvas.plotting():
+        figure, rows = canvas.grid(2, 3, height=6.8)
+        axes = [axis for row in rows for axis in row]
+        for axis, (quantity, title) in zip(axes, _PANELS.items(), strict=True):
+            for name in _COLOURS:
+                _draw_lines(
+                    axis,
+                    name,
+                    quantity,
+                    [one for one in records if one.case.startswith(f"{name}: {quantity};")],
+                )
+            axis.set(xlabel="ranks", title=title)
+            axis.set_xscale("log", base=2)
+            axis.xaxis.set_major_formatter("{x:g}")
+        keys = [axes[0].plot([], [], color=colour, label=name)[0] for name, colour in _COLOURS.items()]
+        keys += [
+            axes[0].plot([], [], color=canvas.INK, label=how, **style)[0] for how, style in _STYLES.items()
+        ]
+        figure.legend(handles=keys, loc="outside lower center", ncols=len(keys))
+        canvas.save_figure(figure, path)
+
+
+def _draw_lines(axis: canvas.Axes, name: str, quantity: str, records: Sequence[Record]) -> None:
+    records = [one for one in records if one.seconds]  # A single node has no link.
+    if not records:
+        return
+    values = [one.seconds for one in records]
+    lines = {"measured" if name == TORCH else "simulated": values}
+    if quantity == NETWORK:
+        lines = {"simulated": [one.yardstick_seconds or 0.0 for one in records], "predicted": values}
+    for how, line in lines.items():
+        axis.plot([one.ranks for one in records], line, color=_COLOURS[name], markersize=5, **_STYLES[how])
+    if name == TORCH:
+        axis.set_ylim(0, 1.2 * max(values))
+    else:
+        axis.set_yscale("log")
