@@ -4,13 +4,14 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Any, Final
 
-import hpc_fl
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import run_worker, run_worker_by_torchrun, synthetic_run, worker
 from hpc_fl.bench.record import Record
 from hpc_fl.comm.control import allgather_bytes
+from hpc_fl.config import make_config
 from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.core.telemetry.track import track
+from hpc_fl.engine.session.entry import train
 
 _EXCHANGES: Final[dict[str, dict[str, Any]]] = {
     "dense": {},
@@ -42,7 +43,7 @@ def train_each(rounds: int) -> dict[str, tuple[int, float, float]]:
                 transport.size, 40 * transport.size, 64, lr=0.1, executor="loop", rounds=rounds,
                 model={"name": "mlp", "hidden": [256]}, exchange=exchange, checkpoint={"every": None},
             )  # fmt: skip
-            result = hpc_fl.train(hpc_fl.make_config(tree), run_dir=folder / name)
+            result = train(make_config(tree), run_dir=folder / name)
             weights = b"".join(tensor.numpy().tobytes() for tensor in result.model.state_dict().values())
             models = len(set(allgather_bytes(transport, blake2b(weights).digest())))
             if transport.rank == 0:

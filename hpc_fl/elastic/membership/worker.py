@@ -313,11 +313,11 @@ class StoreMembership(Membership):
         """Return the ids of the workers from which this one expects a message."""
         with self._changed:
             mesh, members = self._mesh, self._entered.members
-        return (
-            []
-            if mesh is None
-            else [members[rank].id for rank in mesh.mailbox.awaited() if rank < len(members)]
-        )
+        if mesh is None:
+            return []
+        # NCCL does not say whom it waits for.
+        ranks = range(mesh.size) if mesh.nccl else mesh.mailbox.awaited()
+        return [members[rank].id for rank in ranks if rank < len(members)]
 
     def _exit(self) -> None:
         with suppress(OSError):
