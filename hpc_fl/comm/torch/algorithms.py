@@ -17,6 +17,8 @@ from hpc_fl.comm.torch.steps import Steps
 Array: TypeAlias = NDArray[Any]
 
 _SEGMENT_BYTES: Final = 1 << 20
+_IN_FLIGHT: Final = 2
+"""The segments that a rank sends ahead, as in gloo. More would leave the cache before they are read."""
 
 
 class Relay(Protocol):
@@ -82,31 +84,32 @@ def tree_allreduce(relay: Relay, array: Array, combine: np.ufunc) -> Steps:
 
 
 def ring_allreduce(relay: Relay, array: Array, combine: np.ufunc) -> Steps:
-    """Reduce a long array in place, in segments that are forwarded as they arrive.
+    """Reduce a long array in place, in segments of at most 1 MB.
 
     The chunks and the direction are those of gloo's ring, so that a sum is bitwise that of plain DDP.
     """
     rank, size = relay.rank, relay.size
-    per_rank = max(2, -(-array.nbytes // (_SEGMENT_BYTES * size)))
+    per_rank = max(_IN_FLIGHT, -(-array.nbytes // (_SEGMENT_BYTES * size)))
     length = -(-array.size // (per_rank * size))
 
-    def segments(chunk: int) -> list[Array]:
-        first = chunk % size * per_rank * length
-        stop = min(first + per_rank * length, array.size)
-        return [array[start : start + length] for start in range(first, stop, length)]
+    total, term = 2 * (size - 1) * per_rank, np.empty(length, array.dtype)
 
-    term = np.empty(length, array.dtype)
-    for segment in segments(rank + 1):
-        relay.send(segment, rank - 1)
-    for step in range(2 * (size - 1)):
-        for segment in segments(rank + 2 + step):
-            if step < size - 1:
-                yield relay.receive(term[: segment.size], rank + 1)
-                _combine(combine, segment, term[: segment.size])
-            else:
-                yield relay.receive(segment, rank + 1)
-            if step < 2 * size - 3:
-                relay.send(segment, rank - 1)
+    def segment(number: int) -> Array:
+        """Return the segment of send ``number``, which is that of receive ``number - per_rank``."""
+        start = ((rank + 1) * per_rank + number) % (size * per_rank) * length
+        return array[start : start + length]
+
+    for number in range(_IN_FLIGHT):
+        relay.send(segment(number), rank - 1)
+    for number in range(total):
+        arriving = segment(number + per_rank)
+        if number < total // 2:
+            yield relay.receive(term[: arriving.size], rank + 1)
+            _combine(combine, arriving, term[: arriving.size])
+        else:
+            yield relay.receive(arriving, rank + 1)
+        if number + _IN_FLIGHT < total:
+            relay.send(segment(number + _IN_FLIGHT), rank - 1)
 
 
 def _combine(combine: np.ufunc, total: Array, term: Array) -> None:
