@@ -17,7 +17,7 @@ from heapq import nsmallest
 from math import inf
 from typing import Final
 
-from hpc_fl.comm.membership_protocol import Contact
+from hpc_fl.comm.membership_protocol import TICKET_VARIABLE, Contact
 from hpc_fl.elastic.membership import responder
 
 _IN_TURN: Final = 8
@@ -35,7 +35,17 @@ class Responder:
     def _start(self) -> subprocess.Popen[bytes]:
         descriptor, nowhere = self._udp.fileno(), subprocess.DEVNULL
         command = [sys.executable, "-I", "-S", responder.__file__, str(descriptor), str(os.getpid())]
-        return subprocess.Popen(command, stdin=nowhere, stdout=nowhere, stderr=nowhere, pass_fds=[descriptor])
+        # It needs neither the run's secret nor its folder.
+        variables = {name: value for name, value in os.environ.items() if name != TICKET_VARIABLE}
+        return subprocess.Popen(
+            command,
+            stdin=nowhere,
+            stdout=nowhere,
+            stderr=nowhere,
+            pass_fds=[descriptor],
+            cwd="/",
+            env=variables,
+        )
 
     def revive(self) -> None:
         """Start the process again if it was killed."""
