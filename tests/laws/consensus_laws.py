@@ -209,13 +209,14 @@ def law_disabling_spread_keeps_the_other_scores(t: Transport, case: Case) -> Non
 
 def law_bytes_match_the_formula(t: Transport, case: Case) -> None:
     """The control traffic is 7 sums and 3 x 3 moments, plus the maxima and lowest tenths with ``spread``."""
-    for spread_, messages in ((False, (16,)), (True, (16, 3))):
+    for spread_, messages in ((False, (16,)), (True, (16, 6))):
         made = make(t, case, spread=spread_)
         made.evaluator(made.rows(case.row))
         ring = [-(-2 * (t.size - 1) * 8 * count // t.size) for count in messages]
         mean = -(-2 * (t.size - 1) * 4 * made.model.n // t.size)
         spreads = 2 if case.loss == "mse" else 3  # without accuracies
-        lowest = (t.size - 1) * 8 * spreads * -(-PARTIES // 10) if spread_ else 0
+        # Rank 0 gathers the lowest tenths, and sends back two numbers for each of the three scores.
+        lowest = spread_ * (8 * spreads * -(-PARTIES // 10) if t.rank else (t.size - 1) * 8 * 6)
         assert made.ledger.take() == {"measuring": mean, "control": sum(ring) + lowest}
 
 
