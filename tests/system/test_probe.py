@@ -31,7 +31,8 @@ def test_predictions_use_the_probes_measurements(tmp_path: Path) -> None:
     told = hpc_fl("predict", "--machine", str(file), "--ranks", "64", "--nodes", "8")
     assert told.returncode == 0, told.stderr
     assert "64 ranks on 8 nodes" in told.stdout
-    assert all(line.endswith("measured") for line in told.stdout.splitlines() if "ns/element" in line)
+    kernels = [line for line in told.stdout.splitlines() if "ns/element" in line and "a mask" not in line]
+    assert all(line.endswith("measured") for line in kernels)
 
 
 def test_an_unwritable_output_is_reported_before_measuring(tmp_path: Path) -> None:

@@ -18,9 +18,13 @@ RANK = """
 import json, sys
 import numpy as np
 from hpc_fl.comm import runtime
+from hpc_fl.comm.torch import mesh
 from hpc_fl.comm.torch.addresses import listening_sockets
 from hpc_fl.errors import ConfigError
 
+# A rank listens only while the ranks connect.
+listened, connect_all = [], mesh.connect_all
+mesh.connect_all = lambda *given: (listened.extend(listening_sockets()), connect_all(*given))[1]
 refused = []
 for interface in sys.argv[2:]:
     try:
@@ -30,7 +34,7 @@ for interface in sys.argv[2:]:
 transport = runtime.start(interface=sys.argv[1] or None)
 total = np.full(100_000, transport.rank + 1.0)
 transport.allreduce(total)
-listening = sorted({address for address, _ in listening_sockets()})
+listening = sorted({address for address, _ in listened + listening_sockets()})
 print(json.dumps([transport.rank, transport.local_rank, total[-1], listening, refused]) + "\\n", end="")
 """
 OWN_NAME_IS_LOOPBACK = """

@@ -19,11 +19,15 @@ import torch.distributed as dist
 import torch.multiprocessing
 
 from hpc_fl.comm import runtime, stalls
-from hpc_fl.comm.torch import addresses, bootstrap  # noqa: F401 - imported once for all ranks
+from hpc_fl.comm.torch import addresses, bootstrap, mesh  # noqa: F401 - imported once for all ranks
 from hpc_fl.comm.torch.rendezvous import serve_store
 from hpc_fl.errors import ConfigError
 
 RANKS = 3
+
+# A rank listens only while the ranks connect.
+listened, connect_all = [], mesh.connect_all
+mesh.connect_all = lambda *given: (listened.extend(addresses.listening_sockets()), connect_all(*given))[1]
 
 
 def on_one_rank(action, rank=1):
@@ -107,7 +111,7 @@ def harmless_early_exit():
     if transport.rank:
         time.sleep(3)
         pair.allreduce(np.zeros(100_000))
-    assert {address for address, _ in addresses.listening_sockets()} == {"127.0.0.1"}
+    assert {address for address, _ in listened + addresses.listening_sockets()} == {"127.0.0.1"}
 
 
 def _spawned(rank, folder, fails):

@@ -18,6 +18,7 @@ import hpc_fl
 import hpc_fl.horovod as hvd
 from hpc_fl.collectives import allreduce
 from hpc_fl.comm import runtime
+from hpc_fl.comm.torch import mesh
 from hpc_fl.comm.torch.addresses import listening_sockets
 from hpc_fl.errors import ConfigError
 from hpc_fl.optimizers import DiLoCo
@@ -51,6 +52,10 @@ REAL_TIME = {
     "adpsgd": {"strategy": "adpsgd", "parties": 3, "exchange": {"topology": "ring"}},
     "deadline": {"cohort": {"name": "all", "within": 100}},
 }
+
+# A rank listens only while the ranks connect.
+listened, connect_all = [], mesh.connect_all
+mesh.connect_all = lambda *given: (listened.extend(listening_sockets()), connect_all(*given))[1]
 
 
 def config(**changes):
@@ -145,7 +150,7 @@ def under_torchrun(rank):
         "first": refusal(lambda: hpc_fl.train(config(cohort={"name": "all", "first": 3}, runs="refused"))),
         "elastic": refusal(lambda: hpc_fl.train(config(runs="refused"), elastic=True)),
     }
-    seen["listening"] = listening_sockets()
+    seen["listening"] = listened + listening_sockets()
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"  # for the script's own groups
     seen["groups"] = with_process_groups(rank)
     seen["warnings"] = with_mpi_world()
