@@ -77,7 +77,7 @@ _SCALING_CASES: Final[Mapping[str, Options]] = {
         **_BUCKET,
     },
     "replay": {
-        "ranks": ("64,256", "Numbers of ranks, which are powers of two; 8 on each node."),
+        "ranks": ("64,256,1024", "Numbers of ranks, which are powers of two; 8 on each node."),
         **_BUCKET,
         "gbit": ("10", "The rate of a node's link, in Gbit/s."),
         "latency_us": ("50", "The latency between two nodes, in microseconds."),

@@ -40,6 +40,8 @@ _SETTINGS: Final = {
     "network/model": "CM02",
     "network/crosstraffic": 0,
     "network/TCP-gamma": 0,
+    # SimGrid searches a list of all detached sends whenever one ends, which is quadratic in an all-to-all.
+    "smpi/send-is-detached-thresh": 0,
     "smpi/simulate-computation": "no",
     "smpi/privatization": "no",
     "contexts/stack-size": 256,
