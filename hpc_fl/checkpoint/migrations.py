@@ -222,6 +222,8 @@ class From4(Migration):
 STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4)
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""
+COMMIT_FORMATS: Final = range(4, FORMAT + 1)
+"""The formats whose tensors need no migration, so that an elastic run can adopt them as a commit."""
 
 LEGACY_NULL_VALUES: Final[Mapping[tuple[str, ...], Any]] = {
     ("training", "dtype"): "float32", ("exchange", "gossip", "step"): "codec", ("data", "decimal"): ".",

@@ -24,7 +24,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from hpc_fl.checkpoint.files import write_tensors
-from hpc_fl.checkpoint.migrations import FORMAT
+from hpc_fl.checkpoint.migrations import COMMIT_FORMATS, FORMAT
 from hpc_fl.elastic.commit import Commit
 
 RESCUE: Final = "rescue"
@@ -62,7 +62,7 @@ def read_rescues(run: Path, after_round: int, warn: Callable[[str], None]) -> li
                     raise ValueError("its SHA-256 is not the one in its name")
             tensors = load_file(path)
             content = json.loads(tensors[_DESCRIPTION].numpy().tobytes())
-            if content["format"] != FORMAT:
+            if content["format"] not in COMMIT_FORMATS:
                 raise ValueError(f"it has format {content['format']}")
             commits += [Commit.from_flat(one, tensors, at) for at, one in enumerate(content["commits"])]
         except (OSError, SafetensorError, ValueError, KeyError, TypeError) as error:

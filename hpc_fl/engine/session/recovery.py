@@ -11,7 +11,7 @@ from typing import Any
 from torch import nn
 
 from hpc_fl.checkpoint import CheckpointStore, Snapshot, layout
-from hpc_fl.checkpoint.migrations import FORMAT
+from hpc_fl.checkpoint.migrations import COMMIT_FORMATS
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import CHECKPOINTS, COMMITS
@@ -110,7 +110,7 @@ class Recovery:
         is_needed = rescued.any() or (self._elastic is not None and newest.min() < newest.max())
         if is_needed and not in_memory.any() and transport.rank == newest.argmax():
             found = store.read(solo(), ())
-            if found is not None and found.format == FORMAT:
+            if found is not None and found.format in COMMIT_FORMATS:
                 meta, order = found.meta | {UNSAVED: False}, (0, 0, found.round)
                 held.append(Commit(f"checkpoint-{found.round}", order, (), meta, found.tensors, contents=[]))
         held.sort(key=lambda commit: commit.order)

@@ -163,3 +163,10 @@ def test_a_round_that_is_only_prepared_is_rescued_too(tmp_path):
     prepared = Commit("a-5", (1, 0, 5), ["w0"], {}, {"params": torch.ones(2)})
     assert write_rescue(tmp_path, "w0", [prepared]) is None
     assert [commit.round for commit in read_rescues(tmp_path, 4, print)] == [5]
+
+
+def test_rescue_files_of_format_4_are_read(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("hpc_fl.elastic.rescue.FORMAT", 4)
+        write_rescue(tmp_path, "w0", [Commit("a-5", (1, 0, 5), ["w0"], {}, {"params": torch.ones(2)})])
+    assert [commit.round for commit in read_rescues(tmp_path, 4, pytest.fail)] == [5]
