@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntFlag
 from typing import Any, Self
 
+import numpy as np
 from torch import Tensor
 
 from hpc_fl.core.state import flatten_state, substate
@@ -195,16 +195,16 @@ def buddies(hosts: Sequence[str], replicas: int) -> list[list[int]]:
     Each replica goes to a host that has no copy yet, if there is one. Among such ranks, it goes to the one
     with the fewest replicas, and then to the next in the ring.
     """
-    size, load = len(hosts), Counter[int]()
+    size, host_of = len(hosts), np.unique(list(hosts), return_inverse=True)[1]
     chosen: list[list[int]] = [[] for _ in hosts]
-
-    def cost(rank: int) -> Callable[[int], tuple[bool, int, int]]:
-        used = {hosts[one] for one in (rank, *chosen[rank])}
-        return lambda other: (hosts[other] in used, load[other], (other - rank) % size)
-
+    load = np.zeros(size, np.int64)
     for _ in range(min(replicas, size - 1)):
         for rank in range(size):
-            free = (other for other in range(size) if other != rank and other not in chosen[rank])
-            chosen[rank].append(buddy := min(free, key=cost(rank)))
+            holders = [rank, *chosen[rank]]
+            has_copy = (host_of == host_of[holders, None]).any(0)
+            # The three criteria are the digits of one number in base ``size``.
+            cost = (has_copy * size + load) * size + (np.arange(size) - rank) % size
+            cost[holders] = np.iinfo(np.int64).max
+            chosen[rank].append(buddy := int(cost.argmin()))
             load[buddy] += 1
     return chosen

@@ -22,7 +22,9 @@ from hpc_fl.gossip import (
     mixing,
     neighbor_allreduce,
 )
-from hpc_fl.gossip.topology import MixingMatrix
+from hpc_fl.gossip.on_device import _product
+from hpc_fl.gossip.routes import HostedWeights
+from hpc_fl.gossip.topology import MixingMatrix, Schedule, ring
 
 pytestmark = MARKS
 
@@ -127,3 +129,10 @@ def test_neighbor_allreduce_and_push_sum_average_split_buffers():
         return [summed.cpu(), pushed.cpu()]
 
     torch.testing.assert_close(run_ranks(2, rank), [[(normal(0, N) + normal(1, N)) / 2] * 2] * 2)
+
+
+def test_the_sparse_product_of_many_hosted_rows_equals_the_dense_one():
+    matrix, rows = Schedule(ring(1031)).matrix(0), torch.randn(1031, 3, dtype=torch.float64)
+    hosted = HostedWeights(matrix)
+    torch.testing.assert_close(_product(hosted, rows.cuda()).cpu(), torch.from_numpy(matrix.dense()) @ rows)
+    assert "dense" not in vars(hosted)

@@ -23,6 +23,8 @@ from hpc_fl.elastic.membership import responder
 _IN_TURN: Final = 8
 _MOST: Final = 64
 """The most pings of each kind in a beat. All their answers fit a socket's default buffer of about 256."""
+_QUEUED_SHARE: Final = 1 / 3
+"""The largest share of the allowed silence that may pass before a worker is first pinged."""
 
 
 class Responder:
@@ -109,7 +111,12 @@ class Pings:
         is_alarmed = any(overdue[0] < since < overdue[1] for since in self._owed.values())
         in_turn = min(_MOST if is_alarmed else _IN_TURN, len(self._turns))
         self._turns.rotate(-in_turn)
-        self.ping(now, [*self._owed, *awaited], [self._turns[-1 - place] for place in range(in_turn)])
+        queued = {id_: self._pinged[id_] for id_ in awaited if id_ in self._pinged and id_ not in self._owed}
+        self.ping(now, [*self._owed, *queued], [self._turns[-1 - place] for place in range(in_turn)])
+        if len(queued) > _MOST:
+            # A link may have been cut while its ping waited for its turn, so that wait counts as silence.
+            earliest = now - _QUEUED_SHARE * (now - overdue[0])
+            self._owed |= {id_: max(last, earliest) for id_, last in queued.items() if id_ in self._owed}
 
     def ping(self, now: float, urgent: Iterable[int], others: Iterable[int] = ()) -> None:
         """Ping ``others``, and as many of ``urgent`` as one beat allows, the least recently pinged first."""

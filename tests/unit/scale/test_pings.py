@@ -73,6 +73,17 @@ def test_a_cut_link_to_an_awaited_worker_is_found_within_the_silence():
     assert worker.run(5) <= 10
 
 
+@pytest.mark.parametrize("cut", [1, 350, 700, 1023])
+def test_a_cut_link_is_found_within_the_silence_while_nccl_may_wait_for_anybody(cut):
+    worker = Worker(1024)
+    worker.run(SILENCE, awaited=range(1024))
+    worker.network.cut = {cut}
+    worker.run(SILENCE * 0.6, awaited=range(1024))
+    assert not worker.pings.unheard(worker.now - SILENCE)
+    worker.run(SILENCE * 0.4 + 2 * BEAT, awaited=range(1024))
+    assert worker.pings.unheard(worker.now - SILENCE) == [cut]
+
+
 def test_a_whole_partition_is_known_when_its_first_link_counts_as_lost():
     worker = Worker(1024)
     worker.network.cut = set(range(1, 1024, 2))
