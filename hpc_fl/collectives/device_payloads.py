@@ -16,7 +16,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Payload
 from hpc_fl.compression.arrays import as_tensor
 from hpc_fl.compression.backends import on_device
-from hpc_fl.compression.backends.cupy_launcher import import_cupy
+from hpc_fl.compression.backends.cupy_launcher import import_cupy, why_no_cupy
 from hpc_fl.compression.payload import code_of, dtype_of
 from hpc_fl.errors import WireError
 
@@ -57,7 +57,7 @@ def receive_body(transport: Transport, source: int, header: memoryview, device: 
     body = torch.empty(starts[-1] + lengths[-1], dtype=torch.uint8, device=device)
     transport.recv(body, source, BODY_TAG, "no")
     with on_device(body):
-        array = body.numpy() if body.is_cpu else import_cupy().from_dlpack(body)
+        array = body.cpu().numpy() if body.is_cpu or why_no_cupy() else import_cupy().from_dlpack(body)
         places = zip(starts, lengths, dtypes, strict=True)
         parts = tuple(array[start : start + length].view(dtype) for start, length, dtype in places)
     return Payload(described.codec, described.n, parts, described.meta)

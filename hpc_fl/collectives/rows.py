@@ -190,7 +190,7 @@ def for_kernel(tensor: Tensor) -> Any:
 
 def attempt(x: Tensor, kernels: Callable[[], object]) -> Tensor:
     """Run ``kernels`` on the devices of ``x``. Return a flag (1,) beside its rows that is set for a NaN."""
-    return as_tensor(backend_of(as_array(x)).attempt(kernels))
+    return as_tensor(backend_of(as_array(x)).attempt(kernels)).to(rows_device(x))
 
 
 def not_finite(x: Tensor) -> Tensor:

@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from hpc_fl.compression.backends import Array, cpu, download, on_device, upload
-from hpc_fl.compression.backends.cupy_launcher import import_cupy
+from hpc_fl.compression.backends.cupy_launcher import import_cupy, why_no_cupy
 from hpc_fl.compression.backends.tensor_array import TensorArray, split_indices
 from hpc_fl.core.multidevice import MultiDeviceTensor, layout_of, parts_of
-from hpc_fl.errors import CodecError, ConfigError
+from hpc_fl.errors import CodecError
 
 CHUNK: Final = 1 << 18
 """The number of elements that code without a kernel processes at once, so temporaries stay in the cache."""
@@ -176,12 +176,10 @@ def _tensor_as_array(x: Tensor, what: str) -> Array:
         )
     if x.dtype != torch.float32 or x.dim() != 1 or not x.is_contiguous():
         raise _invalid_buffer(what, str(x.dtype), tuple(x.shape), x.is_contiguous())
-    try:
-        cupy = import_cupy()
-    except ConfigError:
-        return TensorArray(x)  # Codecs without kernels accept it. The others report that CuPy is missing.
+    if why_no_cupy():
+        return TensorArray(x)
     with on_device(x):
-        return cupy.from_dlpack(x)
+        return import_cupy().from_dlpack(x)
 
 
 def _invalid_buffer(what: str, dtype: str, shape: tuple[int, ...], contiguous: bool) -> CodecError:

@@ -81,8 +81,22 @@ def test_run_without_kernels_needs_no_cupy(exchange, tmp_path):
         assert_resumed_run_matches_cpu(case_with(exchange=exchange), GPU, tmp_path, tolerance=1e-4)
 
 
+@pytest.mark.sampled
 @pytest.mark.standin
-@pytest.mark.parametrize("name", [name for name, kind in CODECS.items() if kind.uses_kernels])
+@pytest.mark.parametrize("codec", ["topk", "onebit"])
+@pytest.mark.parametrize(
+    ("devices", "exchange"),
+    [(GPU, {}), (SPLIT, {}), (GPU, {"collective": "allgather"}), (GPU, {"topology": "ring"})],
+)
+def test_top_k_and_one_bit_run_as_torch_operations_without_cupy(codec, devices, exchange, tmp_path):
+    with standin.without_cupy():
+        assert_resumed_run_matches_cpu(case_with(exchange={"codec": codec, **exchange}), devices, tmp_path)
+
+
+@pytest.mark.standin
+@pytest.mark.parametrize(
+    "name", [name for name, kind in CODECS.items() if kind.uses_kernels and name not in ("topk", "onebit")]
+)
 def test_missing_cupy_is_a_configuration_error_that_says_what_to_install(name, tmp_path):
     (case,) = (case for case in CASES if case.name == f"codec-{name}")
     message = rf"exchange.codec: {name} cannot run on cuda:\d.*pip install 'hpc_fl\[gpu\]'"

@@ -2,10 +2,15 @@
 
 It assumes the worst that NCCL allows: a GPU runs the operations of all its communicators one at a time, and
 an operation ends only when all its ranks run it. The ranks first compare their descriptions of an operation.
+
+As with torch's WorkNCCL, an operation whose peer is gone keeps running until its communicator is aborted. It
+then counts as completed, and its `wait` raises nothing.
 """
 
 import ctypes
 import json
+import os
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
@@ -25,6 +30,7 @@ DTYPES = {
 }
 OPERATIONS = {getattr(dist.ReduceOp, name): name for name in ("SUM", "PRODUCT", "MIN", "MAX")}
 _DESCRIPTION_BYTES = 256
+_thread = threading.local()
 
 
 def _require(condition, message):
@@ -87,7 +93,8 @@ class ProcessGroupNCCL:
         _require(isinstance(options, self.Options), "the options must be ProcessGroupNCCL.Options")
         self._store, self._rank, self._size = store, rank, size
         self._device = self._wire = None
-        self._open = True
+        self._open, self._ended = True, threading.Event()
+        self.ends_process_on_error = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3") in ("1", "3")
 
     def allreduce(self, tensors, opts):
         names = [name for operation, name in OPERATIONS.items() if opts.reduceOp == operation]
@@ -136,8 +143,18 @@ class ProcessGroupNCCL:
 
     def shutdown(self):
         self._open, self._wire = False, None
+        self._ended.set()
+
+    def _group_start(self):
+        _thread.in_group = True
+
+    def _group_end(self):
+        _thread.in_group = False
 
     def abort(self):
+        _require(not self.ends_process_on_error, "abort needs TORCH_NCCL_ASYNC_ERROR_HANDLING=0")
+        self.aborted_in_group = getattr(_thread, "in_group", False)
+        self._ended.set()
         wire, self._open, self._wire = self._wire, False, None
         if wire is not None:
             sever(wire)
@@ -179,8 +196,10 @@ class ProcessGroupNCCL:
             try:
                 run(wire, mine, _on_host(tensor))
             except RuntimeError as error:
-                _require("Timed out" not in str(error), f"deadlock in {name}")
-                raise
+                if str(error).startswith("NCCL stand-in"):
+                    raise
+                patience = 0 if "Timed out" in str(error) else DEADLOCK_SECONDS
+                _require(self._ended.wait(patience), f"deadlock in {name}")
 
         return work(_engine(gpu).submit(execute))
 

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 from standin.build import UnavailableError, device_library, torch_folder
 
 MAX_DEVICES = 8
-DEVICE_COUNT = int(os.environ.get("STANDIN_GPUS", "2"))
+VISIBLE = [name for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",") if name]
+DEVICE_COUNT = len(VISIBLE) or int(os.environ.get("STANDIN_GPUS", "2"))
 CAPACITY = int(os.environ.get("STANDIN_CAPACITY") or 8 << 30)
 
 

@@ -2,12 +2,12 @@
 
 import os
 from types import SimpleNamespace
-from uuid import UUID
+from uuid import NAMESPACE_OID, UUID, uuid5
 
 import torch
 
 from standin import streams
-from standin.runtime import DEVICE_COUNT, device_index, library, usage
+from standin.runtime import DEVICE_COUNT, VISIBLE, device_index, library, usage
 
 VIEWS = {
     "as_strided",
@@ -116,6 +116,15 @@ def _exchange_device(index):
     return previous
 
 
+def _uuid(index):
+    """Processes share a device only if CUDA_VISIBLE_DEVICES names it."""
+    if VISIBLE:
+        return uuid5(
+            NAMESPACE_OID, f"{os.environ.get('SLURMD_NODENAME', os.uname().nodename)} {VISIBLE[index]}"
+        )
+    return UUID(int=os.getpid() << 8 | index)
+
+
 def _properties(device=None):
     return SimpleNamespace(
         name="stand-in",
@@ -125,7 +134,7 @@ def _properties(device=None):
         memory_clock_rate=1_000_000,
         memory_bus_width=256,
         total_memory=usage(device).capacity,
-        uuid=UUID(int=os.getpid() << 8 | device_index(device)),  # Processes do not share their devices.
+        uuid=_uuid(device_index(device)),
     )
 
 

@@ -188,7 +188,8 @@ class SparseSum(Compressed):
         takes_part = call.weights[self._transport.rank] > 0
         failed = attempt(x, lambda: found.extend(self._select(codec, x, part) if takes_part else ()))
         if found and found[0].size:
-            return Selection(as_tensor(found[0]), as_tensor(found[1]), failed)
+            indices, values = (as_tensor(one).to(failed.device) for one in found)  # on the host without CuPy
+            return Selection(indices, values, failed)
         count = codec.most(len(part)) if type(codec) is TopK else 1
         indices = torch.arange(count, dtype=torch.int32, device=rows_device(x))
         return Selection(indices, torch.zeros_like(indices, dtype=torch.float32), failed)

@@ -11,10 +11,12 @@ import torch
 from hpc_fl.compression.backends import library
 from hpc_fl.compression.backends.backend import Backend, CheckedBackend, host_array
 from hpc_fl.compression.backends.cuda import Cuda
+from hpc_fl.compression.backends.cupy_launcher import why_no_cupy
 from hpc_fl.compression.backends.device import gpu_index
 from hpc_fl.compression.backends.gpu import GpuBackend
 from hpc_fl.compression.backends.multidevice import MultiDeviceBackend
 from hpc_fl.compression.backends.native import Native
+from hpc_fl.compression.backends.plain_torch import TorchBackend
 from hpc_fl.compression.backends.tensor_array import TensorArray
 from hpc_fl.errors import ConfigError
 
@@ -34,19 +36,31 @@ def backend_of(array: Any) -> Backend:
         array: A NumPy array, a CuPy array, a plain tensor or a :class:`TensorArray`.
 
     Returns:
-        The CPU, CUDA or multi-device backend.
+        The CPU, CUDA or multi-device backend, or plain torch on a GPU without CuPy.
 
     Raises:
         ConfigError: If that backend is not available.
     """
     if isinstance(array, np.ndarray) or getattr(array, "is_cpu", False):
         return cpu()
-    return _multi_device() if isinstance(array, TensorArray) else cuda(gpu_index(array))
+    if not isinstance(array, TensorArray):
+        return _on_gpu(gpu_index(array))
+    is_on_one_gpu = type(array.tensor) is torch.Tensor and array.tensor.is_cuda
+    return _on_gpu(gpu_index(array.tensor)) if is_on_one_gpu and why_no_cupy() else _multi_device()
+
+
+def _on_gpu(index: int | None) -> Backend:
+    return _plain_torch(index, reason) if (reason := why_no_cupy()) else cuda(index)
+
+
+@cache
+def _plain_torch(index: int | None, reason: str) -> Backend:
+    return TorchBackend(torch.device("cuda") if index is None else torch.device("cuda", index), reason)
 
 
 @cache
 def _multi_device() -> Backend:
-    return MultiDeviceBackend(lambda device: cpu() if device.type == "cpu" else cuda(device.index))
+    return MultiDeviceBackend(lambda device: cpu() if device.type == "cpu" else _on_gpu(device.index))
 
 
 @cache

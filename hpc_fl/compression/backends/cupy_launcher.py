@@ -1,11 +1,15 @@
 """Compiles the CUDA kernels at first use and launches them on CuPy's current stream.
 
 Binaries are cached in CuPy's cache folder under a hash of the source, options, compiler version and GPU
-architecture, so later processes do not compile again.
+architecture, so later processes do not compile again. Without a writable folder, each process compiles.
 """
 
+import logging
 import os
+import sys
 from collections.abc import Hashable
+from contextlib import suppress
+from functools import cache
 from hashlib import sha256
 from importlib import import_module
 from pathlib import Path
@@ -13,6 +17,7 @@ from tempfile import NamedTemporaryFile
 from typing import Any, Final
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from hpc_fl.compression.backends.library import kernels_folder
@@ -26,14 +31,31 @@ MIN_COMPUTE_CAPABILITY: Final = 70
 BLOCKS_PER_PROCESSOR: Final = 8
 INSTALL: Final = "pip install 'hpc_fl[gpu]', or 'hpc_fl[gpu12]' beside a torch for CUDA 12"
 NULL: Final = np.uint64(0)
+_warn_once: Final = cache(logging.getLogger(__name__).warning)
 
 
 def import_cupy() -> Any:
     """Return the ``cupy`` module, or raise a :class:`ConfigError` that says how to install it."""
+    if reason := why_no_cupy():
+        raise ConfigError(reason)
+    return import_module("cupy")
+
+
+def why_no_cupy() -> str:
+    """Return why the CUDA kernels cannot be used in this process, or "" if CuPy is there to run them."""
+    if torch.version.hip:
+        return "the kernels are written for NVIDIA's GPUs, and this torch is built for AMD's"
+    is_there = sys.modules["cupy"] is not None if "cupy" in sys.modules else _can_import_cupy()
+    return "" if is_there else f"the kernels on a GPU need CuPy: {INSTALL}"
+
+
+@cache
+def _can_import_cupy() -> bool:
     try:
-        return import_module("cupy")
+        import_module("cupy")
     except ImportError:
-        raise ConfigError(f"the kernels on a GPU need CuPy: {INSTALL}") from None
+        return False
+    return True
 
 
 def source(file: str) -> str:
@@ -84,7 +106,9 @@ class CupyLauncher:
         function = self._kernels.get((device, kernel))
         if function is None:
             if (device, file) not in self._modules:
-                self._modules[device, file] = self._cupy.RawModule(path=str(self._compiled(source(file))))
+                module = self._cupy.cuda.Module()
+                module.load(self._compiled(source(file)))
+                self._modules[device, file] = module
             function = self._kernels[device, kernel] = self._modules[device, file].get_function(kernel)
         function((grid,), (block,), tuple(NULL if x is None else x for x in args))
 
@@ -99,21 +123,50 @@ class CupyLauncher:
             )
         return found
 
-    def _compiled(self, text: str) -> Path:
-        """Compile ``text`` and return the cached cubin. ``RawModule(code=...)`` would force -ftz=true."""
+    def _compiled(self, text: str) -> bytes:
+        """Return the cubin of ``text``, from the cache if possible. ``RawModule`` would force -ftz=true."""
         cuda = self._cupy.cuda
-        cache_key = text, OPTIONS, self._architecture(), cuda.nvrtc.getVersion()
-        folder = Path(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache").expanduser()
-        path = folder / f"hpc_fl-{sha256(repr(cache_key).encode()).hexdigest()}.cubin"
-        if not path.exists():
-            binary, _ = cuda.compiler.compile_using_nvrtc(text, OPTIONS)
-            folder.mkdir(parents=True, exist_ok=True)
-            with NamedTemporaryFile(dir=folder, delete=False) as part:
-                part.write(binary)
-            Path(part.name).replace(path)  # atomic, because other ranks may write the same file
-        return path
+        name = (
+            f"hpc_fl-{_digest(repr((text, OPTIONS, self._architecture(), cuda.nvrtc.getVersion())).encode())}"
+        )
+        folder = _cache_folder()
+        with suppress(OSError):
+            for path in folder.glob(f"{name}-*.cubin") if folder else ():
+                if path.stem.endswith(_digest(binary := path.read_bytes())):
+                    return binary
+        # CuPy takes the binary's last byte, a zero, for the end of a string and drops it.
+        binary = bytes(cuda.compiler.compile_using_nvrtc(text, OPTIONS)[0]) + b"\0"
+        if folder is not None:
+            _store(folder / f"{name}-{_digest(binary)}.cubin", binary)
+        return binary
 
     def host(self, array: Array) -> NDArray[Any]:
         """Wait for the stream and return a host copy of ``array``."""
         copied: NDArray[Any] = array.get()
         return copied
+
+
+def _digest(data: bytes) -> str:
+    return sha256(data).hexdigest()[:32]
+
+
+def _cache_folder() -> Path | None:
+    """Return CuPy's cache folder, or None if the user has turned that cache off or has no home."""
+    if os.environ.get("CUPY_CACHE_IN_MEMORY") == "1":
+        return None
+    with suppress(RuntimeError):
+        return Path(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache").expanduser()
+    return None
+
+
+def _store(path: Path, binary: bytes) -> None:
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with NamedTemporaryFile(dir=path.parent, delete=False) as part:
+            part.write(binary)
+        Path(part.name).replace(path)  # atomic, because other ranks may write the same file
+    except OSError as error:
+        _warn_once(
+            f"Compiled kernels cannot be kept in {path.parent} ({error.strerror}), so every process compiles "
+            "them again. Set CUPY_CACHE_DIR to a folder that you can write."
+        )

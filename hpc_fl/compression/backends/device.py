@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from hpc_fl.compression.backends.cupy_launcher import import_cupy
+from hpc_fl.compression.backends.cupy_launcher import import_cupy, why_no_cupy
 from hpc_fl.compression.backends.signature import Array
 
 _ALIGNMENT: Final = 16
@@ -39,13 +39,10 @@ def on_device(x: Any) -> AbstractContextManager[None]:
     its later work. The host does not wait.
 
     Args:
-        x: A tensor, an array or a ``torch.device``. For host memory the context does nothing.
-
-    Raises:
-        ConfigError: If ``x`` is on a GPU and CuPy is not installed.
+        x: A tensor, an array or a ``torch.device``. For host memory, or without CuPy, nothing is done.
     """
     index = gpu_index(x)
-    return _ON_HOST if index is None else _on_gpu(index)
+    return _ON_HOST if index is None or why_no_cupy() else _on_gpu(index)
 
 
 @dataclass(frozen=True)
@@ -83,11 +80,13 @@ def upload(arrays: Sequence[NDArray[Any]], like: Any) -> list[Array]:
         like: A tensor, an array or a ``torch.device`` that names the destination.
 
     Returns:
-        One CuPy array for each input, or the inputs themselves if ``like`` is on the host.
+        One CuPy array, or without CuPy one tensor, for each input. The inputs if ``like`` is on the host.
     """
     index = gpu_index(like)
     if index is None:
         return list(arrays)
+    if why_no_cupy():
+        return [torch.from_numpy(array.copy()).to(torch.device("cuda", index)) for array in arrays]
     *starts, total = accumulate((array.nbytes + -array.nbytes % _ALIGNMENT for array in arrays), initial=0)
 
     def views(memory: Array) -> list[Array]:
@@ -121,5 +120,5 @@ def download(arrays: Sequence[Array]) -> list[NDArray[Any]]:
 
 def _start_download(array: Array) -> torch.Tensor:
     with on_device(array):
-        source = torch.utils.dlpack.from_dlpack(array)
+        source = array if isinstance(array, torch.Tensor) else torch.utils.dlpack.from_dlpack(array)
         return torch.empty(source.shape, dtype=source.dtype, pin_memory=True).copy_(source, non_blocking=True)

@@ -77,6 +77,16 @@ class Signature:
         arrays = [(name, *kind) for name, kind in kinds.items() if isinstance(kind[1], In)]
         # Arrays that define a named length come before arrays whose length is derived from it.
         self._arrays = sorted(arrays, key=lambda array: callable(array[2].length))
+        self.outputs = [name for name, _, rule in arrays if isinstance(rule, Out)]
+        """The names of the arrays that the kernel writes."""
+
+    def bind(self, given: Sequence[Any], named: Mapping[str, Any]) -> dict[str, Any]:
+        """Return all arguments of a call by name and in order, without validating them."""
+        if named or len(given) != len(self._names):
+            bound = self._signature.bind(None, *given, **named)
+            bound.apply_defaults()
+            given = bound.args[1:]
+        return dict(zip(self._names, given, strict=True))
 
     def check(self, take: AsBackendArray, given: Sequence[Any], named: Mapping[str, Any]) -> Iterable[Any]:
         """Validate a call and return its arguments in order, as Python numbers and backend arrays.
@@ -84,11 +94,7 @@ class Signature:
         Raises:
             CodecError: If an argument has the wrong type, shape or value.
         """
-        if named or len(given) != len(self._names):
-            bound = self._signature.bind(None, *given, **named)
-            bound.apply_defaults()
-            given = bound.args[1:]
-        arguments = dict(zip(self._names, given, strict=True))
+        arguments = self.bind(given, named)
         sizes: dict[str, Any] = {}
         for name, kind, rule in self._numbers:
             arguments[name] = sizes[name] = _number(name, arguments[name], kind, rule)

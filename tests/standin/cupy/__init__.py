@@ -3,9 +3,11 @@
 import numpy as np
 from cupy import cuda
 from cupy._array import array, asarray, asnumpy, device_function, from_dlpack, ndarray
-from cupy._kernels import RawModule
+from cupy._kernels import Module
 
-__all__ = ["RawModule", "array", "asarray", "asnumpy", "cuda", "from_dlpack", "ndarray"]
+cuda.Module = Module
+
+__all__ = ["array", "asarray", "asnumpy", "cuda", "from_dlpack", "ndarray"]
 __version__ = "stand-in"
 
 

@@ -1,7 +1,6 @@
-"""cupy.RawModule: compile CUDA source for the SIMT interpreter and launch its kernels."""
+"""cupy.cuda.Module: compile CUDA source for the SIMT interpreter and launch its kernels."""
 
 import threading
-from pathlib import Path
 
 from cupy._array import operand
 from simt import interpreter
@@ -13,9 +12,11 @@ from standin.runtime import device_index
 _lock = threading.Lock()  # The interpreter's state is global.
 
 
-class RawModule:
-    def __init__(self, *, path):
-        source = Path(path).read_text()
+class Module:
+    def load(self, cubin):
+        if not cubin.endswith(b"\0"):  # CuPy's compiler returns the binary without its last byte.
+            raise RuntimeError("CUDA_ERROR_INVALID_IMAGE: the binary is incomplete")
+        source = cubin[:-1].decode()
 
         def build(folder):
             (folder / "module.cu").write_text(source)

@@ -154,5 +154,5 @@ runtime = SimpleNamespace(
     getDevice=device_index, setDevice=torch.cuda.set_device, getDeviceCount=lambda: DEVICE_COUNT
 )
 nvrtc = SimpleNamespace(getVersion=lambda: (0, 0))
-# The "binary" is the source text, which RawModule compiles for the interpreter.
+# The "binary" is the source text, which Module compiles for the interpreter.
 compiler = SimpleNamespace(compile_using_nvrtc=lambda source, _options: (source.encode(), None))

@@ -1,10 +1,11 @@
 """Compilation of the CUDA kernels, with a fake CuPy."""
 
+import struct
 import sys
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
+import jobs
 import pytest
 
 from hpc_fl.compression.backends.cupy_launcher import CupyLauncher
@@ -12,7 +13,7 @@ from hpc_fl.errors import ConfigError
 
 
 class _Compiler:
-    """A fake CuPy. Like the real one, its RawModule adds -ftz=true when it compiles source."""
+    """A fake CuPy. Like the real one, its compiler drops the binary's last byte."""
 
     def __init__(self, capability: str) -> None:
         self.asked: list[tuple[str, ...]] = []
@@ -23,19 +24,13 @@ class _Compiler:
             runtime=SimpleNamespace(getDevice=lambda: 0),
             nvrtc=SimpleNamespace(getVersion=lambda: (13, 0)),
             compiler=SimpleNamespace(compile_using_nvrtc=self.compile),
+            Module=lambda: SimpleNamespace(load=self.loaded.append, get_function=lambda _: lambda *_: None),
         )
-        self.cupy = SimpleNamespace(cuda=cuda, RawModule=self.module)
+        self.cupy = SimpleNamespace(cuda=cuda)
 
     def compile(self, source: str, options: tuple[str, ...]) -> tuple[bytes, None]:
         self.asked.append(options)
         return source.encode(), None
-
-    def module(self, code: str | None = None, path: str = "", options: tuple[str, ...] = ()) -> Any:
-        if code is None:
-            self.loaded.append(Path(path).read_bytes())
-        else:
-            self.compile(code, (*options, "-ftz=true"))
-        return SimpleNamespace(get_function=lambda _: lambda *_: None)
 
 
 def test_subnormals_are_not_flushed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -54,3 +49,48 @@ def test_a_gpu_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setitem(sys.modules, "cupy", _Compiler("61").cupy)
     with pytest.raises(ConfigError, match=r"GPU 0 has compute capability 6\.1, the kernels need 7\.0"):
         CupyLauncher()
+
+
+@pytest.mark.parametrize("cache", ["damaged", "unwritable", "off"])
+def test_the_kernels_are_compiled_again_without_a_usable_cache(cache, monkeypatch, tmp_path, caplog):
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("CUPY_CACHE_DIR", str(tmp_path / ("file/below" if cache == "unwritable" else "cache")))
+    monkeypatch.setenv("CUPY_CACHE_IN_MEMORY", str(int(cache == "off")))
+    monkeypatch.setitem(sys.modules, "cupy", (made_up := _Compiler("90")).cupy)
+    for _ in range(2):
+        CupyLauncher().launch("sign", "sign_pack", 1, 256, ())
+        for file in (stored := list(tmp_path.rglob("*.cubin"))):
+            file.write_bytes(file.read_bytes()[:-1])
+    assert (len(made_up.asked), len(set(made_up.loaded)), len(stored)) == (2, 1, cache == "damaged")
+    assert caplog.text.count("CUPY_CACHE_DIR") == (cache == "unwritable")
+
+
+WITH_REAL_CUPY = """
+from types import SimpleNamespace
+from unittest.mock import create_autospec
+import cupy
+from hpc_fl.compression.backends.cupy_launcher import CupyLauncher
+
+cuda = cupy.cuda
+assert cuda.Stream.from_external and cuda.MemoryPointer.memset_async and cuda.Device.attributes
+cuda.is_available, cuda.runtime.getDevice = lambda: True, lambda: 0
+cuda.Device = lambda: SimpleNamespace(id=0, compute_capability="80")
+cuda.compiler._get_arch_for_options_for_nvrtc = lambda arch=None: ("-arch=sm_80", "cubin")
+cuda.Module = create_autospec(cuda.Module)
+CupyLauncher().launch("fixed_point", "fixed_masks", 1, 256, ())
+open("loaded", "wb").write(*cuda.Module().load.call_args.args)
+"""
+"""Replaces only the calls that need a device."""
+
+
+@pytest.mark.slow
+def test_the_real_cupy_compiles_a_complete_elf_file(need, tmp_path):
+    code, output = jobs.run(["bash", "scripts/install_apart.sh", "cupy-cuda13x", "cuda-pathfinder"])
+    need(code == 0, f"CuPy: {output}")
+    (packages,) = Path(output.splitlines()[-1]).glob("lib/*/site-packages")
+    variables = {"PYTHONPATH": str(packages), "CUPY_CACHE_DIR": str(tmp_path)}
+    code, output = jobs.run([sys.executable, "-c", WITH_REAL_CUPY], tmp_path, **variables)
+    assert code == 0, output
+    (binary,) = {file.read_bytes() for file in (tmp_path / "loaded", next(tmp_path.glob("*.cubin")))}
+    start, size, count = struct.unpack_from("<Q14xHH", binary, 32)  # The program headers come last.
+    assert (binary[:4], start + size * count) == (b"\x7fELF", len(binary))
