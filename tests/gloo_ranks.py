@@ -57,6 +57,8 @@ def gloo_group(store, rank, size):
     group, gloo = dist.ProcessGroup(store, rank, size), dist.ProcessGroup.BackendType.GLOO
     group._set_default_backend(gloo)
     group._register_backend(torch.device("cpu"), gloo, dist.ProcessGroupGloo(store, rank, size, options))
+    if not hasattr(group, "get_group_store"):  # Before 2.9, torch keeps a group's store only in this table.
+        dist.distributed_c10d._world.pg_map[group] = "gloo", store
     return group
 
 

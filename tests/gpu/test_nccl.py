@@ -3,7 +3,9 @@
 import ast
 import inspect
 import logging
+import os
 import re
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,6 +16,7 @@ import standin
 import torch
 import torch.distributed as dist
 from gloo_ranks import in_threads, run_gloo_ranks
+from jobs import wait_until
 from laws import gossip_laws, neighbor_laws
 from laws.gossip_cases import CASES as MIXERS
 from laws.split_models import gradients, make_case, plain_gradients
@@ -260,6 +263,36 @@ def test_survivors_of_a_crash_continue_on_new_communicators():
         assert same(x, 6.0)
 
     assert_no_bulk_copies(on_gpus(3, rank))
+
+
+@pytest.mark.usefixtures("gpus_of_their_own")
+@pytest.mark.parametrize("victim", [1, 2], ids=["its peer", "a rank of another group"])
+def test_a_late_wait_for_an_aborted_sum_raises(victim, monkeypatch):
+    launched, compare = threading.Barrier(3), nccl.ProcessGroupNCCL._compare_with_all
+
+    def stuck_in_pairs(self, *arguments):
+        if self._size == 2:
+            raise RuntimeError("the peer's data never come")
+        compare(self, *arguments)
+
+    def rank(t):
+        t.allreduce(x := torch.ones(N, device="cuda"))
+        request = t.split(t.rank // 2).iallreduce(x)
+        works = list(request.future.result(30)) if t.rank < 2 else []
+        communicators = list(t._nccl._communicators.values())
+        launched.wait(30)
+        if t.rank == victim:
+            t._mesh.abandon()
+        if t.rank == 0:
+            wait_until(works[0].is_completed)
+            assert works[0].wait()
+            with pytest.raises(DeadRanksError):
+                request.wait()
+            assert [one.aborted_in_group for one in communicators] == [True, True]
+
+    monkeypatch.setattr(nccl.ProcessGroupNCCL, "_compare_with_all", stuck_in_pairs)
+    on_gpus(3, rank)
+    assert "TORCH_NCCL_ASYNC_ERROR_HANDLING" not in os.environ
 
 
 def test_a_process_group_with_nccl_is_summed_through_nccl():

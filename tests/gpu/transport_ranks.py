@@ -1,6 +1,5 @@
 """The checks that test_transports.py runs on two MPI ranks."""
 
-import os
 from contextlib import closing
 from importlib.util import find_spec
 from unittest.mock import patch
@@ -56,7 +55,7 @@ def check_only_supported_calls_reach_a_cuda_aware_mpi():
         return activity.d2h.nbytes
 
     x = torch.empty(4, device="cuda")
-    with patch.dict(os.environ, MPICH_GPU_SUPPORT_ENABLED="1"):
+    with patch("hpc_fl.comm.mpi.library.supports_gpus", return_value=True):
         direct, limited = runtime.start(), runtime.start(timeout=100.0)
     with closing(direct), closing(limited):
         assert staged_bytes(direct.allreduce, x) == 0
@@ -64,7 +63,9 @@ def check_only_supported_calls_reach_a_cuda_aware_mpi():
         assert staged_bytes(direct.allreduce, split_in_two(x, "cuda:0", "cuda:1")) == 16
         assert staged_bytes(limited.allreduce, x) == 16
         for codec in (OneBit(), TopK(ratio=0.5)):
-            with patch.dict(os.environ, MPICH_GPU_SUPPORT_ENABLED="1"):  # Its duplicate asks again.
+            with patch(
+                "hpc_fl.comm.mpi.library.supports_gpus", return_value=True
+            ):  # Its duplicate asks again.
                 reducer = reduction(direct, codec)
             with closing(reducer), standin.record() as activity:
                 reducer.allreduce(ones := torch.ones(4096, device="cuda"))

@@ -61,8 +61,12 @@ def chosen_address(interface: str | None) -> str | None:
 
 def suggest_to_nccl(address: str) -> None:
     """Make NCCL use the interface that has `address`, unless the user has chosen one."""
-    names = (name for name, found in interfaces().items() if found == address)
-    os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={next(names, 'lo')}")
+    os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface_of(address)}")
+
+
+def interface_of(address: str) -> str:
+    """Return the name of the interface that has `address`, or else loopback's."""
+    return next((name for name, found in interfaces().items() if found == address), "lo")
 
 
 def resolve(host: str) -> str:

@@ -8,6 +8,7 @@ from typing import Any, Final
 from hpc_fl.comm.torch.group import Group
 from hpc_fl.comm.torch.mailbox import Pending
 from hpc_fl.comm.torch.mesh import first_line
+from hpc_fl.comm.torch.nccl import ABORTED, Nccl
 from hpc_fl.comm.transport import backoff_delays
 from hpc_fl.errors import DeadRanksError, TransportError
 
@@ -24,11 +25,12 @@ class BackendRequest(Pending):
         what: The description of the operation.
         group: The group of the operation.
         peers: The other ranks that take part.
+        nccl: The communicators.
     """
 
-    def __init__(self, what: str, group: Group, peers: Sequence[int]) -> None:
+    def __init__(self, what: str, group: Group, peers: Sequence[int], nccl: Nccl) -> None:
         super().__init__(what, group.mesh.timeout, group.calls)
-        self._group, self._peers = group, peers
+        self._group, self._peers, self._nccl = group, peers, nccl
         self._give_up = inf
 
     def order_stream_after(self, work: Any) -> None:
@@ -62,6 +64,9 @@ class BackendRequest(Pending):
             work.wait()
         except RuntimeError as error:
             raise self._diagnose(error) from None
+        # torch reports aborted work as complete and without an error, although its result is missing.
+        if self._nccl.is_broken:
+            raise self._group.failure(self.what) or DeadRanksError(f"{self.what}: {ABORTED}", ())
 
     def _exited_peer(self) -> TransportError | None:
         errors = (self._group.failure(self.what, peer) for peer in self._peers)

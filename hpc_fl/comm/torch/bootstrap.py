@@ -33,7 +33,7 @@ from hpc_fl.comm.launchers import (
 from hpc_fl.comm.torch import addresses
 from hpc_fl.comm.torch.mesh import first_line
 from hpc_fl.comm.torch.monitor import Channel, Coordinator, Monitor, wait_first_at_exit
-from hpc_fl.comm.torch.process_groups import uses_nccl
+from hpc_fl.comm.torch.process_groups import store_of, uses_nccl
 from hpc_fl.comm.torch.rendezvous import START_WITHIN, Answer, Message, launcher_stores, meet, serve_store
 from hpc_fl.comm.torch.transport import TorchTransport, connect
 from hpc_fl.errors import ConfigError, TransportError
@@ -70,7 +70,7 @@ def over_launch(
 
 def over_group(group: dist.ProcessGroup, timeout: float | None, interface: str | None) -> TorchTransport:
     """Return a new transport over the members of `group`. Each of them must call this."""
-    rank, size, store, nccl = group.rank(), group.size(), group.get_group_store(), uses_nccl(group)
+    rank, size, store, nccl = group.rank(), group.size(), store_of(group), uses_nccl(group)
     if (
         group not in dist.distributed_c10d._world.pg_map
     ):  # Its ranks may be threads, which no monitor can end.

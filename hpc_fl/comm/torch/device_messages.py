@@ -48,7 +48,7 @@ class DeviceMessage:
         return self._start(self._receive_on_gpu(posted, shorter))
 
     def _start(self, steps: Steps) -> Request:
-        request = BackendRequest(self._what, self._group, [self._peer])
+        request = BackendRequest(self._what, self._group, [self._peer], self._nccl)
         advance(steps, request.future)
         return request
 

@@ -35,6 +35,7 @@ class Mesh:
 
     Attributes:
         hosts: The host name of every rank.
+        address: The address on which this rank has listened.
         id: A random name that the ranks share.
         nccl: Whether every rank can use NCCL.
         on_failure: Functions that are called, in any thread, when a peer has gone or a group was revoked.
@@ -73,11 +74,8 @@ class Mesh:
             self.nccl: bool = all(other[2] for other in everyone)
             self.id: str = everyone[0][3]
             one_host = all(other[1] == everyone[0][1] for other in everyone)
-            connections = (
-                {}
-                if size == 1
-                else self._connect(address or _listening_address(interface, one_host=one_host))
-            )
+            self.address = address or _listening_address(interface if size > 1 else None, one_host=one_host)
+            connections = {} if size == 1 else self._connect(self.address)
         except (RuntimeError, OSError) as error:
             raise TransportError(
                 f"rank {rank} of {size} cannot connect to the other ranks: {first_line(error)}. Check that "

@@ -1,8 +1,10 @@
 """The NCCL communicators of a rank. Every call of ProcessGroupNCCL goes through this module."""
 
 import logging
+import os
+import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import cache
 from hashlib import blake2b
@@ -29,6 +31,9 @@ Members: TypeAlias = Sequence[tuple[int, int]]
 FOREVER: Final = timedelta(days=3650)
 CONTROL_BYTES: Final = 256
 """Buffers up to this size are control data. They go through the host, which is faster than negotiating."""
+ABORTED: Final = "NCCL: a rank has died, or the transport was revoked"
+_ERROR_HANDLING: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+_environment: Final = threading.Lock()
 
 
 def nccl_is_usable() -> bool:
@@ -81,6 +86,7 @@ class Nccl:
         self._communicators: dict[tuple[tuple[int, int], ...], Any] = {}
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
         self._notices: set[str] = set()
+        self._aborting = threading.Lock()
         mesh.on_failure.append(self._abort_if_broken)
         mesh.on_close.append(self._close)
 
@@ -148,18 +154,47 @@ class Nccl:
             options._timeout, options.group_name = FOREVER, name  # Its watchdog would end the process.
             rank = [member for member, _ in members].index(self._mesh.rank)
             store = PrefixStore(name, self._mesh.store)
-            self._communicators[members] = backend(store, rank, len(members), options)
-        return self._communicators[members]
+            with _without_error_handling():
+                self._communicators[members] = backend(store, rank, len(members), options)
+        communicator = self._communicators.get(members)
+        if self.is_broken:  # The abort may have come before this communicator.
+            self._abort_if_broken()
+            raise DeadRanksError(ABORTED, ())
+        return communicator
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether the communicators are aborted, or about to be."""
+        return self._mesh.mailbox.is_broken(self.scope)
 
     def _abort_if_broken(self) -> None:
-        if self._mesh.mailbox.is_broken(self.scope):
-            self.order.fail(DeadRanksError("NCCL: a rank has died, or the transport was revoked", ()))
-            for members in list(self._communicators):
-                if (communicator := self._communicators.pop(members, None)) is not None:
-                    communicator.abort()
+        if not self.is_broken:
+            return
+        self.order.fail(DeadRanksError(ABORTED, ()))
+        with self._aborting, ExitStack() as group:
+            taken = [self._communicators.pop(members, None) for members in list(self._communicators)]
+            communicators = [one for one in taken if one is not None]
+            if len(communicators) > 1:  # Outside of one NCCL group, their aborts can wait for each other.
+                communicators[0]._group_start()
+                group.callback(communicators[0]._group_end)
+            for communicator in communicators:
+                communicator.abort()
 
     def _close(self) -> None:
         self.order.fail(TransportError("NCCL: the transport is closed"))
         self.order.join()
         while self._communicators:
-            self._communicators.popitem()[1].shutdown()
+            _, communicator = self._communicators.popitem()
+            (getattr(communicator, "shutdown", None) or communicator._shutdown)()  # the name in torch 2.6
+
+
+@contextmanager
+def _without_error_handling() -> Iterator[None]:
+    """Keep the watchdog of a new communicator from ending the process on an error, as ``abort`` requires."""
+    with _environment:
+        before, os.environ[_ERROR_HANDLING] = os.environ.get(_ERROR_HANDLING), "0"
+        try:
+            yield
+        finally:  # The script's own process groups keep their setting.
+            del os.environ[_ERROR_HANDLING]
+            os.environ.update({} if before is None else {_ERROR_HANDLING: before})

@@ -78,7 +78,8 @@ class Sums:
         if error := group.failure(_WHAT):
             raise error
         group.calls.collectives += 1
-        request = BackendRequest(_WHAT, group, group.others)
+        assert self._nccl is not None
+        request = BackendRequest(_WHAT, group, group.others, self._nccl)
 
         def run() -> None:
             try:

@@ -183,6 +183,10 @@ class TorchTransport(Transport):
         sends, receives = cut(_flat(send), send_counts), cut(_flat(recv, written=True), recv_counts)
         self._group.exchange("alltoall", sends, receives).wait()
 
+    def rendezvous(self) -> tuple[Store, str]:
+        """Return a store that all ranks of the job share, and the address on which this rank is reached."""
+        return self._mesh.store, self._mesh.address
+
     def enqueue(self, kind: Literal["alltoall", "allgather"], send: Tensor, recv: Tensor) -> Request:
         """Run NCCL's own collective on tensors of one GPU, with equal sizes on all ranks (collective).
 
@@ -202,7 +206,7 @@ class TorchTransport(Transport):
             nccl.notice_staging(SHARED_GPU)
             getattr(self, kind)(send, recv)
             return RequestGroup([])
-        request = BackendRequest(kind, group, group.others)
+        request = BackendRequest(kind, group, group.others, nccl)
         request.order_stream_after(work)
         return request
 
