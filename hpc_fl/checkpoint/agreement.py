@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
 from hpc_fl.comm.gate.failures import for_others
 from hpc_fl.comm.transport import Transport
-from hpc_fl.errors import CheckpointError
+from hpc_fl.errors import CheckpointError, DeadRanksError
 
 T = TypeVar("T")
 NO_SPACE: Final = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
@@ -26,7 +26,7 @@ def on_root(transport: Transport, action: Callable[[], T]) -> T:
     other ranks learn only the class of the error.
     """
     reply, error = _attempt(transport, action) if transport.rank == 0 else (None, None)
-    outcome = json.loads(broadcast_bytes(transport, reply))
+    outcome = json.loads(_share(lambda: broadcast_bytes(transport, reply), error))
     _raise_any([outcome], transport.rank, error)
     value: T = outcome["value"]
     return value
@@ -41,7 +41,7 @@ def on_every(transport: Transport, action: Callable[[], T], turn: Turn = nullcon
     """
     with turn():
         reply, error = _attempt(transport, action)
-    outcomes = [json.loads(data) for data in allgather_bytes(transport, reply)]
+    outcomes = [json.loads(data) for data in _share(lambda: allgather_bytes(transport, reply), error)]
     _raise_any(outcomes, transport.rank, error)
     return [outcome["value"] for outcome in outcomes]
 
@@ -65,6 +65,16 @@ def _attempt(transport: Transport, action: Callable[[], object]) -> tuple[bytes,
         summary = ": ".join([type(error).__name__, *(one for one in NO_SPACE if one in str(error))])
         text = for_others(transport, _describe(error), summary)
         return json.dumps({"value": None, "error": text}).encode(), error
+
+
+def _share(collective: Callable[[], T], own: Exception | None) -> T:
+    """Call ``collective``. A faster rank may learn this rank's error and leave, which must not hide it."""
+    try:
+        return collective()
+    except DeadRanksError:
+        if own is None:
+            raise
+    raise CheckpointError(_describe(own)) from own
 
 
 def _describe(error: Exception) -> str:

@@ -13,6 +13,7 @@ import os
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 from zlib import crc32
@@ -28,6 +29,8 @@ from hpc_fl.comm.gate.kinds.control import CHECKPOINTS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import CheckpointError
 
+FOLDER_RANKS: Final = "ranks of the folder"
+"""The key, in a checkpoint's metadata, of the ranks whose parties it holds."""
 _MARK: Final = ".folder-mark"
 
 
@@ -101,6 +104,7 @@ class SeparateStores:
         self, snapshot: Snapshot, transport: Transport, *, best: bool = False, turn: Turn = nullcontext
     ) -> Path:
         """See :meth:`CheckpointStore.write`. A round that one folder lacks is not used by :meth:`read`."""
+        snapshot = replace(snapshot, meta=snapshot.meta | {FOLDER_RANKS: self.neighbours(transport)})
         written: list[Path] = []  # The path is not sent.
         on_every(
             declare(transport, CHECKPOINTS),
@@ -126,7 +130,10 @@ class SeparateStores:
             if not problem:
                 return snapshot
             problems.append(problem)
-        raise CheckpointError(f"no round has an intact checkpoint at all sites: {'; '.join(problems)}")
+        raise CheckpointError(
+            f"no round has an intact checkpoint at all sites: {'; '.join(problems)}. "
+            "Resume on the hosts that hold the parties' state, or copy their run folders to the new hosts."
+        )
 
     def model_file(self, round: int) -> Path | None:
         """See :meth:`CheckpointStore.model_file`."""

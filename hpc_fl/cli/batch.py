@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
+from time import strftime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from hpc_fl.cli.app import Settings, app, load, newest_run, with_elastic
 from hpc_fl.cli.help import examples
+from hpc_fl.cli.layout import reject
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -26,6 +28,7 @@ OPTION = "Any other sbatch option, such as mem=64G or exclusive. Repeatable."
 ELASTIC = "Continue on the other nodes, from memory, when a rank or a node is lost."
 SPARES = "With --elastic: this many of the job's ranks wait as spares, on its last nodes."
 DRY_RUN = "Print the batch script without writing or submitting it."
+DOCTOR = "Run hpc-fl doctor --cluster on the nodes instead of training."
 RUNS = Path("runs")
 
 Target = Annotated[
@@ -39,6 +42,7 @@ Target = Annotated[
         "submit configs/digits.yaml -N 2 --ntasks-per-node 4 -t 2:00:00",
         "submit configs/digits.yaml --array 'seed=0..4'",
         "submit configs/digits.yaml -N 5 --elastic --spares 1",
+        "submit --doctor -N 2 --ntasks-per-node 4 --gpus-per-node 4",
     )
 )
 def submit(
@@ -60,6 +64,7 @@ def submit(
     elastic: Annotated[bool, typer.Option("--elastic", help=ELASTIC)] = False,
     spares: Annotated[int, typer.Option(min=0, show_default=False, help=SPARES)] = 0,
     dry_run: Annotated[bool, typer.Option("--dry-run", help=DRY_RUN)] = False,
+    doctor: Annotated[bool, typer.Option("--doctor", help=DOCTOR)] = False,
 ) -> None:
     """Submit a training run or a sweep as a Slurm job.
 
@@ -78,19 +83,20 @@ def submit(
     }  # fmt: skip
     request, site = resolve_request(read_cluster_defaults(), [*map(_option, option or []), *given.items()])
     sweep = SINGLE_RUN if array is None else read_sweep(array)
-    run_dir = newest_run(settings or []) if resume and run_dir is None else run_dir
-    words = with_elastic(settings or []) if elastic else settings or []
-    runs = _configurations(sweep, words, run_dir if resume else None)
-    submission, script = batch.prepare(
-        runs,
-        request,
-        site,
-        run_dir=run_dir,
-        resume=resume,
-        at_once=sweep.at_once,
-        dry_run=dry_run,
-        spares=spares,
-    )
+    if doctor:
+        of_training = {"--array": array, "--resume": resume, "--elastic": elastic, "--spares": spares or None}
+        reject(of_training | dict.fromkeys(settings or (), True), "--doctor trains nothing; remove this")
+        runs: dict[str, Config] = {}
+        folder = run_dir or RUNS / strftime("doctor-%Y%m%d-%H%M%S")
+        submission, script = batch.prepare_doctor(request, site, folder, dry_run=dry_run)
+    else:
+        run_dir = newest_run(settings or []) if resume and run_dir is None else run_dir
+        words = with_elastic(settings or []) if elastic else settings or []
+        runs = _configurations(sweep, words, run_dir if resume else None)
+        submission, script = batch.prepare(
+            runs, request, site,
+            run_dir=run_dir, resume=resume, at_once=sweep.at_once, dry_run=dry_run, spares=spares,
+        )  # fmt: skip
     if dry_run:
         typer.echo(script, nl=False)
         batch.warn_if_unschedulable(script)

@@ -34,6 +34,8 @@ _REPORT_WITHIN: Final = 30.0
 
 The wait needs a limit, because the ssh or srun of a host that has died may never exit.
 """
+_REPLACED: Final = 128 + signal.SIGHUP
+"""The exit code that is reported for an unreachable worker whose place a spare can take."""
 _say: Final = partial(print_and_log, __name__, logging.WARNING)
 
 
@@ -62,6 +64,11 @@ class StoreJob:
     variables: Mapping[str, str] = field(default_factory=dict)
     ssh: Sequence[str] = ()
     ticket: Path | None = None
+
+    @property
+    def spares(self) -> int:
+        """The number of spares."""
+        return len(self.places) - self.ranks
 
     def is_ended_by(self, signals: Sequence[signal.Signals]) -> bool:
         """Return whether these signals end the job at once, instead of after a checkpoint."""
@@ -127,7 +134,7 @@ def run_job(job: StoreJob) -> int:
         if signals:
             return 128 + signals[0]
         with (
-            Coordinator(address, ranks=job.ranks, rules=job.rules, say=say) as coordinator,
+            Coordinator(address, ranks=job.ranks, rules=job.rules, say=say, spares=job.spares) as coordinator,
             Supervisor(job.program, job.ssh, labelled=job.script) as workers,
         ):
             if job.ticket is not None:
@@ -161,6 +168,7 @@ class _Watch:
         signals: Sequence[signal.Signals],
     ) -> None:
         self._job, self._coordinator, self._workers, self._signals = job, coordinator, workers, signals
+        self._began, self._unreachable = time.monotonic(), 0
 
     def run(self) -> int:
         """Report exits and signals to the coordinator until the job is over, and return its exit code."""
@@ -176,6 +184,8 @@ class _Watch:
                 unreported.update(self._exits())
                 while unreported:
                     coordinator.exited(*unreported.popitem())
+                if not coordinator.contacted and self._start_has_failed():
+                    return EXIT_FAILURE
             time.sleep(_POLL_SECONDS)
         return interrupted
 
@@ -183,20 +193,34 @@ class _Watch:
         """Yield the slot and code of each worker that has ended, and explain a failure of ssh."""
         for slot, code in self._workers.exits():
             host = self._job.places[slot].host
-            if unreachable := code == SSH_FAILED and host.via == "ssh":
-                _say(f"worker{slot}: ssh to {host.name} has failed; check that it works without a password")
-            yield slot, EXIT_FAILURE if unreachable else code
+            if code != SSH_FAILED or host.via != "ssh":
+                yield slot, code
+                continue
+            advice = "check that the host is up, and that ssh logs in there without a prompt"
+            _say(f"worker{slot}: ssh to {host.name} has failed; {advice}")
+            self._unreachable += 1
+            yield slot, _REPLACED if self._unreachable <= self._job.spares else EXIT_FAILURE
+
+    def _start_has_failed(self) -> bool:
+        """Return whether it is too late for a first worker to reach the coordinator, and if so say why."""
+        limit = self._job.rules.round_timeout
+        if is_late := time.monotonic() - self._began > limit:
+            _say(
+                f"no worker has started within elastic.round_timeout={limit:g} s. Check that the hosts can "
+                "read the installation and the data, or raise that limit."
+            )
+        return is_late
 
     def _end_of_plain_script(self, exits: Mapping[int, int]) -> int | None:
         """Return the exit code of a program that has not used the coordinator, if it has failed or ended."""
         for slot, code in exits.items():
-            if code > 0:
+            if 0 < code != _REPLACED:
                 _say(f"worker{slot} exited with code {code} before the run began")
                 self._workers.end(signal.SIGTERM, _TERMINATE_WITHIN)
                 return code
         if self._workers.running:
             return None
-        return next((128 - code for code in exits.values() if code), EXIT_OK)
+        return next((128 - code for code in exits.values() if code < 0), EXIT_OK)
 
     def _interrupted(self) -> int | None:
         """Act on the signals so far. Return an exit code if they end the job at once."""
@@ -222,6 +246,8 @@ class _Watch:
 
     def _patience(self, slot: int, code: int) -> float:
         """Return the seconds for which a worker may continue after the run has ended with ``code``."""
+        if self._signals and not self._coordinator.has_committed:  # Its start-up may hang.
+            return _TERMINATE_WITHIN
         if slot in self._coordinator.present:
             return math.inf if self._job.script else self._job.rules.round_timeout
         failed = self._coordinator.contacted and code in (EXIT_FAILURE, EXIT_CONFIG)

@@ -7,18 +7,34 @@ import typer
 
 from hpc_fl.cli.app import Folder, Settings, app, load
 from hpc_fl.cli.help import examples
+from hpc_fl.cli.layout import reject
 from hpc_fl.core.telemetry.units import terminal
 from hpc_fl.errors import EXIT_FAILURE, ModelError, listed
 
+CLUSTER = "Test the kernels, exchanges and links of all ranks. Start it with mpirun, srun or torchrun."
+REPORT = "With --cluster: the report's file (default: doctor.json)."
+TIMEOUT = "With --cluster: the seconds after which a check counts as hung (default: 60)."
 REQUIRE = "A condition for every row: 'accuracy>=0.9'; also loss, rounds_done, bytes, seconds. Repeatable."
 BASELINE = "A run or sweep. No row's accuracy may be more than --tolerance below its accuracy."
 RANKS = "The number of ranks of the run, among which the parties are divided; default: the fewest possible."
 BY = "Also split rows by comm.threads or training.executor, which may be auto-selected. Repeatable."
 
 
-@app.command(epilog=examples("doctor"))
-def doctor() -> None:
-    """Check the installation, and say how to fix what is missing."""
+@app.command(epilog=examples("doctor", "run -n 4 hpc-fl doctor --cluster", "submit --doctor -N 2"))
+def doctor(
+    cluster: Annotated[bool, typer.Option("--cluster", help=CLUSTER)] = False,
+    json_file: Annotated[Path | None, typer.Option("--json", help=REPORT)] = None,
+    timeout: Annotated[float | None, typer.Option(min=1, help=TIMEOUT)] = None,
+) -> None:
+    """Check the installation, and say how to fix what is missing.
+
+    With --cluster, exits with 1 if a check fails.
+    """
+    if cluster:
+        from hpc_fl.cluster.checks.run import check_cluster
+
+        raise typer.Exit(check_cluster(json_file or Path("doctor.json"), timeout or 60.0))
+    reject({"--json": json_file, "--timeout": timeout}, "needs --cluster; add that, or remove this option")
     from hpc_fl.cluster.doctor import print_doctor
 
     print_doctor()

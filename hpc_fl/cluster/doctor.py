@@ -17,6 +17,7 @@ from hpc_fl.comm.launch.mpirun import (
     open_mpi_major,
     ulfm_obstacle,
 )
+from hpc_fl.comm.mpi.library import hidden_mpi_warning
 from hpc_fl.comm.runtime import launched
 from hpc_fl.core.telemetry.units import terminal
 from hpc_fl.core.versions import version_of
@@ -69,8 +70,9 @@ def _mpi() -> Iterator[Finding]:
     ulfm = MPI.ERR_PROC_FAILED != MPI.UNDEFINED and vendor == "Open MPI" and version[0] >= 5
     obstacle = ulfm_obstacle(version[0] if vendor == "Open MPI" else None)
     used = "yes; hpc-fl train -n uses it" if obstacle is None else f"yes; not with -n here: {obstacle}"
-    cuda = mpi_takes_device_memory()
-    yield Finding("MPI", f"{vendor} {'.'.join(map(str, version))}, standard {standard}")
+    if cuda := mpi_takes_device_memory():
+        used = "yes; only with --elastic, because it turns off the CUDA-aware collectives"
+    yield Finding("MPI", f"{vendor} {'.'.join(map(str, version))}, standard {standard}", hidden_mpi_warning())
     yield Finding("MPI threads", levels[MPI.Query_thread()])
     yield Finding("ULFM", used if ulfm else "no", "" if ulfm else "install Open MPI 5 to detect failed ranks")
     yield Finding("CUDA-aware MPI", "yes" if cuda else "no: GPU tensors are staged in pinned host memory")
@@ -148,7 +150,7 @@ def _gpu_kernels() -> Iterator[Finding]:
     import torch
 
     from hpc_fl.compression import OneBit, TopK
-    from hpc_fl.compression.backends.cupy_launcher import INSTALL
+    from hpc_fl.compression.backends.cupy_launcher import INSTALL, why_no_cupy
 
     topic, x = "GPU kernels", torch.arange(1000.0).sin()
     for index, codec in product(range(torch.cuda.device_count()), (TopK(ratio=0.1), OneBit())):
@@ -163,10 +165,11 @@ def _gpu_kernels() -> Iterator[Finding]:
             return
         if not matches:
             yield Finding(
-                topic, f"{case} differs from the CPU", "run scripts/gpu_check.sh and report its output"
+                topic, f"{case} differs from the CPU", "run hpc-fl doctor --cluster and report its file"
             )
             return
-    yield Finding(topic, "top-k and 1-bit match the CPU on every GPU")
+    slow = ", but as slower torch operations" if why_no_cupy() else ""
+    yield Finding(topic, f"top-k and 1-bit match the CPU on every GPU{slow}", why_no_cupy())
 
 
 def _nvidia_smi() -> str:

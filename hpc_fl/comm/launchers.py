@@ -38,12 +38,14 @@ _CONNECTION_PREFIXES: Final = (
 
 
 class _Process:
-    """The state that this process has inherited from its ancestors."""
+    """The state that this process has from its ancestors and its launcher."""
 
     of_rank = False
     """Whether it is a subprocess of a rank."""
     forked_group: object = None
     """The default process group of the process from which it was forked."""
+    device_rank: int | None = None
+    """The number that selects its GPU, if the elastic run that it has joined has given it one."""
 
 
 def _default_group() -> Any:
@@ -111,9 +113,16 @@ def device_rank(local_rank: int) -> int:
 
     They differ if a run uses only some ranks of the job, or an elastic run has lost some.
     """
+    if _Process.device_rank is not None:
+        return _Process.device_rank
     launch, given = launched(), os.environ.get("LOCAL_RANK", "")
     is_set = TICKET_VARIABLE in os.environ or (launch is not None and launch.needs_torch)
     return int(given) if is_set and given.isdecimal() else local_rank
+
+
+def assign_device_rank(number: int | None) -> None:
+    """Make :func:`device_rank` return ``number``, or with None follow the launcher again."""
+    _Process.device_rank = number
 
 
 def _mpi_launch() -> tuple[Launch | None, str]:

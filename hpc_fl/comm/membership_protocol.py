@@ -157,6 +157,8 @@ class Status:
         known: The highest id in the roster that it has read.
         unheard: The workers of that roster that have not answered its pings lately.
         problem: Why it could not connect to its last generation, or "".
+        saved: The round of the newest checkpoint that it can resume from, or 0.
+        handing_over: Whether it wants to leave, and stays only until a spare has entered.
     """
 
     beat: int = 0
@@ -167,6 +169,8 @@ class Status:
     known: int = -1
     unheard: list[int] = field(default_factory=list)
     problem: str = ""
+    saved: int = 0
+    handing_over: bool = False
 
 
 @dataclass(frozen=True)
@@ -181,6 +185,7 @@ class Announcement:
         joining: Whether newcomers wait, so that it should end at its next commit.
         stop: The reason to write a checkpoint and stop at the next commit, or None.
         roster: All admitted workers, including spares.
+        spares: The number of other workers that wait, and could enter.
     """
 
     generation: int = 0
@@ -190,6 +195,7 @@ class Announcement:
     joining: bool = False
     stop: str | None = None
     roster: list[Contact] = field(default_factory=list)
+    spares: int = 0
 
     def encode(self) -> str:
         """Return the announcement as JSON."""

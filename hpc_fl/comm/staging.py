@@ -4,15 +4,14 @@ The built-in transports mark their methods with :func:`stages_device_buffers`, s
 however they were constructed. :func:`with_staging` gives a user's own transport the same ability.
 """
 
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from ctypes import CDLL
 from dataclasses import dataclass
 from functools import wraps
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from hpc_fl.comm.buffers import DeviceBufferError, elements, is_device_buffer
+from hpc_fl.comm.mpi import library
 from hpc_fl.comm.transport import (
     Addressed,
     Buffer,
@@ -33,15 +32,7 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 def mpi_takes_device_memory() -> bool:
     """Whether MPI takes pointers to CUDA memory; Open MPI's documentation excepts nonblocking collectives."""
-    components = os.environ.get("OMPI_MCA_coll", "")  # noqa: SIM112 - Open MPI's spelling
-    if components.startswith("^") and "cuda" in components:
-        return False  # Open MPI then reduces device memory with host code
-    if os.environ.get("MPICH_GPU_SUPPORT_ENABLED") == "1" or os.environ.get("MV2_USE_CUDA") == "1":
-        return True
-    from mpi4py import MPI
-
-    query = getattr(CDLL(MPI.__file__), "MPIX_Query_cuda_support", None)
-    return query is not None and bool(query())
+    return library.supports_gpus()
 
 
 def uses_nccl(transport: Transport) -> bool:

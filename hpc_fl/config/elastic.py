@@ -22,6 +22,7 @@ class Elastic(Section):
         min_ranks: The fewest ranks with which training continues.
         replicas: The number of other ranks that keep a copy of each party's state.
         residuals: Whether a lost rank's error-feedback residuals are dropped, or replicated in every round.
+            Under a lossy codec, this includes the parties' optimiser state and unsent changes.
     """
 
     enabled: bool = False

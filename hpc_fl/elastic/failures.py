@@ -1,15 +1,17 @@
 """The decision that the workers of a new generation take on the errors that ended the one before.
 
 An error on one worker looks like a fault to the others, so all regroup first. They then share what happened,
-and take the same decision.
+and take the same decision. A worker whose host may be at fault drops out. If the same class of error then
+recurs before the round has ended, the cause has moved with the work, and the run ends.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn
 
 from hpc_fl.checkpoint.agreement import NO_SPACE
@@ -20,7 +22,18 @@ from hpc_fl.comm.guard import exit_code_of, report_error
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.elastic.membership.base import Generation, Membership, RunEndedError
-from hpc_fl.errors import EXIT_CONFIG, EXIT_RESUME, ConfigError, DeadRanksError, listed
+from hpc_fl.errors import (
+    EXIT_CONFIG,
+    EXIT_FAILURE,
+    EXIT_RESUME,
+    CheckpointError,
+    ConfigError,
+    DataError,
+    DeadRanksError,
+    HpcFlError,
+    escape_controls,
+    listed,
+)
 
 _RETRY_SECONDS: Final = 0.5
 
@@ -34,6 +47,9 @@ class _Report(NamedTuple):
         full_for: For how many seconds its disk has been full, or -1 if it is not.
         tried: Whether it has ever committed.
         text: Its error, unless that must stay at its site.
+        kind: The class of its error, if its host may have caused that, or "".
+        recurring: The classes of the errors to which workers have been lost in this round.
+        spares: The number of spares that it knows of.
     """
 
     generation: int
@@ -41,6 +57,9 @@ class _Report(NamedTuple):
     full_for: float
     tried: bool
     text: str
+    kind: str
+    recurring: list[str]
+    spares: int
 
 
 @dataclass
@@ -50,10 +69,16 @@ class Failures:
     Attributes:
         membership: The worker's membership.
         tried: Whether the worker has ever committed.
+        just_lost: The number of workers that the last regrouping has lost.
+        may_lose_all: Whether half of the workers were just lost, or some for the second time in a round.
     """
 
     membership: Membership
     tried: bool = False
+    just_lost: int = 0
+    may_lose_all: bool = False
+    _losses: int = 0
+    _recurring: set[str] = field(default_factory=set)
     _generation: int = 0
     _error: Exception | None = None
     _full_since: float | None = None
@@ -62,25 +87,31 @@ class Failures:
         """Note the exception that has ended a generation here. Call this before leaving the generation."""
         is_fault = any(isinstance(cause, DeadRanksError) for cause in _causes(error))
         # Whatever fails while the group falls apart will fail again, if it is a fault of its own.
-        is_fault = is_fault or (self.membership.broken and not isinstance(error, ConfigError))
+        is_fault = is_fault or (
+            self.membership.broken and not isinstance(error, ConfigError | CheckpointError)
+        )
         if self._error is None and not is_fault:
             self._error = error
         self._generation = generation
 
-    def forget_unless_same(self, before: Generation | None, now: Generation) -> None:
-        """Forget the error if a fault may have caused it: a worker is gone, or this one was away."""
-        if before is None or before.number + 1 != now.number or not set(before.workers) <= set(now.workers):
+    def regrouped(self, before: Generation | None, now: Generation) -> None:
+        """Count the lost workers. Forget the error if a fault may have caused it, or this worker was away."""
+        gone = 0 if before is None else len(set(before.workers).difference(now.workers))
+        if before is None or before.number + 1 != now.number or gone:
             self._error = None
+        self.just_lost = gone
+        self._losses += gone > 0
+        self.may_lose_all = gone > 0 and (self._losses > 1 or gone >= len(now.workers))
 
     def progressed(self) -> None:
         """Note that a new round has been committed."""
-        self._full_since = None
+        self._full_since, self._losses, self._recurring = None, 0, set()
 
     def settle(self, transport: Transport, generation: Generation) -> None:
         """Return if the generation may train. Every worker of it must call this first.
 
         Raises:
-            DeadRanksError: If newcomers have left, so that the others must regroup.
+            DeadRanksError: If workers have left, so that the others must regroup.
             RunEndedError: If the disk has stayed full.
             SystemExit: If a worker had an error, which has been printed. A single worker raises the error.
         """
@@ -101,17 +132,48 @@ class Failures:
             names = listed(generation.workers[rank] for rank in newcomers)
             why = reports[min({*failed} & {*newcomers} or failed)].text or "the run could not start with it"
             _send_away(transport, newcomers, f"{names} was refused: {why}", error)
+        if suspects := self._suspects(reports):
+            self._recurring |= {reports[rank].kind for rank in suspects}
+            self._drop(transport, generation, suspects, error)
         self._end(transport, error, failed, reports[failed[0]].code)
+
+    def _suspects(self, reports: list[_Report]) -> list[int]:
+        """Return the ranks without which the others should try again, if there are any."""
+        suspects = [rank for rank, one in enumerate(reports) if one.kind and one.tried]
+        recurring = {kind for one in reports for kind in one.recurring}
+        if any(one.kind in recurring or one.code == EXIT_CONFIG for one in reports):
+            return []
+        veterans, spares = sum(one.tried for one in reports), min(one.spares for one in reports)
+        entering = spares + len(reports) - veterans
+        return suspects if self.membership.can_continue(veterans - len(suspects), veterans, entering) else []
+
+    def _drop(
+        self, transport: Transport, generation: Generation, ranks: list[int], error: Exception | None
+    ) -> NoReturn:
+        if error is not None and transport.rank in ranks:
+            text = f"{generation.workers[transport.rank]} drops out after a {type(error).__name__}"
+            if gate_of(transport) is None:
+                text += f" ({escape_controls(' '.join(str(error).split()))})"
+            else:
+                report_error(transport, error)
+            print_and_log(__name__, logging.WARNING, f"{text}; the others repeat its work")
+        _part_from(transport, ranks, lambda: self.membership.drop_out(EXIT_FAILURE))
 
     def _report(self, transport: Transport) -> _Report:
         error, full_for = self._error, -1.0
+        known = sorted(self._recurring), self.membership.spares
         if error is None:
-            return _Report(self._generation, 0, full_for, self.tried, "")
+            return _Report(self._generation, 0, full_for, self.tried, "", "", *known)
         if any(text in str(cause) for cause in _causes(error) for text in NO_SPACE):
             full_for = 0.0 if self._full_since is None else time.monotonic() - self._full_since
             self._full_since = self._full_since or time.monotonic()
         text = str(error).partition("\n")[0] if gate_of(transport) is None else ""
-        return _Report(self._generation, exit_code_of(error), full_for, self.tried, text)
+        # An error that hpc_fl raises on purpose, or on another rank's behalf, has no foreign cause.
+        is_local = any(
+            isinstance(one, DataError) or not isinstance(one, HpcFlError) for one in _causes(error)
+        )
+        kind = type(error).__name__ if is_local else ""
+        return _Report(self._generation, exit_code_of(error), full_for, self.tried, text, kind, *known)
 
     def _wait_for_space(self, transport: Transport, full_for: float) -> None:
         wait = self.membership.rules.wait
@@ -144,11 +206,18 @@ def _send_away(transport: Transport, newcomers: list[int], text: str, error: Exc
         print_and_log(__name__, logging.ERROR if transport.rank else logging.WARNING, text)
     if transport.rank in newcomers and error is not None and gate_of(transport) is not None:
         report_error(transport, error)
-    transport.barrier()
-    if transport.rank in newcomers:
-        raise SystemExit(EXIT_CONFIG) from error
-    transport.barrier()  # This fails once the newcomers have exited.
-    raise DeadRanksError(text, newcomers)
+    _part_from(transport, newcomers, lambda: sys.exit(EXIT_CONFIG))
+
+
+def _part_from(transport: Transport, ranks: list[int], leave: Callable[[], NoReturn]) -> NoReturn:
+    """Let ``ranks`` call ``leave``, and raise DeadRanksError on the others (collective)."""
+    try:
+        transport.barrier()
+    finally:  # The exit of a faster rank can fail the barrier.
+        if transport.rank in ranks:
+            leave()
+    transport.barrier()  # This fails once the ranks have exited.
+    raise DeadRanksError("workers have left the run", ranks)
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

@@ -85,8 +85,8 @@ class Attempt:
         membership, last = self.membership, max((one.round for one in self.replicas.held), default=None)
         leaves = membership.leaving() is not None
         flags = membership.joining, membership.stop is not None, membership.store_lost, leaves
-        table = self.replicas.commit(self.transport, snapshot, droppable, flags)
-        joining, stop, store_lost, leaving = table.T
+        table = self.replicas.commit(self.transport, snapshot, droppable, (*flags, membership.spares))
+        joining, stop, store_lost, leaving, spares = table.T
         advanced = last is not None and last != snapshot.round
         membership.committed(advanced=advanced)
         self.failures.tried = True
@@ -97,9 +97,12 @@ class Attempt:
             return Verdict(stop=STORE_LOST)
         if stop.any():
             return Verdict(stop=membership.stop or "a signal to the launcher")
-        staying = int((leaving == 0).sum())
-        if leaving.any() and (2 * staying < len(leaving) or staying < membership.rules.min_ranks):
-            return Verdict(stop=membership.leaving() or "a signal to other workers")
+        staying, waiting, membership.handing_over = int((leaving == 0).sum()), int(spares.min()), False
+        if leaving.any() and not membership.can_continue(staying, len(table), waiting):
+            entering = min(waiting, len(table) - staying)
+            if not membership.can_continue(staying + entering, len(table) + entering):
+                return Verdict(stop=membership.leaving() or "a signal to other workers")
+            membership.handing_over = leaves  # Spares count for the quorum only once they have committed.
         return Verdict(newcomers=bool(joining.any() or leaving.any()), save=bool(leaving.any()))
 
 
@@ -155,7 +158,7 @@ def run_elastic(
                 return results[0]
             raise
         _report_losses(membership, before, generation)
-        failures.forget_unless_same(before, generation)
+        failures.regrouped(before, generation)
         before, results, cleanup = generation, [], ExitStack()
         try:
             transport = wrap(generation.transport)

@@ -1,4 +1,4 @@
-"""Files in which workers without a group leave their last commit, for a later ``--resume``.
+"""Commits on disk, for a later ``--resume``: in the hosts' checkpoints, and in the workers' rescue files.
 
 ::
 
@@ -23,11 +23,16 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from hpc_fl.checkpoint.files import write_tensors
+from hpc_fl.checkpoint import layout
+from hpc_fl.checkpoint.files import DamagedError, write_tensors
 from hpc_fl.checkpoint.migrations import COMMIT_FORMATS, FORMAT
-from hpc_fl.elastic.commit import Commit
+from hpc_fl.checkpoint.separate import FOLDER_RANKS
+from hpc_fl.checkpoint.store import read_folder, read_manifest
+from hpc_fl.elastic.commit import Commit, Part
 
 RESCUE: Final = "rescue"
+COMMIT: Final = "commit"
+"""The key, in a checkpoint's metadata, of the id, the workers and the contents of its commit."""
 _DESCRIPTION: Final = "description"
 
 
@@ -70,6 +75,24 @@ def read_rescues(run: Path, after_round: int, warn: Callable[[str], None]) -> li
     for commit in commits:
         commit.order = 0, 0, commit.round  # Generations are numbered from 1 again after each resume.
     return [commit for commit in commits if commit.round > after_round]
+
+
+def read_checkpoint(root: Path, round_: int, warn: Callable[[str], None]) -> list[Commit]:
+    """Return the part of a commit that one host's checkpoint holds, if it is intact and names its commit."""
+    folder = root / layout.folder_name(round_)
+    try:
+        manifest = read_manifest(folder)
+        if not {COMMIT, FOLDER_RANKS} <= manifest.meta.keys() or manifest.run_format not in COMMIT_FORMATS:
+            return []
+        snapshot = read_folder(folder, list(manifest.parties))
+    except (DamagedError, OSError) as error:
+        warn(f"warning: {folder} cannot be read and is skipped ({error})")
+        return []
+    (id_, workers, contents), ranks = snapshot.meta[COMMIT], snapshot.meta[FOLDER_RANKS]
+    states = snapshot.parties.items()
+    tensors = {f"{party}/{name}": one for party, state in states for name, one in state.items()}
+    parts = {rank: Part(tensors if rank == ranks[0] else {}, contents[rank], original=True) for rank in ranks}
+    return [Commit(id_, (0, 0, round_), workers, snapshot.meta, snapshot.tensors, parts, contents)]
 
 
 def remove_rescues(run: Path) -> None:

@@ -26,7 +26,7 @@ from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.privacy import PrivacyCallback
 from hpc_fl.engine.checkpoints import RoundCheckpoints
 from hpc_fl.engine.metrics import make_records
-from hpc_fl.engine.notices import gather_causes, round_notices
+from hpc_fl.engine.notices import ReplicationWatch, gather_causes, round_notices
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rounds.monitor import make_monitor
 from hpc_fl.exchange import ExchangeResult
@@ -118,7 +118,7 @@ class Federation:
         self._checkpoints = RoundCheckpoints(
             site, self.checkpointer, self.callbacks, self.records, recorder, monitor
         )
-        self._elapsed = 0.0
+        self._elapsed, self._replication = 0.0, ReplicationWatch()
 
     @property
     def params(self) -> Tensor:
@@ -226,7 +226,7 @@ class Federation:
         record |= self.callbacks.metrics()
         if (reached := self.callbacks.stop_reason()) is not None:
             record["reached"] = reached
-        for notice in round_notices(self.round, cohort, mixed, causes):
+        for notice in (*round_notices(self.round, cohort, mixed, causes), *self._replication.notices(record)):
             self._recorder.emit(notice)
         self._recorder.emit(RoundFinished(self.round, self.last, record))
 

@@ -184,8 +184,8 @@ class SlurmCluster:
         text += "PartitionName=urgent Nodes=ALL PriorityTier=9 PreemptMode=off\n"
         for name in self._names():
             (self._folder / f"tmp-{name}").mkdir()
-        for number in (0, 1):
-            (self._folder / f"gpu{number}").touch()
+        for number, device in enumerate(("null", "zero")):  # Slurm hands out only files that are devices.
+            (self._folder / f"gpu{number}").symlink_to(Path(os.devnull).with_name(device))
         (self._folder / "gres.conf").write_text(f"Name=gpu File={self._folder}/gpu[0-1]\n")
         (self._folder / "slurm.conf").write_text(text)
         (self._folder / "state").mkdir()

@@ -192,3 +192,103 @@ def test_workers_start_on_the_hosts_of_the_virtual_cluster(need, tmp_path):
     assert done.returncode == 0, done.stdout + done.stderr
     members = [record["members"] for record in read_jsonl(tmp_path / "run" / "metrics.jsonl")]
     assert members == [[f"worker0@{second}", f"worker1@{third}"]] * 3
+
+
+def fake_ssh(desk, script):
+    """Return the variables of an ssh that runs ``script`` with the host in $1 and the command in $2."""
+    (desk.folder / "ssh.sh").write_text(script)
+    return {"HPC_FL_SSH": f"sh {desk.folder / 'ssh.sh'}"}
+
+
+def test_many_slots_stay_within_sshds_limit_and_a_dropped_login_is_repeated(desk):
+    script = """mkdir once 2>/dev/null && exit 255
+    for n in 0 1 2 3 4 5 6 7 8 9; do mkdir $n 2>/dev/null && sleep 0.3 && rmdir $n && exec sh -c "$2"; done
+    touch dropped"""
+    launcher = desk.start("run", "--elastic", "-H", "127.0.0.2:20", "echo", "here", **fake_ssh(desk, script))
+    code, output = jobs.finish(launcher)
+    assert (code, output.count("here"), (desk.folder / "dropped").exists()) == (0, 20, False), output
+
+
+def test_a_spare_replaces_a_host_that_is_down_at_the_start(desk):
+    ssh = fake_ssh(desk, '[ "$1" = 127.0.0.2 ] && exit 255; exec sh -c "$2"')
+    hosts = "--elastic", "-H", "127.0.0.2,127.0.0.3", "--spares", "1"
+    code, output = jobs.finish(desk.start("train", *SETTINGS, "rounds=1", "--run-dir", "run", *hosts, **ssh))
+    assert code == 0, output
+    assert desk.records()[0]["members"][0].startswith("worker1@")
+
+
+@pytest.mark.parametrize("signalled", [False, True])
+def test_a_start_that_hangs_everywhere_has_a_limit_and_obeys_sigterm(desk, signalled):
+    (desk.folder / "stuck.py").write_text(
+        "import time\ndef data():\n    open('began', 'w')\n    time.sleep(900)"
+    )
+    limit = f"elastic.round_timeout={900 if signalled else 2}"
+    launcher = desk.start("train", "-n", "2", "--elastic", "data=stuck:data", limit)
+    if signalled:
+        jobs.wait_until((desk.folder / "began").exists)
+        launcher.terminate()
+    code, output = jobs.finish(launcher)
+    assert code == (EXIT_RESUME if signalled else 1), output
+    assert ("stopped by SIGTERM" if signalled else limit) in output
+    jobs.wait_until(lambda: not desk.processes())
+
+
+HEAVY = """\
+import os, traceback, torch, hpc_fl
+from pathlib import Path
+
+class Samples(torch.utils.data.Dataset):
+    targets = [0, 1] * 4
+    def __init__(self, party):
+        self.party = party
+    def __len__(self):
+        return 8
+    def __getitem__(self, index):
+        records = Path("run/metrics.jsonl")
+        trains = any(frame.name == "_train_one" for frame in traceback.extract_stack())
+        is_heavy = self.party == 4 and (trains or "ALWAYS" in os.environ)
+        if is_heavy and records.exists() and records.read_text().count("\\n") >= 3:
+            exec(os.environ["FAULT"])
+        return torch.full((4,), float(index % 2)), index % 2
+
+def data():
+    return hpc_fl.from_torch({party: Samples(party) for party in range(7)}, Samples(None))
+"""
+OF_HEAVY = "data=heavy:data", "model=logistic", "rounds=5", "evaluate.parties=false", "telemetry.report=false"
+
+
+@pytest.mark.parametrize("backend", ["store", "ulfm"])
+def test_a_kill_that_follows_a_party_names_it_and_loses_no_round(desk, backend):
+    (desk.folder / "heavy.py").write_text(HEAVY)
+    train = "train", *OF_HEAVY, "--run-dir", "run", "-n", "3", "--elastic", "--elastic-backend", backend
+    code, output = jobs.finish(desk.start(*train, FAULT="os.kill(os.getpid(), 9)", ALWAYS="1"))
+    assert code != 0
+    assert "while it trained party 4 in round 4" in output, output
+    assert "signal 9" in output or backend == "ulfm"
+    before = desk.records()
+    once = "if not Path('once').exists(): Path('once').touch(); raise OSError('stale handle')"
+    code, output = jobs.finish(desk.start(*train, "--resume", FAULT=once))
+    assert (code, desk.records()[:3], len(desk.records()[4]["members"])) == (0, before, 2), output
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("strategy", ["fedavgm", "scaffold"])
+def test_a_resume_needs_only_the_hosts_that_hold_state(desk, need, strategy):
+    need(os.geteuid() == 0, "root, to give each host a disk of its own")
+    ssh = fake_ssh(desk, 'mkdir -p "$1" own; exec unshare -m sh -c "mount --bind $1 own && exec $2"')
+
+    def train(hosts, *words):
+        options = "--elastic", "-H", ",".join(f"127.0.0.{host}" for host in hosts), "--run-dir", "own/run"
+        settings = *SETTINGS, f"strategy={strategy}", "training.executor=loop"
+        return jobs.finish(desk.start("train", *settings, *options, *words, **ssh))
+
+    assert train("23", "rounds=2")[0] == train("56", "rounds=4")[0] == 0
+    code, output = train("43", "rounds=4", "--resume")
+    if strategy == "scaffold":
+        assert code == 1
+        assert "Resume on the hosts that hold" in output
+        code, output = train("32", "rounds=4", "--resume")
+    assert code == 0, output
+    found, expected = (desk.folder / f"127.0.0.{host}" / "run" / "model.safetensors" for host in "35")
+    assert found.read_bytes() == expected.read_bytes()
+    assert "rounds      3 to" in output

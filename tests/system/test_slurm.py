@@ -1,6 +1,7 @@
 """Batch jobs under a real Slurm of four nodes: submitted, interrupted, requeued, ended, refused."""
 
 import csv
+import json
 import os
 import shlex
 import signal
@@ -65,6 +66,11 @@ class Desk:
         (folder / "hpc_fl").symlink_to(ROOT / "hpc_fl")
         (folder / "slow.py").write_text(LOSS)
 
+    def set_defaults(self, **defaults: object) -> None:
+        """Write the slurm.yaml of this desk."""
+        (self.folder / "settings" / "hpc_fl").mkdir(parents=True)
+        (self.folder / "settings" / "hpc_fl" / "slurm.yaml").write_text(json.dumps(defaults))
+
     def sbatch(self, *words: str) -> "Job":
         """A job by hand; its run is where the templates put it."""
         number = self.cluster.call("sbatch", "--parsable", *words, folder=self.folder)
@@ -78,7 +84,8 @@ class Desk:
     def hpc_fl(self, *words: str) -> "subprocess.CompletedProcess[str]":
         """The command line, on the login node."""
         return subprocess.run(
-            [sys.executable, "-m", "hpc_fl", *words], cwd=self.folder, env=self.cluster.environment,
+            [sys.executable, "-m", "hpc_fl", *words], cwd=self.folder,
+            env={**self.cluster.environment, "XDG_CONFIG_HOME": str(self.folder / "settings")},
             capture_output=True, text=True, check=False, timeout=LIMIT,
         )  # fmt: skip
 
@@ -317,6 +324,38 @@ def test_a_heterogeneous_job_forms_one_mpi_world(desk: Desk, need: Callable[[obj
     job = desk.template("hetjob.sbatch", *QUICK, "rounds=2")
     assert job.ended() == ("COMPLETED", "0:0"), job.output
     assert "5 parties on 4 ranks" in job.output
+
+
+SHOW_GPUS = 'echo "sees $CUDA_VISIBLE_DEVICES."'
+
+
+@pytest.mark.parametrize("launcher", ["submit", "run", "run --elastic"])
+def test_one_gpu_per_task_leaves_each_rank_a_gpu_of_its_own(desk: Desk, launcher: str) -> None:
+    """A rank takes the GPU with its number on the node, so it must see all of them."""
+    shape = "--nodes=2", "--ntasks-per-node=2"
+    if launcher == "submit":
+        desk.set_defaults(python=shlex.join(["sh", "-c", SHOW_GPUS]))
+        job = desk.submit(*shape, "--sbatch=gpus-per-task=1", "--doctor")
+    else:
+        command = shlex.join([sys.executable, "-m", "hpc_fl", *launcher.split(), "sh", "-c", SHOW_GPUS])
+        job = desk.sbatch(*shape, "--gpus-per-task=1", f"--wrap={command}")
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    assert job.output.count("sees 0,1.") == 4, job.output
+
+
+def test_the_doctor_runs_with_srun_alone_and_finds_a_rank_on_one_core(desk: Desk) -> None:
+    wrapper = desk.folder / "python"  # No mpirun lies beside it.
+    bind = f'[ "$SLURM_PROCID" = 1 ] && bind="taskset -c {min(os.sched_getaffinity(0))}"'
+    wrapper.write_text(f'#!/bin/sh\n{bind}\nunset HPC_FL_FORK_SERVER\nexec $bind {sys.executable} "$@"\n')
+    wrapper.chmod(0o755)
+    desk.set_defaults(python=str(wrapper), prolog=["PATH=/usr/bin:/bin", "EXECIGNORE='*/mpirun'"])
+    job = desk.submit("--doctor", "--nodes=2")
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    report = json.loads((job.run / "doctor.json").read_text())
+    assert len({rank["host"] for rank in report["ranks"]}) == 2
+    assert {"mpi", "torch"} <= report["links"].keys()
+    assert "rank 1: bound to one core" in job.output
+    assert "COMPLETED" in desk.hpc_fl("status").stdout
 
 
 def test_templates_are_accepted(desk: Desk) -> None:

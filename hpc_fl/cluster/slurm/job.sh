@@ -6,7 +6,8 @@
 # `hpc-fl train`. The caller may set these variables first (defaults on the right):
 #   run_dir    the run's folder; the same at each start of the job       runs/job-JOBID, or what --run-dir says
 #   python     array: the command of a Python that has hpc_fl            .venv/bin/python
-#   launcher   array: the command that starts a process for each task    mpirun of that Python's environment
+#   launcher   array: the command that starts a process for each task    mpirun, or srun if there is none
+#   doctor     if set, the job runs `hpc-fl doctor --cluster` instead of training
 # With --elastic among the arguments, the default is no launcher: hpc-fl starts a job step for each task itself.
 set -euo pipefail
 
@@ -26,16 +27,29 @@ for argument in "$@"; do
         set -- --elastic-backend store "$@"
     fi
 done
-if [[ ! -v launcher ]]; then
-    # mpirun must belong to mpi4py's MPI library. Prefer the one that scripts/setup.sh installs next to Python.
-    mpirun="$(dirname -- "${python[0]}")/mpirun"
-    [[ -x "$mpirun" ]] || mpirun=mpirun
+# mpirun must belong to mpi4py's MPI library, which is a wheel's if one is installed next to Python.
+mpirun="$(dirname -- "${python[0]}")/mpirun"
+[[ -x "$mpirun" ]] || mpirun=mpirun
+if [[ ! -v launcher ]] && ! command -v -- "$mpirun" >/dev/null; then
+    # srun does not take --cpus-per-task from sbatch since Slurm 22.05.
+    launcher=(srun --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
+    no_default='MpiDefault +=[ (]+(none|null)'
+    if [[ ! -v SLURM_MPI_TYPE ]] && command -v -- "${python[0]}" >/dev/null &&
+        [[ "$(scontrol show config)" =~ $no_default ]]; then
+        if [[ "$(srun --mpi=list 2>&1)" == *pmix* ]]; then launcher+=(--mpi=pmix); else launcher+=(--mpi=pmi2); fi
+    fi
+elif [[ ! -v launcher ]]; then
     # Slurm has confined the job to its cores, and hpc_fl divides a node's cores among the ranks there: mpirun
     # would pin each rank to a single one.
     launcher=("$mpirun" -n "$SLURM_NTASKS" --bind-to none)
     # A step that has lost a node still holds the job's cores, so the next step needs --overlap.
     # Keep the arguments that Slurm sets for mpirun (--external-launcher since 23.11).
     on_others=("$mpirun" --prtemca plm_slurm_args "${PRTE_MCA_plm_slurm_args:-} --overlap" --bind-to none)
+fi
+if [[ "${launcher[0]##*/}" == mpi* && -v SLURM_GPUS_PER_TASK && -v SLURM_GPUS_ON_NODE ]]; then
+    # mpirun's daemon is a node's only task, so all its ranks would share the GPUs of one task.
+    unset SLURM_GPUS_PER_TASK SLURM_TRES_PER_TASK SLURM_TRES_BIND
+    export SLURM_GPUS_PER_NODE="$SLURM_GPUS_ON_NODE" SLURM_GPU_BIND=none
 fi
 for program in "${python[0]}" "${launcher[0]}"; do
     command -v -- "$program" >/dev/null || {
@@ -56,6 +70,7 @@ for argument in "$@"; do
     previous="$argument"
 done
 : "${run_dir:=runs/job-$SLURM_JOB_ID}"
+[[ ! -v doctor ]] || exec "${launcher[@]}" "${python[@]}" -m hpc_fl doctor --cluster --json "$run_dir/doctor.json"
 # A config.yaml in the folder is from an earlier start.
 [[ ! -e "$run_dir/config.yaml" ]] || set -- "$@" --resume
 

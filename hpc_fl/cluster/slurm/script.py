@@ -32,6 +32,7 @@ def render(
     *,
     elastic: bool = False,
     spares: int = 0,
+    doctor: bool = False,
 ) -> str:
     """Return the text of the sbatch script.
 
@@ -43,6 +44,7 @@ def render(
         array: The value of ``--array`` for a sweep.
         elastic: Whether the job continues when it loses a node. It then uses no launcher.
         spares: The number of an elastic job's tasks that wait as spares.
+        doctor: Whether the job checks its nodes instead of training.
 
     Raises:
         ConfigError: If an option's value does not fit on one line.
@@ -51,6 +53,7 @@ def render(
     # A bash array makes the glob expand, and $run_dir is its first element.
     run_dir = where if array is None else f'({where}/"$SLURM_ARRAY_TASK_ID"-*)'
     options = {"no-kill": elastic, **_options(request, site, name, folder, array)}
+    options |= {"signal": None, "requeue": None} if doctor else {}
     arguments = (" --elastic" if elastic else "") + (f" --spares {spares}" if spares else "")
     lines = [
         "#!/bin/bash",
@@ -64,6 +67,7 @@ def render(
         f"run_dir={run_dir}",
         f"python=({site.python or shlex.quote(sys.executable)})",
         *([f"launcher=({site.launcher})"] if site.launcher and not elastic else []),
+        *(["doctor=yes"] if doctor else []),
         f'source {shlex.quote(str(BODY))} "$run_dir/{SETTINGS}"{arguments}',
     ]
     return "\n".join(lines) + "\n"

@@ -31,6 +31,11 @@ def print_progress(submission: Submission) -> None:
             job.number, job.state, job.reason.replace("None", ""), job.elapsed, job.nodes,
             f"{last.get('round', 0)} of {rounds}", score, folder.name,
         )  # fmt: skip
+    if not submission.runs() and (known := jobs.get(submission.number)):  # a job of the doctor
+        why = known.reason.replace("None", "")
+        table.add_row(
+            known.number, known.state, why, known.elapsed, known.nodes, "", "", submission.folder.name
+        )
     terminal().print(table)
 
 

@@ -70,6 +70,20 @@ def prepare(
     return submission, script
 
 
+def prepare_doctor(
+    request: AllocationRequest, site: ClusterDefaults, folder: Path, *, dry_run: bool
+) -> tuple[Submission, str]:
+    """Like :func:`prepare`, for a job that runs ``hpc-fl doctor --cluster`` and reports into ``folder``."""
+    if slurm.installed() or not dry_run:
+        request.check(slurm.cluster())
+    submission = Submission(folder.absolute())
+    if submission.script.exists():
+        raise ConfigError(f"--run-dir: {folder} holds another job's script; choose another folder")
+    script = render(request, site, "doctor", submission.folder, doctor=True)
+    _check_script(script)
+    return submission, script
+
+
 def _remove_empty(folder: Path) -> None:
     with suppress(OSError):  # not empty
         folder.rmdir()

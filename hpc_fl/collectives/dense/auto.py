@@ -25,6 +25,7 @@ from hpc_fl.collectives.intranode import host_names
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import SPEED
 from hpc_fl.comm.measurement_cache import CachedMeasurement, max_over_ranks
+from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.versions import version_of
@@ -66,7 +67,8 @@ class AutoDense:
     use, for about a second at 1 Gbit/s, and the choice is cached on disk. Dtypes other than float32 always
     use MPI's allreduce. ``start`` runs in a background thread on a duplicate of the transport, and gives the
     same result as ``allreduce``. The torch transport always uses gloo's or NCCL's own allreduce, as DDP
-    does, and nothing is measured.
+    does, and so does a CUDA-aware MPI on ranks with GPUs, because the others add on the host. Nothing is
+    measured then.
 
     Args:
         transport: The ranks.
@@ -83,6 +85,7 @@ class AutoDense:
         hosts = host_names(transport)
         self._share_machines = len(set(hosts)) < len(hosts)
         self._choices = Choices(declare(self._transport, SPEED), hosts, self._measure)
+        self._is_native = getattr(transport, "prefers_own_allreduce", False) or _sums_on_gpus(self._transport)
         self._made: dict[str, Collective] = {}
         self._chosen: dict[int, Collective] = {}
         self._cached_allreduce = lru_cache(_CACHED_SIZES)(self._find_allreduce)
@@ -98,7 +101,7 @@ class AutoDense:
 
     def choice(self, n: int) -> DenseChoice:
         """Return the choice for ``n`` elements, measuring it if needed. Every rank must call this."""
-        if getattr(self._transport, "prefers_own_allreduce", False):
+        if self._is_native:
             return DenseChoice(DenseAllreduce.name, {DenseAllreduce.name: 0.0})
         return self._lane.run(partial(self._choices.at, bisect_left(_UP_TO, n)))
 
@@ -154,6 +157,12 @@ ALGORITHMS: Final[dict[str, Callable[[Transport, Ledger], Collective]]] = {
     TwoLevel.name: TwoLevel,
 }
 """The candidate algorithms by name."""
+
+
+def _sums_on_gpus(transport: Transport) -> bool:
+    """Return whether every rank has a GPU whose memory its transport takes (collective)."""
+    is_staged = not (takes_device_memory(transport) and torch.cuda.is_available())
+    return not max_over_ranks(declare(transport, SPEED), float(is_staged))
 
 
 def _is_float32(buffer: Tensor) -> bool:

@@ -1,8 +1,8 @@
 """The parent process of one worker, on the worker's host. It runs as a script, and imports no hpc_fl.
 
-The first line of standard input is a JSON object with the worker's ``command``, ``folder``, ``variables`` and
-output ``label``, so the run's secret never appears on a command line. Each further line is the number of a
-signal for the worker. The exit code is the worker's, or 128 + N if signal N killed it.
+The first line of standard input is a JSON object with the worker's ``command``, ``folder``, ``variables``,
+``name`` and output ``label``, so the run's secret never appears on a command line. Each further line is the
+number of a signal for the worker. The exit code is the worker's, or 128 + N if signal N killed it.
 
 The worker outlives the launcher and the connection to it: output that cannot be delivered is discarded.
 """
@@ -34,7 +34,8 @@ def main() -> int:
     orders = os.fdopen(0, "rb", buffering=0)
     if not (line := orders.readline()):
         return _CANNOT_START
-    job = json.loads(line)
+    job, activity, ordered = json.loads(line), os.memfd_create("activity"), set[int]()
+    job["variables"][job["activity_variable"]] = f"/proc/{os.getpid()}/fd/{activity}"
     try:
         worker = subprocess.Popen(
             job["command"], cwd=job["folder"], env=os.environ | job["variables"], process_group=0,
@@ -54,20 +55,31 @@ def main() -> int:
         for target, pipe in ((1, worker.stdout), (2, worker.stderr))
         if pipe is not None
     ]
-    for thread in (*relays, threading.Thread(target=_obey, args=(orders, worker.pid), daemon=True)):
+    for thread in (*relays, threading.Thread(target=_obey, args=(orders, worker.pid, ordered), daemon=True)):
         thread.start()
     code = worker.wait()
     _signal_group(worker.pid, signal.SIGKILL)  # its own children, such as data loaders
     ended.set()
     for thread in relays:
         thread.join()
+    if code < 0 and -code not in ordered:
+        clause = os.pread(activity, _CHUNK, 0).partition(b"\n")[0].decode(errors="replace")
+        _write(2, f"{job['name']} {describe_kill(-code, clause)}\n".encode())
     return code if code >= 0 else 128 - code
 
 
-def _obey(orders: Iterable[bytes], group: int) -> None:
-    """Send each requested signal. When the launcher is gone, wake a stopped worker so that it can exit."""
+def describe_kill(signum: int, activity: str) -> str:
+    """Return "was killed by" with the signal and the process's note (:mod:`hpc_fl.core.activity`)."""
+    name = next((f" ({one.name})" for one in signal.Signals if one == signum), "")
+    hint = ". The kernel does that when memory runs out." if signum == signal.SIGKILL else ""
+    return f"was killed by signal {signum}{name} {activity}".rstrip() + hint
+
+
+def _obey(orders: Iterable[bytes], group: int, ordered: set[int]) -> None:
+    """Send and note each requested signal. When the launcher is gone, wake a stopped worker to exit."""
     with suppress(OSError):
         for line in orders:
+            ordered.add(int(line))
             _signal_group(group, int(line))
     _signal_group(group, signal.SIGCONT)
 

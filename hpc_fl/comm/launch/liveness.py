@@ -16,6 +16,7 @@ from pathlib import Path
 from termios import FIONREAD
 from typing import Final
 
+from hpc_fl.core.activity import ACTIVITY_FILE
 from hpc_fl.errors import TransportError, listed
 
 ROLL_FOLDER: Final = "HPC_FL_ROLL_FOLDER"
@@ -42,7 +43,6 @@ def sign_in(rank: int) -> None:
     if folder is None:
         return
     try:
-        # An empty file cannot be read half-written.
         os.close(os.open(f"{folder}/{_IN}{rank}", os.O_CREAT | os.O_EXCL))
     except FileExistsError:
         return
@@ -51,6 +51,7 @@ def sign_in(rank: int) -> None:
             f"rank {rank} cannot sign in with its launcher: {error}; all ranks must see that folder: set "
             "TMPDIR, or start with --no-ulfm"
         ) from error
+    os.environ[ACTIVITY_FILE] = f"{folder}/{_IN}{rank}"
     atexit.register(_sign_out, Path(folder, f"{_OUT}{rank}"), os.getpid())
 
 
@@ -96,7 +97,10 @@ class RollCall:
     def lost(self) -> str:
         """Return a message that names the ranks that did not exit normally, or "" if there are none."""
         ranks = self.not_ended()
-        return f"{format_ranks(ranks)} did not exit normally: killed or crashed" if ranks else ""
+        lines = [f"{format_ranks(ranks)} did not exit normally: killed or crashed"] if ranks else []
+        started = sorted(set(ranks).difference(self.not_started()))
+        notes = {rank: (self.folder / f"{_IN}{rank}").read_text().partition("\n")[0] for rank in started}
+        return "\n".join([*lines, *(f"rank {rank} ended {note}" for rank, note in notes.items() if note)])
 
     def _ranks_without(self, marker: str) -> list[int]:
         present = {file.name for file in self.folder.iterdir()}

@@ -6,19 +6,25 @@ this module imports only the standard library.
 
 import json
 import os
+import select
 import shlex
 import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, replace
+from fcntl import ioctl
 from pathlib import Path
+from termios import FIONREAD
 from typing import Final, Self
 
 from hpc_fl.comm.launch import agent
 from hpc_fl.comm.launch.hosts import Host, Place
-from hpc_fl.comm.launch.mpirun import SSH_VARIABLE, portable_variables, terminal_variables
+from hpc_fl.comm.launch.mpirun import SSH_VARIABLE, portable_variables, terminal_variables, with_all_gpus
+from hpc_fl.core.activity import ACTIVITY_FILE
 from hpc_fl.errors import ConfigError
 
 SSH_FAILED: Final = 255
@@ -39,6 +45,22 @@ _STEP_SHAPE: Final = (
 """Prefixes of the variables that confine a step to some cores. Overlapping steps could all get the same."""
 _END_WITHIN: Final = 3.0
 _POLL_SECONDS: Final = 0.01
+_LOGINS_AT_ONCE: Final = 8
+"""By default, sshd begins to drop connections when ten have not logged in yet (MaxStartups)."""
+_LOGIN_ATTEMPTS: Final = 3
+_RETRY_SECONDS: Final = 1.0
+_DROPPED_WITHIN: Final = 5.0
+"""A login that fails sooner may have been dropped by a busy sshd. A later failure is a timeout."""
+
+
+@dataclass
+class _Start:
+    """A worker whose agent has not read its ``job`` yet, and the time of its next or current attempt."""
+
+    host: Host
+    job: str
+    at: float = 0.0
+    attempts: int = 0
 
 
 def agent_command(host: Host, ssh_options: Sequence[str] = ()) -> list[str]:
@@ -70,51 +92,86 @@ class Supervisor:
     ) -> None:
         self._program, self._ssh_options, self._labelled = list(program), ssh_options, labelled
         self._running: dict[int, subprocess.Popen[bytes]] = {}
+        self._starting: dict[int, _Start] = {}
 
     @property
     def running(self) -> set[int]:
         """The slots whose end :meth:`exits` has not yet reported."""
-        return set(self._running)
+        return self._running.keys() | self._starting.keys()
 
     def start(self, slot: int, place: Place, variables: Mapping[str, str]) -> None:
         """Start a worker with further environment variables. Raises ConfigError without ssh or srun."""
-        command = agent_command(place.host, self._ssh_options)
-        hidden = _STEP_SHAPE if place.host.via == "srun" else ()
-        try:
-            # In a session of its own, the agent gets no signal from the launcher's terminal.
-            self._running[slot] = subprocess.Popen(
-                command, stdin=subprocess.PIPE, bufsize=0, start_new_session=True,
-                env={name: value for name, value in os.environ.items() if not name.startswith(hidden)},
-            )  # fmt: skip
-        except OSError as error:
-            raise ConfigError(
-                f"cannot run {command[0]} to reach {place.host.name} ({error.strerror}); install it"
-                + (f", or set {SSH_VARIABLE} to another command" if place.host.via == "ssh" else "")
-            ) from error
         defaults = {"TORCH_CPP_LOG_LEVEL": "ERROR", "PYTHONUNBUFFERED": "1", **terminal_variables()}
         own = {"LOCAL_RANK": str(place.local_rank)}
         job = {
             "command": self._program,
             "folder": str(Path.cwd()),
             "variables": {**defaults, **portable_variables(), **own, **variables},
+            "name": f"worker{slot}",
+            "activity_variable": ACTIVITY_FILE,
             "label": f"[worker{slot}] " if self._labelled else "",
         }
-        self._tell(slot, json.dumps(job))
+        self._starting[slot] = _Start(place.host, json.dumps(job))
+        self._start_agents()
+
+    def _start_agents(self) -> None:
+        """Start the agents whose turn has come. ssh reads its input only once it has logged in."""
+        logins = Counter[Host]()
+        for slot in self._starting.keys() & self._running.keys():
+            if self._starting[slot].host.via == "ssh" and _has_unread_input(self._running[slot]):
+                logins[self._starting[slot].host] += 1
+            else:
+                del self._starting[slot]
+        for slot, start in self._starting.items():
+            is_due = slot not in self._running and start.at <= time.monotonic()
+            if is_due and logins[start.host] < _LOGINS_AT_ONCE:
+                logins[start.host] += 1
+                start.at, start.attempts = time.monotonic(), start.attempts + 1
+                self._running[slot] = self._spawn(start.host)
+                self._tell(slot, start.job)
+
+    def _spawn(self, host: Host) -> "subprocess.Popen[bytes]":
+        command, hidden = agent_command(host, self._ssh_options), _STEP_SHAPE if host.via == "srun" else ()
+        inherited = with_all_gpus(os.environ)
+        try:
+            # In a session of its own, the agent gets no signal from the launcher's terminal.
+            return subprocess.Popen(
+                command, stdin=subprocess.PIPE, bufsize=0, start_new_session=True,
+                env={name: value for name, value in inherited.items() if not name.startswith(hidden)},
+            )  # fmt: skip
+        except OSError as error:
+            raise ConfigError(
+                f"cannot run {command[0]} to reach {host.name} ({error.strerror}); install it"
+                + (f", or set {SSH_VARIABLE} to another command" if host.via == "ssh" else "")
+            ) from error
+
+    def _retries(self, slot: int, code: int) -> bool:
+        """Return whether a slot whose process has ended gets another attempt to log in."""
+        start, now = self._starting.pop(slot, None), time.monotonic()
+        if start is None or start.host.via != "ssh" or code != SSH_FAILED:
+            return False
+        if start.attempts < _LOGIN_ATTEMPTS and now - start.at < _DROPPED_WITHIN:
+            self._starting[slot] = replace(start, at=now + _RETRY_SECONDS)
+        return slot in self._starting
 
     def exits(self) -> Iterator[tuple[int, int]]:
         """Yield the slot and exit code of each worker that has ended since the last call.
 
         The code is -N if signal N killed the worker, and :data:`SSH_FAILED` if its host cannot be reached.
+        Each call also starts the workers that have waited for their turn at ssh.
         """
+        self._start_agents()
         for slot, process in list(self._running.items()):
             if (code := process.poll()) is not None:
                 del self._running[slot]
                 if process.stdin is not None:
                     process.stdin.close()
-                yield slot, 128 - code if 128 < code < 128 + signal.NSIG else code
+                if not self._retries(slot, code):
+                    yield slot, 128 - code if 128 < code < 128 + signal.NSIG else code
 
     def send(self, signum: signal.Signals) -> None:
-        """Send a signal to all workers."""
+        """Send a signal to all workers. Those that have not been started yet never are."""
+        self._starting.clear()
         for slot in self._running:
             self._tell(slot, str(int(signum)))
 
@@ -145,3 +202,11 @@ class Supervisor:
         while self._running and time.monotonic() < deadline:
             if not list(self.exits()):
                 time.sleep(_POLL_SECONDS)
+
+
+def _has_unread_input(process: "subprocess.Popen[bytes]") -> bool:
+    assert process.stdin is not None
+    # A process that has closed its input before the job was written leaves an empty pipe, with an error.
+    poller = select.poll()
+    poller.register(process.stdin, 0)
+    return any(ioctl(process.stdin, FIONREAD, bytes(4))) or bool(poller.poll(0))

@@ -4,7 +4,7 @@
 
     coordinator   {"challenge": ...}
     worker        {"proof": ..., "hostname": ..., "host": ..., "facts": {...}, "slot": ..., "ping": [...]}
-    coordinator   {"contact": {...}, "rules": {...}, "store": PORT}   or   {"refused": REASON}
+    coordinator   {"contact": {...}, "rules": {...}, "store": PORT, "device": N}   or   {"refused": REASON}
     ...
     worker        {"finished": CODE}
     coordinator   {"end": CODE, "reason": ..., "finished": ...}
@@ -43,6 +43,7 @@ class Connection:
         spare: Whether it enters only to replace a lost worker.
         finished: The exit code with which it has ended the run, if it has.
         closed: Whether the connection has ended.
+        device: The number that selects its GPU.
     """
 
     socket: socket.socket
@@ -54,6 +55,7 @@ class Connection:
     spare: bool = False
     finished: int | None = None
     closed: bool = False
+    device: int = 0
 
     def send(self, **message: object) -> None:
         """Send a short message. A failure shows as the end of the connection."""
@@ -147,8 +149,14 @@ class Admission:
         connection.slot = None if greeting["slot"] in self._slots else greeting["slot"]
         connection.spare = bool(greeting["spare"])
         name = f"worker{self._number(connection.slot)}@{hostname}"
+        given = greeting.get("device")
+        connection.device = self._free_device(str(greeting["host"])) if given is None else int(given)
         connection.contact = Contact(next(self._ids), name, str(greeting["host"]), str(address), int(port))
-        connection.send(contact=asdict(connection.contact), **self._welcome)
+        connection.send(contact=asdict(connection.contact), device=connection.device, **self._welcome)
+
+    def _free_device(self, host: str) -> int:
+        taken = {one.device for one in self._connections if one.contact and one.contact.host == host}
+        return next(number for number in count() if number not in taken)
 
     def _number(self, slot: int | None) -> int:
         """Return the number in a new worker's name."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import NoReturn
 
 from hpc_fl.comm.membership_protocol import Rules
 from hpc_fl.comm.transport import Transport
@@ -49,12 +50,14 @@ class Membership(ABC):
         rules: The limits of the run.
         on_break: Functions that are called, in any thread, when the current generation has ended.
         leaving: Returns the reason for which this worker should leave the run after its next commit, or None.
+        handing_over: Whether this worker, although it is leaving, enters the next generation with a spare.
     """
 
     def __init__(self, run_id: str, rules: Rules) -> None:
         self.run_id, self.rules = run_id, rules
         self.on_break: list[Callable[[], None]] = []
         self.leaving: Callable[[], str | None] = lambda: None
+        self.handing_over = False
 
     @abstractmethod
     def form(self) -> Generation:
@@ -91,6 +94,19 @@ class Membership(ABC):
     def joining(self) -> bool:
         """Whether newcomers wait for the next generation."""
         return False
+
+    @property
+    def spares(self) -> int:
+        """The number of workers that wait to replace lost ones."""
+        return 0
+
+    def can_continue(self, staying: int, size: int, spares: int = 0) -> bool:
+        """Return whether training continues if so many of ``size`` workers stay, and ``spares`` enter."""
+        return 2 * staying >= size and staying + spares >= self.rules.min_ranks
+
+    def drop_out(self, code: int) -> NoReturn:
+        """End this worker in such a way that the others continue without it."""
+        raise SystemExit(code)
 
     @property
     def store_lost(self) -> bool:

@@ -36,11 +36,13 @@ class Coordinator:
         ranks: The number of workers that found the run. They have the slots 0 to ``ranks`` - 1.
         rules: The limits of the run.
         say: Receives a line for the user about each change of the group.
+        spares: The number of spares that start with the founders, in the next slots.
 
     Attributes:
         ticket: Admits workers to the run.
         code: The run's exit code, or None while it lasts.
         contacted: Whether any worker has been admitted.
+        has_committed: Whether any worker has committed a state.
         lost: Once the run has ended, the slots of the workers that were silent or hung then.
         present: Once the run has ended, the slots of the other workers that were connected until then.
 
@@ -57,7 +59,13 @@ class Coordinator:
     """
 
     def __init__(
-        self, address: str, ranks: int, rules: Rules | None = None, say: Callable[[str], None] = print
+        self,
+        address: str,
+        ranks: int,
+        rules: Rules | None = None,
+        say: Callable[[str], None] = print,
+        *,
+        spares: int = 0,
     ) -> None:
         self._address, self._ranks, self._rules, self._say = address, ranks, rules or Rules(), say
         if self._rules.min_ranks > ranks:
@@ -79,7 +87,8 @@ class Coordinator:
         self.ticket = self._admission.ticket
         self.code: int | None = None
         self.contacted, self.lost, self.present = False, set[int](), set[int]()
-        self._group = Group(ranks, self._rules, say)
+        self.has_committed = False
+        self._group = Group(ranks, self._rules, say, spares)
         self._connections: dict[int, Connection] = {}
         self._meeting: tuple[int, TCPStore] | None = None
         """The running generation, and the store in which its workers meet."""
@@ -143,12 +152,12 @@ class Coordinator:
         if not finished:
             self._forget_closed()
         group.announcement = replace(group.announcement, stop=self._stop)
-        if self._stop and self.contacted and not group.announcement.generation:
+        if self._stop and not self.has_committed:
             group.end = EXIT_RESUME, f"stopped by {self._stop} before the first round"
         if finished:
             self._end(finished[0], "", finished=True)
             return
-        if group.end is None and self.contacted:
+        if group.end is None and (self.contacted or not group.starters):
             group.decide(now)
         if group.end is not None:
             self._say(group.end[1])
@@ -162,7 +171,8 @@ class Coordinator:
         ids = [contact.id for contact in self._published.roster if contact.id in self._group.peers]
         texts = self._store.multi_get([status_key(id_) for id_ in ids]) if ids else []
         for id_, text in zip(ids, texts, strict=True):
-            self._group.hear(id_, Status(**json.loads(text)), now)
+            self._group.hear(id_, status := Status(**json.loads(text)), now)
+            self.has_committed = self.has_committed or status.committed > 0
 
     def _ping_late_workers(self, now: float) -> None:
         """Tell busy workers from lost ones. A call that holds the interpreter lock stops the heartbeat."""
@@ -181,11 +191,10 @@ class Coordinator:
                 # A worker that exits normally has sent its last message, which may not have been read yet.
                 if connection.slot == slot and code < 0:
                     self._admission.drop(connection)
-            if slot < self._ranks and not group.announcement.generation:
+            if not group.announcement.generation:
                 group.unfounded.add(slot)
-                if (
-                    0 < code <= 128 or code == 255
-                ):  # Shells report a signal as 128 + N, and ssh fails with 255.
+                # Shells report a signal as 128 + N, and ssh fails with 255.
+                if slot < self._ranks and code != EXIT_RESUME and (0 < code <= 128 or code == 255):
                     group.end = code, f"worker{slot} exited with code {code} before the run began"
 
     def _forget_closed(self) -> None:

@@ -54,28 +54,34 @@ class Group:
         ranks: The number of founders, and the size at which spares keep the group.
         rules: The limits of the run.
         say: Receives a line about each change.
+        spares: The number of spares that start with the founders.
 
     Attributes:
         peers: The admitted workers that have not exited, by id.
         announcement: The newest generation and its state.
         end: The exit code and the reason, if the run cannot continue.
-        unfounded: The founders' slots whose processes were killed before the first generation.
+        unfounded: The slots whose processes were lost before the first generation.
         refused: Workers to be sent away, with the reason for each. The caller removes the entries.
     """
 
-    def __init__(self, ranks: int, rules: Rules, say: Callable[[str], None]) -> None:
+    def __init__(self, ranks: int, rules: Rules, say: Callable[[str], None], spares: int = 0) -> None:
         self.peers: dict[int, Peer] = {}
         self.announcement = Announcement()
         self.end: tuple[int, str] | None = None
         self.unfounded: set[int] = set()
         self.refused: dict[int, str] = {}
-        self._ranks, self._rules, self._say = ranks, rules, say
+        self._ranks, self._rules, self._say, self._spares = ranks, rules, say, spares
         self._now = self._progress = 0.0
         self._first_contact = inf
         self._short_since: float | None = None
         self._committed: Sequence[Contact] = ()
         """The workers of the last generation that committed."""
         self._strikes = self._regroupings = 0
+
+    @property
+    def starters(self) -> int:
+        """The number of founders and spares that were not lost before the first generation."""
+        return self._ranks + self._spares - sum(slot < self._ranks + self._spares for slot in self.unfounded)
 
     def hear(self, id_: int, status: Status, now: float) -> None:
         """Take note of a worker's heartbeat."""
@@ -117,20 +123,21 @@ class Group:
         """Form the first generation once every founder waits. After ``wait``, half of them are enough."""
         slots = {peer.slot: id_ for id_, peer in self.peers.items() if self._is_ready(id_)}
         ready = [slots[slot] for slot in range(self._ranks) if slot in slots]
-        wanted, patient = (
-            self._ranks - len(self.unfounded),
-            self._now - self._first_contact < self._rules.wait,
-        )
+        wanted = len(set(range(self._ranks)) - self.unfounded)
+        patient = self._now - self._first_contact < self._rules.wait
         if patient and len(ready) < wanted:
             return
         side = self._largest_side(ready)
         if patient and len(side) < wanted:
             return
         members = self._with_newcomers([id_ for id_ in ready if id_ in side])
-        if 2 * len(side) >= self._ranks and len(members) >= self._rules.min_ranks:
-            self._announce(members)
+        if patient and len(members) < min(self._ranks, self.starters):
+            return  # The spare of a lost founder is still starting.
+        if 2 * len(members) >= self._ranks and len(members) >= self._rules.min_ranks:
+            # Rank 0 checks a resumed run against its folder, which a replaced host lacks.
+            self._announce(sorted(members, key=lambda id_: -self.peers[id_].status.saved))
             self._committed = self.announcement.members
-        elif not patient or 2 * len(side) < self._ranks:
+        elif not patient or 2 * len(members) < self._ranks:
             advice = "Check that every host can start hpc-fl and reach the launcher, or raise elastic.wait."
             if len(side) < len(ready):
                 advice = "The hosts must reach each other over UDP and TCP. Check comm.interface."
@@ -147,7 +154,14 @@ class Group:
                 f"no round has ended within elastic.round_timeout={self._rules.round_timeout:g} s. Raise it."
             )
         joining = not broken and len(self._with_newcomers(ids)) > len(ids)
-        self.announcement = replace(current, broken=broken, joining=joining)
+        spares = current.spares if broken else self._count_spares(ids)
+        self.announcement = replace(current, broken=broken, joining=joining, spares=spares)
+
+    def _count_spares(self, ids: Sequence[int]) -> int:
+        """Return the number of other workers that wait, and could join ``ids``."""
+        others = sorted(self.peers.keys() - ids)
+        waiting = (id_ for id_ in others if self.peers[id_].status.waiting and not self._is_lost(id_))
+        return len(extend(ids, waiting, self._linked)) - len(ids)
 
     def _regroup(self) -> None:
         """Form the next generation once every worker of the last one waits or is lost."""
@@ -213,14 +227,17 @@ class Group:
         """Return ``ids`` with the waiting workers that reach all of them. Spares only fill vacancies."""
         ready = [id_ for id_ in sorted(self.peers.keys() - ids) if self._is_ready(id_)]
         members = extend(ids, (id_ for id_ in ready if not self.peers[id_].spare), self._linked)
-        wanted = max(self._ranks, len(members))
+        wanted = max(self._ranks, len(members)) + sum(self.peers[id_].status.handing_over for id_ in ids)
         return extend(members, ready, self._linked)[:wanted]
 
     def _announce(self, ids: Sequence[int]) -> None:
+        spares = self._count_spares(ids)
         for id_ in ids:
             self.peers[id_].spare = False
         members, number = [self.peers[id_].contact for id_ in ids], self.announcement.generation + 1
-        self.announcement = Announcement(number, members, broken=False, stop=self.announcement.stop)
+        self.announcement = Announcement(
+            number, members, broken=False, stop=self.announcement.stop, spares=spares
+        )
         self._progress, self._short_since = self._now, None
 
     def _report(self, ids: Sequence[int]) -> None:

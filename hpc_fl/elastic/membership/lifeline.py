@@ -30,6 +30,7 @@ class Lifeline:
         contact: This worker.
         rules: The limits of the run.
         store_port: The port of the store for heartbeats.
+        device_rank: LOCAL_RANK, or else the lowest number that no other worker of this host has.
         ping_socket: The UDP socket that ``contact`` names, for answering pings. The caller closes it.
         end: The coordinator's last word, once :meth:`read` has received it.
         closed: Whether the connection has ended.
@@ -48,7 +49,7 @@ class Lifeline:
             if "refused" in answer:
                 raise ConfigError(str(answer["refused"]))
             self.contact, self.rules = Contact(**answer["contact"]), Rules(**answer["rules"])
-            self.store_port = int(answer["store"])
+            self.store_port, self.device_rank = int(answer["store"]), int(answer["device"])
         except (OSError, ValueError, KeyError, TypeError, ConfigError) as error:
             self.ping_socket.close()
             self.socket.close()
@@ -77,6 +78,7 @@ class Lifeline:
             "pid": os.getpid(),
             "slot": ticket.slot,
             "spare": ticket.spare,
+            "device": int(given) if (given := os.environ.get("LOCAL_RANK", "")).isdecimal() else None,
             "ping": self.ping_socket.getsockname(),
             "facts": dict(facts),
         }

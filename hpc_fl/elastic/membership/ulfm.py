@@ -5,11 +5,17 @@ MPI knows for certain which ranks have died, so any number of survivors may cont
 
 from __future__ import annotations
 
+import os
+import signal
 from contextlib import suppress
+from typing import NoReturn
 
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.launch.liveness import let_mpirun_read
 from hpc_fl.comm.membership_protocol import Rules
+from hpc_fl.comm.threads.transport import InProcessTransport
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.activity import note_activity
 from hpc_fl.elastic.membership.base import Generation, Membership, RunEndedError
 from hpc_fl.errors import EXIT_RESUME, DeadRanksError
 
@@ -56,6 +62,15 @@ class UlfmMembership(Membership):
 
     def leave(self) -> None:
         self._transport.revoke()
+
+    def drop_out(self, code: int) -> NoReturn:
+        if isinstance(self._transport, InProcessTransport):
+            self._transport.leave()
+        else:
+            note_activity("after its error")
+            let_mpirun_read()
+            os.kill(os.getpid(), signal.SIGKILL)  # MPI reports only deaths by a signal to the other ranks.
+        raise SystemExit(code)
 
     def finish(self, code: int = 0) -> None:
         self._agreed = True

@@ -24,6 +24,7 @@ import torch
 from torch._C._distributed_c10d import TCPStore
 
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.launchers import assign_device_rank
 from hpc_fl.comm.membership_protocol import BEAT, Announcement, Status, Ticket
 from hpc_fl.comm.torch import addresses
 from hpc_fl.comm.torch.abandon import AbandonedError, unless_abandoned
@@ -55,6 +56,7 @@ class StoreMembership(Membership):
         facts: JSON values, by a name for messages, that must equal those of the other workers.
         interface: The network interface for the other workers. By default it is the one to the coordinator.
         timeout: The limit in seconds of each wait on a generation's transport.
+        saved: The round of the newest checkpoint that this worker can resume from. The newest gets rank 0.
 
     Attributes:
         name: This worker's name.
@@ -72,11 +74,14 @@ class StoreMembership(Membership):
         *,
         interface: str | None = None,
         timeout: float | None = None,
+        saved: int = 0,
     ) -> None:
         self._line = line = Lifeline(ticket, {"version of hpc_fl": release(), **(facts or {})}, interface)
         super().__init__(ticket.prove("run id")[:16], line.rules)
         self.name, self.ticket, self._timeout = line.contact.name, ticket, timeout
-        self.idle = False
+        self.idle, self._saved = False, saved
+        if ticket.slot is None:
+            assign_device_rank(line.device_rank)
         self._responder, udp = Responder(line.ping_socket), socket.socket(type=socket.SOCK_DGRAM)
         udp.bind((line.contact.address, 0))
         self._pings = Pings(line.contact, udp)
@@ -150,7 +155,7 @@ class StoreMembership(Membership):
             raise self._line.end
         if self._closed.is_set():
             raise RunEndedError("it has closed its membership", EXIT_RESUME)
-        if reason := self.leaving():
+        if (reason := self.leaving()) and not self.handing_over:
             raise RunEndedError(f"it leaves the run because of {reason}", EXIT_RESUME)
         if self._line.closed:
             raise RunEndedError("the launcher, which holds the store, has exited", EXIT_RESUME)
@@ -231,6 +236,10 @@ class StoreMembership(Membership):
         return now.joining and now.generation == self._entered.generation and not self.store_lost
 
     @property
+    def spares(self) -> int:
+        return 0 if self.store_lost else self._announcement.spares
+
+    @property
     def store_lost(self) -> bool:
         return self._line.closed or self._store_silence > self.rules.silence
 
@@ -242,6 +251,7 @@ class StoreMembership(Membership):
         if self._closed.is_set():
             return
         self._closed.set()
+        assign_device_rank(None)
         self._watchdog.join()
         self._heartbeat.close()
         self._line.close()
@@ -257,7 +267,17 @@ class StoreMembership(Membership):
             left = entered.generation - (not self._ended.is_set())
             if waiting and self._line.contact not in now.members:
                 left = now.generation
-            return Status(beat, waiting, left, self._committed, self._rounds, *self._links, self._problem)
+            return Status(
+                beat,
+                waiting,
+                left,
+                self._committed,
+                self._rounds,
+                *self._links,
+                self._problem,
+                self._saved,
+                self.handing_over,
+            )
 
     def _pause(self) -> float:
         since, eager = self._waiting_since, max(_EAGER_SECONDS, len(self._announcement.roster) / _STORE_BEATS)

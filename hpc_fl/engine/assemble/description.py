@@ -6,6 +6,11 @@ from collections.abc import Iterator
 
 import torch
 
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import gate_of
+from hpc_fl.comm.gpu_use import gpu_use, shared_gpus
+from hpc_fl.comm.mpi.library import hidden_mpi_warning
+from hpc_fl.comm.runtime import is_torch
 from hpc_fl.config.aggregators import Robust
 from hpc_fl.config.strategies import DECENTRALISED
 from hpc_fl.core.slots import running_statistics
@@ -69,6 +74,17 @@ def run_notices(context: RunContext) -> Iterator[str]:
         )
     if idle := sum(not ids for ids in parties.placement) - config.comm.servers:
         yield f"{idle} of {context.transport.size} ranks host no party: they only take part in exchanges"
+
+
+def cluster_notices(context: RunContext) -> list[str]:
+    """Return warnings about an MPI wheel that hides the cluster's MPI, and about idle GPUs (collective)."""
+    world = context.world
+    if world.size == 1 or gate_of(world) is not None:  # Sites do not describe their machines to each other.
+        return []
+    uses = allgather_json(world, gpu_use(context.model.devices))
+    wasted = next((text for text, some_idle in shared_gpus(uses) if some_idle), "")
+    hidden = hidden_mpi_warning() if world.rank == 0 and not is_torch(world) else ""
+    return [f"warning: {text}" for text in (wasted, hidden) if text]
 
 
 def _on_model_parallelism(context: RunContext) -> Iterator[str]:

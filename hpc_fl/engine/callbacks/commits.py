@@ -11,6 +11,7 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.elastic.loop import Attempt, NewcomersWaitError, Verdict
 from hpc_fl.elastic.replicas import RECOVERY
+from hpc_fl.elastic.rescue import COMMIT
 from hpc_fl.engine.callbacks.base import Callback, PendingCheckpoint
 from hpc_fl.engine.checkpoints import UNSAVED
 from hpc_fl.errors import DeadRanksError
@@ -42,7 +43,7 @@ class RoundCommits(Callback):
     def __post_init__(self) -> None:
         self._uncommitted = 0
         """This rank's bytes in a record whose round has not been committed."""
-        self._recorded = False
+        self._recorded = self._is_writing = False
         self.attempt.cleanup.callback(self._carry_bytes)
 
     @contextmanager
@@ -58,7 +59,9 @@ class RoundCommits(Callback):
             verdict = self._commit(checkpoint)
         checkpoint.due = checkpoint.due or verdict.save
         checkpoint.stop = checkpoint.stop if verdict.stop is None else verdict.stop
+        self._is_writing = True
         yield
+        self._is_writing = False
         if checkpoint.due:  # It is written now, so a recovery need not write it again.
             for commit in self.attempt.replicas.held:
                 commit.meta[UNSAVED] = None
@@ -76,6 +79,14 @@ class RoundCommits(Callback):
         for kind, sent in self.attempt.replicas.ledger.take().items():
             self.ledger.add(kind, sent)
         return verdict
+
+    def checkpoint_meta(self) -> Mapping[str, Any]:
+        """Name the checkpoint's commit, so that a resume knows which hosts' folders it can do without."""
+        replicas = self.attempt.replicas
+        if replicas.private or not self._is_writing:
+            return {}
+        (commit,) = replicas.held
+        return {COMMIT: [commit.id, list(commit.workers), commit.contents]}
 
     def require_group(self) -> None:
         """Raise DeadRanksError if the generation has ended, so that no time goes into a lost round."""

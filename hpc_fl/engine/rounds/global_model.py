@@ -341,6 +341,10 @@ class GlobalModelRounds(Rounds):
         # Where parties and server keep matching state, a residual is a part of it that has not arrived yet.
         return name.startswith("exchange.") and not (self.strategy.paired or self.exchange.tracked)
 
+    def is_inner_state(self, name: str) -> bool:
+        is_unsent = name == "strategy.unsent" and not isinstance(self.local_models, _NoLocalModels)
+        return is_unsent or super().is_inner_state(name)
+
     def restore(self, state: RoundState) -> None:
         super().restore(state)
         self._seen.update(state.parties)

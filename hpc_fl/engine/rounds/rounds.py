@@ -102,6 +102,10 @@ class Rounds(ABC):
         """Return whether a party's tensor is error feedback that can be lost without a lasting bias."""
         return False
 
+    def is_inner_state(self, name: str) -> bool:
+        """Return whether a party's tensor is optimiser state or unsent changes, which it can do without."""
+        return name.startswith("optimizer.")
+
     def restore(self, state: RoundState) -> None:
         """Continue from a saved state, moving each tensor to its device. Every rank must call it.
 

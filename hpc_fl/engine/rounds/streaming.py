@@ -148,6 +148,9 @@ class StreamingRounds(Rounds):
     def is_residual(self, name: str) -> bool:
         return name.startswith("exchange.")
 
+    def is_inner_state(self, name: str) -> bool:
+        return name == "own.model" or super().is_inner_state(name)
+
     def restore(self, state: RoundState) -> None:
         """Restore, then apply the updates in flight whose fragments are gone under a new model split."""
         super().restore(state)

@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from hpc_fl.checkpoint import layout, lock
+from hpc_fl.checkpoint import lock
 from hpc_fl.checkpoint.split.original_parameters import repeatable, with_initial_values
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_integers
@@ -31,7 +31,6 @@ from hpc_fl.elastic.rescue import write_rescue
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.parts import make_decentralised
 from hpc_fl.engine.callbacks.base import PartyPlacement
-from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session.audit import behind_gate, logged
 from hpc_fl.engine.session.recovery import ElasticSession
 from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
@@ -41,6 +40,7 @@ from hpc_fl.engine.session.worker import (
     configuration_facts,
     import_for_rank_zero,
     model_facts,
+    newest_checkpoint,
     open_lasting_data,
 )
 from hpc_fl.errors import EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
@@ -79,11 +79,14 @@ def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals | N
     # The first session meets a founder's error too, and reports it once for all ranks.
     with ExitStack() if ticket.slot is None else suppress(Exception):
         worker.opened = open_lasting_data(config, request.dataset)
-        facts |= model_facts(config, worker.opened, request.model)
+        facts |= model_facts(config, worker.opened, request.model, joins=ticket.slot is None)
     import_for_rank_zero(config)
     # Other sites get copies of the ticket, so it must not hold this site's paths.
     worker.ticket = replace(ticket, config=None if config.data.local else config.model_dump(mode="json"))
-    membership = StoreMembership(ticket, facts, interface=config.comm.interface, timeout=config.comm.timeout)
+    saved = newest_checkpoint(config, request.run_dir) if request.resume and not config.data.local else 0
+    membership = StoreMembership(
+        ticket, facts, interface=config.comm.interface, timeout=config.comm.timeout, saved=saved
+    )
     worker.name = membership.name
     with signals or StopSignals() as received:
         if signals is None:
@@ -166,6 +169,15 @@ class _Worker:
         has_folder = repeated = False
         if self._gate is not None:
             self._gate.worker = self._identity(attempt)
+        # What has killed one worker may kill all at once, if all now read the user's data again.
+        reads_again = attempt.failures.just_lost and self.opened is None
+        if (attempt.failures.may_lose_all or reads_again) and self._folder is not None:
+            try:
+                self._save_commit(self._folder)
+            except OSError as error:
+                print_and_log(
+                    __name__, logging.WARNING, f"warning: the last commit cannot be saved ({error})"
+                )
 
         def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
             elastic = ElasticSession(attempt, self.opened, self._module, repeated, self._resolved)
@@ -185,15 +197,22 @@ class _Worker:
                 has_folder, repeated = (bool(column.any()) for column in table.T)
             return run_sessions(make, self._signals)
 
+    def _save_commit(self, folder: Path) -> int:
+        """Write the last commit to a rescue file, unless a checkpoint has it. Return the saved round."""
+        saved = newest_checkpoint(self._request.config, folder)
+        return (
+            write_rescue(folder, self.name, [one for one in self._replicas.held if one.round > saved])
+            or saved
+        )
+
     def _rescue(self, reason: str) -> None:
         """Write the last commit to the run's folder, unless a checkpoint has it, and unlock the folder."""
         text, folder = reason, self._folder
         if folder is not None and self._replicas.held:
-            saved = max(layout.rounds(RunDir(folder).checkpoints), default=0)
-            newer = [commit for commit in self._replicas.held if commit.round > saved]
             try:
-                saved = write_rescue(folder, self.name, newer) or saved
+                saved = self._save_commit(folder)
             except OSError as error:
+                saved = newest_checkpoint(self._request.config, folder)
                 text += f"; the rounds after {saved} cannot be saved ({error.strerror})"
             text += f"; round {saved} is saved in {folder}, and --resume continues from it"
         if folder is not None and self._job is not None:

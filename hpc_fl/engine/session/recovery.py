@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ from torch import nn
 
 from hpc_fl.checkpoint import CheckpointStore, Snapshot, layout
 from hpc_fl.checkpoint.migrations import COMMIT_FORMATS
-from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.control import allgather_integers, allgather_json
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import CHECKPOINTS, COMMITS
 from hpc_fl.comm.threads.transport import solo
@@ -22,8 +22,9 @@ from hpc_fl.data import Dataset
 from hpc_fl.elastic.commit import Commit
 from hpc_fl.elastic.loop import Attempt
 from hpc_fl.elastic.replicas import Found, Replicas
-from hpc_fl.elastic.rescue import read_rescues
+from hpc_fl.elastic.rescue import read_checkpoint, read_rescues
 from hpc_fl.engine.assemble import RunContext
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.callbacks.commits import UNREPORTED, RoundCommits
 from hpc_fl.engine.callbacks.state_restart import STALE_STATE
@@ -94,7 +95,7 @@ class Recovery:
                 replicas.adopt(commit)
         if private and folders:
             self._offer_checkpoint(folders[0])
-        self.found = Found(None, {}, None)
+        self.found, self._from_folders = Found(None, {}, None), False
         if elastic is not None or folders is not None:
             self.found = replicas.locate(transport, None if elastic is None else elastic.attempt.generation)
 
@@ -126,6 +127,34 @@ class Recovery:
         elastic = self._elastic
         return None if elastic is None else elastic.attempt.generation.workers[self._transport.rank]
 
+    def search_folders(self, store: CheckpointStore, *, keeps_files: bool) -> None:
+        """Prefer a newer round that the hosts' separate folders hold between them (collective).
+
+        Hosts may have been replaced or reordered since, so that no folder need hold its ranks' parties.
+        """
+        transport, choice = self._transport, self.found.choice
+        if self._replicas.private or (choice is not None and self.repeated):
+            return
+        mine = store.rounds() if keeps_files else []
+        rounds = {round_ for theirs in allgather_json(transport, mine) for round_ in theirs}
+        for round_ in sorted(rounds, reverse=True):
+            if choice is not None and round_ <= choice.round:
+                return
+            stored = Replicas()
+            stored.held = read_checkpoint(store.root, round_, self._note) if round_ in mine else []
+            ids = {
+                id_ for theirs in allgather_json(transport, [one.id for one in stored.held]) for id_ in theirs
+            }
+            if len(ids) == 1 and (found := stored.locate(transport)).choice is not None:
+                self._replicas.held = stored.held
+                self.found, self._from_folders = (
+                    replace(found, newest=max(self.found.newest or 0, round_)),
+                    True,
+                )
+                return
+            if all(allgather_json(transport, round_ in mine or not keeps_files)):
+                return  # Every folder has this round, so the store itself reads it or explains the problem.
+
     def fetch(self, site: RunContext, store: CheckpointStore) -> Snapshot | None:
         """Return the committed state with this rank's parties, or None if the checkpoints must serve."""
         if (choice := self.found.choice) is None:
@@ -155,9 +184,14 @@ class Recovery:
                 f"{lost} rounds are repeated from round {rounds_done + 1} on. Raise elastic.replicas."
             )
         if dropped:
-            self._note(f"the error-feedback residuals of {listed(dropped)} are dropped (elastic.residuals)")
+            self._note(
+                f"the error-feedback residuals of {listed(dropped)} are dropped, with any optimiser state "
+                "and unsent changes that had no replica (elastic.residuals)"
+            )
         earlier = self.found.meta.get(UNREPORTED) or {}
-        from_disk = choice is None or not self.repeated or earlier.get("source") == "disk"
+        from_disk = (
+            choice is None or self._from_folders or not self.repeated or earlier.get("source") == "disk"
+        )
         return {
             "source": "disk" if from_disk else "memory",
             "lost_rounds": lost + earlier.get("lost_rounds", 0),
@@ -172,15 +206,21 @@ class Recovery:
         if text := " and ".join(f"{word} {listed(names)}" for word, names in changes.items() if names):
             self._note(f"from round {rounds_done + 1} on {text}")
 
-    def make_commits(self, site: RunContext, rounds: Rounds, rounds_done: int) -> RoundCommits | None:
+    def make_commits(
+        self, site: RunContext, rounds: Rounds, rounds_done: int, before: ResumeInfo
+    ) -> RoundCommits | None:
         """Report what was recovered, and return the callback that commits an elastic run's rounds."""
         recovery = self._describe(rounds_done)
         if self._elastic is None:
             return None
         attempt, drops = self._elastic.attempt, site.config.elastic.residuals == "drop"
-        commits = RoundCommits(
-            attempt, site.ledger, site.spans, lambda name: drops and rounds.is_residual(name), recovery
-        )
+        # Replicas of the inner state would undo the savings of a lossy codec.
+        drops_inner = site.config.exchange.codec.name != "identity" and not before.replicates_inner_state
+
+        def droppable(name: str) -> bool:
+            return drops and (rounds.is_residual(name) or (drops_inner and rounds.is_inner_state(name)))
+
+        commits = RoundCommits(attempt, site.ledger, site.spans, droppable, recovery)
         runs_in_main_thread = site.stages is None and not site.config.in_real_time
         if runs_in_main_thread:
             _interrupt_on_break(attempt, site.model.module, commits.require_group)

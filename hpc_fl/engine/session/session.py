@@ -31,7 +31,7 @@ from hpc_fl.engine.assemble import make_context, make_rounds
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
-from hpc_fl.engine.assemble.description import describe_run, run_notices
+from hpc_fl.engine.assemble.description import cluster_notices, describe_run, run_notices
 from hpc_fl.engine.assemble.privacy import make_privacy_callback
 from hpc_fl.engine.assemble.training.evaluation import evaluation_notices
 from hpc_fl.engine.assemble.training.student import Student
@@ -112,7 +112,7 @@ class Session:
             folders = (first.path, local_path) if resume else None
             self._recovery = Recovery(transport, elastic, folders, private=agreed.data.local, note=self.note)
             meta, opened = self._recovery.found.meta, None if elastic is None else elastic.opened
-            before = (
+            self._before = before = (
                 read_resume_info(first, RunDir(local_path), transport, agreed, meta) if resume else NEW_RUN
             )
             self.site = make_context(
@@ -144,6 +144,7 @@ class Session:
         self._student = None if site.config.student is None else Student.of(site, site.config.student)
         if not recovery.repeated:
             self._notes += [*run_notices(site), *site.model_notices, *evaluation_notices(site)]
+            self._notes += cluster_notices(site)
         storage = open_storage(
             site, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
         )
@@ -198,7 +199,7 @@ class Session:
         self._recorder = Recorder(sinks if self._own_report is None else [*sinks, self._own_report])
         audit = make_audit_log(folder, site, privacy)
         optional = privacy, limits, audit, self._agreement.make_score_sharing(site, folder)
-        commits = self._recovery.make_commits(site, rounds, after or 0)
+        commits = self._recovery.make_commits(site, rounds, after or 0, self._before)
         callbacks = [
             one for one in (*optional, self._own_report, copies, *self._callbacks, commits) if one is not None
         ]

@@ -69,6 +69,8 @@ def open_storage(
     checkpoints = store if same_folder is transport else SeparateStores(store, same_folder)
     rejoins = allows_absent_sites(site.config)
     read = partial(read_for_rejoin, store) if rejoins else partial(checkpoints.read, lazy=True)
+    if resume and checkpoints is not store:
+        recovery.search_folders(store, keeps_files=same_folder.rank == 0)
     snapshot = recovery.fetch(site, store)
     if resume and snapshot is None:
         snapshot = read(transport, site.parties.store.party_ids)

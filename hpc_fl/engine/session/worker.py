@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from importlib import import_module
+from pathlib import Path
 from typing import Any, Final
 
+import torch
 from torch import nn
 
+from hpc_fl.checkpoint import layout
 from hpc_fl.config import Config
 from hpc_fl.data import DataLike, Dataset
 from hpc_fl.elastic.scripts import describe_tensors
@@ -16,7 +19,9 @@ from hpc_fl.engine.assemble.context import data_reader
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
 from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.model import make_module
+from hpc_fl.engine.rundir import RunDir, newest_run
 from hpc_fl.engine.session.files import is_enabled
+from hpc_fl.errors import ConfigError
 
 _OF_THE_HOST: Final = frozenset(
     {"device", "runs", "telemetry", "elastic", "parallel.devices", "training.executor"}
@@ -54,12 +59,15 @@ def _leaves(tree: Mapping[str, Any], prefix: str, skipped: frozenset[str]) -> It
 
 
 def model_facts(
-    config: Config, opened: Dataset | None, model: Callable[[], nn.Module] | None
+    config: Config, opened: Dataset | None, model: Callable[[], nn.Module] | None, *, joins: bool = False
 ) -> dict[str, str]:
     """Build the model once and describe its tensors, unless it is split or its data are not known yet."""
     if opened is None or config.parallel.splits:
         return {}
-    module = make_module(config, opened, main_device(config, 0), model).module
+    # A joiner learns which GPU is free only when it is admitted.
+    module = make_module(
+        config, opened, torch.device("cpu") if joins else main_device(config, 0), model
+    ).module
     return {"model's layout": describe_tensors(module.state_dict())}
 
 
@@ -67,3 +75,12 @@ def import_for_rank_zero(config: Config) -> None:
     """Import what only rank 0 needs, so that any worker can become rank 0 without a delay."""
     if is_enabled(config.telemetry.report, "matplotlib"):
         import_module("hpc_fl.engine.report").import_plots()
+
+
+def newest_checkpoint(config: Config, run_dir: Path | str | None) -> int:
+    """Return the round of the newest checkpoint that this host has of the run to resume, or 0."""
+    try:
+        folder = newest_run(config.runs, config.name) if run_dir is None else RunDir(Path(run_dir))
+        return max(layout.rounds(folder.checkpoints), default=0)
+    except (ConfigError, OSError):  # The first session reports it, if no host has the run.
+        return 0

@@ -9,6 +9,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from hpc_fl.core import activity
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.state import PartyStates
 from hpc_fl.data.stores.parties import PartyStore
@@ -84,7 +85,12 @@ class VmapExecutor:
         for chosen in _groups(steps.of(counts, party_ids), counts.tobytes(), self.side_by_side):
             ids = [party_ids[i] for i in chosen]
             extents = starts.take(chosen), counts.take(chosen)
-            yield self._train_group(store, ids, extents, starting_rows(received, chosen), round_, hook)
+            with activity.training(ids, round_):
+                trained = self._train_group(
+                    store, ids, extents, starting_rows(received, chosen), round_, hook
+                )
+            yield trained
+            del trained  # The next group needs its memory.
 
     def _train_group(
         self,

@@ -11,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from hpc_fl.core import activity
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.rng import key
@@ -88,7 +89,8 @@ class LoopExecutor:
         with closing(kind(self._store.of(party_ids), self._work, party_ids, seed, round_, self.part)) as feed:
             for place, party_id in enumerate(party_ids):
                 values = received if isinstance(received, Tensor) else received[place]
-                with naming_failures(party_name(feed.store, party_id)) if self._batched else nullcontext():
+                naming = naming_failures(party_name(feed.store, party_id)) if self._batched else nullcontext()
+                with naming, activity.training([party_id], round_):
                     trained = self._train_one(feed, party_id, values, hook)
                 yield trained
 

@@ -1,6 +1,7 @@
 """Elastic training continues from the last committed round, whenever and however many ranks die."""
 
 import errno
+import json
 import os
 from copy import deepcopy
 from functools import partial
@@ -19,6 +20,7 @@ from hpc_fl.checkpoint import store as checkpoint
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import jsonl, read_jsonl
 from hpc_fl.errors import ConfigError
+from hpc_fl.training.executors.loop import LoopExecutor
 
 X = np.random.default_rng(0).normal(size=(140, 9)).astype(np.float32)
 Y = (X[:, 0] + X[:, 1] * X[:, 2] > 0).astype(np.int64)
@@ -256,12 +258,12 @@ def test_a_disk_that_stays_full_ends_the_run_resumably(tmp_path, monkeypatch, ca
     assert len(run.records) == 2
 
 
-def test_an_error_on_one_rank_ends_all_and_is_printed_once(tmp_path, capfd):
+def test_an_error_that_recurs_ends_all_and_is_printed_once(tmp_path, capfd):
     calls = iter(range(1000))
 
     class Failing(nn.Linear):
         def forward(self, x):
-            if self.training and next(calls) == 40:
+            if self.training and next(calls) >= 40:
                 raise ValueError("no such label")
             return super().forward(x)
 
@@ -289,3 +291,51 @@ def test_a_run_that_could_not_recover_is_rejected_at_the_start(tmp_path, setting
 def test_elastic_settings_without_elastic_are_an_error(tmp_path):
     with pytest.raises(ConfigError, match=r"elastic.silence: got 2.0, but the run is not elastic"):
         hpc_fl.train(config(elastic={"silence": 2}), run_dir=tmp_path, **OBJECTS)
+
+
+@pytest.mark.parametrize("where", ["training", "checkpoint"])
+def test_an_error_of_one_host_costs_only_its_worker(tmp_path, monkeypatch, capfd, where):
+    settings, calls = SCAFFOLD | {"checkpoint": {"every": 1}}, iter(range(1000))
+    expected = undisturbed(tmp_path, **settings)
+    owner, name = (LoopExecutor, "_train_one") if where == "training" else (checkpoint, "_write_part")
+
+    def failing(*arguments, real=getattr(owner, name)):  # noqa: B008
+        if next(calls) == 7:
+            raise OSError(errno.ESTALE, "Stale file handle")
+        return real(*arguments)
+
+    monkeypatch.setattr(owner, name, failing)
+    run = survive(tmp_path, 3, {}, **settings)
+    assert_no_round_lost(run)
+    torch.testing.assert_close([*map(weights, run.survivors)], [expected] * 2)
+    assert capfd.readouterr().err.count("Stale file handle") == 1
+
+
+DILOCO = {
+    "strategy": {"name": "diloco", "lr": 1, "momentum": 0},
+    "training": {"executor": "loop", "steps": 2, "optimizer": {"name": "AdamW", "lr": 0.01}},
+    "exchange": {"codec": "chunks", "error_feedback": {"local": True}},
+    "model": {"name": "mlp", "hidden": [512]},
+}
+
+
+@pytest.mark.parametrize("fragments", [1, 2])
+def test_inner_state_is_dropped_under_a_lossy_codec_and_the_record_says_so(tmp_path, fragments):
+    settings = DILOCO | {"strategy": DILOCO["strategy"] | {"fragments": fragments}}
+    run = train_with_deaths(3, config(**settings), tmp_path, {1: Death(2)}, dataset=OBJECTS["dataset"])
+    assert run.recoveries == [{"source": "memory", "lost_rounds": 0, "dropped_residuals": ["worker1"]}]
+    assert sum(run.records[-1]["bytes_sent"]["replication"]) < run.records[-1]["bytes_total"] / 2
+    assert "the replicas" not in (tmp_path / "events.jsonl").read_text()
+
+
+@pytest.mark.parametrize("why", ["asked for", "stored run"])
+def test_replicas_that_exceed_the_exchange_get_one_warning(tmp_path, why):
+    options = {"dataset": OBJECTS["dataset"], "resume": True}
+    if why == "stored run":
+        hpc_fl.train(config(**DILOCO, rounds=1), run_dir=tmp_path, **options)
+        facts = json.loads((tmp_path / "versions.json").read_text())
+        (tmp_path / "versions.json").write_text(json.dumps(facts | {"format": 4}))
+    elastic = {"residuals": "replicate"} if why == "asked for" else {}
+    run = train_with_deaths(2, config(**DILOCO, elastic=elastic), tmp_path, {}, **options)
+    assert sum(run.records[-1]["bytes_sent"]["replication"]) > run.records[-1]["bytes_dense"]
+    assert (tmp_path / "events.jsonl").read_text().count("warning: the replicas") == 1

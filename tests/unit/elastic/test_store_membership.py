@@ -16,6 +16,7 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.checkpoint import Snapshot
+from hpc_fl.comm.launchers import device_rank
 from hpc_fl.comm.membership_protocol import Rules, Ticket
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.elastic.failures import Failures
@@ -52,6 +53,12 @@ def count_ranks(generation):
     values = np.ones(100_000, np.float32)  # long enough for the ring
     generation.transport.allreduce(values)
     return int(values[0])
+
+
+def commit(pair):
+    (worker, generation), replicas = pair, Replicas()
+    replicas.locate(generation.transport, generation)
+    return Attempt(generation.transport, generation, worker, replicas, Failures(worker)).commit(Snapshot(1))
 
 
 def test_the_loss_of_a_worker_wakes_the_others_which_regroup(stack):
@@ -101,16 +108,35 @@ def test_signalled_workers_leave_unless_too_few_would_stay(stack, signalled, ver
     generations = each(StoreMembership.form, workers)
     for worker in workers[:signalled]:
         worker.leaving = lambda: "SIGTERM"
-
-    def commit(rank):
-        generation, replicas = generations[rank], Replicas()
-        replicas.locate(generation.transport, generation)
-        attempt = Attempt(generation.transport, generation, workers[rank], replicas, Failures(workers[rank]))
-        return attempt.commit(Snapshot(1))
-
-    assert each(commit, range(3))[0] == verdict
+    assert each(commit, zip(workers, generations, strict=True))[0] == verdict
     with pytest.raises(RunEndedError, match="leaves the run because of SIGTERM"):
         workers[0].form()
+
+
+def test_the_only_worker_hands_over_to_a_spare_before_it_leaves(stack):
+    pool = stack.enter_context(ThreadPoolExecutor(1))
+    coordinator, (old,), each = start(stack, 1)
+    spare = stack.enter_context(closing(StoreMembership(replace(coordinator.ticket, spare=True))))
+    first, waiting = old.form(), pool.submit(spare.form)
+    wait_until(lambda: old.spares == 1)
+    old.leaving = lambda: "SIGTERM"
+    assert commit((old, first)) == Verdict(True, None, True)
+    assert (
+        each(commit, [(old, old.form()), (spare, waiting.result(LIMIT))]) == [Verdict(True, None, True)] * 2
+    )
+    with pytest.raises(RunEndedError, match="SIGTERM"):
+        old.form()
+    old.close()
+    assert list(spare.form().workers) == [spare.name]
+
+
+def test_a_joiner_takes_its_local_rank_or_else_a_gpu_that_no_worker_has(stack, monkeypatch):
+    coordinator, found = stack.enter_context(Coordinator("127.0.0.1", 1, PATIENT)), []
+    for given in ("1", "", "", "7"):
+        monkeypatch.setenv("LOCAL_RANK", given)
+        stack.enter_context(closing(StoreMembership(coordinator.ticket)))
+        found.append(device_rank(1))
+    assert found == [1, 0, 2, 7]
 
 
 def test_a_group_outlives_the_store_but_cannot_change(stack):

@@ -66,8 +66,8 @@ SHARED_STATE: Final = MessageKind(
 COMMITS: Final = MessageKind(
     "commits",
     "in an elastic run: the rounds that the site holds in memory, the names of the workers, and after each "
-    "round whether the site has heard of newcomers, of a stop or of the loss of the store. After a recovery, "
-    "whether its parties' state is older than the global model",
+    "round whether the site has heard of newcomers, spares, a stop or the loss of the store. After a "
+    "recovery, whether its parties' state is older than the global model",
     "when the site took part; none of its parties' state",
 )
 RECORDS: Final = MessageKind(

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from hpc_fl.checkpoint.agreement import on_root
+from hpc_fl.checkpoint.migrations import FORMAT
 from hpc_fl.checkpoint.rejoin import parties_in, parties_of
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.parties import RESUME_STATE
@@ -18,6 +19,7 @@ from hpc_fl.engine.rundir import RunDir
 
 _PRIVATE_SPLITS_SINCE: Final = 4
 """The first run format in which differential privacy changes the train/test split."""
+_DROPS_INNER_STATE_SINCE: Final = 5
 
 
 def read_resume_info(
@@ -40,17 +42,18 @@ def read_resume_info(
         if allows_absent_sites(config):
             parties = parties_of(meta) if meta else parties_in(first.checkpoints)
         began = first.config.exists()
-        legacy = began and first.facts().get("format", 3) < _PRIVATE_SPLITS_SINCE
+        since = first.facts().get("format", 3) if began else FORMAT
         recipe = first.recipe.read_text() if first.recipe.exists() else ""
-        return [recipe, *parties, legacy, began, first.predates_model_guard()]
+        return [recipe, *parties, since, began, first.predates_model_guard()]
 
     def own_recipe(party: str) -> Preprocessing | None:
         there = [path for folder in (first, own) if (path := folder.recipe_of(party)).exists()]
         return data_hooks().load_preprocessing(there[0].read_text()) if there else None
 
-    recipe, names, classes, legacy, began, unguarded = on_root(declare(transport, RESUME_STATE), kept)
+    recipe, names, classes, since, began, unguarded = on_root(declare(transport, RESUME_STATE), kept)
     shared = data_hooks().load_preprocessing(recipe) if recipe else None
-    return ResumeInfo(shared, own_recipe, tuple(names), classes, legacy, began, unguarded)
+    legacy, replicates = since < _PRIVATE_SPLITS_SINCE, since < _DROPS_INNER_STATE_SINCE
+    return ResumeInfo(shared, own_recipe, tuple(names), classes, legacy, began, unguarded, replicates)
 
 
 def allows_absent_sites(config: Config) -> bool:

@@ -20,6 +20,7 @@ class ResumeInfo:
             which was the same with and without differential privacy.
         resumed: The run has read its data before.
         unguarded: The run began in a release that did not keep private rows out of the model.
+        replicates_inner_state: The run began in a release that always replicated optimiser state.
     """
 
     recipe: Preprocessing | None = None
@@ -29,6 +30,7 @@ class ResumeInfo:
     legacy_split: bool = False
     resumed: bool = False
     unguarded: bool = False
+    replicates_inner_state: bool = False
 
 
 NEW_RUN: Final = ResumeInfo()

@@ -1,0 +1,76 @@
+"""The speed of the links inside and between nodes, and whether compression pays on them."""
+
+import time
+from contextlib import closing
+from statistics import median
+from typing import Any, Final
+
+import torch
+
+from hpc_fl.cluster.checks.exchanges import CODECS
+from hpc_fl.collectives import reduction
+from hpc_fl.collectives.probe import bandwidths, latencies
+from hpc_fl.comm.measurement_cache import max_over_ranks
+from hpc_fl.comm.transport import Transport
+from hpc_fl.compression import Codec
+from hpc_fl.core.telemetry.units import format_bytes, format_seconds
+
+_SIZES: Final = (102_400, 819_200, 6_553_600)
+"""The elements of the timed exchanges, up to DDP's bucket of 25 MB."""
+_LONG_ENOUGH: Final = 0.06
+"""After an exchange of so many seconds, no larger one is timed."""
+_PAYS_FROM: Final = 1.5
+"""The speed-up of the exchange that outweighs the noise of a short measurement."""
+
+
+def measure_links(transport: Transport, device: torch.device) -> dict[str, Any]:
+    """Return the slowest link of each kind, and the seconds of an exchange with each codec (collective)."""
+    assert transport.node is not None, "the built-in transports know their node"
+    is_first = transport.local_rank == 0
+    found: dict[str, Any] = {
+        "inside": _link(transport, transport.node),
+        "between": _link(transport, 0 if is_first else 1 + transport.rank),
+    }
+    for n in _SIZES:
+        seconds = {name: _time_exchange(transport, codec, n, device) for name, codec in CODECS.items()}
+        if max(seconds.values()) > _LONG_ENOUGH:
+            break
+    pays = seconds["dense"] > _PAYS_FROM * min(seconds.values())
+    return found | {"bytes": 4 * n, "seconds": seconds, "compression_pays": pays}
+
+
+def _link(transport: Transport, color: int) -> dict[str, float] | None:
+    """Time host messages around rings of the ranks with equal ``color``. Return None if all are alone."""
+    with closing(transport.split(color)) as group:
+        mine = (median(latencies(group)), 1 / max(bandwidths(group))) if group.size > 1 else (0.0, 0.0)
+    latency, per_byte = (max_over_ranks(transport, one) for one in mine)
+    return {"latency": latency, "bytes_per_second": 1 / per_byte} if per_byte else None
+
+
+def _time_exchange(transport: Transport, codec: Codec, n: int, device: torch.device) -> float:
+    source = torch.randn(n, generator=torch.Generator().manual_seed(transport.rank)).to(device)
+    mean, taken = reduction(transport, codec), []
+    for _ in range(3):
+        x = source.clone()
+        transport.barrier()
+        began = time.perf_counter()
+        mean.allreduce(x)
+        x[-1].item()  # This waits for a GPU.
+        taken.append(max_over_ranks(transport, time.perf_counter() - began))
+    mean.close()
+    return min(taken)
+
+
+def link_lines(found: dict[str, Any]) -> list[str]:
+    """Describe a result of :func:`measure_links`."""
+    lines = [
+        f"{kind} nodes: {8e-9 * link['bytes_per_second']:.3g} Gbit/s, "
+        f"latency {format_seconds(link['latency'])}"
+        for kind in ("inside", "between")
+        if (link := found[kind])
+    ]
+    times = ", ".join(f"{name} {format_seconds(took)}" for name, took in found["seconds"].items())
+    verdict = "compression will not pay on these ranks"
+    if found["compression_pays"]:
+        verdict = "compression will pay, unless computing takes far longer than the dense exchange"
+    return [*lines, f"a mean of {format_bytes(found['bytes'])}: {times}", verdict]

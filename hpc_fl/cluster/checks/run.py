@@ -1,0 +1,98 @@
+"""The order of the checks: connect, list the ranks, check the kernels and each transport."""
+
+from collections.abc import Callable
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch._C._distributed_c10d import HashStore
+
+from hpc_fl.cluster.checks import exchanges, kernels, links, ranks
+from hpc_fl.cluster.checks.report import Report, Runner
+from hpc_fl.comm import runtime
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gpu_use import shared_gpus
+from hpc_fl.comm.launchers import SRUN, device_rank
+from hpc_fl.comm.torch.transport import TorchTransport, connect
+from hpc_fl.comm.transport import Transport
+from hpc_fl.errors import ConfigError
+
+
+def check_cluster(path: Path, limit: float) -> int:
+    """Check the ranks of the launcher, and return the exit code. Every rank must call this.
+
+    Args:
+        path: The JSON file that rank 0 writes.
+        limit: The seconds after which a check counts as hung, and the job is ended.
+    """
+    launch = runtime.launched()
+    report = Report(path if launch is None or launch.rank == 0 else None, limit)
+    with report.check("connect"):
+        control, usable = _connect(report, launch)
+        runtime.set_threads(control, None)
+        gpus = torch.cuda.device_count()
+        device = torch.device(f"cuda:{device_rank(control.local_rank) % gpus}" if gpus else "cpu")
+    run, mine = Runner(report, control, device), dict[str, Any]()
+    if run("describe the ranks", lambda: mine.update(ranks.describe_rank(device))):
+        report.content["ranks"] = everyone = allgather_json(control, mine)
+        for rank, facts in enumerate(everyone):
+            report.say(ranks.rank_line(rank, facts))
+        for text in ranks.warnings_about(everyone):
+            report.warn(text)
+        run("no idle GPUs", partial(ranks.require_no_idle_gpus, everyone))
+        for name in kernels.kernel_names():
+            run(f"kernel {name}", partial(kernels.check_kernel, name, device))
+        for name in usable:
+            _check_transport(run, name)
+    code = report.finish()
+    control.barrier()  # A launcher kills rank 0 as soon as another rank exits with an error.
+    control.close()
+    return code
+
+
+def _connect(report: Report, launch: runtime.Launch | None) -> tuple[Transport, list[str]]:
+    """Return a transport for the results, and the names of the transports that can connect the ranks."""
+    if launch is None:
+        report.warn("this is a single process. To check a cluster, start it with mpirun, srun or torchrun.")
+    if launch is None or launch.needs_torch:
+        return runtime.start(), ["torch"]
+    try:
+        control = runtime.start()
+    except ConfigError as error:
+        if launch.by != SRUN:
+            raise
+        report.warn(f"MPI is not checked, because {error}")
+        return runtime.start(transport="torch"), ["torch"]
+    has_horovod = all(allgather_json(control, find_spec("horovod") is not None))
+    return control, ["mpi", *["horovod"] * has_horovod, "torch"]
+
+
+def _check_transport(run: Runner, name: str) -> None:
+    started: list[Transport] = []
+    start = (
+        partial(runtime.start, transport=name) if runtime.launched() else partial(connect, HashStore(), 0, 1)
+    )
+    if not run(f"{name}: connect", lambda: started.append(start())):
+        return
+    (transport,), device, content = started, run.device, run.report.content
+    checks: dict[str, Callable[..., Any]] = {
+        **{kind: partial(exchanges.check_reduction, codec) for kind, codec in exchanges.CODECS.items()},
+        "gossip": exchanges.check_gossip,
+        "pipeline": exchanges.check_pipeline,
+    }
+    for kind, check in checks.items():
+        run(f"{name}: {kind}", partial(check, transport, device))
+    if isinstance(transport, TorchTransport):  # DDP runs on no other transport.
+        has_nccl = transport.nccl and not any(shared_gpus(content["ranks"]))
+        where, backend = (device, "NCCL") if has_nccl else (torch.device("cpu"), "gloo on the CPU")
+        run(f"{name}: DDP over {backend}", partial(exchanges.check_ddp, transport, where))
+    found = dict[str, Any]()
+    if transport.size > 1 and run(
+        f"{name}: links", lambda: found.update(links.measure_links(transport, device))
+    ):
+        content.setdefault("links", {})[name] = found
+        for line in links.link_lines(found):
+            run.report.say(f"{'':9}{line}")
+    run(f"{name}: close", transport.close)
