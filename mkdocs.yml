@@ -68,6 +68,7 @@ nav:
       - federated/extending.md
   - Run on a cluster:
       - cluster/README.md
+      - cluster/first-job.md
       - cluster/torchrun.md
       - cluster/gpu.md
       - cluster/parallel.md

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Runs the device tests (tests/gpu), the kernel benchmark and compute-sanitizer on the real GPUs of this machine.
+# It is for changes to hpc_fl itself. To check a cluster, use `hpc-fl doctor --cluster`.
 # Without a GPU, `python -m pytest tests/gpu` runs the device tests on the stand-in (tests/standin).
 #
 #   bash scripts/gpu_check.sh [tests] [bench] [memory]       default: all three

@@ -9,15 +9,4 @@
 # ${XDG_CACHE_HOME:-~/.cache}/hpc_fl/mpich-VERSION.
 set -euo pipefail
 
-root="$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd -P)"
-wanted="$(grep '^mpich==' "$root/constraints.txt")"
-folder="${XDG_CACHE_HOME:-${HOME:?neither HOME nor XDG_CACHE_HOME is set}/.cache}/hpc_fl/${wanted/==/-}"
-if [[ ! -d $folder ]]; then
-    mkdir -p -- "${folder%/*}"
-    new="$(mktemp -d "$folder.XXXXXX")"
-    trap 'rm -rf -- "$new"' EXIT
-    "$root/.venv/bin/python" -m pip --disable-pip-version-check -qq --retries 1 --timeout 20 install --no-deps \
-        --ignore-installed --prefix "$new" "$wanted" >&2
-    mv -T -- "$new" "$folder" || [[ -d $folder ]] # another one may have been faster
-fi
-printf '%s\n' "$folder"
+exec bash "$(dirname -- "${BASH_SOURCE[0]}")/install_apart.sh" mpich
