@@ -15,6 +15,7 @@ import pytest
 from system.slurm_cluster import SlurmCluster, has_pmix, why_not
 from system.small_run import SMALL
 
+from hpc_fl.comm.launch.mpirun import find_mpirun
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import EXIT_CONFIG, EXIT_RESUME
 
@@ -334,7 +335,10 @@ def test_one_gpu_per_task_leaves_each_rank_a_gpu_of_its_own(desk: Desk, launcher
     """A rank takes the GPU with its number on the node, so it must see all of them."""
     shape = "--nodes=2", "--ntasks-per-node=2"
     if launcher == "submit":
-        desk.set_defaults(python=shlex.join(["sh", "-c", SHOW_GPUS]))
+        (desk.folder / "sh").symlink_to("/bin/sh")  # The job looks for mpirun beside its Python.
+        (desk.folder / "mpirun").write_text(f'#!/bin/sh\nexec {shlex.quote(str(find_mpirun()))} "$@"\n')
+        (desk.folder / "mpirun").chmod(0o755)
+        desk.set_defaults(python=shlex.join([str(desk.folder / "sh"), "-c", SHOW_GPUS]))
         job = desk.submit(*shape, "--sbatch=gpus-per-task=1", "--doctor")
     else:
         command = shlex.join([sys.executable, "-m", "hpc_fl", *launcher.split(), "sh", "-c", SHOW_GPUS])
