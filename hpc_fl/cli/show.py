@@ -55,7 +55,7 @@ def report(run_dir: Folder) -> None:
 def compare(
     runs: Annotated[list[Path], typer.Argument(metavar="RUN...", help="Folders of runs or sweeps.")],
     to: Annotated[
-        float | None, typer.Option("--to", help="Also show the time to this accuracy: 0.9.")
+        float | None, typer.Option("--to", help="Also show the rounds, bytes and time to this accuracy: 0.9.")
     ] = None,
     csv: Annotated[
         Path | None, typer.Option("--csv", help="Write one line per run to this CSV file.")

@@ -34,6 +34,7 @@ RESUME = "Resume from the newest checkpoint in --run-dir, or of the newest run w
 DRY_RUN = "Print the resolved configuration and the launch command, and exit."
 ELASTIC = "Continue with the others when a rank or a host is lost. The same as elastic.enabled=true."
 JOIN = "Join a running elastic job as one more worker. Give its folder, or a copy of its elastic.json."
+ARRAY = "Sweep with one run per combination: 'seed=0..4 exchange.codec=topk,onebit %2' (2 at a time)."
 NO_ULFM = "With -n: disable ULFM fault tolerance, so that mpirun kills all ranks when one dies."
 
 
@@ -43,6 +44,7 @@ NO_ULFM = "With -n: disable ULFM fault tolerance, so that mpirun kills all ranks
         "train configs/digits.yaml -n 4 rounds=50 exchange.codec=topk",
         "train --resume --run-dir runs/my-run",
         "train configs/digits.yaml --elastic -H h1:1,h2:1,h3:1,h4:1 --spares 1",
+        "train configs/digits.yaml --array 'seed=0..4 strategy=fedavg,scaffold %2'",
         "train --join runs/my-run",
     )
 )
@@ -61,6 +63,7 @@ def train(
     no_ulfm: Annotated[bool, typer.Option("--no-ulfm", help=NO_ULFM)] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help=DRY_RUN)] = False,
     policy: PolicyFile = None,
+    array: Annotated[str | None, typer.Option("--array", help=ARRAY)] = None,
 ) -> None:
     """Train a model, on one or several ranks.
 
@@ -71,11 +74,15 @@ def train(
     """
     layout, words = Layout(ranks, hosts, hostfile, spares, backend), settings or []
     if join is not None:
-        others = {**layout.options, "--resume": resume, "--no-ulfm": no_ulfm}
+        others = {**layout.options, "--resume": resume, "--no-ulfm": no_ulfm, "--array": array}
         reject(others, "--join adds one worker to a running job; remove this option")
         request = _Request(_joiner_config(words, join), words, run_dir, False, policy, dry_run, join, spare)
         raise typer.Exit(_train_here(request))
     reject({"--spare": spare}, "needs --join; to start a job with spares, use --spares")
+    if array is not None:
+        reject({"--policy": policy, "--no-ulfm": no_ulfm}, "cannot be combined with --array; remove it")
+        words = with_elastic(words) if elastic else words
+        raise typer.Exit(_sweep(array, words, layout, run_dir, resume=resume, dry_run=dry_run))
     if resume and run_dir is None and all("=" in word for word in words):
         run_dir = newest_run(words)
     config = load(with_elastic(words) if elastic else words, run_dir if resume else None)
@@ -114,6 +121,25 @@ class _Request:
 
         typer.echo(f"{dump_config(self.config)}\n{command}")
         return EXIT_OK
+
+
+def _sweep(
+    array: str, settings: list[str], layout: Layout, folder: Path | None, *, resume: bool, dry_run: bool
+) -> int:
+    from hpc_fl.cli.sweep import load_runs, run_sweep
+    from hpc_fl.cluster.slurm.sweep import read_sweep
+    from hpc_fl.comm.launchers import launched
+
+    if (launch := launched()) is not None:
+        raise ConfigError(
+            f"--array: {launch.by} started this process; start hpc-fl alone, with -n for the ranks"
+        )
+    sweep = read_sweep(array)
+    runs = load_runs(sweep, settings, folder, resume=resume)
+    if dry_run:
+        typer.echo("\n".join(runs))
+        return EXIT_OK
+    return run_sweep(runs, folder, layout.words(), sweep.at_once or 1, layout.ranks or 1)
 
 
 def _joiner_config(settings: list[str], run: Path) -> Config:

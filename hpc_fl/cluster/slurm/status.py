@@ -24,19 +24,21 @@ def print_progress(submission: Submission) -> None:
         table.add_column(column, overflow="fold")
     for number, folder in submission.runs().items():
         job = _current_job(submission, number, folder, jobs)
-        last = _latest_metrics(RunDir(folder).metrics)
-        rounds = read_yaml(folder / SETTINGS)["rounds"]
-        score = next((f"{key} {last[key]:.3f}" for key in ("accuracy", "loss") if key in last), "")
-        table.add_row(
-            job.number, job.state, job.reason.replace("None", ""), job.elapsed, job.nodes,
-            f"{last.get('round', 0)} of {rounds}", score, folder.name,
-        )  # fmt: skip
+        why = job.reason.replace("None", "")
+        table.add_row(job.number, job.state, why, job.elapsed, job.nodes, *progress_of(folder), folder.name)
     if not submission.runs() and (known := jobs.get(submission.number)):  # a job of the doctor
         why = known.reason.replace("None", "")
         table.add_row(
             known.number, known.state, why, known.elapsed, known.nodes, "", "", submission.folder.name
         )
     terminal().print(table)
+
+
+def progress_of(folder: Path) -> tuple[str, str]:
+    """Return a submitted run's rounds, as "3 of 8", and its latest score or ""."""
+    last, rounds = _latest_metrics(RunDir(folder).metrics), read_yaml(folder / SETTINGS)["rounds"]
+    scores = (f"{key} {last[key]:.3f}" for key in ("accuracy", "loss") if last.get(key) is not None)
+    return f"{last.get('round', 0)} of {rounds}", next(scores, "")
 
 
 def _current_job(

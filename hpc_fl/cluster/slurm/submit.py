@@ -57,7 +57,7 @@ def prepare(
         _check_free(submission)
         for name, config in runs.items():
             _check_parties(request, config, spares)
-            _check_run(RunDir(folder / name), config, resume)
+            check_run(RunDir(folder / name), config, resume)
         script = render(
             request, site, first.name, submission.folder, array, elastic=first.elastic.enabled, spares=spares
         )
@@ -170,7 +170,7 @@ def _check_parties(request: AllocationRequest, config: Config, spares: int) -> N
         )
 
 
-def _check_run(folder: RunDir, config: Config, resume: bool) -> None:
+def check_run(folder: RunDir, config: Config, resume: bool) -> None:
     """Raise ConfigError if the folder holds a run that may not or cannot be resumed with `config`."""
     if not folder.holds_run():
         return

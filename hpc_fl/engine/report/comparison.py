@@ -71,7 +71,7 @@ def baseline_requirement(baseline: Sequence[RunGroup], tolerance: float) -> Requ
 def table(groups: Sequence[RunGroup], target: float | None, console: Console) -> Table:
     """Build a table with one row per group: the settings that differ, the scores, bytes and time.
 
-    With a ``target``, a column gives the time to reach that accuracy. If the table is too wide for
+    With a ``target``, a column gives the cost of reaching that accuracy. If the table is too wide for
     ``console``, all settings share one column.
     """
     keys = list(dict.fromkeys(key for group in groups for key in group.settings))
@@ -103,7 +103,7 @@ def _table(groups: Sequence[RunGroup], target: float | None, columns: Mapping[st
         row = [_format_settings(group, keys) for keys in columns.values()]
         row += [str(len(group.runs)), *(_format_score(group, score) for score in scores)]
         row += [format_bytes(fmean(group.values("bytes"))), format_seconds(fmean(group.values("seconds")))]
-        result.add_row(*row, *([] if target is None else [_format_time_to_target(group, target)]))
+        result.add_row(*row, *([] if target is None else [_format_cost_to_target(group, target)]))
     return result
 
 
@@ -125,15 +125,22 @@ def _format_score(group: RunGroup, score: str) -> str:
     return f"{mean:.4f}" + (f" ± {spread:.4f}" if len(group.runs) > 1 else "")
 
 
-def _format_time_to_target(group: RunGroup, target: float) -> str:
-    """Format the mean time to reach the ``target`` accuracy, with a count if only some runs reached it."""
-    costs = [first_reaching(run, target) for run in group.runs]
-    seconds = [cost.elapsed for cost in costs if cost is not None]
-    if not seconds:
+def _format_cost_to_target(group: RunGroup, target: float) -> str:
+    """Format the rounds, bytes and time to the ``target`` accuracy, over the runs that have reached it."""
+    costs = [cost for run in group.runs if (cost := first_reaching(run, target)) is not None]
+    if not costs:
         return "never"
-    return format_seconds(fmean(seconds)) + (
-        f" ({len(seconds)} of {len(costs)})" if len(seconds) < len(costs) else ""
+    units: tuple[Callable[[float], str], ...] = (
+        lambda rounds: f"{round(rounds, 1):g}",
+        format_bytes,
+        format_seconds,
     )
+    rounds, sent, seconds = (
+        " ± ".join(map(unit, mean_and_spread(values)[: len(costs)]))
+        for unit, values in zip(units, zip(*costs, strict=True), strict=True)
+    )
+    some = f" ({len(costs)} of {len(group.runs)})" if len(costs) < len(group.runs) else ""
+    return f"{seconds}{some}\n{rounds} rounds\n{sent}"
 
 
 def write_csv(groups: Sequence[RunGroup], target: float | None, path: Path) -> None:

@@ -93,6 +93,13 @@ def test_the_csv_file_has_a_row_for_each_run(sweep: Path, tmp_path: Path) -> Non
     assert {float(row["bytes"]) for row in rows.values()} == {400.0}
 
 
+def test_the_cost_to_a_target_has_a_mean_and_a_spread_over_the_seeds_that_reach_it(tmp_path):
+    for seed, accuracies in enumerate([(0.9, 0.9, 0.9), (0.1, 0.2, 0.9), (0.1, 0.2, 0.3)]):
+        leave_run(tmp_path / str(seed), accuracies, seed=seed)
+    output = CliRunner().invoke(app, ["compare", str(tmp_path), "--to", "0.8"]).output
+    assert all(text in output for text in ("2 ± 1.4 rounds", "400 B ± 283 B", "(2 of 3)")), output
+
+
 def test_an_unfinished_run_is_not_averaged_with_finished_ones(sweep: Path, tmp_path: Path) -> None:
     killed = leave_run(sweep / "identity-2", (0.1,), seed=2, comm={"threads": 1})
     (killed / "events.jsonl").write_text('{"event": "RunStarted", "rounds": 30}\n')

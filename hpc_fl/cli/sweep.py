@@ -1,0 +1,134 @@
+"""``train --array``: the runs of a sweep on this machine, each as an ``hpc-fl train`` of its own."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import typer
+
+from hpc_fl.cli.app import load, split_settings
+from hpc_fl.cluster.slurm.script import SETTINGS
+from hpc_fl.cluster.slurm.status import progress_of
+from hpc_fl.cluster.slurm.submit import check_run
+from hpc_fl.cluster.slurm.sweep import Sweep
+from hpc_fl.comm.launch.agent import PR_SET_PDEATHSIG
+from hpc_fl.comm.launch.mpirun import available_cores, handling_signals
+from hpc_fl.config import Config, dump_config
+from hpc_fl.engine.rundir import RunDir, new_folder
+from hpc_fl.errors import EXIT_FAILURE, EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
+
+_LOG: Final = "train.log"
+_DONE: Final = "done"
+"""A file in a run's folder that exists once the run has finished with its submitted settings."""
+_PROGRESS_SECONDS: Final = 15.0
+
+
+def load_runs(
+    sweep: Sweep, settings: Sequence[str], folder: Path | None, *, resume: bool
+) -> dict[str, Config]:
+    """Return each run's configuration by the name of its folder. Raises ConfigError for a bad one."""
+    if resume and folder is None:
+        raise ConfigError("--resume: give the sweep's folder with --run-dir")
+    runs, has_file = {}, split_settings(list(settings))[0] is not None
+    for task in sweep.tasks:
+        stored = [str(folder / task.name / SETTINGS)] if folder and resume and not has_file else []
+        if stored and not Path(stored[0]).exists():
+            raise ConfigError(f"--resume: {folder} has no run {task.name}; repeat the sweep's --array")
+        runs[task.name] = load([*stored, *settings, *task.settings])
+        if folder is not None:
+            check_run(RunDir(folder / task.name), runs[task.name], resume)
+    return runs
+
+
+def run_sweep(
+    runs: Mapping[str, Config], folder: Path | None, options: Sequence[str], at_once: int, ranks: int
+) -> int:
+    """Train the runs that have not finished, and return the exit code. Call this from the main thread.
+
+    Args:
+        runs: The result of :func:`load_runs`.
+        folder: The sweep's folder, or None for a new one.
+        options: Further arguments of each ``train``.
+        at_once: The number of runs at a time, which share the cores.
+        ranks: The number of ranks of a run.
+    """
+    folder = folder or new_folder(next(iter(runs.values()))).path
+    waiting = deque(folder / name for name, config in runs.items() if _submit(folder / name, config))
+    typer.echo(f"{len(runs)} runs in {folder}, of which {len(runs) - len(waiting)} are done")
+    threads = {"OMP_NUM_THREADS": str(max(1, available_cores() // (at_once * ranks)))} if at_once > 1 else {}
+    running: dict[Path, subprocess.Popen[bytes]] = {}
+    signals, forwarded, failed, shown = list[int](), 0, 0, time.monotonic()
+    with handling_signals(lambda signum, _: signals.append(signum)):
+        while running or (waiting and not signals):
+            if waiting and not signals and len(running) < at_once:
+                run = waiting.popleft()
+                running[run] = _start(run, options, threads)
+            time.sleep(0.05)
+            new, is_due = signals[forwarded:], time.monotonic() - shown > _PROGRESS_SECONDS
+            forwarded, shown = forwarded + len(new), time.monotonic() if is_due else shown
+            for run, process in list(running.items()):
+                for signum in new:
+                    process.send_signal(signum)
+                state = _state(run, process.poll(), signalled=bool(signals))
+                if process.returncode is not None:
+                    del running[run]
+                    failed += state.startswith("failed")
+                if is_due or run not in running:
+                    _show(f"[{len(runs) - len(waiting) - len(running)}/{len(runs)}]", run, state)
+    if all((folder / name / _DONE).exists() for name in runs):
+        typer.echo(f"to see the results: hpc-fl compare {folder}")
+        return EXIT_OK
+    typer.echo(f"to continue, repeat the command with --run-dir {folder} --resume")
+    return EXIT_FAILURE if failed else EXIT_RESUME
+
+
+def _submit(run: Path, config: Config) -> bool:
+    """Write a run's settings, and return whether the run has work left."""
+    file, text = run / SETTINGS, dump_config(config)
+    try:
+        run.mkdir(parents=True, exist_ok=True)
+        if not file.exists() or file.read_text() != text:
+            (run / _DONE).unlink(missing_ok=True)
+            file.write_text(text)
+    except OSError as error:
+        raise HpcFlError(f"{run}: cannot be written ({error.strerror}); choose another --run-dir") from error
+    return not (run / _DONE).exists()
+
+
+def _start(run: Path, options: Sequence[str], defaults: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    command = [sys.executable, "-m", "hpc_fl", "train", str(run / SETTINGS), "--run-dir", str(run), *options]
+    command += ["--resume"] if RunDir(run).holds_run() else []
+    with (run / _LOG).open("ab") as log:
+        # In a group of its own, the run gets Ctrl-C only once. It also stops if this process is killed.
+        return subprocess.Popen(
+            command, env={**defaults, **os.environ}, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+            process_group=0,
+            preexec_fn=partial(ctypes.CDLL(None).prctl, PR_SET_PDEATHSIG, signal.SIGTERM),  # noqa: PLW1509
+        )  # fmt: skip
+
+
+def _state(run: Path, code: int | None, *, signalled: bool) -> str:
+    """Describe a run by its exit code, and mark it as done if it is."""
+    if code is None:
+        return "running"
+    if code == EXIT_OK:
+        (run / _DONE).touch()
+        return "done"
+    return "stopped" if signalled or code == EXIT_RESUME else f"failed with code {code} (see {run / _LOG})"
+
+
+def _show(count: str, run: Path, state: str) -> None:
+    with suppress(HpcFlError):  # The run may be rewriting its records.
+        state += ", round " + ", ".join(filter(None, progress_of(run)))
+    typer.echo(f"{count} {run.name}: {state}")
