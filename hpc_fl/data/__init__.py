@@ -9,7 +9,7 @@ Cheap to import: no torch, scikit-learn or matplotlib until they are used.
 from hpc_fl.data import partition
 from hpc_fl.data.arrays import DataLike, from_arrays, function
 from hpc_fl.data.builtin.embedded import breast_cancer, digits
-from hpc_fl.data.builtin.images import cifar10, mnist
+from hpc_fl.data.builtin.images import cifar10, fashion_mnist, mnist
 from hpc_fl.data.builtin.synthetic import synthetic
 from hpc_fl.data.builtin.text import text
 from hpc_fl.data.loading.loader_options import LoaderOptions
@@ -47,6 +47,7 @@ __all__ = [
     "check_columns",
     "cifar10",
     "digits",
+    "fashion_mnist",
     "from_arrays",
     "from_torch",
     "function",

@@ -45,6 +45,16 @@ class Batch:
     def __len__(self) -> int:
         return self.size
 
+    def as_collated(self) -> Any:
+        """Return the tuple or the dictionary that a DataLoader would have yielded."""
+        inputs, targets = self.inputs if isinstance(self.inputs, Labelled) else (self.inputs, self.targets)
+        if targets is None:
+            return inputs
+        targets = targets[:, 0] if self.flat_targets else targets
+        if isinstance(inputs, dict) and self.target_key is not None:
+            return {**inputs, self.target_key: targets}
+        return (*inputs, targets) if isinstance(inputs, tuple) else (inputs, targets)
+
     def tensors(self) -> Iterator[Tensor]:
         """Yield every tensor of the inputs, and then the targets."""
         return _tensors((self.inputs, self.targets))

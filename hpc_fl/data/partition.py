@@ -76,7 +76,13 @@ def sample(source: Source, parties: int, *, rng: np.random.Generator, size: int)
 
 
 def dirichlet(
-    source: Source, parties: int, *, rng: np.random.Generator, alpha: float, min_samples: int = 1
+    source: Source,
+    parties: int,
+    *,
+    rng: np.random.Generator,
+    alpha: float,
+    min_samples: int = 1,
+    balanced: bool = False,
 ) -> Partition:
     """Partition with label skew: divide each class over the parties in Dirichlet(alpha) proportions.
 
@@ -89,6 +95,7 @@ def dirichlet(
         alpha: The concentration. Small values give most of a class to few parties, and large values approach
             IID.
         min_samples: Smaller parties are topped up with random samples from the currently largest party.
+        balanced: A party that has reached the mean size gets nothing of the later classes, as in NIID-Bench.
 
     Raises:
         DataError: If there are no labels or too few samples, or ``alpha`` is not positive.
@@ -97,9 +104,12 @@ def dirichlet(
     _check_enough_samples(source, parties, min_samples)
     _check_positive("alpha", alpha)
     dealt: list[list[Int64Array]] = [[] for _ in range(parties)]
+    sizes = np.zeros(parties, np.int64)
     for label in np.unique(labels):
-        rows = rng.permutation(np.flatnonzero(labels == label))
-        counts = apportion(rng.dirichlet(np.full(parties, alpha)), len(rows))
+        rows, counts = rng.permutation(np.flatnonzero(labels == label)), np.zeros(parties, np.int64)
+        has_room = sizes < (len(labels) / parties if balanced else np.inf)
+        counts[has_room] = apportion(rng.dirichlet(np.full(has_room.sum(), alpha)), len(rows))
+        sizes += counts
         for party, part in zip(dealt, np.split(rows, np.cumsum(counts)[:-1]), strict=True):
             party.append(part)
     return _partition(_top_up([rng.permutation(np.concatenate(party)) for party in dealt], min_samples))

@@ -4,7 +4,7 @@
 shape (n, 1). The parameters are drawn from torch's global generator, so seed it identically on every rank.
 """
 
-from hpc_fl.models.cnn import cnn
+from hpc_fl.models.cnn import cnn, lenet
 from hpc_fl.models.ensemble import EnsembleModule
 from hpc_fl.models.hidden import hidden_matrices
 from hpc_fl.models.mlp import logistic, mlp
@@ -17,6 +17,7 @@ __all__ = [
     "Towers",
     "cnn",
     "hidden_matrices",
+    "lenet",
     "logistic",
     "mlp",
     "resnet18",

@@ -1,12 +1,14 @@
-"""A small convolutional network: convolutions, one pooling, one hidden layer."""
+"""Small convolutional networks."""
 
 from collections.abc import Sequence
 from itertools import pairwise
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from hpc_fl.errors import ModelError
 from hpc_fl.models.checks import check_image, check_outputs, check_widths
+from hpc_fl.models.mlp import mlp
 
 
 def cnn(
@@ -67,3 +69,52 @@ def _pooled(size: int, convolutions: int, kernel: int, padding: int) -> int:
             f"{size} pixels, pooling needs 2: use images of {lost + 2} pixels a side or more, or more padding"
         )
     return (size - lost) // 2
+
+
+class _ChannelsLast(nn.Module):
+    """Stores images pixel by pixel, which makes pooling and convolutions of few channels faster on a CPU."""
+
+    def forward(self, images: Tensor) -> Tensor:
+        # contiguous() would keep the strides of a single channel, and vmap has no channels_last.
+        return images.movedim(1, 3).clone(memory_format=torch.contiguous_format).movedim(3, 1)
+
+
+def lenet(
+    input_shape: tuple[int, ...],
+    classes: int,
+    *,
+    channels: Sequence[int] = (6, 16),
+    kernel: int = 5,
+    padding: int = 0,
+    hidden: Sequence[int] = (120, 84),
+) -> nn.Module:
+    """Build a network that pools after every convolution, as most papers on federated learning do.
+
+    The defaults give NIID-Bench's CNN. FedAvg's has ``channels=(32, 64), padding=2, hidden=(512,)``.
+
+    Args:
+        input_shape: The shape of one image: (channels, height, width).
+        classes: The number of outputs.
+        channels: The output channels of each convolution.
+        kernel: The kernel size of the convolutions.
+        padding: The zero padding of the convolutions.
+        hidden: The widths of the hidden linear layers.
+
+    Returns:
+        A module whose output has the shape (b, classes).
+
+    Raises:
+        ModelError: If the samples are not images or are too small to pool, or an option is out of range.
+    """
+    check_image("lenet", input_shape)
+    check_widths("channels, kernel", (*channels, kernel))
+    (inputs, height, width), layers = input_shape, list[nn.Module]()
+    for outputs in channels:
+        # Pooling commutes with the ReLU, which then has a quarter of the work.
+        layers += [nn.Conv2d(inputs, outputs, kernel, padding=padding), nn.MaxPool2d(2), nn.ReLU()]
+        inputs, height, width = (
+            outputs,
+            _pooled(height, 1, kernel, padding),
+            _pooled(width, 1, kernel, padding),
+        )
+    return nn.Sequential(_ChannelsLast(), *layers, mlp((inputs, height, width), classes, hidden=hidden))

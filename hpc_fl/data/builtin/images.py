@@ -1,9 +1,10 @@
-"""Loaders for MNIST and CIFAR-10 from the files that their authors publish."""
+"""Loaders for MNIST, Fashion-MNIST and CIFAR-10 from the files that their authors publish."""
 
 import gzip
 import hashlib
 import tarfile
 import zlib
+from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +17,7 @@ from hpc_fl.errors import DataError
 Bytes = npt.NDArray[np.uint8]
 
 _MNIST_URL = "https://ossci-datasets.s3.amazonaws.com/mnist/"
+_FASHION_URL = "https://github.com/zalandoresearch/fashion-mnist, or Debian's dataset-fashion-mnist,"
 _FOLDER = "cifar-10-batches-bin"
 _ARCHIVE = "cifar-10-binary.tar.gz"
 _MD5 = {
@@ -23,10 +25,6 @@ _MD5 = {
     "train-labels-idx1-ubyte": "a25bea736e30d166cdddb491f175f624",
     "t10k-images-idx3-ubyte": "2646ac647ad5339dbf082846283269ea",
     "t10k-labels-idx1-ubyte": "27ae3e4e09519cfbb04c329615203637",
-    "train-images-idx3-ubyte.gz": "f68b3c2dcbeaaa9fbdd348bbdeb94873",
-    "train-labels-idx1-ubyte.gz": "d53e105ee54ea40749a09fcbcd1e9432",
-    "t10k-images-idx3-ubyte.gz": "9fb629c4189551a2d022fa330f9573f3",
-    "t10k-labels-idx1-ubyte.gz": "ec29112dd5afa0611ce80d1b7f02629c",
     "data_batch_1.bin": "5dd7e06a14cb22eb9f671a540d1b7c25",
     "data_batch_2.bin": "5ea93a67294ea407fff1d09f752e9692",
     "data_batch_3.bin": "942cd6a4bcdd0dd3c604fbe906cb4421",
@@ -36,6 +34,12 @@ _MD5 = {
     _ARCHIVE: "c32a1d4ab5d03f1284b67883e8d87530",
 }
 """The published MD5 checksum of each file."""
+_FASHION_MD5 = {
+    "train-images-idx3-ubyte": "f4a8712d7a061bf5bd6d2ca38dc4d50a",
+    "train-labels-idx1-ubyte": "9018921c3c673c538a1fc5bad174d6f9",
+    "t10k-images-idx3-ubyte": "8181f5470baa50b63fa0f6fddb340f0a",
+    "t10k-labels-idx1-ubyte": "15d484375f8d13e6eb1aabb0c3f46965",
+}
 _TRAIN = tuple(f"data_batch_{number}.bin" for number in range(1, 6))
 _TEST = "test_batch.bin"
 _RECORD = 1 + 3 * 32 * 32
@@ -57,21 +61,46 @@ def mnist(root: str | Path, *, verify: bool = True) -> Dataset:
     Raises:
         DataError: If a file is missing, damaged or truncated.
     """
-    root = Path(root)
-    train, test = _mnist_split(root, "train", verify), _mnist_split(root, "t10k", verify)
-    return Dataset("mnist", train, test, classes=10, provenance=Provenance(public=verify))
+    return _idx_dataset("mnist", Path(root), _MNIST_URL, _MD5 if verify else None)
 
 
-def _mnist_split(root: Path, prefix: str, verify: bool) -> ArraySource:
-    images = _idx(root, f"{prefix}-images-idx3-ubyte", 3, verify)
-    labels = _idx(root, f"{prefix}-labels-idx1-ubyte", 1, verify)
-    return ArraySource(images[:, None], labels, transform=_pixels)
+def fashion_mnist(root: str | Path, *, verify: bool = True) -> Dataset:
+    """Load Fashion-MNIST (Xiao, Rasul, Vollgraf 2017), which has the files and sizes of :func:`mnist`.
+
+    Args:
+        root: The folder with the four published files, gzipped or not.
+        verify: Check the MD5 checksums.
+
+    Returns:
+        A data set with float32 images (n, 1, 28, 28) in [0, 1] and 10 classes.
+
+    Raises:
+        DataError: If a file is missing, damaged or truncated.
+    """
+    return _idx_dataset("fashion_mnist", Path(root), _FASHION_URL, _FASHION_MD5 if verify else None)
 
 
-def _idx(root: Path, name: str, dimensions: int, verify: bool) -> Bytes:
-    """Read an IDX file of bytes: 0, 0, 8, dimensions, each size as a big-endian int32, then the data."""
-    path = _find_file(root, (name, f"{name}.gz"), _MNIST_URL, verify)
-    content = _gunzip(path) if path.suffix == ".gz" else _map_bytes(path)
+def _idx_dataset(name: str, root: Path, source: str, checksums: Mapping[str, str] | None) -> Dataset:
+    def read(file: str, dimensions: int) -> Bytes:
+        path = _find_file(root, (file, f"{file}.gz"), source, verify=False)
+        content = _gunzip(path) if path.suffix == ".gz" else _map_bytes(path)
+        if checksums is not None:  # Distributions compress the files again, so the content counts.
+            _require_md5(path, hashlib.md5(content.data).hexdigest(), checksums[file])
+        return _idx(path, content, dimensions)
+
+    train, test = (
+        ArraySource(
+            read(f"{part}-images-idx3-ubyte", 3)[:, None],
+            read(f"{part}-labels-idx1-ubyte", 1),
+            transform=_pixels,
+        )
+        for part in ("train", "t10k")
+    )
+    return Dataset(name, train, test, classes=10, provenance=Provenance(public=checksums is not None))
+
+
+def _idx(path: Path, content: Bytes, dimensions: int) -> Bytes:
+    """Parse an IDX file of bytes: 0, 0, 8, dimensions, each size as a big-endian int32, then the data."""
     start = 4 + 4 * dimensions
     if content[:4].tolist() != [0, 0, 8, dimensions] or len(content) < start:
         raise DataError(
@@ -172,7 +201,10 @@ def _find_file(root: Path, names: tuple[str, ...], source: str, verify: bool) ->
 def check_md5(path: Path, published: str) -> None:
     """Raise DataError if the file's MD5 checksum is not the ``published`` one."""
     with path.open("rb") as file:
-        found = hashlib.file_digest(file, "md5").hexdigest()
+        _require_md5(path, hashlib.file_digest(file, "md5").hexdigest(), published)
+
+
+def _require_md5(path: Path, found: str, published: str) -> None:
     if found != published:
         raise DataError(
             f"{path} is damaged or is another file: MD5 {found}, published {published}; "

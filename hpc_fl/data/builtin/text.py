@@ -106,7 +106,7 @@ def text(
     Args:
         train: A glob pattern of files. None uses the topics of Python's documentation.
         test: A pattern of test files, only with ``train``. Without it, whole documents are held out, the same
-            ones in every run.
+            ones in every run. Of a single file, the end is held out.
         tokenizer: ``bytes``, or the name or folder of a Hugging Face tokenizer.
         holdout: The approximate fraction of the text to hold out. By default a tenth.
         length: The number of tokens per sample.
@@ -127,8 +127,10 @@ def text(
     corpus = _encoded({**own, **shared}, encoder)
     held_out = np.arange(len(names)) >= len(own)
     by_length = not shared and not grows and (train is None or split == "stratified")
-    if not shared:
-        share = _HOLDOUT if holdout is None else holdout
+    share = _HOLDOUT if holdout is None else holdout
+    if len(names) == 1 and not grows:
+        corpus, names, held_out, by_length = _cut(corpus, share), names * 2, np.array([False, True]), True
+    elif not shared:
         held_out = _held_out(names, corpus.sizes if by_length else None, share, grows)
     train_source, test_source = (
         TextSource(corpus, np.flatnonzero(which), length, step, encoder.vocabulary)
@@ -147,6 +149,12 @@ def text(
     provenance = PUBLIC if train is None else _provenance(by_length, overlap=(stride or length) < length)
     named = tuple(f"{site or 'text'}: {note}" for note in notes)
     return Dataset(site or "text", train_source, test_source, encoder.classes, named, provenance=provenance)
+
+
+def _cut(corpus: Corpus, share: float) -> Corpus:
+    """Make the last ``share`` of a single document a second one. The bytes are divided like the tokens."""
+    sizes, lengths = (np.diff([0, int((1 - share) * n), n]) for (n,) in (corpus.sizes, corpus.lengths))
+    return Corpus(corpus.tokens, sizes, lengths)
 
 
 def _provenance(by_length: bool, *, overlap: bool) -> Provenance:
