@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from hpc_fl.engine.session import Result, train
     from hpc_fl.errors import HpcFlError
     from hpc_fl.models.int8 import load_weights
+    from hpc_fl.training.executors.function import Batches, LocalContext
 
 __version__: Final = "0.1.0"
 
@@ -52,11 +53,13 @@ _NAMES: Final = {
     "core.flat": ("FlatModel",),
     "models.int8": ("load_weights",),
     "engine.session": ("Result", "train"),
+    "training.executors.function": ("Batches", "LocalContext"),
 }
 """The public names, by the module that defines them."""
 
 __all__ = [
     "ArraySource",
+    "Batches",
     "Callback",
     "Config",
     "Dataset",
@@ -64,6 +67,7 @@ __all__ = [
     "FlatModel",
     "HpcFlError",
     "LoaderOptions",
+    "LocalContext",
     "LocalData",
     "LocalParty",
     "Outcome",

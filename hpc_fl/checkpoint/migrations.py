@@ -217,6 +217,9 @@ class From4(Migration):
     @staticmethod
     def config(tree: Tree) -> None:
         _add_missing(tree.get("exchange"), levels=1)
+        _add_missing(tree.get("training"), optimizer_groups={}, local=None)
+        if isinstance(partition := tree.get("partition"), dict) and partition.get("name") == "dirichlet":
+            _add_missing(partition, balanced=False)
 
 
 STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4)

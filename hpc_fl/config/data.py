@@ -206,6 +206,7 @@ else:
         Digits,
         BreastCancer,
         _Published.plain("mnist", "MNIST from the user's own IDX files in ``root``."),
+        _Published.plain("fashion_mnist", "Fashion-MNIST from the user's own IDX files in ``root``."),
         _Published.plain("cifar10", "CIFAR-10 from the user's own binary files in ``root``."),
         Synthetic,
         Npz,
@@ -228,6 +229,7 @@ class Dirichlet(Named):
     name: Literal["dirichlet"] = "dirichlet"
     alpha: Positive = 0.5
     min_samples: Count = 1
+    balanced: bool = False
 
 
 class ShardsSection(Named):

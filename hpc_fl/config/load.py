@@ -31,7 +31,7 @@ _LONGEST_QUOTE: Final = 400
 logger = logging.getLogger(__name__)
 
 
-def load_config(path: Path | None = None, overrides: Sequence[str] = ()) -> Config:
+def load_config(path: Path | str | None = None, overrides: Sequence[str] = ()) -> Config:
     """Load a run's configuration from a YAML file and command-line style overrides.
 
     Keys that are not set have the defaults of :class:`Config`. If neither ``data`` nor ``model`` is set, they
@@ -53,7 +53,8 @@ def load_config(path: Path | None = None, overrides: Sequence[str] = ()) -> Conf
         config = load_config(overrides=["strategy=fedadam", "training.optimizer.lr=0.05"])
         ```
     """
-    return apply_overrides({} if path is None else upgrade_config(read_yaml(path), path), overrides)
+    file = None if path is None else Path(path)
+    return apply_overrides({} if file is None else upgrade_config(read_yaml(file), file), overrides)
 
 
 def apply_overrides(tree: dict[str, Any], overrides: Sequence[str]) -> Config:

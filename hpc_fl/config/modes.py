@@ -80,7 +80,7 @@ _WHOLE_MODELS: Final = (
 )
 """For modes in which every party trains the whole model on its own samples."""
 
-_UNBROKEN_ROUNDS: Final = o.UNEVEN_STEPS | {"training.personal"}
+_UNBROKEN_ROUNDS: Final = o.UNEVEN_STEPS | {"training.personal", o.LOCAL_FUNCTION}
 """For modes in which a party takes all steps of a round without an exchange in between."""
 
 _FOREGROUND: Final = frozenset({"training.keep_optimizer", "parallel.stages", "comm.balance"})

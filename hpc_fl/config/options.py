@@ -70,13 +70,14 @@ PARAMETERS: Final[Mapping[str, Options]] = {
 
 # Local training.
 LOCAL_STEPS: Final = keys("training", "epochs steps batch_size drop_last optimizer schedule loss buffers")
-WHOLE_MODEL_STEPS: Final = keys("training", "clip_norm optimizer_rest")
+WHOLE_MODEL_STEPS: Final = keys("training", "clip_norm optimizer_rest optimizer_groups")
 HALF_PRECISION: Final = choices("training.dtype", "bfloat16 float16")
 UNEVEN_STEPS: Final = keys("training", "steps_by stragglers")
 CONCURRENT_EXECUTORS: Final = choices("training.executor", "vmap hogwild")
 PRUNING: Final = choices("training.prune", "magnitude structured lottery")
 SOLVERS: Final = choices("training.solver", "svrg cocoa")
 MODEL_PARALLELISM: Final = keys("parallel", "stages party_ranks")
+LOCAL_FUNCTION: Final = "training.local"
 REPEATED_SAMPLES: Final = choices("partition", "sample features") | {"data.augment"}
 
 # Strategies.
@@ -85,6 +86,10 @@ DRIFT_CORRECTING: Final = choices("strategy", "scaffold fednova feddyn admm easg
 MODEL_SHARING: Final = choices("strategy", "ensemble distil")
 DECENTRALISED: Final = choices("strategy", "dpsgd sgp d2 gradient_tracking quasi_global noloco adpsgd")
 ASYNCHRONOUS_STRATEGIES: Final = choices("strategy", "fedasync fedbuff")
+ANY_LOCAL_STEPS: Final = ASYNCHRONOUS_STRATEGIES | choices(
+    "strategy", "fedavg fedavgm fedadagrad fedadam fedyogi diloco ensemble dpsgd sgp noloco adpsgd"
+)
+"""The strategies that use only a party's trained model, however its steps were taken."""
 
 # Cohorts and timing.
 DRAWN_COHORTS: Final = choices("cohort", "all uniform weighted poisson fixed")

@@ -30,15 +30,15 @@ _QUANTISER: Final = "name segments block scale width"
 _SHARED: Final = (
     frozenset({"name", "seed", "rounds", "max_failed_rounds", "parties", "trace", "data.online"})
     | keys("stop", "accuracy loss score patience")
-    | keys("partition", "name size alpha min_samples labels_per_party exponent")
+    | keys("partition", "name size alpha min_samples balanced labels_per_party exponent")
     | keys("model", _MODEL)
     | keys("student", "steps temperature")
     | keys("student.model", _MODEL)
     | keys(
         "training", "epochs steps steps_by speeds stragglers batch_size drop_last keep_optimizer clip_norm"
     )
-    | keys("training", "loss executor dtype buffers personal accumulate autocast balance_classes")
-    | keys("training", "optimizer.name optimizer.lr optimizer_rest.name optimizer_rest.lr")
+    | keys("training", "loss executor dtype buffers personal accumulate autocast balance_classes local")
+    | keys("training", "optimizer.name optimizer.lr optimizer_rest.name optimizer_rest.lr optimizer_groups")
     | keys("training", "schedule.name schedule.per prune.name prune.keep prune.rounds solver.name solver.l2")
     | keys("parallel", "stages party_ranks devices shards microbatches schedule checkpointing balance cuts")
     | keys("parallel", "deferred_batchnorm")

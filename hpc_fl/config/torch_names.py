@@ -72,7 +72,7 @@ def _optimizer_arguments(name: str) -> tuple[str, ...]:
 def _schedules() -> dict[str, tuple[str, ...]]:
     found = _constructor_arguments("lr_scheduler")
     usable = {k: v for k, v in found.items() if not k.startswith("_") and k not in _NO_SCHEDULE and v}
-    return usable | {WARMUP_COSINE: ("warmup", "total_steps")}
+    return usable | {WARMUP_COSINE: ("warmup", "total_steps", "floor")}
 
 
 @cache

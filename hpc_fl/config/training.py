@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Self
 
 from pydantic import BeforeValidator, ConfigDict, Field, model_validator
 
@@ -11,6 +11,9 @@ from hpc_fl.config.privacy import DpSgdSection
 from hpc_fl.config.section import Custom, FunctionName, Named, Rule, Section, expand, one_of
 from hpc_fl.config.torch_names import check_options
 from hpc_fl.core.limits import Count, Fraction, Positive, Share
+
+FROM_PYTHON: Final = "python"
+"""The value of ``training.local`` in a run whose function was passed to ``train``."""
 
 
 class Mlp(Named):
@@ -29,6 +32,16 @@ class Cnn(Named):
     padding: Annotated[int, Field(ge=0)] = 0
     hidden: Count = 128
     dropout: Fraction = 0.0
+
+
+class LeNet(Named):
+    """Convolutions that are each followed by a 2x2 max-pool, and then linear layers."""
+
+    name: Literal["lenet"] = "lenet"
+    channels: tuple[Count, ...] = (6, 16)
+    kernel: Count = 5
+    padding: Annotated[int, Field(ge=0)] = 0
+    hidden: tuple[Count, ...] = (120, 84)
 
 
 class ResNet18(Named):
@@ -66,6 +79,7 @@ else:
         Named.plain("logistic", "One linear layer."),
         Mlp,
         Cnn,
+        LeNet,
         ResNet18,
         Transformer,
         TowersSection,
@@ -156,6 +170,7 @@ class Training(Section):
         batch_size: None means full-batch training.
         drop_last: Drop an epoch's last batch if it is incomplete.
         optimizer_rest: With Muon, the optimiser of all but the hidden matrices. None means AdamW.
+        optimizer_groups: By a pattern of parameter names, the optimiser's options that differ for them.
         keep_optimizer: Keep each party's optimiser state across rounds.
         executor: ``loop`` trains one party at a time, ``vmap`` many at once, and ``hogwild`` one with
             lock-free threads. ``auto`` measures loop and vmap once.
@@ -165,6 +180,7 @@ class Training(Section):
         autocast: The dtype for mixed precision.
         dp: DP-SGD.
         balance_classes: Weight the loss by inverse class frequency.
+        local: The user's function that trains a party in place of the built-in loop.
     """
 
     epochs: Count = 5
@@ -176,6 +192,7 @@ class Training(Section):
     drop_last: bool = False
     optimizer: Annotated[Optimizer, BeforeValidator(expand)] = Optimizer()
     optimizer_rest: Annotated[OptimizerRest, BeforeValidator(expand)] | None = None
+    optimizer_groups: dict[str, dict[str, AnyValue]] = Field(default_factory=dict)
     keep_optimizer: bool = False
     schedule: Annotated[ScheduleSection, BeforeValidator(expand)] | None = None
     clip_norm: Positive | None = None
@@ -190,6 +207,7 @@ class Training(Section):
     autocast: Literal["bfloat16"] | None = None
     dp: DpSgdSection | None = None
     balance_classes: bool = False
+    local: Literal["python"] | FunctionName | None = None
 
     @property
     def rest(self) -> Optimizer | None:

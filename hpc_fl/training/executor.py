@@ -129,6 +129,10 @@ class LocalBuffers:
         self._model = model
         self._initial = model.local_state()
         self._kept: PartyStates = {}
+        self.function_state: PartyStates = {}
+        """Under ``training.local``, each party's packed ``context.state``."""
+        self.function_metrics: dict[int, dict[str, float]] = {}
+        """Under ``training.local``, the metrics of each party that has trained since the last record."""
         self.secure_sum: Callable[[Tensor, Sequence[int]], None] | None = None
         """Under secure aggregation, sums a float64 host tensor over the ranks in place. The tensor holds the
         summed state of the given parties, and then their number.

@@ -5,11 +5,12 @@ from __future__ import annotations
 import inspect
 import math
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field, replace
+from fnmatch import fnmatchcase
 from functools import cached_property, partial
-from itertools import pairwise
+from itertools import pairwise, zip_longest
 from statistics import fmean
 from typing import Any, Final, Protocol
 
@@ -138,6 +139,7 @@ class OptimizerSpec:
         steps: The number of times that the schedule advances per round.
         rest: The optimiser of all but the hidden matrices. Its rate is scaled by this schedule, and its own
             schedule is ignored.
+        groups: By a pattern of parameter names, the options that differ. The schedule scales their rates too.
 
     Raises:
         ModelError: If torch rejects the name or an option.
@@ -149,6 +151,7 @@ class OptimizerSpec:
     schedule_options: Mapping[str, Any] = field(default_factory=dict)
     steps: int = 1
     rest: OptimizerSpec | None = None
+    groups: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     _rates: list[float] = field(default_factory=list, init=False, repr=False, compare=False)
     _velocity: list[float] = field(default_factory=lambda: [1.0], init=False, repr=False, compare=False)
     _distances: list[float] = field(default_factory=lambda: [0.0], init=False, repr=False, compare=False)
@@ -163,7 +166,7 @@ class OptimizerSpec:
     @property
     def elementwise(self) -> bool:
         """Whether it may run on a flat buffer instead of the parameters one by one."""
-        return self.name in ELEMENTWISE
+        return self.name in ELEMENTWISE and not self.groups
 
     @property
     def searches(self) -> bool:
@@ -173,15 +176,24 @@ class OptimizerSpec:
     @cached_property
     def plain_sgd(self) -> bool:
         """Whether a step is ``p -= lr * g`` and nothing else: no state, so the step can be one operation."""
-        return self.name == "SGD" and not any(
-            self.options.get(k) for k in ("momentum", "dampening", "weight_decay", "nesterov", "maximize")
+        return (
+            self.name == "SGD"
+            and not self.groups
+            and not any(
+                self.options.get(k) for k in ("momentum", "dampening", "weight_decay", "nesterov", "maximize")
+            )
         )
 
-    def stepper(self, parameters: Sequence[Tensor], lr: float, hidden: Sequence[bool] = ()) -> Stepper:
+    def stepper(
+        self, parameters: Sequence[Tensor], lr: float, hidden: Sequence[bool] = (), names: Iterable[str] = ()
+    ) -> Stepper:
         """Create the optimiser like :meth:`make`, but use the faster-starting :class:`Sgd` where possible.
 
         With ``rest``, ``hidden`` marks the parameters of this optimiser, and ``rest`` gets the others.
+        With ``groups``, each parameter gets the options of all patterns that match its entry of ``names``.
         """
+        if self.groups:
+            return self.make(self._grouped(parameters, names, lr), lr)
         if self.rest is not None:
             parts: dict[bool, list[Tensor]] = {True: [], False: []}  # a rank may have only one of them
             for parameter, one in zip(parameters, hidden, strict=True):
@@ -194,6 +206,32 @@ class OptimizerSpec:
         if self.name == "SGD" and self.options.keys() <= _OWN_SGD:
             return Sgd(parameters, **{**self.options, "lr": lr})
         return self.make(parameters, lr)
+
+    def options_of(self, name: str) -> dict[str, Any]:
+        """Return the options of the groups that a parameter is in. Raises ModelError if they conflict."""
+        found: dict[str, Any] = {}
+        for pattern in (pattern for pattern in self.groups if fnmatchcase(name, pattern)):
+            for key, value in self.groups[pattern].items():
+                if found.setdefault(key, value) != value:
+                    raise ModelError(
+                        f"training.optimizer_groups: {name} gets both {key}={found[key]} and {key}={value}. "
+                        "Make the patterns more specific."
+                    )
+        return found
+
+    def _grouped(self, parameters: Sequence[Tensor], names: Iterable[str], lr: float) -> list[dict[str, Any]]:
+        groups: dict[str, dict[str, Any]] = {}
+        for parameter, name in zip_longest(parameters, names):
+            options = {} if name is None else self.options_of(name)
+            factor = options.get("lr", self._base_rate) / self._base_rate
+            group = options | {"params": [], "lr": lr * factor, "rate_factor": factor}
+            groups.setdefault(repr(options), group)["params"].append(parameter)
+        return list(groups.values())
+
+    def of_groups(self) -> list[OptimizerSpec]:
+        """Return the optimiser of the parameters in no group, and that of each group."""
+        variants = ({**self.options, **options} for options in ({}, *self.groups.values()))
+        return [OptimizerSpec(self.name, options, rest=self.rest) for options in variants]
 
     def make(
         self, parameters: Sequence[Tensor] | Sequence[dict[str, Any]], lr: float | None = None
@@ -232,7 +270,9 @@ class OptimizerSpec:
         """Set the learning rate of this round's ``stepper`` for a local step, if the schedule is per step."""
         if self.steps > 1:
             groups = getattr(stepper, "param_groups", [vars(stepper)])  # torch's, or Sgd itself
-            for group, rate in zip(groups, self._group_rates(self.learning_rate(round_, step)), strict=True):
+            lr = self.learning_rate(round_, step)
+            rates = [lr * group["rate_factor"] for group in groups] if self.groups else self._group_rates(lr)
+            for group, rate in zip(groups, rates, strict=True):
                 group["lr"] = rate
 
     def _group_rates(self, lr: float) -> tuple[float, ...]:
@@ -281,8 +321,12 @@ class OptimizerSpec:
         return optimizer, schedule(optimizer, **self.schedule_options)
 
 
-def warmup_cosine(step: int, *, total_steps: int, warmup: int = 0) -> float:
-    """Return the learning-rate factor at ``step`` (from 0): linear warm-up, then cosine decay to 0."""
+def warmup_cosine(step: int, *, total_steps: int, warmup: int = 0, floor: float = 0.0) -> float:
+    """Return the learning-rate factor at ``step`` (from 0): linear warm-up, cosine decay to ``floor``."""
+    if not 0 <= floor <= 1:
+        raise ValueError(f"training.schedule.floor: got {floor}, expected a share of the rate from 0 to 1")
     if step < warmup:
         return (step + 1) / warmup
-    return (1 + math.cos(math.pi * min(1.0, (step - warmup) / (total_steps - warmup)))) / 2
+    return (
+        floor + (1 - floor) * (1 + math.cos(math.pi * min(1.0, (step - warmup) / (total_steps - warmup)))) / 2
+    )

@@ -41,8 +41,8 @@ def state_elements_per_parameter(optimizer: OptimizerSpec) -> int:
         raise ConfigError(
             f"training.keep_optimizer: {optimizer.name}'s state is valid for one batch only; expected false"
         )
-    state = _state_after_one_step(optimizer, torch.device("cpu"))
-    return sum(value.numel() for value in state.values()) // _SIDE**2
+    states = (_state_after_one_step(one, torch.device("cpu")) for one in optimizer.of_groups())
+    return max(sum(value.numel() for value in state.values()) for state in states) // _SIDE**2
 
 
 def host_state_names(optimizer: OptimizerSpec, device: torch.device) -> set[str]:

@@ -44,7 +44,7 @@ _OTHER_GRADIENTS: Final = (
     o.HALF_PRECISION
     | o.CONCURRENT_EXECUTORS
     | o.REPEATED_SAMPLES
-    | {"training.autocast", "training.solver=svrg", "parallel.stages"}
+    | {"training.autocast", "training.solver=svrg", "parallel.stages", o.LOCAL_FUNCTION}
 )
 """Options that change how a party computes its update, and are hidden by anything that hides the update."""
 
@@ -128,4 +128,20 @@ DP_SGD: Final = Protection(
     },
 )
 
-PROTECTIONS: Final = (SECURE_AGGREGATION, UPDATE_NOISE, DP_SGD)
+LOCAL_FUNCTION: Final = Protection(
+    o.LOCAL_FUNCTION,
+    "your own local training",
+    "the function takes the local steps, which hpc_fl can then neither change nor rely on",
+    o.LOCAL_STEPS | o.HALF_PRECISION | o.REPEATED_SAMPLES | o.ANY_LOCAL_STEPS
+    | o.DRAWN_COHORTS | o.UPDATE_BASED_COHORTS | o.DEADLINES | o.PUSH_PULL
+    | o.CLIPPING | o.SUMMED_COMPRESSION | o.REDUCTIONS | o.OWN_ELEMENTS | o.MIXING
+    | o.BOUNDING_RULES | o.MAJORITY_RULES | o.LOCAL_ATTACKS | o.UPDATE_ATTACKS
+    | choices("cohort", "clustered power_of_choice") | choices("pace", "asynchronous ssp")
+    | keys("training", "stragglers personal") | keys("comm", "servers balance")
+    | {"strategy=custom", "cohort.late", "exchange.overlap", "simulate", "stop", "student", "data.online"}
+    | {"evaluate.holdout", "privacy.epsilon", o.NOISE, o.SECURE},
+    {"training.keep_optimizer": "the function keeps its optimiser's state_dict in context.state"},
+)  # fmt: skip
+"""No privacy feature, but it limits the other options in the same way."""
+
+PROTECTIONS: Final = (SECURE_AGGREGATION, UPDATE_NOISE, DP_SGD, LOCAL_FUNCTION)

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from hpc_fl.config import options as o
 from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.section import Custom
 from hpc_fl.config.strategies import FedAvg
-from hpc_fl.config.torch_names import MATRIX_WISE, WARMUP_COSINE
+from hpc_fl.config.torch_names import MATRIX_WISE, WARMUP_COSINE, check_options
 from hpc_fl.config.training import Cnn, ResNet18, Training
 
 _TOLERATED_BY_COCOA: Final = {"epochs", "batch_size", "optimizer", "loss", "executor"}
@@ -89,6 +90,8 @@ def _hogwild_obstacles(config: RunSchema) -> Iterator[str]:
 
 def _whole_float32_step_obstacles(config: RunSchema) -> Iterator[str]:
     training = config.training
+    if training.optimizer_groups:
+        yield "training.optimizer_groups is set, and it steps all parameters alike"
     if training.dtype not in (None, "float32"):
         yield f"training.dtype is {training.dtype}, and it computes only in float32"
     if training.accumulate > 1:
@@ -105,6 +108,10 @@ def check_optimizer(config: RunSchema) -> Iterator[str]:
             "training.optimizer.name: got 'LBFGS' with student, whose distillation changes the batch in "
             "every step. Use SGD or Adam, or remove student."
         )
+    if training.local is not None and training.rates > 1:
+        yield "training.schedule.per: got 'step' with training.local, which takes its own steps. Use round."
+    if training.optimizer_groups:
+        yield from (f"training.optimizer_groups: {problem}" for problem in _group_problems(config))
     if training.optimizer_rest and training.rest is None:
         yield (
             f"training.optimizer_rest: got {training.optimizer_rest.name!r}, but training.optimizer: "
@@ -115,6 +122,24 @@ def check_optimizer(config: RunSchema) -> Iterator[str]:
             f"training.optimizer_rest.name: got {training.rest.name!r}, which cannot update the parameters "
             "that Muon leaves. Use another, such as AdamW."
         )
+
+
+def _group_problems(config: RunSchema) -> Iterator[str]:
+    name, strategy = config.training.optimizer.name, config.strategy.name
+    if name in ("Muon", "LBFGS") or strategy == "fedsgd":
+        yield f"{'fedsgd' if strategy == 'fedsgd' else name} has no parameter groups. Remove one of them."
+    for options in config.training.optimizer_groups.values():
+        try:
+            check_options("torch.optim", name, options)
+        except ValueError as error:
+            yield str(error)
+        if options.keys() - {"weight_decay"} and f"strategy={strategy}" not in o.ANY_LOCAL_STEPS | {
+            "strategy=fedprox"
+        }:
+            yield (
+                f"got {options} with strategy: {strategy}, which assumes one step size for all parameters. "
+                "Set only weight_decay, or use another strategy."
+            )
 
 
 def check_solver(config: RunSchema) -> Iterator[str]:

@@ -229,6 +229,24 @@ class FlatModel:
                 tensor.copy_(view if tensor.is_floating_point() else view.round())
 
     @torch.no_grad()
+    def collect_parameters(self) -> None:
+        """Take over what foreign code has done to parameters of other dtypes, or by assigning to ``.data``.
+
+        Raises:
+            ModelError: See :meth:`require_joined`.
+        """
+        for segment, (_, parameter, _, address) in zip(self.segments, self._places, strict=True):
+            view = segment.of(self.values)
+            if segment.dtype != torch.float32:  # Only the change counts, not the rounding of the start.
+                view.add_(parameter.float() - view.to(segment.dtype).float())
+            elif parameter.data_ptr() != address and (parameter.dtype, parameter.device) == (
+                view.dtype,
+                view.device,
+            ):
+                parameter.data = with_own_storage(view.copy_(parameter))
+        self.require_joined()
+
+    @torch.no_grad()
     def collect_buffers(self) -> None:
         """Copy the averaged buffers that are not views of ``values`` back into it after local training.
 

@@ -25,11 +25,13 @@ from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.parts import empty_batch
+from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.engine.callbacks.balancing import LoadBalancing
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.distillation import Distillation
 from hpc_fl.engine.callbacks.early_stopping import EarlyStopping
 from hpc_fl.engine.callbacks.failed_rounds import FailedRoundLimit
+from hpc_fl.engine.callbacks.function_metrics import FunctionMetrics
 from hpc_fl.engine.callbacks.online_data import OnlineData
 from hpc_fl.engine.callbacks.party_names import PartyNames
 from hpc_fl.engine.callbacks.pruning import Pruning
@@ -71,6 +73,9 @@ def make_loop_callbacks(
     may_join = config.cohort.within is not None or allows_absent_sites(config)
     yield PartyNames(list(parties.store.names), parties.dataset.classes, parties.sizes, may_join)
     yield EarlyStopping(config.stop or Stop(), classifies, monitor)
+    if config.training.local is not None:
+        among = None if keeps_metrics_private(config) else transport
+        yield FunctionMetrics(rounds.buffers.function_metrics, parties.sizes, among)
     if config.data.online is not None:
         yield OnlineData(online, online.resumed, rounds.renew)
     if (limit := config.max_failed_rounds) is not None:

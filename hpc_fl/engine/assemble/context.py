@@ -53,7 +53,13 @@ from hpc_fl.engine.assemble.privacy import as_trial, first_call_notices, make_mo
 from hpc_fl.engine.assemble.scheduler import in_virtual_time
 from hpc_fl.engine.assemble.training.dp_sgd import with_calibrated_noise
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
-from hpc_fl.engine.assemble.training.work import make_work, steps_per_party, with_speeds
+from hpc_fl.engine.assemble.training.function import local_function, why_no_epsilon
+from hpc_fl.engine.assemble.training.work import (
+    make_work,
+    require_usable_groups,
+    steps_per_party,
+    with_speeds,
+)
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.parallel import Split
@@ -61,6 +67,7 @@ from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
 from hpc_fl.training.executors import auto
+from hpc_fl.training.executors.function import LocalFunction
 
 _Opened = data.Dataset | data.LocalData
 
@@ -158,6 +165,7 @@ def make_context(
     open_data: Callable[[Callable[[], _Opened]], _Opened] = lambda read: read(),
     min_sites: int = 0,
     kept: KeptModule | None = None,
+    local: LocalFunction | None = None,
 ) -> RunContext:
     """Build the data, the model and the executor of a run on this rank. Every rank must call this.
 
@@ -173,6 +181,7 @@ def make_context(
         open_data: Calls the function that reads this rank's data, within the limits of the sites' policies.
         min_sites: The fewest contributing ranks that a site's policy demands.
         kept: Has the module of an earlier session, which is used again unless the model is split.
+        local: The local training function from Python, if any.
 
     Returns:
         The context, with the resolved configuration.
@@ -185,7 +194,7 @@ def make_context(
         asked = with_own_codec_collective(asked, world.size)
     transport, party = divide_ranks(asked, world)
     party = None if party is None else declare(party, SPLIT_MODEL)
-    reader = data_reader(asked, dataset, before)
+    reader, local = data_reader(asked, dataset, before), local_function(asked, local)
 
     def read(round_: int) -> _Opened:
         return open_data(partial(reader, round_))
@@ -195,7 +204,9 @@ def make_context(
         placed = _place_model(
             asked, model, parties, world, transport, party, kept, unguarded=before.unguarded
         )
-        context = _with_training(placed, read, world, transport, party, spans, own_model=model is not None)
+        context = _with_training(
+            placed, read, world, transport, party, spans, local, own_model=model is not None
+        )
         context.parties.start()
     except BaseException:
         parties.close()
@@ -292,12 +303,13 @@ def _with_training(
     transport: Transport,
     party: Transport | None,
     spans: Spans,
+    local: LocalFunction | None,
     *,
     own_model: bool,
 ) -> RunContext:
     """Add the cohort, the local work and the executor to a placed model."""
     parties, flat, record = placed.parties, placed.flat, PrivacyRecord()
-    for reason in parties.unbounded:
+    for reason in filter(None, (*parties.unbounded, why_no_epsilon(placed.config, parties.placement))):
         record.no_bound(reason)
     secret = make_secret_cohort(placed.config, world)
     drawn = secret or make_cohort(placed.config, parties.sizes)
@@ -315,6 +327,7 @@ def _with_training(
         ledger=ledger,
         record=record,
         guard=guard,
+        function=local,
     )
 
     def after_reload(sizes: Int64Array) -> Cohort:
@@ -359,6 +372,7 @@ def _plan_training(
         placed.stages,
     )
     work = make_work(config, built.trial, parties, transport)
+    require_usable_groups(work.optimizer, flat)
     if config.training.steps_by is not None and config.training.speeds is None:
         config = with_speeds(config, flat, parties, work, transport)
         work = replace(work, steps=replace(work.steps, each=steps_per_party(config.training)))

@@ -18,6 +18,7 @@ from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.models.stages import options_with_partial_norms, unsharded_warning
+from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.parallel.split import host_memory_warning
 from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per_parameter
@@ -67,6 +68,8 @@ def run_notices(context: RunContext) -> Iterator[str]:
     yield from _on_model_parallelism(context)
     yield from _on_optimizer(context)
     yield from _on_exchange(context)
+    if config.training.local is not None and keeps_metrics_private(config):
+        yield "training.local: only the loss is recorded, because other metrics would describe single parties"
     if config.evaluate.parties and not (parties.judged.whole or parties.judged.on_demand):
         yield (
             f"samples of {config.parties} parties are read when these train, so accuracy is not measured "

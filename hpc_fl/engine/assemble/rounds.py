@@ -75,6 +75,8 @@ def make_rounds(site: RunContext, metrics: Mapping[str, Metric] | None = None) -
     exchange = site.config.exchange
     if site.config.keeps_optimizer:
         rounds.registry.expect_party_state("optimizer")
+    if site.config.training.local is not None:  # The function may keep state that no registry sees.
+        rounds.registry.expect_party_state("function")
     if exchange.codec.name != "identity" and exchange.keeps is not False:
         rounds.registry.expect_party_state("exchange")
     if isinstance(site.drawn, SecretCohort) and site.drawn.rate is None:
@@ -125,7 +127,9 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     if strategy.whole_gradient:
         work = frozen_epoch(context.work)
         # Separate buffers, so that the extra pass does not change those of the parties.
-        extra_pass = make_executor(context.executors, model, work, LocalBuffers(model))
+        extra_pass = make_executor(
+            replace(context.executors, function=None), model, work, LocalBuffers(model)
+        )
         arguments["full_gradients"] = WholeGradients(extra_pass, work, parties.sizes)
     first, within = (
         (config.cohort.first, config.cohort.within) if config.mode is Mode.DEADLINE else (None, None)

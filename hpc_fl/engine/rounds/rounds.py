@@ -53,6 +53,7 @@ class Rounds(ABC):
         """Register the parties' local buffers, personal parameters and optimiser state."""
         add = partial(self.registry.add_party_dict, rollback=True, optional=True)
         add("buffer", self.buffers.state(), Placement(self.buffers.place))
+        add("function", self.buffers.function_state)
         add("optimizer", self.executor.optimizers, optimizer_placement(self.model, optimizer))
 
     def _register_transforms(

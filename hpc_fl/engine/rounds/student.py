@@ -122,7 +122,9 @@ class StudentTrainer:
         first = int(np.argmax(samples.mine >= 0))
         seed_generators(key(key(self.work.seed, first), Stream.DISTIL, round_), model.devices)
         leaves = [segment.of(model.params).detach().requires_grad_() for segment in model.segments]
-        stepper = optimizer.stepper(leaves, optimizer.learning_rate(round_), model.hidden)
+        stepper = optimizer.stepper(
+            leaves, optimizer.learning_rate(round_), model.hidden, (one.name for one in model.segments)
+        )
         batch = min(self.work.steps.batch_size or total, total)
         for step in range(self.steps):
             stream = key(self.work.seed, Stream.DISTIL, round_, step)

@@ -17,6 +17,7 @@ from hpc_fl.config import Config, load_config, make_config
 from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
 from hpc_fl.data import DataLike
 from hpc_fl.engine.addons.run_hooks import run_hooks
+from hpc_fl.engine.assemble.training.function import with_function_from_python
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.session.audit import behind_gate, logged
 from hpc_fl.engine.session.elastic import train_under_ulfm, train_with_ticket
@@ -25,6 +26,7 @@ from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.user_metrics import Metric
+from hpc_fl.training.executors.function import LocalFunction
 
 
 def train(
@@ -43,6 +45,7 @@ def train(
     join: Path | str | None = None,
     spare: bool = False,
     callbacks: Iterable[Callback] = (),
+    local: LocalFunction | None = None,
 ) -> Result:
     """Run federated training. Under a launcher, every rank must call this with equal arguments.
 
@@ -70,6 +73,8 @@ def train(
         spare: With ``join``, whether to wait until a worker of the run is lost.
         callbacks: Instances of :class:`hpc_fl.Callback`, which run after the built-in ones. Every rank must
             pass the same kinds in the same order.
+        local: A function of (model, batches, :class:`hpc_fl.LocalContext`) that trains a party's model in
+            place, instead of the built-in loop. It may return its loss, or a dictionary of metrics.
 
     Returns:
         The trained model, its scores and the run folder, on every rank.
@@ -86,13 +91,14 @@ def train(
     """
     ticket = _ticket(join, spare=spare)
     config = config or (make_config(ticket.config) if ticket and ticket.config else load_config())
+    config = config if local is None else with_function_from_python(config)
     elastic = elastic or config.elastic.enabled or join is not None
     if elastic:
         config = config.model_copy(update={"elastic": config.elastic.model_copy(update={"enabled": True})})
     else:
         require_no_elastic_settings(config)
     rules = None if policy is None else run_hooks().as_rules(policy)
-    request = Request(config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks))
+    request = Request(config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks), local)
     if ticket is not None and transport is None and comm is None:
         if not elastic:
             raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")

@@ -23,6 +23,7 @@ from hpc_fl.engine.session.recovery import ElasticSession
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
 from hpc_fl.training.evaluation.user_metrics import Metric
+from hpc_fl.training.executors.function import LocalFunction
 
 
 @dataclass(frozen=True)
@@ -37,6 +38,7 @@ class Request:
     resume: bool
     rules: object
     callbacks: tuple[Callback, ...] = ()
+    local: LocalFunction | None = None
 
     def session(
         self,
@@ -61,6 +63,7 @@ class Request:
             rules=self.rules,
             elastic=elastic,
             callbacks=self.callbacks,
+            local=self.local,
         )
 
 

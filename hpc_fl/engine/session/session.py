@@ -64,6 +64,7 @@ from hpc_fl.errors import HpcFlError
 from hpc_fl.parallel import display
 from hpc_fl.training.determinism import deterministic_cudnn
 from hpc_fl.training.evaluation.user_metrics import Metric
+from hpc_fl.training.executors.function import LocalFunction
 
 
 class Session:
@@ -90,6 +91,7 @@ class Session:
         rules: object = None,
         elastic: ElasticSession | None = None,
         callbacks: Iterable[Callback] = (),
+        local: LocalFunction | None = None,
     ) -> None:
         transport = behind_gate(with_staging(transport), config, run_dir, resume=resume)
         objects = {"model": model, "data": dataset}
@@ -126,6 +128,7 @@ class Session:
                 open_data=agreement.open_data,
                 min_sites=agreement.min_sites,
                 kept=None if elastic is None else elastic.module,
+                local=local,
             )
             on_failure.callback(self.parties.close)
             self._build(metrics, given, elastic, resume=resume)

@@ -53,7 +53,7 @@ def references_in(values: Mapping[str, Any]) -> list[Reference]:
             names = [one["name"] for one in value]
         elif key == "evaluate.metrics":
             names = list(value.values())
-        elif key == "training.loss" or (key.endswith(".name") and not args):
+        elif (key in ("training.loss", "training.local") and value) or (key.endswith(".name") and not args):
             section, names = key.removesuffix(".name"), [value]
         found += [Reference(section, name) for name in names if ":" in name]
         found += [Reference(section, text, True) for text in arguments_in(key, value) if _names_code(text)]

@@ -23,8 +23,8 @@ from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, step_cou
 from hpc_fl.training.executors.batched import MAX_BYTES, VmapExecutor
 from hpc_fl.training.executors.loop import LoopExecutor
 
-WORTH_MEASURING: Final = 60.0
-"""The projected seconds of training below which ``vmap``, whose set-up costs about 3 s, is not tried."""
+WORTH_MEASURING: Final = 6.0
+"""The projected seconds of training below which ``vmap``, whose set-up takes seconds, is not tried."""
 
 _TRIAL_STEPS: Final = 10
 """The largest number of local steps per party in a trial."""

@@ -52,6 +52,8 @@ class VmapExecutor:
     name = "vmap"
 
     def __init__(self, model: FlatModel, store: PartyStore, work: LocalWork) -> None:
+        if work.optimizer.groups:
+            raise ModelError("executor vmap: training.optimizer_groups is not supported; use executor loop")
         if not work.optimizer.elementwise:
             raise ModelError(
                 f"executor vmap: {work.optimizer.name} needs each matrix by itself; use executor loop"

@@ -192,7 +192,9 @@ class LocalStepper:
         self._gathers = not plain
         self._leaves = self._master_leaves() if self._gathers else list(model.parameters)
         lr = work.optimizer.learning_rate(self.round_)
-        self._optimizer = work.optimizer.stepper(self._leaves, lr, model.hidden)
+        self._optimizer = work.optimizer.stepper(
+            self._leaves, lr, model.hidden, (one.name for one in model.segments)
+        )
         load_optimizer_state(self._optimizer, self._leaves, self.optimizer_state)
         if self.hook is not None:
             self.hook.start((self.party,), self._row(self.received))

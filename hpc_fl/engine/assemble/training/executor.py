@@ -31,6 +31,7 @@ from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
 from hpc_fl.training.executors import auto
 from hpc_fl.training.executors.batched import VmapExecutor
 from hpc_fl.training.executors.cocoa import Cocoa
+from hpc_fl.training.executors.function import FunctionExecutor, LocalFunction
 from hpc_fl.training.executors.hogwild import HogwildExecutor
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.objectives.losses import LOSSES
@@ -52,6 +53,7 @@ class ExecutorContext:
         ledger: Counts the bytes that are sent.
         record: Counts the noisy gradients of DP-SGD.
         guard: Checks the main thread's model in a run with noise, and is None otherwise.
+        function: The user's local training function, if any.
     """
 
     config: Config
@@ -62,6 +64,7 @@ class ExecutorContext:
     ledger: Ledger
     record: PrivacyRecord
     guard: ModelGuard | None = None
+    function: LocalFunction | None = None
 
     def forecast(self, work: LocalWork) -> None:
         """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
@@ -127,6 +130,7 @@ def _needs_loop(config: Config, sizes: data.source.Int64Array, split: bool) -> s
     """Return why parties must be trained one at a time by the loop executor, or None."""
     repeats = max(arrivals_per_round(config, sizes), *config.sends_apart.values())
     reasons = {
+        "your function trains each party": config.training.local is not None,
         "cocoa solves each party's dual problem exactly": _uses_cocoa(config.training),
         f"batches pass through {config.parallel.total} stages": split,
         "DP-SGD computes per-sample gradients": config.training.dp is not None,
@@ -162,6 +166,8 @@ def make_executor(
     training, store = context.config.training, context.store
     assert training.executor != "auto", "choose_executor resolves auto"
     context.forecast(work)
+    if context.function is not None:
+        return FunctionExecutor(model, store, work, buffers, context.function)
     if training.solver is not None:
         linear_layer(model.module, f"training.solver: {training.solver.name}")
     if training.solver is not None and _uses_cocoa(training):

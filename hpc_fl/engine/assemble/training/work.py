@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from fnmatch import fnmatchcase
 
 import numpy as np
 import torch
@@ -91,7 +92,7 @@ def make_work(config: Config, trial: TrialResult, parties: Parties, transport: T
         each,
         section.stragglers,
     )
-    keep = config.keeps_optimizer and state_elements_per_parameter(optimizer) > 0
+    keep = config.keeps_optimizer and section.local is None and state_elements_per_parameter(optimizer) > 0
     reduced = section.solver is not None and section.solver.name == "svrg"
     return LocalWork(
         steps,
@@ -131,7 +132,23 @@ def targets_of(recipe: Preprocessing | None, loss: Loss) -> tuple[Target, ...]:
 def optimizer_of(section: Training) -> OptimizerSpec:
     """Return the local optimiser, without its schedule."""
     rest = None if section.rest is None else OptimizerSpec(section.rest.name, section.rest.options())
-    return OptimizerSpec(section.optimizer.name, section.optimizer.options(), rest=rest)
+    return OptimizerSpec(
+        section.optimizer.name, section.optimizer.options(), rest=rest, groups=section.optimizer_groups
+    )
+
+
+def require_usable_groups(optimizer: OptimizerSpec, model: FlatModel) -> None:
+    """Raise ConfigError for a group without parameters, and ModelError for options that torch rejects."""
+    if not optimizer.groups:
+        return
+    optimizer.of_groups()
+    names = [name for name, parameter in model.module.named_parameters() if parameter.requires_grad]
+    for pattern in optimizer.groups:
+        if not any(optimizer.options_of(name) for name in names if fnmatchcase(name, pattern)):
+            raise ConfigError(
+                f"training.optimizer_groups: {pattern!r} sets nothing for any trained parameter. Their "
+                f"names are {few(names)}; correct the pattern, or remove it."
+            )
 
 
 def steps_per_party(section: Training) -> tuple[int, ...] | None:

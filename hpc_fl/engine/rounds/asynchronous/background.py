@@ -22,6 +22,8 @@ class BackgroundResult:
 
     trained: Trained
     buffers: State | None
+    function_state: State | None = None
+    function_metrics: dict[str, float] | None = None
 
 
 class BackgroundTrainer:
@@ -52,6 +54,8 @@ class BackgroundTrainer:
     def begin(self) -> None:
         """Give the thread the parties' current local buffers. Call this before the thread starts."""
         self._thread_buffers.restore(self._buffers.state())
+        states = self._buffers.function_state.items()
+        self._thread_buffers.function_state = {party: dict(state) for party, state in states}
 
     def train(
         self, parties: Sequence[int], params: Tensor, round_: int, hook: StepHook | None
@@ -59,10 +63,17 @@ class BackgroundTrainer:
         """Train the parties from ``params``, in the background thread. May raise :class:`Interrupted`."""
         for trained in self.executor.train(parties, params, round_, hook):
             trained.update = trained.update.clone()  # the next party reuses this memory
-            yield BackgroundResult(trained, self._thread_buffers.state().get(trained.party_ids[0]))
+            own, (party,) = self._thread_buffers, trained.party_ids
+            of_function = own.function_state.get(party), own.function_metrics.pop(party, None)
+            yield BackgroundResult(trained, own.state().get(party), *of_function)
 
     def take(self, result: BackgroundResult) -> Trained:
         """Adopt a result's local buffers and return its update, in the main thread."""
+        (party,) = result.trained.party_ids
         if result.buffers is not None:
-            self._buffers.state()[result.trained.party_ids[0]] = dict(result.buffers)
+            self._buffers.state()[party] = dict(result.buffers)
+        if result.function_state is not None:
+            self._buffers.function_state[party] = dict(result.function_state)
+        if result.function_metrics is not None:
+            self._buffers.function_metrics[party] = result.function_metrics
         return result.trained

@@ -63,6 +63,17 @@ def schedule_halves_the_step_in_each_round(probe):
     assert min(update.values[0] for update in updates) < 0.6 * UPDATE
 
 
+@checks("training.local")
+def the_function_takes_the_steps(probe):
+    assert_updates(probe.run({"training.local": "local_functions:tripled"}).updates, 3 * UPDATE)
+
+
+@checks("training.optimizer_groups")
+def a_group_has_its_own_weight_decay(probe):
+    run = probe.run({"training.optimizer_groups": {"*weight": {"weight_decay": 0.5}}})
+    assert_updates(run.nth_updates(0), 0.75 * UPDATE)
+
+
 @checks("training.accumulate")
 def a_step_takes_two_batches(probe):
     run = probe.run({"training.accumulate": 2, "training.batch_size": 2, "training.steps": 3})

@@ -1,0 +1,56 @@
+"""Finds the user's local training function, and decides what privacy holds with it."""
+
+from collections.abc import Sequence
+from inspect import signature
+
+from hpc_fl.config import Config
+from hpc_fl.config.compatibility import check_config
+from hpc_fl.config.functions import import_function
+from hpc_fl.config.training import FROM_PYTHON
+from hpc_fl.errors import ConfigError
+from hpc_fl.training.executors.function import LocalFunction
+
+
+def with_function_from_python(config: Config) -> Config:
+    """Note in the configuration that ``local`` was passed. Raises ConfigError for options that exclude it."""
+    config = config.model_copy(update={"training": config.training.model_copy(update={"local": FROM_PYTHON})})
+    if problem := next(check_config(config), None):
+        raise ConfigError(problem)
+    return config
+
+
+def local_function(config: Config, given: LocalFunction | None) -> LocalFunction | None:
+    """Return the ``given`` function or the configured one, if any. Raises ConfigError for a bad one."""
+    name = config.training.local
+    if (name == FROM_PYTHON) != (given is not None):
+        raise ConfigError(
+            f"training.local: the run has {name}, but this rank was given {'a' if given else 'no'} function "
+            "from Python. Pass the same local= to hpc_fl.train on every rank, and when you resume."
+        )
+    if name is None:
+        return None
+    function = import_function(name, "training.local") if given is None else given
+    try:
+        signature(function).bind(None, None, None)
+    except (TypeError, ValueError):
+        raise ConfigError(
+            f"training.local: got {function!r:.80}, expected a function of (model, batches, context)"
+        ) from None
+    return function
+
+
+def keeps_metrics_private(config: Config) -> bool:
+    """Return whether a function's metrics must stay on their rank, because no mask or noise covers them."""
+    return config.data.local or config.exchange.secure is not None or config.exchange.noise is not None
+
+
+def why_no_epsilon(config: Config, placement: Sequence[Sequence[int]]) -> str | None:
+    """Return why a party's update could depend on another party's samples, which no clipping bounds."""
+    if config.training.local is None or config.exchange.noise is None:
+        return None
+    if config.data.local and max(map(len, placement)) <= 1:
+        return None
+    return (
+        "nothing can check that training.local keeps the parties of a process apart (use data.local with one "
+        "party per rank, or the built-in training)"
+    )

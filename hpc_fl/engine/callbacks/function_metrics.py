@@ -1,0 +1,54 @@
+"""Records the means of the metrics that a local training function has returned."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import nan
+from typing import Any
+
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.transport import Transport
+from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.exchange import ExchangeResult
+
+
+@dataclass(eq=False)
+class FunctionMetrics(Callback):
+    """Adds ``train_metrics`` to each record: means by samples over the parties whose updates counted.
+
+    Attributes:
+        returned: The metrics of each hosted party that has trained since the last round.
+        sizes: The number of samples of every party.
+        transport: The ranks, or None if nothing of a single party may leave its rank.
+    """
+
+    returned: dict[int, dict[str, float]]
+    sizes: Int64Array
+    transport: Transport | None
+    _entries: dict[str, Any] = field(default_factory=dict)
+
+    def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
+        # A function without a loss sends zeros, because a NaN would exclude its party.
+        self._entries = {} if result.loss else {"train_loss": nan}
+        counted = [
+            (self.sizes[party], self.returned[party])
+            for party in sorted(self.returned.keys() & result.counted)
+        ]
+        self.returned.clear()
+        if self.transport is not None:
+            mine = _sums({name: (size * value, size) for name, value in one.items()} for size, one in counted)
+            total = _sums(allgather_json(self.transport, mine))
+            if total:
+                self._entries["train_metrics"] = {name: sum_ / size for name, (sum_, size) in total.items()}
+
+    def metrics(self) -> Mapping[str, Any]:
+        return self._entries
+
+
+def _sums(terms: Iterable[Mapping[str, Sequence[float]]]) -> dict[str, tuple[float, float]]:
+    total: dict[str, tuple[float, float]] = defaultdict(lambda: (0.0, 0.0))
+    for term in terms:
+        for name, (sum_, size) in term.items():
+            total[name] = total[name][0] + float(sum_), total[name][1] + float(size)
+    return total

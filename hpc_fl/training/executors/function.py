@@ -1,0 +1,179 @@
+"""The executor that hands each party's local training to the user's own function."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field, replace
+from math import isfinite, nan
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.rng import key
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.errors import ConfigError, ModelError, few
+from hpc_fl.models.preserve import Digest, digest
+from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
+from hpc_fl.training.determinism import seed_generators
+from hpc_fl.training.executor import LocalBuffers, LocalWork, StepHook, Trained
+from hpc_fl.training.executors.loop import LoopExecutor
+from hpc_fl.training.function_state import pack_state, unpack_state
+from hpc_fl.training.optim import OptimizerSpec
+from hpc_fl.training.seeding import Stream
+
+
+@dataclass(frozen=True)
+class LocalContext:
+    """The third argument of a local training function.
+
+    Attributes:
+        round: The round, from 0.
+        party: The party's id.
+        device: The device of the model and the batches.
+        state: The party's own dictionary, which is checkpointed. It may hold tensors, numbers and strings,
+            also in lists and dictionaries. Changes are undone if the party's update does not count.
+        learning_rate: The rate of ``training.optimizer`` in this round, under ``training.schedule``.
+    """
+
+    round: int
+    party: int
+    device: torch.device
+    state: dict[Any, Any]
+    learning_rate: float
+    _optimizer: OptimizerSpec = field(repr=False)
+
+    def optimizer(self, parameters: Iterable[Any]) -> torch.optim.Optimizer:
+        """Return a new ``training.optimizer`` for parameters or their groups, at ``learning_rate``."""
+        return self._optimizer.make(list(parameters), self.learning_rate)
+
+
+@dataclass(frozen=True)
+class _Samples:
+    """Stands for a DataLoader's data set where a script only takes its length."""
+
+    count: int
+
+    def __len__(self) -> int:
+        return self.count
+
+
+class Batches:
+    """A party's batches of one round, used like a DataLoader. Each further pass has another order.
+
+    Attributes:
+        dataset: An object whose length is the party's number of samples.
+        batch_size: The configured batch size.
+        taken: The number of batches that have been handed out.
+    """
+
+    def __init__(
+        self, feed: TensorFeed, party: int, before_step: Callable[[], object], opened: ExitStack
+    ) -> None:
+        self._feed, self._party, self._before_step, self._opened = feed, party, before_step, opened
+        self._length, self._passes, self.taken = int(replace(feed).plan(party).steps[0]), 0, 0
+        self.dataset: Sized = _Samples(feed.store.samples(party))
+        self.batch_size = feed.work.steps.batch_size or len(self.dataset)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __iter__(self) -> Iterator[Any]:
+        seed = key(self._feed.seed, Stream.LOCAL, self._passes) if self._passes else self._feed.seed
+        self._passes += 1
+        # The function may stop early, so nothing is read ahead for the next party.
+        feed = self._opened.enter_context(closing(replace(self._feed, party_ids=[self._party], seed=seed)))
+        batch_of = feed.steps(self._party, feed.plan(self._party))
+        for step in range(self._length):
+            self._before_step()
+            self.taken += 1
+            batch = batch_of(step)
+            yield batch[0][0].as_collated() if isinstance(feed, BatchFeed) else batch
+
+
+LocalFunction: TypeAlias = Callable[[nn.Module, Batches, LocalContext], Any]
+"""Trains the module in place, and returns None, its loss, or a dictionary of numbers."""
+
+
+class FunctionExecutor(LoopExecutor):
+    """Calls ``function`` for one party at a time, with the seeds and the batches of the built-in loop."""
+
+    def __init__(
+        self,
+        model: FlatModel,
+        store: PartyStore,
+        work: LocalWork,
+        buffers: LocalBuffers,
+        function: LocalFunction,
+    ) -> None:
+        super().__init__(model, store, work, buffers)
+        self._function = function
+        self._parameters = dict(model.module.named_parameters())
+        self._frozen = {name: one for name, one in self._parameters.items() if not one.requires_grad}
+        self._frozen_values = self._digests()
+
+    def _train_one(self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None) -> Trained:
+        if hook is not None:
+            raise ConfigError(
+                "training.local: the strategy or a callback changes each local step, which your function "
+                "takes itself. Make that change in the function, or remove training.local."
+            )
+        model, buffers, optimizer = self._model, self._buffers, self._work.optimizer
+        seed_generators(key(feed.seed, Stream.LOCAL, feed.round_, party_id), model.devices)
+        model.load(received)
+        buffers.enter(party_id)
+        state = unpack_state(buffers.function_state.get(party_id, {}), model.device)
+        rate = optimizer.learning_rate(feed.round_)
+        context = LocalContext(feed.round_, party_id, model.device, state, rate, optimizer)
+        with ExitStack() as opened:
+            batches = Batches(feed, party_id, self.before_step, opened)
+            metrics = self._call(batches, context) if len(batches) else {}
+        loss = metrics.pop("loss", 0.0) if not len(batches) or buffers.leave(party_id) else nan
+        update = model.values.sub_(received)
+        buffers.function_metrics[party_id] = metrics
+        if (state or party_id in buffers.function_state) and isfinite(loss) and update.isfinite().all():
+            buffers.function_state[party_id] = pack_state(state)
+        losses, samples = torch.full((1,), loss, device=model.device), self._weight(feed.store, party_id)
+        return Trained((party_id,), update.unsqueeze(0), losses, samples, np.array([batches.taken]))
+
+    def _call(self, batches: Batches, context: LocalContext) -> dict[str, float]:
+        """Run the function, and leave nothing in the module that would reach the next party."""
+        model = self._model
+        model.module.train()
+        try:
+            with torch.enable_grad():
+                returned = self._function(model.module, batches, context)
+        finally:
+            for name, parameter in model.module.named_parameters():
+                parameter.requires_grad_(name not in self._frozen).grad = None
+        now, before = dict(model.module.named_parameters()), self._parameters
+        if replaced := [name for name in now | before if now.get(name) is not before.get(name)]:
+            raise ModelError(
+                f"training.local: the function has replaced, added or removed {few(replaced)}. Change the "
+                "values of the model's parameters in place, for example with load_state_dict."
+            )
+        model.collect_parameters()
+        model.collect_buffers()
+        if changed := sorted(name for name, _ in self._digests().items() - self._frozen_values.items()):
+            raise ModelError(
+                f"training.local: the function has changed {few(changed)}, which the model was built with as "
+                "frozen and so is not exchanged. Build it with requires_grad=True, or use context.state."
+            )
+        return _as_metrics(returned)
+
+    def _digests(self) -> dict[str, Digest]:
+        return {name: digest(parameter) for name, parameter in self._frozen.items()}
+
+
+def _as_metrics(returned: Any) -> dict[str, float]:
+    named = returned if isinstance(returned, Mapping) else {} if returned is None else {"loss": returned}
+    try:
+        return {
+            str(name): float(one.detach() if isinstance(one, Tensor) else one) for name, one in named.items()
+        }
+    except (TypeError, ValueError, RuntimeError):
+        raise ModelError(
+            f"training.local: the function returned {returned!r:.80}. Train the model in place, and return "
+            "None, the loss, or a dictionary of numbers."
+        ) from None

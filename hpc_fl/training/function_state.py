@@ -1,0 +1,57 @@
+"""The conversion of a local function's state to named tensors, which checkpoints and commits can hold."""
+
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl.core.state import State
+from hpc_fl.errors import ModelError
+
+_STRUCTURE: Final = "structure"
+_CONTAINERS: Final[Mapping[str, Any]] = {"dict": dict, "list": list, "tuple": tuple}
+
+
+def pack_state(state: Mapping[Any, Any]) -> dict[str, Tensor]:
+    """Return host copies of the tensors in a nested state, and its other values as one tensor of JSON.
+
+    Raises:
+        ModelError: If the state holds an object that could only be pickled.
+    """
+    tensors: dict[str, Tensor] = {}
+
+    def describe(value: Any) -> Any:
+        if isinstance(value, Tensor):
+            tensors[name := str(len(tensors))] = value.detach().to("cpu", copy=True).contiguous()
+            return ["host" if value.is_cpu else "device", name]
+        if isinstance(value, Mapping):
+            return ["dict", list(map(describe, value.items()))]
+        if isinstance(value, list | tuple):
+            return ["list" if isinstance(value, list) else "tuple", list(map(describe, value))]
+        value = value.item() if isinstance(value, np.generic) else value
+        if value is None or isinstance(value, int | float | str):
+            return value
+        raise ModelError(
+            f"training.local: context.state holds a {type(value).__name__}. Store tensors, numbers and "
+            "strings, also in lists and dictionaries, such as the state_dict() of an optimiser."
+        )
+
+    text = bytearray(json.dumps(describe(state)).encode())
+    return tensors | {_STRUCTURE: torch.frombuffer(text, dtype=torch.uint8)}
+
+
+def unpack_state(tensors: State, device: torch.device) -> dict[Any, Any]:
+    """Return a new copy of a packed state. Tensors that were on a GPU go to ``device``."""
+
+    def build(described: Any) -> Any:
+        if not isinstance(described, list):
+            return described
+        kind, content = described
+        if kind in _CONTAINERS:
+            return _CONTAINERS[kind](map(build, content))
+        return tensors[content].to("cpu" if kind == "host" else device, copy=True)
+
+    return dict(build(json.loads(tensors[_STRUCTURE].cpu().numpy().tobytes()))) if tensors else {}

@@ -1,0 +1,56 @@
+"""Local training functions, as users would write them."""
+
+import torch
+from torch import nn
+
+
+def by_criterion(criterion, keep=False):
+    def local(model, batches, context):
+        optimizer, losses = context.optimizer(model.parameters()), []
+        if context.state:
+            optimizer.load_state_dict(context.state)
+        for x, y in batches:
+            optimizer.zero_grad()
+            losses.append(criterion(model(x), y))
+            losses[-1].backward()
+            optimizer.step()
+        if keep:
+            context.state.update(optimizer.state_dict())
+        return {"loss": torch.stack(losses).mean(), "party": context.party}
+
+    return local
+
+
+plain = by_criterion(nn.functional.cross_entropy)
+keeping = by_criterion(nn.functional.cross_entropy, keep=True)
+regression = by_criterion(lambda out, y: (out - y.reshape(out.shape)).square().mean(), keep=True)
+tripled = by_criterion(lambda out, _: -3 * out.mean())
+
+
+class Gan(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.generator = nn.Linear(2, 6)
+        self.critic = nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Linear(16, 1))
+
+    def forward(self, real):
+        return (self.generator.bias - real).square().mean()
+
+
+def adversarial(model, batches, context):
+    parts = dict(model.named_children())
+    optimizers = {name: torch.optim.Adam(one.parameters(), 0.02, (0.0, 0.9)) for name, one in parts.items()}
+    for name, state in context.state.items():
+        optimizers[name].load_state_dict(state)
+    for real in batches:
+        fake = model.generator(torch.randn(len(real), 2, device=context.device))
+        model.critic.requires_grad_(True).zero_grad()
+        scores = model.critic(real.requires_grad_())
+        penalty = torch.autograd.grad(scores.sum(), real, create_graph=True)[0].square().sum(1).mean()
+        (model.critic(fake.detach()).mean() - scores.mean() + 10 * penalty).backward()
+        optimizers["critic"].step()
+        model.generator.zero_grad()
+        (-model.critic.requires_grad_(False)(fake).mean()).backward()
+        optimizers["generator"].step()
+    context.state.update({name: one.state_dict() for name, one in optimizers.items()})
+    return {"penalty": penalty}

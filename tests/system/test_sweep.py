@@ -1,0 +1,47 @@
+"""``hpc-fl train --array`` on one machine."""
+
+import sys
+
+import jobs
+import pytest
+from system.small_run import SMALL
+
+from hpc_fl.core.telemetry import read_jsonl
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
+
+GATED = """
+import os, time
+
+def local(model, batches, context):
+    assert batches.batch_size != 5 or not os.path.exists("broken")
+    if batches.batch_size == 4 and os.path.exists("slow"):
+        open("reached", "w").close()
+        time.sleep(0.3)
+"""
+TRAIN = [sys.executable, "-m", "hpc_fl", "train", *SMALL, "--run-dir", "sweep"]
+
+
+def test_a_sweep_continues_after_a_signal_and_after_a_failed_run(tmp_path):
+    command = [*TRAIN, "rounds=20", "training.local=gated:local", "--array", "training.batch_size=3..5"]
+    (tmp_path / "gated.py").write_text(GATED)
+    (tmp_path / "slow").touch()
+    process = jobs.start(command, tmp_path)
+    jobs.wait_until(lambda: (tmp_path / "reached").exists() or process.poll() is not None)
+    process.terminate()
+    code, output = jobs.finish(process)
+    assert (code, output.count(": done"), output.count(": stopped")) == (75, 1, 1), output
+    assert jobs.run(command, tmp_path)[0] == 2, "only --resume may use the folder again"
+    (tmp_path / "slow").rename(tmp_path / "broken")
+    code, output = jobs.run([*command[:-1], f"{command[-1]} %2", "--resume"], tmp_path)
+    assert (code, output.count(": done"), output.count(": failed")) == (1, 1, 1), output
+    (tmp_path / "broken").unlink()
+    code, output = jobs.run([*command, "--resume"], tmp_path)
+    assert (code, output.count(": done")) == (0, 1), output
+    rounds = [[one["round"] for one in read_jsonl(path)] for path in tmp_path.glob("sweep/*/metrics.jsonl")]
+    assert rounds == [[*range(1, 21)]] * 3
+
+
+def test_a_bad_value_stops_the_sweep_before_its_first_run(tmp_path):
+    code, output = jobs.run([*TRAIN, "--array", "exchange.codec=topk,twobit"], tmp_path)
+    assert (code, "twobit" in output, (tmp_path / "sweep").exists()) == (2, True, False)

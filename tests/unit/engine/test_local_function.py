@@ -1,0 +1,183 @@
+"""A user's function in place of the built-in local training."""
+
+import difflib
+import runpy
+import threading
+from pathlib import Path
+
+import pytest
+import torch
+from local_functions import Gan, adversarial, keeping, plain
+from torch import nn
+from torch.utils.data import default_collate
+
+import hpc_fl
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.errors import ConfigError, ModelError
+from hpc_fl.sites.policy.functions import references_in
+
+EXAMPLE = Path(__file__).parents[3] / "docs/examples/flower"
+X = torch.randn(83, 6, generator=torch.Generator().manual_seed(0))
+Y = (X[:, 0] > 0).long()
+ARRAYS = hpc_fl.from_arrays("mine", X.numpy(), Y.numpy(), X.numpy(), Y.numpy())
+BASE = "rounds=3 parties=3 partition=shuffle training.epochs=2 training.batch_size=8 device=cpu model=mlp"
+QUIET = "telemetry={progress: false, tensorboard: false, report: false}"
+NOISE = "exchange.transforms=[{name: clip, norm: 1}, {name: noise, multiplier: 1}]"
+
+
+def mlp(*more):
+    return nn.Sequential(nn.Linear(6, 5), *more, nn.Tanh(), nn.Linear(5, 2))
+
+
+def train(folder, local, *settings, ranks=1, model=mlp, dataset=ARRAYS, **more):
+    config = hpc_fl.load_config(None, [*BASE.split(), QUIET, *settings])
+    more |= {"model": model, "dataset": dataset, "local": local, "run_dir": folder}
+    result = run_ranks(ranks, lambda transport: hpc_fl.train(config, transport=transport, **more), 120)[0]
+    return result.model.state_dict(), read_jsonl(folder / "metrics.jsonl")
+
+
+@pytest.mark.parametrize(
+    ("ranks", "settings"),
+    [
+        (1, ["training.schedule={name: StepLR, step_size: 1}", "strategy=fedadam"]),
+        (4, ["exchange.codec={name: topk, k: 9}", "partition=dirichlet"]),
+        (2, ["exchange.topology=ring"]),
+        (2, ["exchange.aggregator=median", "training.personal=['*bias']"]),
+        (3, ["exchange.secure={}", "exchange.transforms=[{name: clip, norm: 1}]"]),
+        (2, ["pace=asynchronous", "strategy={name: fedbuff, buffer: 2}", "simulate.periods=[1, 2, 3]"]),
+    ],
+)
+def test_a_plain_function_equals_the_built_in_loop(tmp_path, ranks, settings):
+    expected, expected_records = train(tmp_path / "loop", None, *settings, ranks=ranks)
+    found, records = train(tmp_path / "own", plain, *settings, ranks=ranks)
+    torch.testing.assert_close(found, expected)
+    assert records[-1]["train_loss"] == pytest.approx(expected_records[-1]["train_loss"], rel=1e-4)
+    assert ("train_metrics" in records[-1]) == ("exchange.secure={}" not in settings)
+
+
+def test_dropout_batch_norm_and_a_torch_data_set_also_equal_the_loop(tmp_path):
+    samples = list(zip(X, Y, strict=True))
+    task = {
+        "model": lambda: mlp(nn.BatchNorm1d(5), nn.Dropout()),
+        "dataset": hpc_fl.from_torch(samples, samples),
+    }
+    found, records = train(tmp_path / "own", None, "training.local=local_functions:plain", **task)
+    torch.testing.assert_close(found, train(tmp_path / "loop", None, **task)[0])
+    assert records[0]["train_metrics"] == {"party": pytest.approx((28 + 2 * 27) / 83)}
+
+
+def test_the_state_follows_its_party_to_another_rank(tmp_path):
+    adam = "training.optimizer=Adam"
+    train(tmp_path / "own", keeping, adam, "rounds=1", ranks=3)
+    with pytest.raises(ConfigError, match=r"training\.local"):
+        train(tmp_path / "own", None, adam, resume=True)
+    found, _ = train(tmp_path / "own", keeping, adam, ranks=2, resume=True)
+    torch.testing.assert_close(found, train(tmp_path / "loop", None, adam, "training.keep_optimizer=true")[0])
+
+
+def test_a_gan_with_a_gradient_penalty_learns_and_resumes_exactly(tmp_path):
+    samples = list(1 + X / 10)
+    task = {"model": Gan, "dataset": hpc_fl.from_torch(samples, samples)}
+    expected, records = train(tmp_path / "whole", adversarial, "rounds=8", **task)
+    assert records[-1]["loss"] < 0.3 * records[0]["loss"]
+    assert records[-1]["train_loss"] is None
+    train(tmp_path / "parts", adversarial, **task)
+    found, _ = train(tmp_path / "parts", adversarial, "rounds=8", resume=True, **task)
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("form", [lambda x, y: {"img": x, "label": y}, lambda x, y: (x, y.float())])
+def test_batches_have_a_data_loaders_form_and_a_new_order_in_each_pass(tmp_path, form):
+    samples, seen = list(map(form, X, Y)), []
+    task = {"model": lambda: nn.Linear(6, 1), "dataset": hpc_fl.from_torch(samples, samples)}
+    train(
+        tmp_path,
+        lambda _, batches, __: seen.extend(next(iter(batches)) for _ in "ab"),
+        "training.loss=bce",
+        **task,
+    )
+    torch.testing.assert_close(seen[0], default_collate(samples[:8]), rtol=0, atol=100)
+    assert str(seen[0]) != str(seen[1])
+
+
+def test_a_party_that_diverges_is_left_out_and_keeps_its_old_state(tmp_path):
+    def local(model, _, context):
+        context.state["calls"] = context.state.get("calls", 0) + 1
+        model[0].bias.data = model[0].bias.data + (
+            torch.nan if (context.round, context.party) == (1, 0) else 1
+        )
+        return {f"calls{context.party}": context.state["calls"]}
+
+    found, records = train(tmp_path, local)
+    assert records[-1]["train_metrics"] == {"calls0": 2, "calls1": 3, "calls2": 3}
+    assert (found["0.bias"] - 3).abs().max() < 0.5
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "training.dp={multiplier: 1}", "strategy=scaffold", "strategy=fedprox", "training.executor=vmap",
+        "parallel.stages=2", "training.clip_norm=1", "training.keep_optimizer=true",
+    ],
+)  # fmt: skip
+def test_options_that_need_the_built_in_steps_are_rejected_by_name(tmp_path, setting):
+    with pytest.raises(ConfigError, match=r"training\.local") as error:
+        train(tmp_path / "run", plain, setting)
+    assert setting.partition("=")[0] in str(error.value)
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("local", "message"),
+    [
+        (lambda _model, _loader: None, r"a function of \(model, batches, context\)"),
+        (lambda model, *_: model, "Train the model in place"),
+        (lambda model, _, context: context.state.update(model=model), "holds a Sequential"),
+        (lambda model, *_: model[1].weight.add_(1).sum(), r"has changed 1\.weight"),
+        (lambda model, *_: setattr(model, "0", nn.Linear(6, 5)), r"0\.weight"),
+    ],
+)
+def test_a_function_whose_work_would_be_lost_is_an_error(tmp_path, local, message):
+    with pytest.raises((ConfigError, ModelError), match=message):
+        train(tmp_path, local, model=lambda: mlp(nn.PReLU().requires_grad_(False)))
+
+
+def test_noise_claims_no_epsilon_where_the_function_sees_several_parties(tmp_path):
+    settings = NOISE, "strategy.weighting=equal"
+    assert train(tmp_path / "loop", None, *settings)[1][-1]["epsilon"] > 0
+    record = train(tmp_path / "own", plain, *settings)[1][-1]
+    assert (record.get("epsilon"), record.get("train_metrics")) == (None, None)
+    with pytest.raises(ConfigError, match=r"training\.local"):
+        train(tmp_path / "budget", plain, *settings, "privacy.epsilon=50")
+
+
+def own_data():
+    source = hpc_fl.ArraySource(X.numpy(), Y.numpy())
+    return hpc_fl.LocalData("sites", {f"site{threading.get_ident()}": hpc_fl.LocalParty(source, source)}, 2)
+
+
+def test_noise_has_the_loops_epsilon_where_each_rank_holds_only_its_party(tmp_path):
+    settings = NOISE, "strategy.weighting=equal", "data={name: 'test_local_function:own_data', local: true}"
+    loop, own = (
+        train(tmp_path / name, local, *settings, ranks=3, dataset=None)[1][-1]["epsilon"]
+        for name, local in (("loop", None), ("own", plain))
+    )
+    assert own == loop > 0
+
+
+def test_a_policy_sees_the_function_as_user_code():
+    assert [one.name for one in references_in({"training.local": "os:mkdir"})] == ["os:mkdir"]
+
+
+def test_the_port_of_a_flower_client_is_short_and_learns(tmp_path, monkeypatch):
+    before, after = (
+        [*filter(None, (EXAMPLE / f"with_{name}.py").read_text().splitlines())]
+        for name in ("flower", "hpc_fl")
+    )
+    signs = [line[0] for line in difflib.ndiff(before, after)]
+    assert (signs.count("-"), signs.count("+")) == (18, 8), "local-training.md states these numbers"
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(EXAMPLE)
+    runpy.run_path(f"{EXAMPLE}/with_hpc_fl.py", run_name="__main__")
+    assert read_jsonl(next(tmp_path.glob("runs/*/metrics.jsonl")))[-1]["accuracy"] > 0.85
