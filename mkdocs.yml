@@ -52,7 +52,9 @@ nav:
       - scripts/collectives.md
   - Simulate federated learning:
       - federated/README.md
+      - federated/papers.md
       - federated/own-code.md
+      - federated/local-training.md
       - federated/data.md
       - federated/datasets.md
       - federated/text-classifier.md

@@ -163,6 +163,16 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "rounds": ("", "Timed rounds (default: depends on the shape)."),
         "executor": ("auto", "The value of training.executor."),
     }),
+    "simulators": Benchmark(
+        "FedAvg's MNIST recipe, against Flower and pfl-research (needs root).",
+        13, "rounds=5 turns=1 layouts=workers", {
+        "data": ("data/mnist", "The folder of MNIST's four uncompressed files."),
+        "rounds": ("20", _ROUNDS),
+        "layouts": ("one,threads,workers", "One thread; a thread for each core; a worker for each core."),
+        "turns": ("3", "Runs of each setting."),
+        "flwr": (None, "Flower's environment (default: that of scripts/install_baseline.sh)."),
+        "pfl": (None, "The environment of pfl-research (default: likewise)."),
+    }),
     "data": Benchmark(
         "Time and memory with a torch data set, against a plain DataLoader loop.",
         2, "rounds=5 memory=1000", {

@@ -174,6 +174,14 @@ def peak_share() -> int:
     return now["VmHWM"] - shared + divided
 
 
+def memory_share_of(pid: str) -> int:
+    """Return a process's memory in bytes, with shared pages divided among their users, or 0 if it is gone."""
+    try:
+        return _sizes(f"/proc/{pid}/smaps_rollup", ("Pss",))["Pss"]
+    except (ProcessLookupError, FileNotFoundError):
+        return 0
+
+
 def available() -> int:
     """Return the system's available memory in bytes."""
     return _sizes("/proc/meminfo", ("MemAvailable",))["MemAvailable"]

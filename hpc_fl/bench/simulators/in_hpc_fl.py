@@ -1,0 +1,42 @@
+"""The recipe in hpc_fl, with the default executor, checkpoints and telemetry."""
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from hpc_fl.bench.simulators.recipe import BATCH, COHORT, HIDDEN, PARTIES, RATE, Run
+from hpc_fl.comm import runtime
+from hpc_fl.config import make_config
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.session import train
+
+SETTINGS: Final[dict[str, Any]] = {
+    "parties": PARTIES,
+    "cohort": {"name": "uniform", "size": COHORT},
+    "partition": "shuffle",
+    "model": {"name": "mlp", "hidden": HIDDEN},
+    "training": {"epochs": 1, "batch_size": BATCH, "optimizer": {"name": "SGD", "lr": RATE}},
+    "evaluate": {"parties": False},
+}
+
+
+@dataclass
+class _Clock(Callback):
+    run: Run
+
+    def after_round(self, *_: Any, **__: Any) -> None:
+        self.run.trained()
+
+    def after_evaluation(self, scores: Any) -> None:
+        self.run.evaluated(scores.accuracy)
+
+
+def main(run: Run) -> None:
+    """Train on this rank."""
+    own = {"rounds": run.rounds, "data": {"name": "mnist", "root": run.data, "verify": False}}
+    train(make_config(SETTINGS | own), run_dir=run.folder / "run", callbacks=[_Clock(run)])
+    if (launch := runtime.launched()) is None or launch.rank == 0:
+        run.save()
+
+
+if __name__ == "__main__":
+    main(Run.from_arguments())

@@ -1,0 +1,126 @@
+"""The recipes under configs/papers, on generated data, and the parts that they need."""
+
+import math
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import hpc_fl
+from hpc_fl import data, models
+from hpc_fl.data.partition import dirichlet
+from hpc_fl.errors import DataError
+
+ROOT = Path(__file__).parents[3]
+QUIET = "telemetry={progress: false, tensorboard: false, report: false}"
+IMAGES = "data.root={}", "data.verify=false"
+RECIPES = {
+    "fedavg": (199_210, IMAGES),
+    "niid": (44_426, (*IMAGES, "strategy=scaffold")),
+    "flamby": (14, ("data.args.root={}",)),
+    "nanogpt": (834_304, ("data.train={}/text.txt", "training.steps=3", "training.schedule.warmup=1")),
+}
+
+
+@pytest.fixture(scope="module")
+def generated(tmp_path_factory):
+    folder, rng = tmp_path_factory.mktemp("data"), np.random.default_rng(0)
+    for part, n in (("train", 200), ("t10k", 30)):
+        for kind, values in (("images", rng.integers(256, size=(n, 28, 28))), ("labels", np.arange(n) % 10)):
+            head = np.array([2048 + values.ndim, *values.shape], ">i4").tobytes()
+            (folder / f"{part}-{kind}-idx{values.ndim}-ubyte").write_bytes(
+                head + values.astype("u1").tobytes()
+            )
+    for name in ("cleveland", "hungarian", "switzerland", "va"):
+        table = np.where(rng.random((41, 14)) < 0.02, "?", rng.integers(4, size=(41, 14)).astype(str))
+        np.savetxt(folder / f"processed.{name}.data", table, "%s", ",")
+    (folder / "text.txt").write_text("abc" * 300 + "z" * 100)
+    return folder
+
+
+@pytest.mark.parametrize("recipe", sorted(ROOT.glob("configs/papers/*.yaml")), ids=lambda path: path.stem)
+def test_each_recipe_trains_the_papers_model_for_a_round(recipe, generated, tmp_path, monkeypatch):
+    monkeypatch.chdir(ROOT)
+    parameters, settings = RECIPES[recipe.stem.partition("_")[0]]
+    config = hpc_fl.load_config(recipe, ["rounds=1", QUIET, *(one.format(generated) for one in settings)])
+    result = hpc_fl.train(config, run_dir=tmp_path)
+    assert math.isfinite(result.loss)
+    assert sum(one.numel() for one in result.model.parameters()) == parameters
+
+
+def test_other_images_are_not_taken_for_fashion_mnist(generated):
+    with pytest.raises(DataError, match="is another file"):
+        data.fashion_mnist(generated)
+
+
+def test_the_cnn_of_fedavg_has_the_published_size():
+    model = models.lenet((1, 28, 28), 10, channels=(32, 64), padding=2, hidden=(512,))
+    assert sum(one.numel() for one in model.parameters()) == 1_663_370
+
+
+def test_the_end_of_a_single_text_is_held_out(generated):
+    text = data.text(train=str(generated / "text.txt"), holdout=0.1, length=7, stride=1)
+    trained, tested = (set(np.ravel(one.rows(np.arange(len(one))))) for one in (text.train, text.test))
+    assert (trained & set(b"abcz"), tested & set(b"abcz")) == (set(b"abc"), set(b"z"))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_balanced_party_gets_no_class_once_it_has_the_mean_size(seed):
+    labels = np.arange(2003) % 10
+    source = hpc_fl.ArraySource(np.zeros((2003, 1), np.float32), labels)
+    for balanced in (True, False):
+        parts = dirichlet(source, 7, rng=np.random.default_rng(seed), alpha=0.5, balanced=balanced).rows
+        assert sorted(np.concatenate([*parts])) == [*range(2003)]
+        assert all(np.bincount(labels[rows])[:-1].sum() < 2003 / 7 for rows in parts) == balanced
+
+
+def constant_linear():
+    layer = nn.Linear(3, 2)
+    for parameter in layer.parameters():
+        nn.init.ones_(parameter)
+    return layer
+
+
+@pytest.mark.parametrize("name", ["SGD", "AdamW"])
+def test_groups_and_a_floor_equal_plain_torch_across_a_resume(tmp_path, name):
+    x, y = torch.randn(7, 3, generator=torch.Generator().manual_seed(0)), torch.arange(7) % 2
+    model = constant_linear()
+    groups = [{"params": model.weight}, {"params": model.bias, "lr": 0.3, "weight_decay": 0}]
+    optimizer = getattr(torch.optim, name)(groups, lr=0.1, weight_decay=0.2)
+    for factor in (0.5, 1, *(0.6 + 0.4 * math.cos(math.pi * step / 4) for step in range(4))):
+        groups[0]["lr"], groups[1]["lr"] = 0.1 * factor, 0.3 * factor
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(x), y).backward()
+        optimizer.step()
+    settings = [
+        QUIET, "parties=1", "cohort=all", "stop=null",
+        "training={steps: 3, batch_size: null, keep_optimizer: true}",
+        f"training.optimizer={{name: {name}, lr: 0.1, weight_decay: 0.2}}",
+        "training.schedule={name: warmup_cosine, per: step, warmup: 2, total_steps: 6, floor: 0.2}",
+        "training.optimizer_groups={'b*': {lr: 0.3, weight_decay: 0}}",
+    ]  # fmt: skip
+    task = {"model": constant_linear, "dataset": hpc_fl.from_arrays("few", *2 * (x.numpy(), y.numpy()))}
+    for rounds in ("rounds=1", "rounds=2"):
+        result = hpc_fl.train(
+            hpc_fl.load_config(f"{ROOT}/configs/papers/fedavg_mnist.yaml", [*settings, rounds]),
+            run_dir=tmp_path,
+            resume=True,
+            **task,
+        )
+    torch.testing.assert_close(result.model.state_dict(), model.state_dict())
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        (["training.optimizer_groups={'*bais': {lr: 1}}"], "sets nothing"),
+        (["training.optimizer_groups={'*bias': {decay: 1}}"], "decay"),
+        (["training.optimizer_groups={'*bias': {lr: 1}}", "strategy=scaffold"], "one step size"),
+        (["training.schedule={name: warmup_cosine, warmup: 1, floor: 2}"], "floor"),
+    ],
+)
+def test_bad_groups_and_floors_are_errors(tmp_path, settings, message):
+    with pytest.raises(hpc_fl.HpcFlError, match=message):
+        hpc_fl.train(hpc_fl.load_config(None, [QUIET, *settings]), run_dir=tmp_path)
