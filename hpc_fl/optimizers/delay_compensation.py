@@ -150,14 +150,16 @@ class DelayCompensation:
         # A GradScaler calls a fused optimiser also after an overflow, and the optimiser skips the step.
         if not due or getattr(optimizer, "found_inf", False):
             return
+        # In torch 2.6, AdamW is no subclass of Adam, and its groups lack this key.
+        is_adam = isinstance(optimizer, Adam | AdamW)
+        defaults = {"decoupled_weight_decay": isinstance(optimizer, AdamW)}
         for group in optimizer.param_groups:
-            is_adam = isinstance(optimizer, Adam)
             momentum = float(group["betas"][0] if is_adam else group["momentum"])
             if not 0 < momentum < 1 or group.get("nesterov"):  # Nesterov's momentum already looks ahead.
                 continue
             if states := {one: optimizer.state[one] for one in group["params"] if self._is_compressed(one)}:
                 correct = _correct_adam if is_adam else _correct_sgd
-                correct(group, states, min(self._lookahead * (1 - momentum), _MOST_SHARE))
+                correct(defaults | group, states, min(self._lookahead * (1 - momentum), _MOST_SHARE))
 
     def _is_compressed(self, parameter: Tensor) -> bool:
         has_gradient = parameter.grad is not None and not parameter.grad.is_sparse and parameter.numel() > 0

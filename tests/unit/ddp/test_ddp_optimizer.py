@@ -47,7 +47,7 @@ def test_the_correction_removes_the_oscillation_of_the_same_codec():
 def test_the_residual_of_a_spike_does_not_dominate_later_gradients(size, ratio):
     def work(group):
         module = nn.Linear(4099, 1, bias=False)
-        ddp = nn.parallel.DistributedDataParallel(module, process_group=group, init_sync=False)
+        ddp = nn.parallel.DistributedDataParallel(module, process_group=group)
         optimizer = ADAMW(module.parameters())
         ddp_ranks.compress(ddp, optimizer=optimizer, ratio=ratio)
         generator, lengths = torch.Generator().manual_seed(group.rank()), []
@@ -72,7 +72,7 @@ def test_a_sparse_method_sends_the_smallest_tensors_whole_within_its_bytes(size)
 
     def work(group):
         own = copy.deepcopy(module)
-        ddp = nn.parallel.DistributedDataParallel(own, process_group=group, init_sync=False)
+        ddp = nn.parallel.DistributedDataParallel(own, process_group=group)
         state = ddp_ranks.compress(ddp, optimizer=ADAMW(own.parameters()), ratio=0.02)
         ddp(inputs[group.rank()]).square().mean().backward()
         assert state.bytes_sent <= 0.02 * state.dense_bytes
