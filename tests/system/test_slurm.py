@@ -327,7 +327,11 @@ def test_a_heterogeneous_job_forms_one_mpi_world(desk: Desk, need: Callable[[obj
     assert "5 parties on 4 ranks" in job.output
 
 
-SHOW_GPUS = 'echo "sees $CUDA_VISIBLE_DEVICES."'
+# Open MPI 5.0 can miss the exit of a rank while it still starts others, and then waits for ever.
+SHOW_GPUS = (
+    'echo "sees $CUDA_VISIBLE_DEVICES." | tee -a started; '
+    'until [ "$(wc -l <started)" -ge 4 ]; do sleep 0.1; done; sleep 1'
+)
 
 
 @pytest.mark.parametrize("launcher", ["submit", "run", "run --elastic"])
