@@ -105,12 +105,11 @@ def test_a_submitted_job_runs_under_an_srun_without_pmi(need, tmp_path_factory):
     for parent in (folder, *folder.parents[:3]):
         if not parent.stat().st_mode & 0o001:
             parent.chmod(0o755)
-    (desk_folder / "config" / "hpc_fl").mkdir(parents=True)
-    (desk_folder / "config" / "hpc_fl" / "slurm.yaml").write_text("launcher: srun --mpi=none\n")
     (desk_folder / "mpi4py.py").write_text("raise ImportError('this cluster has no MPI')\n")
     with SlurmCluster(folder, nodes=2) as cluster:
-        cluster.environment = {**cluster.environment, "XDG_CONFIG_HOME": str(desk_folder / "config")}
-        job = Desk(cluster, desk_folder).submit("--nodes=2", *SMALL, "rounds=2", "comm.transport=torch")
+        desk = Desk(cluster, desk_folder)
+        desk.set_defaults(launcher="srun --mpi=none")
+        job = desk.submit("--nodes=2", *SMALL, "rounds=2", "comm.transport=torch")
         assert job.ended() == ("COMPLETED", "0:0"), job.output
     versions = json.loads((job.run / "versions.json").read_text())
     assert (versions["transport"], versions["ranks"], job.rounds()) == ("torch.distributed (TCP)", 2, [1, 2])
