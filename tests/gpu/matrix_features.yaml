@@ -62,3 +62,10 @@ training-ensemble-of-tokens:  # Rank 1 hosts no member.
   data: {task: tokens, samples: 12, shape: [4], classes: 8, test_samples: 6}
   model: {name: transformer, width: 4, depth: 1, heads: 1}
   strategy: ensemble
+
+optimizer-groups:
+  training:
+    keep_optimizer: true
+    optimizer: {name: AdamW, lr: 0.01}
+    optimizer_groups: {'*bias': {lr: 0.03, weight_decay: 0}}
+    schedule: {name: warmup_cosine, warmup: 1, total_steps: 9, floor: 0.2}

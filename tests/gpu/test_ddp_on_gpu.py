@@ -165,3 +165,8 @@ def test_the_residual_of_a_spike_is_damped(ratio):
 
     first, _, after_the_spike, last = on_gpus(work)[0]
     assert last < 3 * first < after_the_spike / 10
+
+
+def test_compensated_adamw_needs_no_cupy_down_to_the_documented_ratio(monkeypatch):
+    monkeypatch.setattr(torch.version, "hip", "6.4")
+    test_compensated_adamw_skips_an_overflow_and_resumes_exactly(0.04, {})
