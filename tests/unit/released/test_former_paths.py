@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import torch
 from jobs import ROOT
 from laws.training_laws import params_of, run
@@ -14,7 +15,7 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.exchange.robust.median import Median
 
-RELEASE = ROOT / "tests" / "released" / "ae29da1e"
+RELEASES = sorted(file.parent for file in ROOT.glob("tests/released/*/modules.txt"))
 
 IMPORT_EVERY_MODULE = """
 import sys
@@ -25,8 +26,9 @@ from pathlib import Path
 from hpc_fl.released import _SHADOWED
 from hpc_fl.released.paths import current_path
 
-former = Path(sys.argv[1]).read_text().split()
-for program in ("hpc_fl.__main__", "hpc_fl.launch.site.sitecustomize"):  # importing these would run them
+former = sorted({name for file in sys.argv[1:] for name in Path(file).read_text().split()})
+# Importing these would run them, or needs another framework.
+for program in [name for name in former if name.endswith(("__main__", "sitecustomize", "in_flwr", "in_pfl"))]:
     former.remove(program)
     assert find_spec(program), program
 shadowed = {f"{package}.{name}" for package, names in _SHADOWED.items() for name in names.split()}
@@ -64,7 +66,7 @@ def run_in_new_process(program: str, *arguments: str | Path) -> None:
 
 
 def test_every_former_path_imports_the_current_module() -> None:
-    run_in_new_process(IMPORT_EVERY_MODULE, RELEASE / "modules.txt")
+    run_in_new_process(IMPORT_EVERY_MODULE, *(release / "modules.txt" for release in RELEASES))
 
 
 def test_a_former_package_is_an_attribute_without_being_imported() -> None:
@@ -94,7 +96,10 @@ def test_a_configuration_that_names_a_function_by_its_former_path_runs(tmp_path:
     assert torch.equal(params_of(former), params_of(current))
 
 
-def test_a_copy_of_the_released_job_script_starts_the_ranks_with_its_arguments(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_a_copy_of_the_released_job_script_starts_the_ranks_with_its_arguments(
+    release: Path, tmp_path: Path
+) -> None:
     """The folder stands in for a checkout, whose mpirun only prints its arguments."""
     (tmp_path / "hpc_fl").symlink_to(ROOT / "hpc_fl")
     programs = tmp_path / ".venv" / "bin"
@@ -105,7 +110,7 @@ def test_a_copy_of_the_released_job_script_starts_the_ranks_with_its_arguments(t
     (tmp_path / "runs" / "job-7").mkdir(parents=True)
     (tmp_path / "runs" / "job-7" / "events.jsonl").write_text('{"event": "RunFinished"}\n')
     done = subprocess.run(
-        ["bash", RELEASE / "train.sbatch", "a b.yaml", "rounds=5"], cwd=tmp_path,
+        ["bash", release / "train.sbatch", "a b.yaml", "rounds=5"], cwd=tmp_path,
         env={"PATH": os.environ["PATH"], "SLURM_JOB_ID": "7", "SLURM_NTASKS": "4"},
         capture_output=True, text=True, check=False, timeout=30,
     )  # fmt: skip
