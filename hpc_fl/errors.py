@@ -46,6 +46,10 @@ class ModelError(HpcFlError):
     """A model cannot be built, or cannot be trained as asked."""
 
 
+class MicrobatchError(ModelError, ConfigError):
+    """A model's samples interact, so its batches cannot be divided. Change the model or the setting."""
+
+
 class TransportError(HpcFlError):
     """A message or a collective failed, or was called with buffers that it cannot take."""
 

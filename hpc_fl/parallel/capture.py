@@ -36,7 +36,15 @@ from hpc_fl.parallel.rewrite import (
     inline_no_grad_blocks,
     keep_values_before_assignments,
 )
-from hpc_fl.parallel.samples import batch_symbols, divide, find_batched_inputs, microbatch_sizes
+from hpc_fl.parallel.samples import (
+    BatchDim,
+    batch_symbols,
+    divide,
+    find_batched_inputs,
+    find_output_dim,
+    leaf_dims,
+    microbatch_sizes,
+)
 
 _IMAGE_DIMENSIONS: Final = 4
 
@@ -60,7 +68,9 @@ class Capture:
         snapshot: The values of ``python`` for which the trace holds.
         constants: For each input, a copy of its value, or None if it is a tensor.
         collated: Whether the trace was made for sequences of any length.
-        lengths: The size of each example input's first dimension, or 0 if it has none.
+        batch_dim: The batch dimension of the arguments, as the user gave it.
+        dims: The dimension in which each input may have its samples.
+        lengths: The size of that dimension in each example input, or 0 if it has none.
         samples: The names of the inputs that have a batch dimension, if the user gave them.
         device: The device on which the module was traced.
     """
@@ -75,6 +85,8 @@ class Capture:
     snapshot: Snapshot = field(default_factory=dict)
     constants: tuple[Any, ...] = ()
     collated: bool = False
+    batch_dim: BatchDim = 0
+    dims: tuple[int, ...] = ()
     lengths: tuple[int, ...] = ()
     samples: tuple[str, ...] = ()
     device: torch.device = field(default_factory=lambda: torch.device("cpu"))
@@ -107,25 +119,26 @@ class Capture:
         return pytree.tree_leaves(self.outputs)
 
     @cached_property
-    def batched_inputs(self) -> tuple[bool, ...]:
-        """For each input, whether it has a batch dimension and is therefore split into micro-batches."""
+    def input_dims(self) -> tuple[int | None, ...]:
+        """For each input, the dimension along which it is split into micro-batches, or None."""
         results = [one for one in self._results if isinstance(one, fx.Node)]
-        return find_batched_inputs(self.inputs, results, self.lengths, self.samples)
+        batched = find_batched_inputs(self.inputs, results, self.lengths, self.samples, self.dims)
+        return tuple(dim if one else None for dim, one in zip(self.dims, batched, strict=True))
 
     @cached_property
-    def batched_outputs(self) -> tuple[bool, ...]:
-        """For each output, whether it has a batch dimension."""
-        return tuple(
-            isinstance(one, fx.Node) and ("val" not in one.meta or bool(batch_symbols(one)))
-            for one in self._results
-        )
+    def output_dims(self) -> tuple[int | None, ...]:
+        """For each output, its batch dimension, or None."""
+        inputs = list(zip(self.inputs, self.input_dims, strict=True))
+        batch = frozenset[Any]().union(*(batch_symbols(node, dim) for node, dim in inputs if dim is not None))
+        others = frozenset[Any]().union(*map(batch_symbols, self.inputs, self.dims))
+        return tuple(find_output_dim(one, batch, others) for one in self._results)
 
     def divide(self, arguments: Arguments, number: int) -> tuple[list[int], list[Arguments]]:
         """Split a call into at most ``number`` micro-batches; return their sizes and arguments."""
         if number == 1:
             return [1], [arguments]
-        sizes = microbatch_sizes(arguments, self.batched_inputs, number)
-        return sizes, divide(arguments, self.batched_inputs, sizes)
+        sizes = microbatch_sizes(arguments, self.input_dims, number)
+        return sizes, divide(arguments, self.input_dims, sizes)
 
     def outputs_of(self, values: Mapping[str, Any]) -> Any:
         """Rebuild the module's return value from the :attr:`returned` values, given by name."""
@@ -155,6 +168,7 @@ def capture(
     example: Arguments,
     samples: Sequence[str] = (),
     *,
+    batch_dim: BatchDim = 0,
     collated: bool = False,
     any_shape: bool = False,
     placed: bool = False,
@@ -165,6 +179,7 @@ def capture(
         module: The module to trace.
         example: The arguments of a typical call.
         samples: The names of the arguments that have a batch dimension, if tracing cannot tell.
+        batch_dim: The batch dimension of all arguments, or of each one.
         collated: Whether all tensors as long as the first have a batch dimension, and the trace should also
             hold for other sequence lengths, as far as the module's code allows.
         any_shape: Whether the trace should hold for other sizes in all dimensions, as far as the code allows.
@@ -174,21 +189,27 @@ def capture(
     Raises:
         ModelError: If both torch.export and torch.fx fail. The message quotes both errors.
     """
-    leaves = pytree.tree_leaves(example)
-    lengths = tuple(len(leaf) if isinstance(leaf, Tensor) and leaf.dim() else 0 for leaf in leaves)
+    leaves, named = pytree.tree_leaves(example), leaf_dims(example, batch_dim)
+    lengths = tuple(0 if dim is None else leaf.shape[dim] for leaf, dim in zip(leaves, named, strict=True))
+    dims = tuple(dim or 0 for dim in named)
     device = next((leaf.device for leaf in leaves if isinstance(leaf, Tensor)), torch.device("cpu"))
     reasons = []
-    traces: list[Callable[[nn.Module, Arguments], Capture]] = [_trace_with_export, _trace_with_fx]
+    traces: list[Callable[[nn.Module, Arguments, Sequence[int]], Capture]] = [
+        _trace_with_export,
+        _trace_with_fx,
+    ]
     if collated or any_shape:
         traces.insert(0, partial(_trace_with_export, any_length=True, any_image=any_shape))
     for trace in traces:
         try:
             with TRACING, without_compilation(module), _placeholders(module, device if placed else None):
-                traced = trace(module, example)
+                traced = trace(module, example, dims)
         except Exception as error:  # tracing raises many types; the user sees the message
             reasons.append(str(error).strip().partition("\n")[0])
             continue
-        if collated and not samples:
+        if isinstance(batch_dim, Sequence):
+            samples = [node.name for node, dim in zip(traced.inputs, named, strict=True) if dim is not None]
+        elif collated and not samples:
             size = next(filter(None, lengths))
             samples = [node.name for node, rows in zip(traced.inputs, lengths, strict=True) if rows == size]
         return replace(
@@ -196,6 +217,8 @@ def capture(
             snapshot=traced.python.snapshot(),
             constants=tuple(None if isinstance(leaf, Tensor) else comparable(leaf) for leaf in leaves),
             collated=collated,
+            batch_dim=batch_dim,
+            dims=dims,
             lengths=lengths,
             samples=tuple(samples),
             device=device,
@@ -239,14 +262,21 @@ def _placeholders(module: nn.Module, device: torch.device | None) -> Iterator[No
 
 
 def _trace_with_export(
-    module: nn.Module, example: Arguments, *, any_length: bool = False, any_image: bool = False
+    module: nn.Module,
+    example: Arguments,
+    dims: Sequence[int],
+    *,
+    any_length: bool = False,
+    any_image: bool = False,
 ) -> Capture:
     positional, keywords = split_keywords(example)
     shapes: Any = ShapesCollection()  # type: ignore[no-untyped-call]
-    for x in pytree.tree_leaves(example):
-        if isinstance(x, Tensor) and x.dim() and len(x) > 1:
-            free = x.dim() if any_image or (any_length and x.dim() < _IMAGE_DIMENSIONS) else 1
-            shapes[x] = {dim: Dim.AUTO for dim in range(free) if x.shape[dim] > 1}
+    for x, batch_dim in zip(pytree.tree_leaves(example), dims, strict=True):
+        if isinstance(x, Tensor) and x.dim() and x.shape[batch_dim] > 1:
+            free = (
+                range(x.dim()) if any_image or (any_length and x.dim() < _IMAGE_DIMENSIONS) else [batch_dim]
+            )
+            shapes[x] = {dim: Dim.AUTO for dim in free if x.shape[dim] > 1}
     python, untraced = PythonState(module), set[str]()
 
     def end(_: nn.Module, __: Any, outputs: Any) -> None:
@@ -280,10 +310,10 @@ def _trace_with_export(
             tensors[node] = program.constants[str(spec.target)]
     if any(isinstance(one, torch.Generator) for one in tensors.values()):
         raise ModelError("a torch.Generator would be a constant (draw from torch's default generator)")
-    if not any(map(batch_symbols, inputs)):
+    if not any(map(batch_symbols, inputs, dims)):
         raise ModelError(
-            "the code takes batches of one size only (write x.shape[0] instead of len(x)), or the example "
-            "has a single sample"
+            "the code takes batches of one size only (write x.shape[0] instead of len(x)), the example "
+            "has a single sample, or the arguments have their samples in other dimensions than batch_dim"
         )
     held = named_tensors(module)
     keep_values_before_assignments(
@@ -361,7 +391,9 @@ class _InliningTracer(fx.Tracer):
         return False
 
 
-def _trace_with_fx(module: nn.Module, example: Arguments) -> Capture:
+def _trace_with_fx(module: nn.Module, example: Arguments, dims: Sequence[int]) -> Capture:
+    if any(dims):
+        raise ModelError("it cannot follow a batch_dim other than 0 to the outputs")
     if split_keywords(example)[1]:
         raise ModelError("it cannot trace a call with keyword arguments")
     python = PythonState(module)

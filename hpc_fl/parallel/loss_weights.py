@@ -29,8 +29,8 @@ _NO_MEAN: Final = (
 class _LossProbe:
     """Probes the loss function with one micro-batch's outputs, whose samples may be repeated."""
 
-    def __init__(self, loss: Loss, outputs: Any, samples: int, batched: Sequence[bool]) -> None:
-        self._loss, self._samples, self._batched = loss, samples, batched
+    def __init__(self, loss: Loss, outputs: Any, samples: int, dims: Sequence[int | None]) -> None:
+        self._loss, self._samples, self._dims = loss, samples, dims
         self._leaves, self._spec = pytree.tree_flatten(outputs)
 
     def output_gradients(self, samples: Sequence[int], targets: Any) -> Tensor:
@@ -38,16 +38,18 @@ class _LossProbe:
         indices = [sample % self._samples for sample in samples]
         leaves = [leaf.detach() if isinstance(leaf, Tensor) else leaf for leaf in self._leaves]
         inputs = []
-        for number, is_batched in enumerate(self._batched):
-            if is_batched:
-                rows = _rows(leaves[number], self._samples, indices)
+        for number, dim in enumerate(self._dims):
+            if dim is not None:
+                rows = _rows(leaves[number], dim, self._samples, indices)
                 leaves[number] = rows
                 if rows.is_floating_point():
                     leaves[number] = rows.to(torch.promote_types(rows.dtype, torch.float32)).requires_grad_()
-                    inputs.append(leaves[number])
+                    inputs.append((leaves[number], dim))
         loss = self._loss(pytree.tree_unflatten(leaves, self._spec), targets)
-        gradients = torch.autograd.grad(loss, inputs, allow_unused=True, materialize_grads=True)
-        return torch.cat([one.reshape(len(indices), -1) for one in gradients], 1)
+        tensors, dims = zip(*inputs, strict=True)
+        gradients = torch.autograd.grad(loss, tensors, allow_unused=True, materialize_grads=True)
+        by_sample = (one.movedim(dim, 0) for one, dim in zip(gradients, dims, strict=True))
+        return torch.cat([one.reshape(len(indices), -1) for one in by_sample], 1)
 
 
 class BatchLoss:
@@ -57,14 +59,21 @@ class BatchLoss:
         loss: The loss function, a sum or a weighted mean.
         targets: The targets of each micro-batch.
         sizes: The number of samples in each micro-batch.
-        batched: For each leaf of the outputs, whether it has a batch dimension.
+        output_dims: The batch dimension of each leaf of the outputs, or None if it has none.
+        target_dims: The batch dimension of each leaf of the targets.
     """
 
     def __init__(
-        self, loss: Loss, targets: Sequence[Any], sizes: Sequence[int], batched: Sequence[bool]
+        self,
+        loss: Loss,
+        targets: Sequence[Any],
+        sizes: Sequence[int],
+        output_dims: Sequence[int | None],
+        target_dims: Sequence[int],
     ) -> None:
-        self._loss, self._targets, self._sizes, self._batched = loss, targets, sizes, batched
-        self._weights = [1.0] if len(sizes) == 1 else []
+        self._loss, self._targets, self._sizes = loss, targets, sizes
+        self._output_dims, self._target_dims = output_dims, target_dims
+        self._weights: list[float] = []
 
     def __call__(self, outputs: Any, number: int) -> Tensor:
         """Return the weighted loss of micro-batch ``number``."""
@@ -77,7 +86,7 @@ class BatchLoss:
         """Return each micro-batch's weight, probed with one micro-batch's ``outputs``, or else by size."""
         by_size = [size / sum(self._sizes) for size in self._sizes]
         try:
-            found = self._probe_weights(_LossProbe(self._loss, outputs, samples, self._batched))
+            found = self._probe_weights(_LossProbe(self._loss, outputs, samples, self._output_dims))
         except Exception:  # an invalid batch is reported when its real loss is computed
             found = None
         if found is None:
@@ -95,14 +104,15 @@ class BatchLoss:
         else:
             return []
         r = int(norms.argmax())
-        reference_target = pytree.tree_map(lambda leaf: _rows(leaf, size, [r]), targets)
+        dims = pytree.tree_unflatten(self._target_dims, pytree.tree_structure(targets))
+        reference_target = pytree.tree_map(lambda leaf, dim: _rows(leaf, dim, size, [r]), targets, dims)
         reference_gradient, counts, sums = (
             outputs.output_gradients([r], reference_target),
             list[float](),
             set[int](),
         )
         for targets, size in zip(self._targets, self._sizes, strict=True):
-            both = pytree.tree_map(lambda one, others: torch.cat([one, others]), reference_target, targets)
+            both = pytree.tree_map(lambda dim, *parts: torch.cat(parts, dim), dims, reference_target, targets)
             joint = outputs.output_gradients([r, *range(size)], both)
             a, b = (
                 _factor(joint[:1], reference_gradient),
@@ -125,7 +135,7 @@ def _factor(part: Tensor, whole: Tensor) -> float | None:
     return factor if (part - factor * whole).norm() <= 1e-3 * part.norm() else None
 
 
-def _rows(leaf: Tensor, samples: int, places: Sequence[int]) -> Tensor:
+def _rows(leaf: Tensor, dim: int, samples: int, places: Sequence[int]) -> Tensor:
     """Return the rows of the samples at ``places``; a sample may have several rows, as with tokens."""
-    found: Tensor = leaf.unflatten(0, (samples, -1))[places].flatten(0, 1)  # type: ignore[no-untyped-call]
-    return found
+    by_sample: Tensor = leaf.unflatten(dim, (samples, -1))  # type: ignore[no-untyped-call]
+    return by_sample.index_select(dim, torch.tensor(places, device=leaf.device)).flatten(dim, dim + 1)

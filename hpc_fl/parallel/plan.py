@@ -17,6 +17,7 @@ from hpc_fl.parallel.capacity import Demand, allocated_on, require_fit
 from hpc_fl.parallel.capture import Capture
 from hpc_fl.parallel.memory import Footprint, TensorSize
 from hpc_fl.parallel.profile import Cost
+from hpc_fl.parallel.samples import BatchDim
 from hpc_fl.parallel.schedule import Schedule, Task, TaskKind, Timeline, bubble, make_schedule, timeline
 
 Checkpointing = Literal["never", "except_last", "always"]
@@ -43,6 +44,8 @@ class PipelineOptions:
         samples: The module's arguments that have a batch dimension, if tracing cannot tell.
         footprint: The memory that a run needs besides weights and gradients.
         collated: Whether every tensor argument has a batch dimension, and sequences may vary in length.
+        batch_dim: The batch dimension of all of the module's arguments, or of each one.
+        target_dim: The batch dimension of the targets, or None to take it from the outputs.
     """
 
     stages: int
@@ -56,6 +59,8 @@ class PipelineOptions:
     samples: tuple[str, ...] = ()
     footprint: Footprint = field(default_factory=Footprint)
     collated: bool = False
+    batch_dim: BatchDim = 0
+    target_dim: int | None = None
 
 
 class _Place(NamedTuple):

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -17,6 +18,7 @@ from hpc_fl.parallel.balance import balance, relaxed_limits
 from hpc_fl.parallel.capacity import allocated_on, fair_shares
 from hpc_fl.parallel.capture import TRACING, Capture, capture
 from hpc_fl.parallel.cut import Layer, layers_at_cuts, layers_of
+from hpc_fl.parallel.independence import require_independent_samples
 from hpc_fl.parallel.memory import Footprint, TensorSize, tensor_sizes
 from hpc_fl.parallel.plan import PipelineOptions, Plan, activation_bytes
 from hpc_fl.parallel.profile import Cost, measure_layers
@@ -60,7 +62,8 @@ def make_plan(
         The plan. If no cuts are expected to fit, it has those that exceed the memory least.
 
     Raises:
-        ModelError: If the module cannot be divided, or if it cannot fit and ``free`` is not given.
+        ModelError: If the module or its batches cannot be divided, or if it cannot fit and ``free`` is not
+            given.
         ConfigError: If the options contradict each other.
     """
     make_schedule(options.schedule, options.stages, len(options.devices), options.microbatches)
@@ -68,17 +71,21 @@ def make_plan(
         raise ConfigError(f"parallel.balance: got {options.balance!r}, expected one of {', '.join(BALANCES)}")
     if options.cuts and len(options.cuts) != options.stages - 1:
         raise ConfigError(f"parallel.cuts: {len(options.cuts)} cuts make {len(options.cuts) + 1} stages")
+    trace = partial(
+        capture, module, example, options.samples, batch_dim=options.batch_dim, collated=options.collated
+    )
     with TRACING:
-        traced = capture(module, example, options.samples, collated=options.collated)
+        traced = trace()
+        _, batches = traced.divide(example, options.microbatches)
         # Copies, because the module may change its inputs in place.
-        microbatch = pytree.tree_map_only(
-            Tensor, torch.clone, traced.divide(example, options.microbatches)[1][0]
-        )
+        microbatch = pytree.tree_map_only(Tensor, torch.clone, batches[0])
         if settle_python_state(traced, module, microbatch):
-            traced = capture(module, example, options.samples, collated=options.collated)
+            traced = trace()
         warn_of_stored_tensors(traced)
         layers = layers_at_cuts(traced, options.cuts) if options.cuts else layers_of(traced)
         require_same_gradients(traced, module, microbatch)
+        if options.microbatches > 1:
+            require_independent_samples(traced, module, batches)
         costs = _costs_by_device(traced, layers, module, microbatch, workers)
     sizes = tensor_sizes(module, shardable(traced, module, workers.shards) if workers.sharded else ())
     places, ranks = len(options.devices), len(options.devices) // len(workers.groups)

@@ -122,6 +122,32 @@ class _HostDraws(TorchDispatchMode):
             return func(*args, **kwargs)
 
 
+class ConstantDraws(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Turns dropout off, and gives other random operators fixed results that suit any batch size."""
+
+    supports_higher_order_operators = True
+
+    def __torch_dispatch__(
+        self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if not is_random(func):
+            return func(*args, **(kwargs or {}))
+        names = [argument.name for argument in func._schema.arguments]
+        given = dict(zip(names, args, strict=False)) | (kwargs or {})
+        if any(name in names for name in _SWITCHES):
+            return func(
+                **given | {name: type(given[name] or False)(0) for name in _SWITCHES if name in given}
+            )
+        drawn = func(**given)
+        if func.overloadpacket is torch.ops.aten.randperm:
+            return drawn.sort(descending=True).values
+        if not isinstance(drawn, torch.Tensor):
+            return drawn
+        if drawn.is_floating_point():
+            return drawn.fill_(0.5)
+        return drawn.fill_(given.get("low", given.get("from", "bernoulli" in func.__name__)))
+
+
 @cache
 def _overload_with_generator(operator: Any) -> Any:
     """Return the overload that takes a generator besides the arguments of ``operator``, or None."""

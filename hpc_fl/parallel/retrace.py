@@ -12,8 +12,9 @@ from hpc_fl.core.forward import Arguments
 from hpc_fl.errors import ModelError
 from hpc_fl.parallel.capture import TRACING, Capture, capture
 from hpc_fl.parallel.cut import Layer, barred_places, layers_between
+from hpc_fl.parallel.independence import require_independent_samples
 from hpc_fl.parallel.python_state import comparable, differences
-from hpc_fl.parallel.shapes import traced_shapes_hold
+from hpc_fl.parallel.shapes import sample_shape, traced_shapes_hold
 from hpc_fl.parallel.trace_check import changing_state_error, require_same_gradients
 
 
@@ -32,25 +33,27 @@ def outdated(trace: Capture, arguments: Arguments) -> list[str]:
     for node, leaf, constant in zip(trace.inputs, leaves, trace.constants, strict=True):
         if constant is not None and comparable(leaf) != constant:
             found.append(f"the argument {node.name}")
-    return found if traced_shapes_hold(trace.inputs, leaves) else [*found, "the shape of the inputs"]
+    return found if traced_shapes_hold(trace, leaves) else [*found, "the shape of the inputs"]
 
 
 def require_one_path(trace: Capture, batches: Sequence[Arguments]) -> None:
     """Raise ModelError unless a trace that holds for the first micro-batch holds for the others too."""
-    by_shapes = {
-        tuple(tuple(leaf.shape[1:]) for leaf in leaves if isinstance(leaf, Tensor)): leaves
-        for leaves in map(pytree.tree_leaves, batches)
-    }
+    by_shapes = {}
+    for leaves in map(pytree.tree_leaves, batches):
+        pairs = zip(leaves, trace.dims, strict=True)
+        by_shapes[tuple(sample_shape(leaf, dim) for leaf, dim in pairs if isinstance(leaf, Tensor))] = leaves
     first, *others = by_shapes
     for shapes in others:
-        if not traced_shapes_hold(trace.inputs, by_shapes[shapes]):
+        if not traced_shapes_hold(trace, by_shapes[shapes]):
             raise ModelError(
                 f"parallel.stages: the model's code takes another path for samples of shapes {shapes} than "
                 f"for those of shapes {first} in the same step. Pad all batches to one length."
             )
 
 
-def trace_again(module: nn.Module, first: Capture, arguments: Arguments, *, placed: bool) -> Capture:
+def trace_again(
+    module: nn.Module, first: Capture, arguments: Arguments, *, placed: bool, divided: bool
+) -> Capture:
     """Trace ``module`` as it is now. No other rank takes part.
 
     Args:
@@ -58,22 +61,24 @@ def trace_again(module: nn.Module, first: Capture, arguments: Arguments, *, plac
         first: The trace with which the module was split.
         arguments: The arguments of a micro-batch.
         placed: Whether the module's tensors are on the devices of their stages, so that it cannot be run.
+        divided: Whether batches are divided into micro-batches.
 
     Raises:
         ModelError: If the new trace would not compute what the module does.
     """
     leaves, spec = pytree.tree_flatten(arguments)
-    samples = [node.name for node, one in zip(first.inputs, first.batched_inputs, strict=True) if one]
+    samples = [node.name for node, dim in zip(first.inputs, first.input_dims, strict=True) if dim is not None]
     example = [
-        _like(leaf, rows if batched else 0, first.device)
-        for leaf, rows, batched in zip(leaves, first.lengths, first.batched_inputs, strict=True)
+        _like(leaf, dim, rows, first.device)
+        for leaf, dim, rows in zip(leaves, first.input_dims, first.lengths, strict=True)
     ]
-    other_shapes = not traced_shapes_hold(first.inputs, leaves)
+    other_shapes = not traced_shapes_hold(first, leaves)
     with TRACING, torch.enable_grad(), torch.autocast(first.device.type, enabled=False):
         trace = capture(
             module,
             pytree.tree_unflatten(example, spec),
             samples,
+            batch_dim=first.batch_dim,
             any_shape=other_shapes,
             collated=first.collated,
             placed=placed,
@@ -81,22 +86,25 @@ def trace_again(module: nn.Module, first: Capture, arguments: Arguments, *, plac
         # The first trace's changes were found to be harmless by running the module.
         if changing := [label for label in trace.python.changed if label not in first.python.changed]:
             raise changing_state_error(changing)
-        if unchecked := trace.untraced - first.untraced:
-            if placed:
-                raise ModelError(
-                    f"the split model now uses {min(unchecked)}, which a trace may lose: turn that on before "
-                    "the model is split, so that its gradients can be checked"
-                )
+        if (unchecked := trace.untraced - first.untraced) and placed:
+            raise ModelError(
+                f"the split model now uses {min(unchecked)}, which a trace may lose: turn that on before "
+                "the model is split, so that its gradients can be checked"
+            )
+        if not placed:
             on_device = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(first.device), arguments)
-            require_same_gradients(trace, module, on_device)
+            if unchecked:
+                require_same_gradients(trace, module, on_device)
+            if divided:
+                require_independent_samples(trace, module, [on_device])
     return trace
 
 
-def _like(value: Any, rows: int, device: torch.device) -> Any:
-    """Return a tensor like ``value``, with that many ``rows`` unless they are 0; a trace reads no data."""
+def _like(value: Any, dim: int | None, rows: int, device: torch.device) -> Any:
+    """Return zeros like ``value``, with that many ``rows`` in any batch dimension; a trace reads no data."""
     if not isinstance(value, Tensor):
         return value
-    shape = (rows, *value.shape[1:]) if rows else value.shape
+    shape = [rows if place == dim else size for place, size in enumerate(value.shape)]
     return torch.zeros(shape, dtype=value.dtype, device=device)
 
 

@@ -8,23 +8,30 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, fx
+from torch import Tensor
+
+from hpc_fl.parallel.capture import Capture
 
 
-def traced_shapes_hold(inputs: Sequence[fx.Node], values: Sequence[Any]) -> bool:
-    """Return whether the trace with these input nodes is valid for ``values``.
+def sample_shape(batch: Tensor, dim: int) -> tuple[int, ...]:
+    """Return the shape of ``batch`` without its batch dimension."""
+    return *batch.shape[:dim], *batch.shape[dim + 1 :]
 
-    The first dimension is not checked: micro-batches of any size take the path of the example.
+
+def traced_shapes_hold(trace: Capture, values: Sequence[Any]) -> bool:
+    """Return whether the trace is valid for these ``values`` of its inputs.
+
+    The batch dimension is not checked: micro-batches of any size take the path of the example.
     """
     sizes: dict[Any, int] = {}
     environment, valid = None, True
-    for node, value in zip(inputs, values, strict=True):
+    for node, value, dim in zip(trace.inputs, values, trace.dims, strict=True):
         traced = node.meta.get("val")
         if not isinstance(value, Tensor) or not isinstance(traced, Tensor):
             continue
         valid &= traced.dim() == value.dim()
         size: Any
-        for size, actual in zip(traced.shape[1:], value.shape[1:], strict=False):
+        for size, actual in zip(sample_shape(traced, dim), sample_shape(value, dim), strict=False):
             if isinstance(size, torch.SymInt) and not size.node.expr.is_number:
                 environment = size.node.shape_env
                 valid &= sizes.setdefault(size.node.expr, actual) == actual

@@ -28,7 +28,7 @@ from hpc_fl.parallel.profile import planning_device
 from hpc_fl.parallel.randomness import seeded
 from hpc_fl.parallel.remote import RankDispatcher
 from hpc_fl.parallel.retrace import checksum, layers_of_stages, outdated, require_one_path, trace_again
-from hpc_fl.parallel.samples import divide
+from hpc_fl.parallel.samples import BatchDim, divide, find_target_dim
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.tensor_parallel import shardable, sharded
 from hpc_fl.parallel.workers import Workers
@@ -120,7 +120,13 @@ class Split:
         return trace
 
     def _trace_again(self, arguments: Arguments) -> tuple[Capture, Pipeline]:
-        trace = trace_again(self.module, self.plan.capture, arguments, placed=self._placed)
+        trace = trace_again(
+            self.module,
+            self.plan.capture,
+            arguments,
+            placed=self._placed,
+            divided=self.plan.options.microbatches > 1,
+        )
         layers = layers_of_stages(trace, [stage.part.named for stage in self._first.stages])
         pipeline = self._compile(trace, layers, range(1, len(layers) + 1), self._first)
         used = {name for stage in pipeline.stages for name in stage.part.named}
@@ -161,7 +167,7 @@ class Split:
 
         Args:
             x: The module's input: a tensor (b, ...) or a tuple of arguments.
-            y: The targets (b, ...), or a tuple or dict of them.
+            y: The targets (b, ...), or a tuple or dict of them. See :func:`split` for other layouts.
             loss: A function of outputs and targets that is a sum or one weighted mean. It is called a few
                 extra times to find each micro-batch's weight.
 
@@ -171,8 +177,19 @@ class Split:
         sizes, batches = self.plan.capture.divide(_arguments(x), self.plan.options.microbatches)
         trace = self._select_trace(batches)
         y = pytree.tree_map_only(Tensor, lambda target: target.to(self.loss_device), y)
-        targets = divide(y, [True] * len(pytree.tree_leaves(y)), sizes) if len(sizes) > 1 else [y]
-        return self._step(trace, batches, BatchLoss(loss, targets, sizes, trace.batched_outputs))
+        if len(sizes) == 1:
+            return self._step(trace, batches, lambda outputs, _: loss(outputs, y))
+        dims = self._target_dims(trace, y, sum(sizes))
+        return self._step(
+            trace, batches, BatchLoss(loss, divide(y, dims, sizes), sizes, trace.output_dims, dims)
+        )
+
+    def _target_dims(self, trace: Capture, y: Any, samples: int) -> list[int]:
+        output_dim = next((dim for dim in trace.output_dims if dim is not None), max(trace.dims))
+        named = self.plan.options.target_dim
+        if named is None and output_dim and output_dim in trace.input_dims:
+            named = output_dim
+        return [find_target_dim(one, samples, output_dim, named) for one in pytree.tree_leaves(y)]
 
     def accumulate(self, x: Any, microbatches: int, loss: Callable[[Any, int], Tensor]) -> Tensor:
         """Like :meth:`backward`, for a batch loss that is the plain sum of per-micro-batch losses.
@@ -297,6 +314,8 @@ def split(
     cuts: Sequence[str] = (),
     deferred_batchnorm: bool = True,
     samples: Sequence[str] = (),
+    batch_dim: BatchDim = 0,
+    target_dim: int | None = None,
     party: Transport | None = None,
     peers: Transport | None = None,
 ) -> Split:
@@ -320,6 +339,10 @@ def split(
         cuts: The names of the modules that begin the stages after the first, instead of ``balance``.
         deferred_batchnorm: Update running statistics once per batch instead of once per micro-batch.
         samples: The names of the arguments that have a batch dimension, if tracing cannot tell.
+        batch_dim: The dimension of the samples: 1 for torch's (time, batch, features). A tuple has one for
+            each argument, with None for an argument that is not divided, and then replaces ``samples``.
+        target_dim: The dimension of the samples in the targets; by default that of the outputs. Targets that
+            lack it, such as one class for each sequence, have the samples first.
         party: The ranks that share the stages. Each must call this with equal arguments and seed.
         peers: The ranks of other parties that must get the same stages as this one; each must call this too.
 
@@ -327,7 +350,8 @@ def split(
         The split model. Its ``backward(x, y, loss)`` replaces the forward pass and ``loss.backward()``.
 
     Raises:
-        ModelError: If the model cannot be traced or does not fit.
+        ModelError: If the model cannot be traced or does not fit, or if micro-batches of the example give
+            other outputs than the whole, apart from BatchNorm and random layers.
         ConfigError: If the options contradict each other.
 
     Example:
@@ -336,6 +360,8 @@ def split(
         >>> model = split(module, x, stages=2)
         >>> loss = model.backward(x, y, nn.functional.cross_entropy)
     """
+    if target_dim is not None and (type(target_dim) is not int or target_dim < 0):
+        raise ModelError(f"target_dim: got {target_dim!r}, expected a dimension from 0, or None")
     ranks = 1 if party is None else party.size
     on = map(torch.device, devices or ["cpu"] * (-(-stages // ranks) * shards))
     workers = Workers.on(on, shards)
@@ -349,6 +375,8 @@ def split(
         tuple(cuts),
         deferred_batchnorm,
         tuple(samples),
+        batch_dim=batch_dim,
+        target_dim=target_dim,
     )
     groups = [group for group in (peers, party) if group is not None]
     arguments = _arguments(example)

@@ -5,7 +5,7 @@ straight-through estimator would silently stop learning.
 """
 
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
@@ -71,24 +71,36 @@ def warn_of_stored_tensors(capture: Capture) -> None:
         )
 
 
+def as_function(
+    capture: Capture, module: nn.Module, replaced: Mapping[str, Tensor]
+) -> Callable[[Arguments], dict[str, Any]]:
+    """Compile the whole trace into a function from a call's arguments to its values by name.
+
+    It uses the module's parameters and buffers, apart from those that are ``replaced``.
+    """
+    (part,) = compile_stages(capture, [Layer("", 0, len(capture.operations))], [1], lambda _: {})
+    # Detached, so that buffers which the captured operations change do not keep their history.
+    buffers = {name: one.detach() for name, one in module.named_buffers()}
+    held = {**dict(module.named_parameters()), **buffers, **replaced}
+    tensors = [held[which] if isinstance(which, str) else which for which in part.tensors]
+
+    def forward(arguments: Arguments) -> dict[str, Any]:
+        named = dict(capture.named(arguments))
+        values = part.run(None, *(named[name] for name in part.takes), *tensors)
+        return {**named, **dict(zip(part.gives, values, strict=True))}
+
+    return forward
+
+
 def require_same_gradients(capture: Capture, module: nn.Module, example: Arguments) -> None:
     """Run the graph and the module on ``example`` with the same random numbers; the module is unchanged.
 
     Raises:
         ModelError: If the gradients differ, or the graph does not update a buffer. The message names it.
     """
-    (part,) = compile_stages(capture, [Layer("", 0, len(capture.operations))], [1], lambda _: {})
-    # Detached, so that buffers which the captured operations change do not keep their history.
-    held = dict(module.named_parameters()) | {name: one.detach() for name, one in module.named_buffers()}
-    named = dict(capture.named(example))
-    tensors = [held[which] if isinstance(which, str) else which for which in part.tensors]
-
-    def captured() -> Any:
-        values = part.run(None, *(named[name] for name in part.takes), *tensors)
-        return capture.outputs_of({**named, **dict(zip(part.gives, values, strict=True))})
-
+    forward = as_function(capture, module, {})
     with preserved_buffers(module) as updated:
-        actual = _gradient_sketches(captured, module)
+        actual = _gradient_sketches(lambda: capture.outputs_of(forward(example)), module)
     with without_compilation(module), preserved_buffers(module) as changed:
         expected = _gradient_sketches(lambda: invoke(module, example), module)
     if lost := changed - updated:
@@ -103,9 +115,8 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
         for name, sketch in expected.items()
         if sketch.isfinite().all() and total > 0
     }
-    epsilon = max(
-        torch.finfo(one.dtype).eps for one in held.values() if one.is_floating_point() and one.itemsize > 1
-    )
+    held = (*module.parameters(), *module.buffers())
+    epsilon = max(torch.finfo(one.dtype).eps for one in held if one.is_floating_point() and one.itemsize > 1)
     worst = max(errors, key=errors.__getitem__, default="")
     if worst and errors[worst] > max(_TOLERANCE, _ROUNDINGS * epsilon):
         raise ModelError(

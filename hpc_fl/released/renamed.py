@@ -111,9 +111,7 @@ RENAMED: Final[dict[str, str]] = {
     "engine.assemble.parts": (
         "find=import_function no_rows=empty_batch personal_of=personal_patterns takes=has_parameter"
     ),
-    "engine.assemble.models.stages": (
-        "backward_of=pipeline_backward require_apart=require_independent_samples"
-    ),
+    "engine.assemble.models.stages": ("backward_of=pipeline_backward require_apart=require_separable_loss"),
     "engine.assemble.training.work": "steps_of_each=steps_per_party",
     "compression.backends.backend": "Checked=CheckedBackend",
     "compression.backends.bits": "Bits=BitKernels",

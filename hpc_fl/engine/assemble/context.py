@@ -46,7 +46,7 @@ from hpc_fl.engine.assemble.models.stages import (
     divide_ranks,
     is_distributed,
     make_stages,
-    require_independent_samples,
+    require_separable_loss,
 )
 from hpc_fl.engine.assemble.parts import has_parameter, make_cohort, make_schedule, read_data
 from hpc_fl.engine.assemble.privacy import as_trial, first_call_notices, make_model_guard, make_secret_cohort
@@ -376,7 +376,7 @@ def _plan_training(
     if config.training.steps_by is not None and config.training.speeds is None:
         config = with_speeds(config, flat, parties, work, transport)
         work = replace(work, steps=replace(work.steps, each=steps_per_party(config.training)))
-    require_independent_samples(config, flat, work.loss, parties.dataset)
+    require_separable_loss(config, flat, work.loss, parties.dataset)
     config = with_calibrated_noise(config, work, parties.sizes, cohort, record, transport)
     choice = choose_executor(
         config,

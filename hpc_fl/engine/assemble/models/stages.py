@@ -19,7 +19,7 @@ from hpc_fl.comm.gate.kinds.control import MACHINE
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.flat import FlatModel
-from hpc_fl.core.forward import Arguments, read_output
+from hpc_fl.core.forward import Arguments, logits_of
 from hpc_fl.core.slots import as_bytes, cast_input
 from hpc_fl.data import Dataset
 from hpc_fl.data.batch import Batch
@@ -27,7 +27,7 @@ from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.models.fit import materialized, single_layers_fit
 from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, initial_values
-from hpc_fl.errors import ConfigError, DataError
+from hpc_fl.errors import ConfigError, DataError, MicrobatchError
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.memory import Footprint
 from hpc_fl.parallel.plan import PipelineOptions, Plan
@@ -189,8 +189,8 @@ def _options(config: Config, workers: Workers) -> PipelineOptions:
     return PipelineOptions(section.total, workers.devices * section.party_ranks, **given)
 
 
-def require_independent_samples(config: Config, model: FlatModel, loss: Loss, dataset: Dataset) -> None:
-    """Check that micro-batches give the same outputs and losses as a whole batch.
+def require_separable_loss(config: Config, model: FlatModel, loss: Loss, dataset: Dataset) -> None:
+    """Check that the losses of micro-batches add up to that of a whole batch. The plan checks the outputs.
 
     Args:
         config: The run's configuration. Nothing is checked without pipeline micro-batches.
@@ -199,35 +199,28 @@ def require_independent_samples(config: Config, model: FlatModel, loss: Loss, da
         dataset: The data.
 
     Raises:
-        ConfigError: If a sample's outputs or loss depend on the other samples of its batch.
+        MicrobatchError: If a sample's loss depends on the other samples of its batch.
     """
     if config.parallel.total == 1 or config.parallel.microbatches == 1:
         return
+    own = isinstance(loss, OwnLoss)
+    if not (model.call.additive if own else _scores_each_sample(model, loss, dataset)):
+        raise MicrobatchError(
+            f"parallel.microbatches: {'the model' if own else 'training.loss'} compares the samples of a "
+            "batch with each other, and would not see all of them: set it to 1"
+        )
+
+
+@torch.no_grad()
+def _scores_each_sample(model: FlatModel, loss: Loss, dataset: Dataset) -> bool:
+    """Return whether two samples have the same losses together as alone."""
     batch, training = example_of(dataset.train, 2, model.device), model.module.training
+    assert batch.targets is not None, "only a model's own loss needs no targets"
     model.module.eval()
-    with torch.no_grad():
-        together, *each = (_per_sample(model, loss, part) for part in (batch, *batch.split(2)))
+    logits, targets = model.call.align(logits_of(model.run(batch.inputs, batch.targets)), batch.targets)
     model.module.train(training)
-    apart = (
-        torch.allclose(both, torch.cat(alone), 1e-3, 1e-4, equal_nan=True)
-        for both, *alone in zip(together, *each, strict=True)
-    )
-    logits_apart, losses_apart = apart
-    own_apart = model.call.additive or not isinstance(loss, OwnLoss)
-    for what, independent in (("the model", logits_apart and own_apart), ("training.loss", losses_apart)):
-        if not independent:
-            raise ConfigError(
-                f"parallel.microbatches: {what} compares the samples of a batch with each other, and would "
-                "not see all of them: set it to 1"
-            )
-
-
-def _per_sample(model: FlatModel, loss: Loss, batch: Batch) -> tuple[Tensor, Tensor]:
-    """Return a batch's logits and its samples' losses. Either is empty if the model does not give it."""
-    logits, empty = read_output(model.run(batch.inputs, batch.targets)).logits, torch.zeros(0)
-    if logits is None or batch.targets is None or isinstance(loss, OwnLoss):
-        return empty if logits is None else logits.float(), empty
-    return logits.float(), loss.per_sample(*model.call.align(logits, batch.targets))
+    alone = list(map(loss.per_sample, logits.chunk(2), targets.chunk(2)))
+    return torch.allclose(loss.per_sample(logits, targets), torch.cat(alone), 1e-3, 1e-4, equal_nan=True)
 
 
 def pipeline_backward(model: FlatModel, stages: Split, work: LocalWork, *, batched: bool = False) -> Backward:

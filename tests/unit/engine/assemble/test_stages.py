@@ -101,6 +101,15 @@ def test_micro_batches_reject_models_and_losses_that_mix_samples(
             Session(whole, solo(), model=make, run_dir=tmp_path / "run")
 
 
+def test_micro_batches_reject_a_time_first_layer_on_batch_first_data(tmp_path):
+    def make():
+        layer = nn.TransformerEncoderLayer(4, 2, 8)
+        return nn.Sequential(nn.Linear(5, 8), nn.Unflatten(1, (2, 4)), layer, nn.Flatten(), nn.Linear(8, 3))
+
+    with pytest.raises(ConfigError, match="batch_first=True"):
+        Session(config(**SMALL, parallel={"stages": 2}), solo(), model=make, run_dir=tmp_path / "run")
+
+
 @pytest.mark.parametrize(
     ("changes", "says"),
     [

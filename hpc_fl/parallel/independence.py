@@ -1,0 +1,168 @@
+"""Check that micro-batches give the outputs of the whole batch, which fails if the samples interact.
+
+The trace runs on two micro-batches together, and on each of them alone. BatchNorm and random layers are known
+to depend on the batch, so they are replaced by functions that do not.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import torch
+from torch import Tensor, fx, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+from torch.utils import _pytree as pytree
+
+from hpc_fl.core.forward import Arguments
+from hpc_fl.errors import MicrobatchError
+from hpc_fl.models.deferred import materialize
+from hpc_fl.models.preserve import preserved_buffers
+from hpc_fl.parallel.capture import Capture
+from hpc_fl.parallel.randomness import ConstantDraws
+from hpc_fl.parallel.trace_check import as_function
+
+_TOLERANCE: Final = 1e-4
+_ROUNDINGS: Final = 4
+"""The tolerance in units of the coarsest dtype's epsilon, as the batch size may select other kernels."""
+_TF32_EPSILON: Final = 2.0**-10
+"""GPUs convolve float32 tensors with this precision by default."""
+_NOISE_MARGIN: Final = 3
+"""How much more than two equal calls the micro-batches may differ, if an unknown operator is random."""
+_BATCH_NORMS: Final = (torch.ops.aten.batch_norm.default, functional.batch_norm, torch.batch_norm)
+_SAMPLES_INTERACT: Final = (
+    "parallel.microbatches: the model compares the samples of a batch with each other, or uses their number "
+    "or order, so micro-batches would give other outputs and gradients than the whole batch. If it takes "
+    "(time, batch, ...), as torch's transformer and recurrent layers do by default, give those layers "
+    "batch_first=True, or pass batch_dim=1 to split() and keep time and batch apart in the outputs. "
+    "Otherwise set microbatches to 1."
+)
+
+_Statistics = tuple[Tensor, Tensor]
+"""A BatchNorm call's mean of each channel and its one scale."""
+
+
+@torch.no_grad()
+def require_independent_samples(capture: Capture, module: nn.Module, batches: Sequence[Arguments]) -> None:
+    """Raise MicrobatchError unless the trace treats each sample by itself. The module is unchanged.
+
+    Args:
+        capture: The trace.
+        module: The traced module, on one device.
+        batches: The arguments of one or more micro-batches of the same sample shape.
+    """
+    first, second = _two_different(capture, batches)
+    leaves = pytree.tree_leaves(first), pytree.tree_leaves(second)
+    both = pytree.tree_unflatten(
+        [
+            one if dim is None else torch.cat([one, other], dim)
+            for one, other, dim in zip(*leaves, capture.input_dims, strict=True)
+        ],
+        pytree.tree_structure(first),
+    )
+    forward, statistics = as_function(capture, module, _awakened(module)), list[_Statistics]()
+
+    def run(arguments: Arguments) -> dict[str, Tensor]:
+        with preserved_buffers(module), ConstantDraws(), _FixedBatchNorm(statistics):  # type: ignore[no-untyped-call]
+            values = forward(arguments)
+        return {name: values[name].cpu() for name in capture.returned if _is_real(values[name])}
+
+    trained, tolerance = capture.differentiable(module), _tolerance(capture, module)
+    with torch.random.fork_rng(devices=[capture.device] if capture.device.type == "cuda" else []):
+        whole, *parts = map(run, (both, first, second))
+        for name, expected in whole.items():
+            found = [part[name] for part in parts]
+            if name not in trained and all(one.shape == expected.shape for one in found):
+                continue  # A statistic for the log may depend on the batch.
+            if (error := _error(expected, found)) > tolerance:
+                noise = _distance(expected, run(both)[name])
+                if error > tolerance + _NOISE_MARGIN * noise:
+                    raise MicrobatchError(_SAMPLES_INTERACT)
+
+
+def _is_real(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.is_floating_point()
+
+
+def _two_different(capture: Capture, batches: Sequence[Arguments]) -> tuple[Arguments, Arguments]:
+    """Return two micro-batches. Equal samples, as in an example of zeros, would hide an interaction."""
+    first, second = batches[0], batches[min(1, len(batches) - 1)]
+    leaves, spec = pytree.tree_flatten(second)
+    dims = {place: dim for place, dim in enumerate(capture.input_dims) if dim is not None}
+    originals = pytree.tree_leaves(first)
+    for place, dim in dims.items():
+        if not torch.equal(originals[place].narrow(dim, 0, leaves[place].shape[dim]), leaves[place]):
+            return first, second
+    if real := [place for place in dims if _is_real(leaves[place])]:
+        # The mean with uniform noise keeps positive values positive, and probabilities in their range.
+        noise = torch.rand(leaves[real[0]].shape, generator=torch.Generator().manual_seed(0))
+        leaves[real[0]] = (leaves[real[0]] + noise.to(leaves[real[0]])) / 2
+    else:  # Every vocabulary has the tokens 0 and 1.
+        tokens = leaves[min(dims)]
+        leaves[min(dims)] = (tokens == 0).to(tokens.dtype)
+    return first, pytree.tree_unflatten(leaves, spec)
+
+
+def _awakened(module: nn.Module) -> dict[str, Tensor]:
+    """Return random values for the parameters that start at zero, whose branches would show nothing yet."""
+    generator, values = torch.Generator().manual_seed(0), {}
+    for name, one in module.named_parameters():
+        if one.requires_grad and one.numel() and not materialize(one).any():
+            # With strides of 1, a matrix has full rank but takes only the memory of a row and a column.
+            numbers = torch.randn(sum(one.shape) + 1, generator=generator) / one.shape[1:].numel() ** 0.5
+            values[name] = numbers.to(one.device, one.dtype).as_strided(one.shape, [1] * one.dim())
+    return values
+
+
+class _FixedBatchNorm(TorchFunctionMode):
+    """Normalises with the ``statistics`` of the first pass, which that pass appends to the list."""
+
+    def __init__(self, statistics: list[_Statistics]) -> None:
+        super().__init__()
+        self._statistics, self._calls = statistics, 0
+
+    def __torch_function__(
+        self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if func not in _BATCH_NORMS:
+            return func(*args, **(kwargs or {}))
+        x, self._calls = args[0], self._calls + 1
+        if self._calls > len(self._statistics):
+            # One scale for all channels, because a channel with little variance would amplify rounding.
+            mean = x.mean([0, *range(2, x.dim())], keepdim=True)
+            self._statistics.append((mean, x.float().square().mean().sqrt().clamp(min=1e-3)))
+        mean, scale = self._statistics[self._calls - 1]
+        return (x - mean) / scale
+
+
+def _error(whole: Tensor, parts: Sequence[Tensor]) -> float:
+    """Return how far an output is from what its micro-batches give, relative to its values."""
+    dims = [dim for dim, size in enumerate(whole.shape) if any(one.shape[dim] != size for one in parts)]
+    if len(dims) > 1:  # such as the similarities of all pairs of samples
+        return torch.inf
+    if dims:
+        return _distance(whole, torch.cat(list(parts), dims[0]))
+    # Without a batch dimension, it is the sum of the parts, or a mean with any weights.
+    first, second = parts
+    nearest_mean = whole.clamp(first.minimum(second), first.maximum(second))
+    return min(_distance(whole, first + second), _distance(whole, nearest_mean))
+
+
+def _distance(expected: Tensor, found: Tensor) -> float:
+    """Return the root mean square of the relative differences, which a few huge values do not dominate."""
+    if expected.shape != found.shape:
+        return torch.inf
+    finite = expected.isfinite() & found.isfinite()
+    expected, found = expected[finite].float(), found[finite].float()
+    sizes = expected.abs().maximum(found.abs())
+    if not sizes.any():
+        return 0.0
+    typical = -(-sizes[sizes > 0]).median()  # the larger of two middle values
+    return float(((expected - found) / (sizes + typical)).square().mean().sqrt())
+
+
+def _tolerance(capture: Capture, module: nn.Module) -> float:
+    graphs = (one.graph for one in capture.root.modules() if isinstance(one, fx.GraphModule))
+    values: list[Any] = [node.meta.get("val") for graph in graphs for node in graph.nodes]
+    values += module.parameters()
+    epsilons = [torch.finfo(one.dtype).eps for one in values if _is_real(one) and one.itemsize > 1]
+    return max(_TOLERANCE, _ROUNDINGS * max([*epsilons, _TF32_EPSILON * (capture.device.type == "cuda")]))
