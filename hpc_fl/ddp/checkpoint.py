@@ -2,9 +2,10 @@
 
 import json
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from hashlib import blake2b
+from itertools import islice
 from typing import Any, Final, Self
 
 import numpy as np
@@ -19,10 +20,21 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.errors import CheckpointError, TransportTimeout, few
 from hpc_fl.optimizers.bucket import Bucket
+from hpc_fl.optimizers.saved_state import (
+    MOST_RANKS,
+    absence_faults,
+    bucket_faults,
+    is_count,
+    layout_faults,
+    require_intact,
+    tensor_faults,
+)
 
 _FORMAT: Final = 1
 _PER_RANK: Final = (RESIDUAL, SERVER, PLACE, SLICE)
 """The entries of a reduction's state that differ between ranks."""
+_LISTED: Final = 8
+"""The most ranks that a warning names."""
 _GATHER: Final = (
     "Call state.state_dict(gather=True) on every rank and save rank 0's result, or save one file per rank."
 )
@@ -52,11 +64,12 @@ class Checkpoint:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as built-in types and tensors, which ``torch.load`` accepts by default."""
-        return {"format": _FORMAT, **vars(self)}
+        entries = {"shared": list(self.shared)} | {str(rank): list(own) for rank, own in self.ranks.items()}
+        return {"format": _FORMAT, **vars(self), "entries": entries}
 
     @classmethod
     def from_dicts(cls, states: Sequence[Mapping[str, Any]]) -> Self:
-        """Merge the state dicts of several ranks. Raise CheckpointError unless they are of one step."""
+        """Merge several ranks' state dicts. Raise CheckpointError unless they are intact and of one step."""
         names = [one.name for one in fields(cls)]
         for state in states:
             if not isinstance(state, Mapping) or state.get("format") != _FORMAT or set(names) - set(state):
@@ -65,6 +78,7 @@ class Checkpoint:
                     "ddp.compress: load_state_dict needs a result of CompressionState.state_dict() in "
                     f"format {_FORMAT}, but got {found}"
                 )
+            require_intact("ddp.compress", _faults(state))
         parts = [cls(**{name: state[name] for name in names}) for state in states]
         if len({part.identity for part in parts}) > 1:
             raise CheckpointError(
@@ -86,14 +100,16 @@ class Checkpoint:
             target = own if name.partition(".")[0] in _PER_RANK else self.shared
             target[f"{bucket.number}.{name}"] = tensor.to("cpu", copy=True)
 
-    def part_for(self, rank: int, job: "Checkpoint", *, feedback: bool) -> Self:
+    def part_for(
+        self, rank: int, job: "Checkpoint", parameters: Mapping[str, Tensor], *, feedback: bool
+    ) -> Self:
         """Return the part that ``rank`` of ``job`` loads, and warn of any residuals that are lost.
 
-        The residuals of saved rank r go to rank r modulo the new number of ranks. ``feedback`` says whether
-        the job's codec keeps residuals.
+        The residuals of saved rank r go to rank r modulo the new number of ranks. ``parameters`` are the
+        job's, by name, and ``feedback`` says whether its codec keeps residuals.
 
         Raises:
-            CheckpointError: If the job has another model.
+            CheckpointError: If the job has another model, or a tensor does not fit its bucket.
         """
         if differing := [n for n in {**self.shapes, **job.shapes} if self.shapes.get(n) != job.shapes.get(n)]:
             first = differing[0]
@@ -102,16 +118,29 @@ class Checkpoint:
                 f"{few(differing)} ({first}: {self.shapes.get(first, 'absent')} saved, "
                 f"{job.shapes.get(first, 'absent')} now). Skip load_state_dict to start without residuals."
             )
+        require_intact("ddp.compress", self._misfits(parameters))
         wanted = range(rank, self.world_size, job.world_size)
-        missing = [one for one in wanted if one not in self.ranks]
-        if any(self.ranks.values()) and not feedback:
+        held = sorted(one for one, own in self.ranks.items() if own)
+        # Without any residuals, only the job's own codec shows that the state should have some.
+        expected = held or (feedback and self.codec == job.codec and self.steps and self.buckets)
+        if held and not feedback:
             _warn(f"the residuals of {self.codec} are dropped, because the codec {job.codec} keeps none.")
-        elif any(self.ranks.values()) and missing:
+        elif expected and (lost := len(wanted) - sum(one in wanted for one in held)):
+            first_lost = few(list(islice((one for one in wanted if not self.ranks.get(one)), _LISTED)))
+            holders = f"rank {few(held)} only" if held else "no rank"
+            more = f" and {lost - _LISTED} more" if lost > _LISTED else ""
             _warn(
-                f"the state holds the residuals of rank {few(sorted(self.ranks))} only, so those of rank "
-                f"{few(missing)} are lost and restart from zero. {_GATHER}"
+                f"the state holds the residuals of {holders}, so those of rank {first_lost}{more} are lost "
+                f"and restart from zero. {_GATHER}"
             )
-        return replace(self, ranks={one: self.ranks[one] for one in wanted if one in self.ranks})
+        return replace(self, ranks={one: self.ranks[one] for one in sorted(self.ranks) if one in wanted})
+
+    def _misfits(self, parameters: Mapping[str, Tensor]) -> Iterator[str]:
+        yield from layout_faults(self.buckets, parameters, complete=True)
+        layout = [[parameters[name] for name in names] for names in self.buckets]
+        yield from bucket_faults(self.shared, layout, "shared: ")
+        for rank, own in self.ranks.items():
+            yield from bucket_faults(own, layout, f"rank {rank}: ")
 
     def restore(self, bucket: Bucket, reduction: Compressed, world_size: int, codec: str) -> None:
         """Load a bucket's state from a result of :meth:`part_for` into a job of this size and codec."""
@@ -149,6 +178,31 @@ class Checkpoint:
                 rank, _, name = key.partition(".")
                 ranks.setdefault(int(rank), {})[name] = tensor
         return replace(self, ranks=ranks)
+
+
+def _faults(state: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the faults of a state dict that show without the model. Earlier releases saved no ``entries``."""
+    ranks, entries = state["ranks"], state.get("entries", {})
+    for name, valid, expected in (
+        ("steps", is_count(state["steps"]), "a number from 0"),
+        ("world_size", is_count(state["world_size"], 1, MOST_RANKS), f"a number from 1 to {MOST_RANKS}"),
+        ("codec", isinstance(state["codec"], str), "a text"),
+        ("shapes", isinstance(state["shapes"], Mapping), "a dictionary"),
+        ("ranks", isinstance(ranks, Mapping), "a dictionary"),
+        ("entries", isinstance(entries, Mapping), "a dictionary"),
+    ):
+        if not valid:
+            yield f"{name} is {state[name]!r:.60}, expected {expected}"
+    yield from layout_faults(state["buckets"], state["shapes"], complete=False)
+    yield from tensor_faults(state["shared"], "shared: ")
+    yield from absence_faults(state["shared"], entries.get("shared", []), "shared: ")
+    if not ranks and (saved := [rank for rank, names in entries.items() if names and rank != "shared"]):
+        yield f"the residuals of rank {few(saved)} are missing"
+    for rank, own in ranks.items():
+        if not is_count(rank, 0, state["world_size"] - 1):
+            yield f"it has residuals of rank {rank!r}, but world_size is {state['world_size']}"
+        yield from tensor_faults(own, f"rank {rank}: ")
+        yield from absence_faults(own, entries.get(str(rank), []), f"rank {rank}: ")
 
 
 def warn_of_lone_save(rank: int) -> None:

@@ -92,11 +92,15 @@ class CompressionState:
             *others: Further ranks' states of the same step. Pass all of them if the number of ranks changed.
 
         Raises:
-            CheckpointError: If the state is of another model, or is no result of :meth:`state_dict`.
+            CheckpointError: If the state is of another model, is no result of :meth:`state_dict`, or has a
+                missing, misshapen or non-finite entry. Nothing is changed then.
         """
         feedback = self._codec is not None and self._codec.needs_feedback
         saved = Checkpoint.from_dicts([state_dict, *others])
-        self._hook.load(saved.part_for(self._hook.transport.rank, self._empty(), feedback=feedback))
+        parameters = {name: parameter for parameter, name in self._hook.replica.names.items()}
+        self._hook.load(
+            saved.part_for(self._hook.transport.rank, self._empty(), parameters, feedback=feedback)
+        )
 
     def _empty(self) -> Checkpoint:
         hook = self._hook

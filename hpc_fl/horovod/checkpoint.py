@@ -1,6 +1,6 @@
 """One rank's saved error-feedback residuals of a DistributedOptimizer."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Final, Self
 
@@ -8,6 +8,15 @@ from torch import Tensor, nn
 
 from hpc_fl.core.state import substate
 from hpc_fl.errors import CheckpointError, few
+from hpc_fl.optimizers.saved_state import (
+    absence_faults,
+    bucket_faults,
+    is_count,
+    layout_faults,
+    per_parameter_faults,
+    require_intact,
+    tensor_faults,
+)
 
 _FORMAT: Final = 1
 
@@ -30,25 +39,40 @@ class SavedResiduals:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as built-in types and tensors, which ``torch.load`` accepts by default."""
-        return {"format": _FORMAT, **vars(self)}
+        return {"format": _FORMAT, **vars(self), "entries": list(self.tensors)}
 
     @classmethod
-    def from_dict(cls, state: Mapping[str, Any], job: Mapping[str, object]) -> Self:
-        """Invert :meth:`to_dict`. Raise CheckpointError unless the state is of ``job``."""
+    def from_dict(
+        cls, state: Mapping[str, Any], job: Mapping[str, object], parameters: Sequence[nn.Parameter]
+    ) -> Self:
+        """Invert :meth:`to_dict`. Raise CheckpointError unless the state is intact and of ``job``."""
         names = [one.name for one in fields(cls)]
         if not isinstance(state, Mapping) or state.get("format") != _FORMAT or set(names) - set(state):
             found = few(list(state)) if isinstance(state, Mapping) else type(state).__name__
             raise CheckpointError(
                 f"load_compression_state needs a result of compression_state(), but got {found}"
             )
+        saved_job = state["job"] if isinstance(state["job"], Mapping) else {}
         for name, now in job.items():
-            if state["job"][name] != now:
+            if saved_job.get(name) != now:
                 raise CheckpointError(
-                    f"load_compression_state: {name} was {str(state['job'][name])[:80]}, and is now "
+                    f"load_compression_state: {name} was {str(saved_job.get(name))[:80]}, and is now "
                     f"{str(now)[:80]}. Give each rank its own state, or skip the call to start without "
                     "residuals."
                 )
-        return cls(**{name: state[name] for name in names})
+        saved = cls(**{name: state[name] for name in names})
+        # Earlier releases saved no list of entries.
+        require_intact("load_compression_state", saved._faults(state.get("entries", []), parameters))
+        return saved
+
+    def _faults(self, entries: object, parameters: Sequence[nn.Parameter]) -> Iterator[str]:
+        if not is_count(self.exchanges):
+            yield f"exchanges is {self.exchanges!r:.60}, expected a number from 0"
+        yield from tensor_faults(self.tensors, "tensors: ")
+        yield from absence_faults(self.tensors, entries, "tensors: ")
+        yield from layout_faults(self.buckets, range(len(parameters)), complete=False)
+        yield from bucket_faults(self.tensors, self.layout(parameters), "tensors: ")
+        yield from per_parameter_faults(substate(self.tensors, "unsent"), parameters, "tensors: unsent.")
 
     def layout(self, parameters: Sequence[nn.Parameter]) -> list[list[nn.Parameter]]:
         """Return each bucket's parameters, given all of the optimiser's."""

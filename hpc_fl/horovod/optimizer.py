@@ -154,9 +154,10 @@ class _Distributed(Optimizer):
         """Continue from this rank's :meth:`compression_state`. Every rank must call this between steps.
 
         Raises:
-            CheckpointError: If the state is of another rank, number of ranks, compression or model.
+            CheckpointError: If the state is of another rank, number of ranks, compression or model, or has
+                a missing, misshapen or non-finite entry. Nothing is changed then.
         """
-        saved = SavedResiduals.from_dict(state, self._job())
+        saved = SavedResiduals.from_dict(state, self._job(), parameters_of(self))
         if self._gradients is not None:
             self._gradients.load(saved)
 

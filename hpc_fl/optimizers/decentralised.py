@@ -3,7 +3,7 @@
 It runs the algorithms of :mod:`hpc_fl.strategies` with one party per rank and ``every`` steps per round.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Final
 
@@ -16,8 +16,10 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.topology import Topology
 from hpc_fl.optimizers.local import LocalOptimizer
 from hpc_fl.optimizers.neighbours import NeighbourGossip
+from hpc_fl.optimizers.saved_state import absence_faults, require_intact, tensor_faults
 from hpc_fl.strategies import DPSGD, Decentralised
 
+_CHOCO_STATE: Final = ("public", "pull")
 _COUNTS: Final = "counts"
 
 
@@ -128,14 +130,24 @@ class DecentralisedOptimizer(LocalOptimizer):
         """Load this rank's :meth:`state_dict`. Every rank must call this, with states of the same step.
 
         Raises:
-            CheckpointError: If an entry is missing or has the wrong shape. Nothing is changed then.
+            CheckpointError: If an entry is missing, misshapen or not finite. Nothing is changed then.
         """
         neighbours, counts = self._neighbours, torch.empty(3, dtype=torch.float64)
+        require_intact(type(self).__name__, self._faults(state))
         neighbours.wait()
         self._fill({_COUNTS: counts, **neighbours.tensors()}, state)
         steps, neighbours.rate, sound = counts.tolist()
         self.steps, neighbours.sound = int(steps), bool(sound)
         neighbours.restore(state)
+
+    def _faults(self, state: Mapping[str, Tensor]) -> Iterator[str]:
+        yield from tensor_faults(state)
+        for name, one in state.items():
+            mixer, _, last = name.rpartition(".")
+            if last in _CHOCO_STATE:
+                yield from absence_faults(state, [f"{mixer}.{part}" for part in _CHOCO_STATE])
+            if last in (*_CHOCO_STATE, "residual") and one.shape != self.model.params.shape:
+                yield f"{name} has the shape {tuple(one.shape)}, expected {len(self.model.params)} elements"
 
     def close(self) -> None:
         """Wait for gossip in flight and free the mixers. Every rank must call this."""

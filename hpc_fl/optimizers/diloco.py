@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from itertools import accumulate, pairwise
@@ -29,6 +29,13 @@ from hpc_fl.optimizers.island_streams import IslandStreams
 from hpc_fl.optimizers.island_training import TrainingWatch, Use, saved_parameters
 from hpc_fl.optimizers.island_votes import Roll, call_roll, vote_on_parameters
 from hpc_fl.optimizers.local_shard import LocalShard, checksum
+from hpc_fl.optimizers.saved_state import (
+    absence_faults,
+    damage_message,
+    is_count,
+    reduction_faults,
+    tensor_faults,
+)
 from hpc_fl.strategies.diloco import DiLoCo as OuterStep
 from hpc_fl.strategies.streams import Fragment
 
@@ -37,6 +44,7 @@ T = TypeVar("T")
 _STEPS: Final = "steps"
 _SHARD: Final = "shard"
 _KEPT: Final = "kept"
+_KEPT_COUNT: Final = "kept_count"
 _PARAMETERS: Final = "parameters"
 _VECTORS: Final = ("params", "momentum", "update")
 
@@ -136,7 +144,7 @@ class DiLoCo:
         self._shard, self._island = shard, island_of(shard.module, set(shard.parameters))
         self._initial = shard.parameters
         if self.state is None:
-            shard.fragments(self.fragments)  # Raises an error if there are too few parameters.
+            shard.fragments(self.fragments, shard.parameters)  # It raises if there are too few parameters.
         self._watch = TrainingWatch(shard, self.every)
         self._ended_at: int | None = None
         """In :meth:`finish`, the number of inner steps that this island has taken."""
@@ -150,8 +158,7 @@ class DiLoCo:
     def _build_streams(self) -> None:
         """Create the streams of the shard's parameters, with their present values as the global model."""
         shard, leads = self._shard, self._island.leads
-        filled = min(self.fragments, len(shard.parameters))
-        names = [*(shard.fragments(filled) if filled else ()), *([] for _ in range(self.fragments - filled))]
+        names = self._fragment_names(shard.parameters)
         bounds = pairwise(accumulate((shard.numel(part) if leads else 0 for part in names), initial=0))
         fragments = [
             Fragment(slice(start, stop), self._exchange(stop - start, part if leads else []))
@@ -167,6 +174,12 @@ class DiLoCo:
             across=self._across,
             names=dict(zip(fragments, names, strict=True)),
         )
+
+    def _fragment_names(self, names: Sequence[str]) -> list[list[str]]:
+        """Divide the named parameters among the fragments, of which some are empty if there are too few."""
+        filled = min(self.fragments, len(names))
+        parts = self._shard.fragments(filled, names) if filled else []
+        return [*parts, *([] for _ in range(self.fragments - filled))]
 
     def _make_streams(self, *arguments: Any, **options: Any) -> IslandStreams:
         return IslandStreams(*arguments, **options)
@@ -410,7 +423,7 @@ class DiLoCo:
         """
         shared, kept = self._streams.state()
         own = {f"{_KEPT}.{name}": tensor for name, tensor in kept.get(self._transport.rank, {}).items()}
-        return self._copies(shared | own)
+        return self._copies(shared | own | {_KEPT_COUNT: torch.tensor(len(own))})
 
     def _copies(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return copies of the streams' ``state``, the global model and the position."""
@@ -427,13 +440,16 @@ class DiLoCo:
 
         Raises:
             CheckpointError: On all ranks, if a state belongs to another model, another shard or another
-                division into fragments, or if the states are of different steps. Nothing is changed then.
+                division into fragments, if it has a missing, misshapen or non-finite entry, or if the states
+                are of different steps. Nothing is changed then.
         """
+        self._require_intact(tensor_faults(state))
         if not self._across.island.leads:  # such a replica needs only the schedule
             state = {
                 name: one[:0] if name in _VECTORS else one for name, one in state.items() if "." not in name
             }
-        steps = int(state.get(_STEPS, 0))
+        self._require_intact(self._schedule_faults(state))
+        steps = int(state[_STEPS])
         names = saved_parameters(self._shard, state.get(_PARAMETERS))
         fits = names is not None and self._fits(state, names)
         misfit, last, negated_first = self._across.max(int(not fits), steps, -steps)
@@ -446,11 +462,38 @@ class DiLoCo:
             raise CheckpointError(
                 f"DiLoCo: the ranks have states of steps {-negated_first} to {last}. Load one checkpoint."
             )
+        self._require_intact(self._residual_faults(state, names))
         if names != self._shard.parameters:
             self._select(names)
         self._streams.restore(state, {self._transport.rank: substate(state, _KEPT)})
         self._watch.restore(state.get(_PARAMETERS))
         self.steps = steps
+
+    def _require_intact(self, faults: Iterator[str]) -> None:
+        """Raise CheckpointError on all ranks if any has found a fault. Every rank must call this."""
+        fault = next(faults, None)
+        if self._across.max(int(fault is not None))[0]:
+            raise CheckpointError(
+                damage_message("DiLoCo", fault or "another rank names the fault in its own")
+            )
+
+    @staticmethod
+    def _schedule_faults(state: Mapping[str, Tensor]) -> Iterator[str]:
+        yield from absence_faults(state, [_STEPS, "due", *_VECTORS])
+        for name in (_STEPS, _SHARD, _KEPT_COUNT):
+            if name in state and not is_count(state[name]):
+                yield f"{name} is {state[name].tolist()!r:.60}, expected a number from 0"
+        if state["due"].shape[1:] != (2,) or (state["due"] < 0).any():
+            yield f"due is {state['due'].tolist()!r:.60}, expected a step and a weight for each fragment"
+
+    def _residual_faults(self, state: Mapping[str, Tensor], names: Sequence[str]) -> Iterator[str]:
+        found = len(substate(state, _KEPT))
+        # Earlier releases saved no count, and an elastic run saves neither a count nor residuals.
+        if self._island.leads and found < (saved := int(state.get(_KEPT_COUNT, 0))):
+            yield f"{saved - found} of the {saved} residual entries, named {_KEPT}.*, are missing"
+        for number, part in enumerate(self._fragment_names(names)):
+            prefix = f"{_KEPT}.{number}.update"
+            yield from reduction_faults(substate(state, prefix), self._shard.numel(part), f"{prefix}.")
 
     def _identity(self, names: Sequence[str]) -> int:
         """Return a hash of the named parameters' shapes, and of the part of them that this rank holds."""
@@ -462,8 +505,7 @@ class DiLoCo:
     def _fits(self, state: Mapping[str, Tensor], names: Sequence[str]) -> bool:
         identity, n = self._identity(names), self._shard.numel(names) if self._island.leads else 0
         return (
-            {_STEPS, "due", *_VECTORS} <= state.keys()
-            and int(state.get(_SHARD, identity)) == identity  # earlier releases saved none
+            int(state.get(_SHARD, identity)) == identity  # earlier releases saved none
             and all(state[name].shape == (n,) for name in _VECTORS)
             and len(state["due"]) == self.fragments
         )

@@ -134,11 +134,11 @@ class LocalShard:
         self._reshard()
         return [_splits(self._slots[name].tensor) for name in names]
 
-    def fragments(self, number: int) -> list[list[str]]:
-        """Group the parameters into fragments by their unsharded sizes, so that all ranks agree on them."""
-        shapes = self.whole_shapes(self.parameters)
+    def fragments(self, number: int, names: Sequence[str]) -> list[list[str]]:
+        """Group the named parameters into fragments by their unsharded sizes, on which all ranks agree."""
+        shapes = self.whole_shapes(names)
         stops = list(accumulate(torch.Size(shape).numel() for shape in shapes))
-        places = zip(self.parameters, [0, *stops[:-1]], stops, shapes, strict=True)
+        places = zip(names, [0, *stops[:-1]], stops, shapes, strict=True)
         segments = [Segment(*place, torch.float32) for place in places]
         return [[segment.name for segment in part] for part in split_into_fragments(segments, number)]
 

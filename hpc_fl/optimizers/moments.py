@@ -8,7 +8,7 @@ mean gradient and t the number of the step, from 1:
 """
 
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass
 from math import inf, sqrt
 from typing import Final
@@ -25,6 +25,7 @@ from hpc_fl.exchange import Transforms
 from hpc_fl.optimizers.late_gradients import mean_variances, reported_late_elements, warn_late_elements
 from hpc_fl.optimizers.local import GRADIENT, PerStep
 from hpc_fl.optimizers.master_weights import MasterWeights
+from hpc_fl.optimizers.saved_state import reduction_faults, require_intact, tensor_faults
 
 _STEPS: Final = "steps"
 _MASTER: Final = "master"
@@ -287,8 +288,10 @@ class Moments(PerStep):
                 residuals are added to this rank's.
 
         Raises:
-            CheckpointError: If an entry is missing or has the wrong shape. Nothing is changed then.
+            CheckpointError: If an entry is missing, misshapen or not finite. Nothing is changed then.
         """
+        for state in (first, *others):
+            require_intact(type(self).__name__, self._faults(state))
         own = self._state()
         counts = torch.zeros(2, dtype=torch.int64)
         if _STEPS in first:  # states of earlier versions have no ages
@@ -302,6 +305,10 @@ class Moments(PerStep):
         self._idle = infinite.nonzero().squeeze(1) if bool(infinite.any()) else None
         self.dense.restore(*(substate(state, "dense") for state in (first, *others)))
         self.compressed.restore(*(substate(state, "compressed") for state in (first, *others)))
+
+    def _faults(self, state: Mapping[str, Tensor]) -> Iterator[str]:
+        yield from tensor_faults(state, unbounded=("denominator",))  # It is infinite for idle elements.
+        yield from reduction_faults(substate(state, "compressed"), len(self.momentum), "compressed.")
 
     def _state(self) -> dict[str, Tensor]:
         """Return the state tensors by reference, without the state of the reductions."""

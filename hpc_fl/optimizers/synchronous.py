@@ -3,7 +3,7 @@
 Chen, Pan, Monga, Bengio, Jozefowicz: Revisiting Distributed Synchronous SGD, 2016.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 import torch
@@ -16,6 +16,12 @@ from hpc_fl.compression import Codec
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.optimizers.bucket import Bucket
 from hpc_fl.optimizers.local import GRADIENT, LocalOptimizer
+from hpc_fl.optimizers.saved_state import (
+    per_parameter_faults,
+    reduction_faults,
+    require_intact,
+    tensor_faults,
+)
 
 
 @dataclass(eq=False)
@@ -96,13 +102,19 @@ class SynchronousOptimizer(LocalOptimizer):
             state: This rank's :meth:`state_dict`, on any device.
 
         Raises:
-            CheckpointError: If ``state`` has no step count of this optimiser.
+            CheckpointError: If an entry is missing, misshapen or not finite. Nothing is changed then.
         """
+        require_intact(type(self).__name__, self._faults(state))
         steps = torch.tensor(0)
         self._fill({"steps": steps}, state)
         self.steps = int(steps)
         self._reduction.restore(substate(state, "reduction"))
         self._bucket.restore(substate(state, "carry"))
+
+    def _faults(self, state: Mapping[str, Tensor]) -> Iterator[str]:
+        yield from tensor_faults(state)
+        yield from reduction_faults(substate(state, "reduction"), self._bucket.n, "reduction.")
+        yield from per_parameter_faults(substate(state, "carry"), self._bucket.parameters, "carry.")
 
     def close(self) -> None:
         """Free the communication resources. Every rank must call this."""

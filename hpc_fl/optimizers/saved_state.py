@@ -1,0 +1,108 @@
+"""Checks of a saved state, which a ``load_state_dict`` makes before it changes anything.
+
+Each function yields the faults that it finds. Take only the first, because later checks rely on earlier ones.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from hpc_fl.collectives.residual import RESIDUAL
+from hpc_fl.collectives.sharded_state import PLACE, SERVER
+from hpc_fl.core.state import State, substate
+from hpc_fl.errors import CheckpointError, few
+
+MOST_RANKS: Final = 1 << 24
+"""More ranks than any machine has."""
+_CARRY: Final = "carry"
+
+
+def require_intact(who: str, faults: Iterator[str]) -> None:
+    """Raise CheckpointError for the first of the ``faults``, in the name of the function or class ``who``."""
+    if (fault := next(faults, None)) is not None:
+        raise CheckpointError(damage_message(who, fault))
+
+
+def damage_message(who: str, fault: str) -> str:
+    """Return the error message for a fault that one of these checks has found."""
+    return f"{who}: the saved state is damaged: {fault}. Nothing was loaded. Use an earlier checkpoint."
+
+
+def is_count(value: object, least: int = 0, most: int = 2**63 - 1) -> bool:
+    """Return whether ``value`` is an integer in the range, or a tensor of one such element."""
+    if isinstance(value, Tensor) and value.numel() == 1:
+        value = value.item()
+    return type(value) is int and least <= value <= most
+
+
+def tensor_faults(state: Any, prefix: str = "", unbounded: Collection[str] = ()) -> Iterator[str]:
+    """Check that ``state`` maps names to finite tensors. Those in ``unbounded`` may hold infinities."""
+    if not isinstance(state, Mapping):
+        yield f"{prefix or 'it '}is a {type(state).__name__}, expected a dictionary of tensors"
+        return
+    for name, one in state.items():
+        if not isinstance(name, str) or not isinstance(one, Tensor) or one.is_meta or one.is_sparse:
+            yield f"{prefix}{name} is a {type(one).__name__}, expected a dense tensor with values"
+        # The extremes show a NaN or an infinity, without a temporary of the tensor's size.
+        elif one.is_floating_point() and one.numel():
+            extremes = torch.stack(torch.aminmax(one))
+            if extremes.isnan().any() or (name not in unbounded and extremes.isinf().any()):
+                yield f"{prefix}{name} contains {'NaN' if extremes.isnan().any() else 'an infinity'}"
+
+
+def absence_faults(state: Collection[str], saved: object, prefix: str = "") -> Iterator[str]:
+    """Check that ``state`` has the names that it was ``saved`` with."""
+    if not isinstance(saved, list) or not all(isinstance(name, str) for name in saved):
+        yield f"{prefix}entries is {saved!r:.60}, expected a list of names"
+    elif missing := [name for name in saved if name not in state]:
+        yield f"{prefix}{few(missing)} is missing"
+
+
+def reduction_faults(state: State, n: int, prefix: str = "") -> Iterator[str]:
+    """Check the state of a compressed reduction of ``n`` elements. It need not have a residual yet."""
+    residual, server, place = (state.get(name) for name in (RESIDUAL, SERVER, PLACE))
+    if server is not None or place is not None:
+        yield from absence_faults(state, [RESIDUAL, SERVER, PLACE], prefix)
+    if residual is not None and (residual.shape != (n,) or not residual.is_floating_point()):
+        yield f"{prefix}{RESIDUAL} is {residual.dtype} of shape {tuple(residual.shape)}, expected {n} floats"
+    if server is not None and place is not None:
+        if server.dim() != 1 or not server.is_floating_point() or place.shape != (2,):
+            yield f"{prefix}{SERVER} and {PLACE} have the shapes {tuple(server.shape)}, {tuple(place.shape)}"
+        elif not is_count(place[0], 0, n - len(server)) or not is_count(place[1], 1, MOST_RANKS):
+            yield f"{prefix}{PLACE} is {place.tolist()}, which is no shard of {len(server)} of {n} elements"
+    for name, numbers in state.items():
+        # It has the growth of a sparse sum's union, and then perhaps a threshold, a length and bounds.
+        if name.rpartition(".")[2] == "agreed" and (numbers.dim() != 1 or len(numbers) in (0, 2)):
+            yield f"{prefix}{name} has the shape {tuple(numbers.shape)}"
+
+
+def per_parameter_faults(state: State, parameters: Sequence[Tensor], prefix: str = "") -> Iterator[str]:
+    """Check tensors that are named by the numbers of ``parameters``, and have their shapes."""
+    shapes = {str(number): parameter.shape for number, parameter in enumerate(parameters)}
+    for name, one in state.items():
+        if one.shape != shapes.get(name):
+            yield f"{prefix}{name} of shape {tuple(one.shape)} belongs to no parameter"
+
+
+def bucket_faults(state: State, layout: Sequence[Sequence[Tensor]], prefix: str = "") -> Iterator[str]:
+    """Check one rank's reductions and carry-overs, named by the numbers of the buckets of ``layout``."""
+    for number, parameters in enumerate(layout):
+        own, where = substate(state, str(number)), f"{prefix}{number}."
+        yield from reduction_faults(own, sum(parameter.numel() for parameter in parameters), where)
+        yield from per_parameter_faults(substate(own, _CARRY), parameters, f"{where}{_CARRY}.")
+    residuals = [f"{number}.{RESIDUAL}" for number in range(len(layout))]
+    if any(name in state for name in residuals):
+        yield from absence_faults(state, residuals, prefix)
+
+
+def layout_faults(buckets: Any, known: Collection[object], *, complete: bool) -> Iterator[str]:
+    """Check that each ``known`` parameter is in at most one bucket, or with ``complete`` in exactly one."""
+    lists = isinstance(buckets, list | tuple) and all(
+        isinstance(one, list | tuple) and one for one in buckets
+    )
+    members = [member for bucket in buckets for member in bucket] if lists else [None]
+    valid = all(isinstance(one, int | str) and one in known for one in members)
+    if not valid or len(set(members)) < len(members) or (complete and 0 < len(members) < len(known)):
+        yield f"buckets is {buckets!r:.80}, which does not divide the model's parameters"
