@@ -9,7 +9,7 @@ Each rank queues its pending requests. The ranks compare the heads of their queu
     rank 1   c
 
 A rank with an empty queue enters the allreduce later, and the others wait for it there. Queues are therefore
-exchanged only when ranks submit in different orders.
+exchanged only when ranks submit in different orders. If the queues show a stall, the engine shuts down.
 """
 
 import threading
@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from itertools import count
+from math import inf
 from typing import Any, Final
 
 import numpy as np
@@ -29,8 +30,9 @@ from hpc_fl.comm.control import allgather_integers, allgather_json
 from hpc_fl.comm.transport import CallCounters, Transport, backoff_delays
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Trace
-from hpc_fl.errors import DeadRanksError, TransportError
+from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
 from hpc_fl.horovod.request import CollectiveRequest, Described, HorovodInternalError
+from hpc_fl.horovod.stalls import LIMIT_VARIABLE, Waiting, find_stall, stall_limit
 
 _JOINED: Final = 1
 _LEAVING: Final = 2
@@ -73,6 +75,8 @@ class Engine:
         self._executor_lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._state, self._closed, self._refusal = 0, False, _SHUT_DOWN
+        self._limit, self._timed_out = stall_limit() or inf, False
+        """The seconds that a request may wait for other ranks, and whether a vote is in flight after them."""
         self.joinable, self.lost = True, False
         """Whether join() is allowed, and whether a rank has died."""
         vote = np.zeros(2, np.int64)
@@ -183,6 +187,10 @@ class Engine:
                 return True
             else:
                 self._execute(head)
+        except TransportTimeout as error:
+            self._timed_out = True
+            waiting = "" if head is None else f"{head.name}: "
+            self._shut_down(f"{waiting}{error}. All ranks must make the same calls within {LIMIT_VARIABLE}.")
         except Exception as error:
             self._fail_all(error)
         return False
@@ -195,9 +203,13 @@ class Engine:
         if not polling:
             allreduce.wait()
             return
+        # A rank that has joined or is closing waits for as long as the others train.
+        deadline = time.monotonic() + (inf if self._state else self._limit)
         for nap in backoff_delays(_LONGEST_NAP):
             if allreduce.done():
                 return
+            if time.monotonic() > deadline:
+                raise TransportTimeout(f"not all ranks have made a call after {self._limit:g} s")
             time.sleep(nap)
 
     def _execute(self, request: CollectiveRequest) -> None:
@@ -223,6 +235,13 @@ class Engine:
         self.lost |= isinstance(error, DeadRanksError)
         return HorovodInternalError(str(error)) if isinstance(error, TransportError) else error
 
+    def _shut_down(self, reason: str) -> None:
+        """Fail the pending requests and all later ones, which could be matched with the wrong partners."""
+        with self._changed:
+            self._closed, self._refusal = True, reason
+            self._changed.notify_all()
+        self._fail_all(HorovodInternalError(reason))
+
     def _fail_all(self, error: Exception) -> None:
         found = self.explained(error)
         for request in list(self._pending.values()):
@@ -233,13 +252,18 @@ class Engine:
 
     def _match_queues(self) -> None:
         """Exchange the queues, and execute their common requests in the first active rank's order."""
-        mine = [self._state, {one.name: (one.facts, one.own) for one in list(self._pending.values())}]
-        everyone = allgather_json(self.transport, mine)
-        if any(state == _LEAVING for state, _ in everyone):
+        queue, now = list(self._pending.values()), time.perf_counter()
+        described = {one.name: (one.facts, one.own) for one in queue}
+        waiting = [Waiting(one.name, one.sequence, now - one.began > self._limit) for one in queue]
+        everyone = allgather_json(self.transport, [self._state, described, waiting])
+        if any(state == _LEAVING for state, *_ in everyone):
             if self._state != _LEAVING:
                 self._fail_all(HorovodInternalError(_SHUT_DOWN))
             return
-        active = [rank for rank, (state, requests) in enumerate(everyone) if requests or state != _JOINED]
+        active = [rank for rank, (state, requests, _) in enumerate(everyone) if requests or state != _JOINED]
+        if stall := find_stall({rank: [Waiting(*one) for one in everyone[rank][2]] for rank in active}):
+            self._shut_down(stall)
+            return
         wanted: list[dict[str, Described]] = [everyone[rank][1] for rank in active]
         common = [name for name in wanted[0] if all(name in theirs for theirs in wanted)]
         for name in common:
@@ -284,6 +308,8 @@ class Engine:
     def _wait_for_all(self, state: int) -> int:
         """Keep voting ``state`` (joined or leaving) until all ranks do. Return the rank that came last."""
         self._wait_until(lambda: not self._pending)
+        if self._timed_out or (self._closed and state == _JOINED):
+            raise HorovodInternalError(self._refusal)
         with self._executor_lock:
             self._state = state
             try:

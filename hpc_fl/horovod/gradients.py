@@ -131,6 +131,10 @@ class GradientReducer:
         """The optimiser's id and the number of its layout. A joined rank cannot serve a layout it lacks."""
         return f"{self._number}.{self._layouts}"
 
+    @property
+    def _sequence(self) -> str:
+        return f"optimizer {self._number}"
+
     def _attach(self, engine: Engine) -> None:
         """Reset the layout and codec state, and register with ``engine`` under a new optimiser id."""
         self._engine, self._number, self._layouts = engine, next(engine.optimizers), 0
@@ -173,6 +177,8 @@ class GradientReducer:
         """Run ``carry`` once all ranks have submitted it with equal ``facts``. Return their ``own`` texts."""
         name = f"{what} {self._name}"
         request = CollectiveRequest(f"{name} of an optimizer", (("operation", name), *facts), carry, own=own)
+        # The weights of sparse gradients precede the buckets only on a rank that has had no backward pass.
+        request.sequence = "" if what == "weights" else self._sequence
         self._engine.run(request)
         return request.everyone
 
@@ -377,7 +383,10 @@ class GradientReducer:
 
     def _submit(self, bucket: Bucket, facts: Facts, carry: Callable[[], None]) -> BucketWait:
         engine, name = self._engine, f"gradients {self._name}, bucket {bucket.number}"
-        request, wait = CollectiveRequest(name, facts, carry, own=bucket.kinds), engine.run
+        request, wait = (
+            CollectiveRequest(name, facts, carry, own=bucket.kinds, sequence=self._sequence),
+            engine.run,
+        )
         if engine.transport.concurrent:
             request, wait = engine.start(request), engine.wait
 

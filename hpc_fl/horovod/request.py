@@ -39,6 +39,7 @@ class CollectiveRequest:
         carry: Performs the communication and returns the result.
         of_facts: The digest of ``facts``, if it is already known.
         own: Text that may differ between ranks. After completion, ``everyone`` has each participant's.
+        sequence: If not empty, all ranks submit the requests with this label in the same order.
     """
 
     name: str
@@ -46,6 +47,7 @@ class CollectiveRequest:
     carry: Callable[[], Any]
     of_facts: int | None = None
     own: str = ""
+    sequence: str = ""
     began: float = field(default_factory=time.perf_counter)
     complete = single = False
     waiting: "Callable[[CollectiveRequest], Any] | None" = None

@@ -23,6 +23,7 @@ from hpc_fl.errors import DeadRanksError, TransportError
 from hpc_fl.horovod.engine import Engine
 from hpc_fl.horovod.group import ScriptMembership
 from hpc_fl.horovod.request import CollectiveRequest, HorovodInternalError
+from hpc_fl.horovod.stalls import stall_limit
 
 _GENERATIONS: Final = count()
 _NOT_YET_JOINED: Final = (
@@ -191,7 +192,7 @@ def init(
     """Initialise the Horovod API. Every rank must call this, and a second call does nothing.
 
     ``HOROVOD_TIMELINE`` names a file for :func:`start_timeline`. A call that has waited for
-    ``HOROVOD_STALL_SHUTDOWN_TIME_SECONDS`` fails.
+    ``HOROVOD_STALL_SHUTDOWN_TIME_SECONDS`` fails, and so do all later calls of its process set.
 
     In a joiner or spare of an elastic job, this returns without the other ranks. The worker meets them when
     it calls its elastic function, and reports a provisional rank other than 0 until then.
@@ -205,16 +206,16 @@ def init(
     if _Current.world is not None:
         return
     hook = threading.excepthook
-    patience = float(os.environ.get("HOROVOD_STALL_SHUTDOWN_TIME_SECONDS", "0"))
+    patience = stall_limit()
     if (ticket := Ticket.from_environment()) is not None and not comm:
-        group = ScriptMembership(admit(ticket, timeout=patience or None), shutdown)
+        group = ScriptMembership(admit(ticket, timeout=patience), shutdown)
         try:
             _init_worker(group, process_sets or ())
         except RunEndedError as ended:
             group.close()
             raise exit_for(ended, has_state=False) from None
         return
-    transport = _start(comm, patience or None)
+    transport = _start(comm, patience)
     threading.excepthook = hook  # a failure in one of the script's threads must not end the job
     begin(transport, process_sets or ())
 
