@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from hpc_fl.core.limits import MOST_ROUNDS
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -222,7 +223,16 @@ class From4(Migration):
             _add_missing(partition, balanced=False)
 
 
-STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4)
+class From5(Migration):
+    """Upgrade from format 5, which took any number of rounds. ``ResumeInfo`` has what else its runs keep."""
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        if isinstance(tree.get("rounds"), int):
+            tree["rounds"] = min(tree["rounds"], MOST_ROUNDS)
+
+
+STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5)
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""
 COMMIT_FORMATS: Final = range(4, FORMAT + 1)

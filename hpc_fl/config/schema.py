@@ -18,7 +18,7 @@ from hpc_fl.config.section import FunctionName, Section
 from hpc_fl.config.strategies import FedAvg, Strategy
 from hpc_fl.config.timing import Attack, Pace, Simulate
 from hpc_fl.config.training import Cnn, Model, Training
-from hpc_fl.core.limits import Count, Positive, Share
+from hpc_fl.core.limits import MOST_ROUNDS, Count, Parts, Positive, Share
 from hpc_fl.strategies.specs import DiLoCoSpec
 
 
@@ -116,7 +116,7 @@ class Comm(Section):
     """
 
     transport: Literal["auto", "mpi", "horovod", "torch"] = "auto"
-    threads: Count | None = None
+    threads: Parts | None = None
     timeout: Positive | None = None
     servers: Annotated[int, Field(ge=0)] = 0
     balance: bool = False
@@ -137,11 +137,11 @@ class Parallel(Section):
         shards: How many consecutive devices share each layer of a stage.
     """
 
-    stages: Count | None = None
+    stages: Parts | None = None
     party_ranks: Count = 1
     devices: Annotated[tuple[Device, ...], Field(min_length=1)] | None = None
     shards: Count = 1
-    microbatches: Count = 4
+    microbatches: Parts = 4
     schedule: Literal["fill_drain", "1f1b", "zero_bubble"] = "1f1b"
     checkpointing: Literal["never", "except_last", "always"] = "never"
     balance: Literal["time", "parameters", "memory", "layers"] = "time"
@@ -168,7 +168,7 @@ class RunSchema(Section):
 
     name: Annotated[Text, Field(pattern=r"^[\w.+-]+$")] = "digits"
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
-    rounds: Count = 30
+    rounds: Annotated[int, Field(ge=1, le=MOST_ROUNDS)] = 30
     max_failed_rounds: Count | None = 3
     stop: Stop | None = None
     parties: Count = 10

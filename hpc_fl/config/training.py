@@ -10,7 +10,7 @@ from hpc_fl.config.numbers import AnyValue
 from hpc_fl.config.privacy import DpSgdSection
 from hpc_fl.config.section import Custom, FunctionName, Named, Rule, Section, expand, one_of
 from hpc_fl.config.torch_names import check_options
-from hpc_fl.core.limits import Count, Fraction, Positive, Share
+from hpc_fl.core.limits import Count, Fraction, Positive, Share, Steps
 
 FROM_PYTHON: Final = "python"
 """The value of ``training.local`` in a run whose function was passed to ``train``."""
@@ -183,8 +183,8 @@ class Training(Section):
         local: The user's function that trains a party in place of the built-in loop.
     """
 
-    epochs: Count = 5
-    steps: Count | None = None
+    epochs: Steps = 5
+    steps: Steps | None = None
     steps_by: Literal["speed"] | None = None
     speeds: tuple[Positive, ...] | None = None
     stragglers: Fraction = 0.0
@@ -203,7 +203,7 @@ class Training(Section):
     personal: tuple[str, ...] = ()
     prune: Pruned | None = None
     solver: Solver | None = None
-    accumulate: Count = 1
+    accumulate: Steps = 1
     autocast: Literal["bfloat16"] | None = None
     dp: DpSgdSection | None = None
     balance_classes: bool = False

@@ -65,10 +65,12 @@ class FirstReading:
     Attributes:
         recipe: The preprocessing that it fitted, if any.
         legacy: Whether it began before run format 4.
+        blank_merged_cells: Whether it began before run format 6, and read merged cells as empty.
     """
 
     recipe: Preprocessing | None = None
     legacy: bool = False
+    blank_merged_cells: bool = False
 
 
 @dataclass(frozen=True, slots=True)

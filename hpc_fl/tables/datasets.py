@@ -109,6 +109,7 @@ def files(
     rules = ColumnRules.of(
         exclude=exclude, missing=missing, categorical=categorical, positive=positive, columns=columns
     )
+    rules = replace(rules, blank_merged_cells=began is not None and began.blank_merged_cells)
     features, recipe = _without_subject(features, targets, subject), None
     if ranges or categories:
         if id is not None or classes is not None:

@@ -174,7 +174,8 @@ class FileReader:
         chosen = targets is None or self.rules.exclude or tuple(self.features) not in ((), ALL)
         if ids is not None or not chosen:
             return screening.screen(columns, targets or (), ids)
-        plain, legacy = ColumnRules(columns=self.rules.columns), self.files.legacy
+        plain = ColumnRules(columns=self.rules.columns, blank_merged_cells=self.rules.blank_merged_cells)
+        legacy = self.files.legacy
 
         def read(features: Sequence[str]) -> RawTable:
             as_text = dict.fromkeys([*features, *self.targets], KnownType("text"))

@@ -13,6 +13,7 @@ _BYTE_UNITS: Final = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
 _TIME_UNITS: Final = ((3600.0, "h"), (60.0, "min"))
 # A curve in hours or minutes is easier to read than one in seconds only when it spans several of them.
 _SEVERAL: Final = 3
+_CENTURY: Final = 100 * 365 * 86_400
 
 
 def byte_unit(largest: float) -> tuple[float, str]:
@@ -42,7 +43,7 @@ def format_seconds(seconds: float) -> str:
 
 def format_clock(seconds: float) -> str:
     """Return a duration as h:mm:ss, with days in front when there are any."""
-    return str(timedelta(seconds=round(seconds)))
+    return str(timedelta(seconds=round(seconds))) if seconds < _CENTURY else "over 100 years"
 
 
 def _three_digits(value: float) -> str:

@@ -18,6 +18,7 @@ from typing import ClassVar, Final, Literal
 import numpy as np
 
 from hpc_fl.core import rng
+from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.data.provenance import PUBLIC
 from hpc_fl.data.source import Array, Dataset, Int64Array, check_indices, repeatable
 from hpc_fl.errors import DataError
@@ -26,6 +27,8 @@ _SEPARATION: Final = 3.0
 _BRANCHES: Final = np.array([0, 0, 0, 0, 1, 1, 2, 3], np.int64)
 _CHUNK: Final = 1 << 15
 """The number of values generated at a time, small enough to stay in the CPU cache."""
+_DRAW_BYTES: Final = 24
+"""The peak bytes for each label or ground-truth value that is drawn: three 64-bit temporaries."""
 _MODEL, _LABELS, _FEATURES, _NOISE = range(4)
 _TRAIN, _TEST = 1, 2
 
@@ -182,6 +185,16 @@ def synthetic(
         raise DataError(f"shape={list(shape)}: give the sizes of one sample, each at least 1")
     if not 0 <= noise <= kind.most_noise:
         raise DataError(f"noise={noise}: {task} takes 0..{kind.most_noise}")
+    require_memory(
+        f"{samples:,} training and {test_samples:,} test samples",
+        _DRAW_BYTES * (samples + test_samples),
+        "lower data.samples or data.test_samples",
+    )
+    # The task's ground truth has a row for each class, or four successors for each token.
+    truth = 4 * (classes or 1) + prod(shape) if task == "tokens" else (classes or 1) * prod(shape)
+    require_memory(
+        f"shape={list(shape)} with classes={classes}", _DRAW_BYTES * truth, "lower data.shape or data.classes"
+    )
     train = kind(samples, shape, classes, seed, _TRAIN, noise)
     test = kind(test_samples, shape, classes, seed, _TEST, noise)
     return Dataset("synthetic", train, test, classes, provenance=PUBLIC)

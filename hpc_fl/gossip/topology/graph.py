@@ -3,12 +3,25 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Self
+from typing import Any, Final, Self
 
+from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.errors import TopologyError, listed
 
 Edge = tuple[int, int]
 """(source j, target i): node j sends to node i."""
+_EDGE_BYTES: Final = 350
+"""The measured peak bytes for each edge while a complete graph and its mixing matrix are built."""
+
+
+def require_edges_fit(name: str, size: int, edges: float) -> None:
+    """Raise TopologyError if a graph of ``size`` nodes and that many edges cannot fit into memory."""
+    require_memory(
+        f"{name}: {size:,} nodes with {edges:,.0f} edges",
+        _EDGE_BYTES * edges,
+        "use fewer parties, a sparser graph such as exponential, or allreduce for the exact mean",
+        TopologyError,
+    )
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import product
 
 from hpc_fl.errors import TopologyError, listed
-from hpc_fl.gossip.topology.graph import Graph
+from hpc_fl.gossip.topology.graph import Graph, require_edges_fit
 from hpc_fl.gossip.topology.matrix import MixingMatrix
 from hpc_fl.gossip.topology.topology import Groups, Topology
 
@@ -43,6 +43,7 @@ def hierarchical(groups: Iterable[Sequence[int]], between: Callable[[int], Topol
     def graph(round_: int) -> Graph:
         leaders = outer.graph(round_)
         blocks = [(g, g) for g in range(len(parts))] + sorted(leaders.edges)
+        require_edges_fit("hierarchical", len(nodes), sum(len(parts[g]) * len(parts[h]) for g, h in blocks))
         pairs = (pair for g, h in blocks for pair in product(parts[g], parts[h]))
         return Graph(len(nodes), frozenset((j, i) for j, i in pairs if j != i))
 

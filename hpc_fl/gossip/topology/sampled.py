@@ -13,9 +13,10 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.core.rng import Words, key, words
 from hpc_fl.errors import TopologyError
-from hpc_fl.gossip.topology.graph import Edge, Graph
+from hpc_fl.gossip.topology.graph import Edge, Graph, require_edges_fit
 from hpc_fl.gossip.topology.spectrum import contraction_of
 from hpc_fl.gossip.topology.topology import Topology, circulant, fixed, varying
 from hpc_fl.gossip.topology.weights import uniform
@@ -101,6 +102,10 @@ def erdos_renyi(size: int, p: float | None = None, seed: int = 0) -> Topology:
     name = "erdos_renyi"
     probability = min(1.0, 2 * log(size) / size) if p is None else p
     _check(name, size, p=probability)
+    require_edges_fit(name, size, probability * size * (size - 1))
+    # Each pair of nodes has two indices, a random word and its float.
+    pairs = f"{name}: a random number for each pair of {size:,} nodes"
+    require_memory(pairs, 32 * size * (size - 1) / 2, "use random_regular or expander", TopologyError)
     lower = np.tril_indices(size, -1)
 
     def draw(attempt: int) -> Graph:
@@ -206,6 +211,7 @@ def _check(name: str, size: int, degree: int = 0, p: float = 0.0) -> None:
         )
     if not 0 <= p <= 1:
         raise TopologyError(f"{name}: p = {p}; a probability of 0 to 1 expected")
+    require_edges_fit(name, size, size * degree)
 
 
 def _random_words(count: int, seed: int, stream: int, attempt: int) -> Words:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from hpc_fl.errors import TopologyError
-from hpc_fl.gossip.topology.graph import Graph
+from hpc_fl.gossip.topology.graph import Graph, require_edges_fit
 from hpc_fl.gossip.topology.matrix import MixingMatrix
 
 Groups = tuple[tuple[int, ...], ...]
@@ -113,6 +113,7 @@ def directed_ring(size: int) -> Topology:
 
 def complete(size: int) -> Topology:
     """Build the complete graph of ``size`` nodes, on which one round of gossip gives the exact mean."""
+    require_edges_fit("complete", size, size * (size - 1))
     return fixed("complete", Graph.undirected(size, ((a, b) for b in range(size) for a in range(b))))
 
 
@@ -203,6 +204,7 @@ def one_peer_hypercube(size: int) -> Topology:
 
 def circulant(size: int, steps: list[int]) -> Graph:
     """Return the graph in which node j sends to j + step (mod size) for each of ``steps``."""
+    require_edges_fit("the graph", size, size * len(steps))
     edges = ((j, (j + step) % size) for step in steps for j in range(size))
     return Graph(size, frozenset((j, i) for j, i in edges if j != i))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Final, Self
@@ -27,6 +27,7 @@ EVERY_COLUMN: Final = "*"
 """The key of ``data.missing`` whose codes apply to all columns."""
 GENERIC_OUTCOMES: Final = ("negative", "positive")
 """The class names of a target whose positive outcome is spelt differently at different sites."""
+_DECLARATIONS: Final = ("exclude", "missing", "categorical", "positive", "columns")
 
 
 @dataclass(frozen=True)
@@ -39,6 +40,7 @@ class ColumnRules:
         categorical: Columns whose numbers are category codes.
         positive: The target's values that are the positive outcome.
         columns: The column names of a file without a header.
+        blank_merged_cells: See :class:`ReadOptions`. It belongs to a resumed run, and is no declaration.
     """
 
     exclude: tuple[str, ...] = ()
@@ -46,6 +48,7 @@ class ColumnRules:
     categorical: tuple[str, ...] = ()
     positive: tuple[str, ...] = ()
     columns: tuple[str, ...] = ()
+    blank_merged_cells: bool = field(default=False, compare=False)
 
     @classmethod
     def of(
@@ -73,11 +76,12 @@ class ColumnRules:
     @classmethod
     def from_options(cls, options: Mapping[str, Any]) -> Self:
         """Build the rules from a mapping that may have other keys too, such as :meth:`as_options` returns."""
-        return cls.of(**{key: options[key] for key in cls.__dataclass_fields__ if key in options})
+        return cls.of(**{key: options[key] for key in _DECLARATIONS if key in options})
 
     def as_options(self) -> dict[str, Any]:
         """Return the declarations that are made, as the keys of ``data: files``."""
-        return {key: value for key, value in (vars(self) | {"missing": dict(self.missing)}).items() if value}
+        values = vars(self) | {"missing": dict(self.missing)}
+        return {key: values[key] for key in _DECLARATIONS if values[key]}
 
     @property
     def needs_preprocessing(self) -> bool:
@@ -107,11 +111,18 @@ class ColumnRules:
     def options(self, id_column: str | None = None, legacy: bool = False) -> ReadOptions:
         """Return the options for a table's reader. A table need not have every column that the rules name."""
         missing = dict(self.missing)
-        if not self.columns:
-            return ReadOptions((), missing, self.exclude, id_column, legacy, header="optional")
-        present = {EVERY_COLUMN, *map(column_key, self.columns)}
-        missing = {name: codes for name, codes in missing.items() if column_key(name) in present}
-        return ReadOptions(self.columns, missing, self.exclude, id_column, legacy)
+        if self.columns:
+            present = {EVERY_COLUMN, *map(column_key, self.columns)}
+            missing = {name: codes for name, codes in missing.items() if column_key(name) in present}
+        return ReadOptions(
+            self.columns,
+            missing,
+            self.exclude,
+            id_column,
+            legacy,
+            header="strict" if self.columns else "optional",
+            blank_merged_cells=self.blank_merged_cells,
+        )
 
     def open(
         self,

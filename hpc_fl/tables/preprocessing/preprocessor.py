@@ -10,12 +10,12 @@ from typing import Any, Final, Literal, Self
 
 import numpy as np
 
+from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.data.source import Array, Int64Array
 from hpc_fl.errors import DataError, few
 from hpc_fl.tables.preprocessing.categories import are_outcomes, category_normaliser
 from hpc_fl.tables.preprocessing.column_rules import GENERIC_OUTCOMES, NO_RULES, ColumnRules
-from hpc_fl.tables.readers.limits import require_memory
 from hpc_fl.tables.readers.names import column_key
 from hpc_fl.tables.readers.raw import DateOrder, Kind, KnownType, RawColumn, RawTable
 

@@ -70,7 +70,7 @@ def open_delimited(
         The columns, and remarks on what was assumed to read them.
     """
     try:
-        text = read_table_text(path, target)
+        text = read_table_text(path, target, fill_merged=not options.blank_merged_cells)
         form = detect_layout(text, target, options)
         selection = select(path, form.names, target, features, options)
         text_columns = {place for place in selection.chosen if column_key(form.names[place]) in as_text}

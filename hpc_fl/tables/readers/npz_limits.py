@@ -7,7 +7,7 @@ from zipfile import ZIP_STORED, ZipFile
 
 import numpy as np
 
-from hpc_fl.tables.readers.limits import require_memory
+from hpc_fl.core.memory_limit import require_memory
 
 
 def require_arrays_fit(path: Path, names: Collection[str] | None = None) -> None:

@@ -21,6 +21,8 @@ class ReadOptions:
         legacy: Read cells as the releases up to run format 3 did, so that their runs keep their features.
         header: With "optional", a file may have a header although ``columns`` is given, and may lack columns
             that ``missing`` names. This suits a new table to which a trained model is applied.
+        blank_merged_cells: Read a workbook's merged cells as empty, apart from the first, as the releases up
+            to run format 5 did.
 
     Example:
         >>> options = ReadOptions(columns=("age", "chol", "num"), missing={"chol": [0]})
@@ -32,6 +34,7 @@ class ReadOptions:
     id_column: str | None = None
     legacy: bool = False
     header: Literal["strict", "optional"] = "strict"
+    blank_merged_cells: bool = False
 
 
 DEFAULTS: Final = ReadOptions()

@@ -7,9 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.errors import DataError, few
 from hpc_fl.tables.readers.identifiers import read_identifiers
-from hpc_fl.tables.readers.limits import require_cells, require_memory, require_width
+from hpc_fl.tables.readers.limits import SHRINK, require_cells, require_width
 from hpc_fl.tables.readers.names import column_key, display_names
 from hpc_fl.tables.readers.options import DEFAULTS, ReadOptions
 from hpc_fl.tables.readers.selection import select
@@ -136,7 +137,7 @@ def _read_in_batches(path: Path, metadata: Any, names: Sequence[str] | None) -> 
         for batch in file.iter_batches(_BATCH_ROWS, columns=names):
             batches.append(batch)
             nbytes += batch.nbytes
-            require_memory(f"{path}: its first {len(batches) * _BATCH_ROWS:,} rows", 3 * nbytes)
+            require_memory(f"{path}: its first {len(batches) * _BATCH_ROWS:,} rows", 3 * nbytes, SHRINK)
     return pa.Table.from_batches(batches)
 
 

@@ -8,9 +8,10 @@ from itertools import islice
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple, TextIO
 
+from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.data.encodings import PACKED, encoding_of
 from hpc_fl.errors import DataError
-from hpc_fl.tables.readers.limits import MAX_LINE_BYTES, require_memory
+from hpc_fl.tables.readers.limits import MAX_LINE_BYTES
 from hpc_fl.tables.readers.workbook import is_workbook, read_sheet
 
 _BLOCK: Final = 1 << 20
@@ -69,14 +70,14 @@ def single_spaced(line: str) -> str:
     return " ".join(line.split()) + "\n"
 
 
-def read_table_text(path: Path, target: str) -> TextFile:
+def read_table_text(path: Path, target: str, *, fill_merged: bool = True) -> TextFile:
     """Open a table as :func:`read_text` does. Raise DataError if the file or a line is too large."""
     require_memory(str(path), path.stat().st_size, "export fewer rows or columns")
     with path.open("rb") as file:
         is_text = not is_workbook(start := file.read(8)) and not start.startswith(tuple(PACKED))
         file.seek(0)
         extent = _measure(path, file) if is_text else None
-    text = read_text(path, target)
+    text = read_text(path, target, fill_merged=fill_merged)
     return text if extent is None else replace(text, extent=extent)
 
 
@@ -96,22 +97,22 @@ def _measure(path: Path, file: BinaryIO) -> Extent:
     return Extent(nbytes, max(feeds, returns) + (line_start < nbytes), longest)
 
 
-def read_text(path: Path, target: str) -> TextFile:
+def read_text(path: Path, target: str, *, fill_merged: bool = True) -> TextFile:
     """Open a text file with its detected encoding, or a workbook's sheet as CSV text.
 
-    ``target`` is a column name that selects the sheet. Raise DataError if the file is compressed or is not
-    text.
+    ``target`` is a column name that selects the sheet, and ``fill_merged`` is as in :func:`read_sheet`. Raise
+    DataError if the file is compressed or is not text.
     """
     with path.open("rb") as file:
         start = file.read(8)
     if is_workbook(start):
-        return _workbook_text(path, target)
+        return _workbook_text(path, target, fill_merged)
     encoding = encoding_of(path)
     return TextFile(path, lambda: path.open(encoding=encoding.name), encoding.quotes, encoding.remark)
 
 
-def _workbook_text(path: Path, target: str) -> TextFile:
-    sheet, remark = read_sheet(path, target)
+def _workbook_text(path: Path, target: str, fill_merged: bool) -> TextFile:
+    sheet, remark = read_sheet(path, target, fill_merged=fill_merged)
     content = sheet.text.encode(errors="replace")
 
     def open_sheet() -> TextIO:

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from zipfile import BadZipFile, ZipFile
 
+from hpc_fl.core.memory_limit import memory_limit, require_memory
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.errors import DataError, few
-from hpc_fl.tables.readers.limits import memory_limit, require_memory
 from hpc_fl.tables.readers.names import column_key
 
 MAX_UNPACKED_BYTES: Final = 2_000_000_000
@@ -50,15 +50,15 @@ def is_workbook(start: bytes) -> bool:
     return start.startswith((_ZIP, _OLE))
 
 
-def read_sheet(path: Path, target: str) -> tuple[Sheet, str]:
+def read_sheet(path: Path, target: str, *, fill_merged: bool = True) -> tuple[Sheet, str]:
     """Return one sheet of a workbook, and a remark that names the sheet.
 
     The sheet is the one with the most cells among those that contain ``target``, or among all if none does.
-    This needs python-calamine.
+    With ``fill_merged``, the cells of a merged range all get its value. This needs python-calamine.
     """
     if find_spec("python_calamine") is None:
         raise DataError(f"{path} is an Excel workbook: save it as CSV, or run `pip install 'hpc_fl[excel]'`")
-    sheets = _convert(path)
+    sheets = _convert(path, fill_merged)
     if not sheets:
         raise DataError(f"{path} has no rows")
     with_target = [one for one in sheets if len(sheets) > 1 and _contains(one, target)]
@@ -81,7 +81,7 @@ def _unpacked_size(path: Path) -> int:
     return path.stat().st_size
 
 
-def _convert(path: Path) -> list[Sheet]:
+def _convert(path: Path, fill_merged: bool) -> list[Sheet]:
     """Convert all sheets in a child process, whose memory and time are in proportion to the file's size."""
     size = _unpacked_size(path)
     if size > MAX_UNPACKED_BYTES:
@@ -94,7 +94,7 @@ def _convert(path: Path) -> list[Sheet]:
         min(memory_limit(), 1_000_000_000 + 40 * size),
         min(max(MAX_SPARSE_CELLS, size), MAX_SHEET_CELLS),
     )
-    limits = map(str, (nbytes, 20 + size // 1_000_000, cells))
+    limits = map(str, (nbytes, 20 + size // 1_000_000, cells, int(fill_merged)))
     command = [sys.executable, "-P", str(_CONVERTER), str(path), *limits]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     *complete, _ = done.stdout.split(b"\n")

@@ -3,16 +3,21 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Self
+from typing import Final, Self
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.core.rng import columns_of, extend_keys, key
+from hpc_fl.errors import ConfigError
 from hpc_fl.training.batching.upload import upload
 from hpc_fl.training.seeding import Stream, permutations
+
+_PLAN_BYTES: Final = 28
+"""The bytes of a plan for each sample of each step: its place, its row, its shuffled order and its weight."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +137,14 @@ def _plan_template(work: LocalSteps, packed_counts: bytes) -> tuple[int, NDArray
     per_epoch, steps = work.per_epoch(counts), work.total(counts, range(len(counts)))
     longest = int(counts.max(initial=0))
     epochs = max(1, int((-(-steps // np.maximum(per_epoch, 1))).max(initial=0)))
-    step = np.arange(int(steps.max(initial=0)))[:, None]
+    most = int(steps.max(initial=0))
+    require_memory(
+        f"the batches of a round of {most:,} local steps",
+        _PLAN_BYTES * most * len(counts) * min(work.batch_size or longest, longest),
+        "lower training.epochs or training.steps, and train more rounds",
+        ConfigError,
+    )
+    step = np.arange(most)[:, None]
     epoch, batch = np.divmod(step, np.maximum(per_epoch, 1))
     size = counts if work.batch_size is None else np.minimum(work.batch_size, counts)
     first = batch * size

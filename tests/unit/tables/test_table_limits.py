@@ -13,8 +13,9 @@ from pyarrow import parquet
 
 from hpc_fl import data
 from hpc_fl.bench.tables_writers import sheet_xml, write_table, write_workbook
+from hpc_fl.core import memory_limit
 from hpc_fl.data import names
-from hpc_fl.tables.readers import ReadOptions, limits, selection
+from hpc_fl.tables.readers import ReadOptions, selection
 from hpc_fl.tables.readers.typed import open_table
 
 GENES = 25_000
@@ -220,9 +221,9 @@ def test_the_memory_limit_is_that_of_the_strictest_control_group(tmp_path, monke
     (tmp_path / "cgroup").write_text("0::/job/step\n")
     (tmp_path / "job/memory.max").write_text("5000000\n")
     (tmp_path / "job/step/memory.max").write_text("max\n")
-    monkeypatch.setattr(limits, "_PROC", tmp_path)
-    monkeypatch.setattr(limits, "_CGROUPS", tmp_path)
-    assert limits.memory_limit() == 5_000_000
+    monkeypatch.setattr(memory_limit, "_PROC", tmp_path)
+    monkeypatch.setattr(memory_limit, "_CGROUPS", tmp_path)
+    assert memory_limit.memory_limit() == 5_000_000
 
 
 def test_notes_on_a_wide_table_are_abridged(tmp_path):

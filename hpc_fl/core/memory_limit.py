@@ -1,0 +1,53 @@
+"""Reject a size that cannot fit into this process's memory, before anything is allocated."""
+
+import os
+import resource
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.errors import DataError, HpcFlError
+
+_ALWAYS_FITS: Final = 1 << 20
+"""Sizes below this are accepted without reading the limits, which takes longer than allocating them."""
+_PROC: Final = Path("/proc/self")
+_CGROUPS: Final = Path("/sys/fs/cgroup")
+
+
+def memory_limit() -> int:
+    """Return the smallest of the machine's memory, the cgroup's limit and the rest of ``ulimit -v``.
+
+    Memory that other processes occupy is not subtracted, so that their load does not decide what is rejected.
+    """
+    page = os.sysconf("SC_PAGE_SIZE")
+    limits = [page * os.sysconf("SC_PHYS_PAGES"), *_cgroup_limits()]
+    if (address_space := resource.getrlimit(resource.RLIMIT_AS)[0]) != resource.RLIM_INFINITY:
+        used = page * int((_read(_PROC / "statm") or "0").split()[0])
+        limits.append(max(0, address_space - used))
+    return min(limits)
+
+
+def _cgroup_limits() -> Iterator[int]:
+    for line in _read(_PROC / "cgroup").splitlines():
+        _, controllers, group = line.split(":", 2)
+        own, name = Path(group.lstrip("/")), "memory.limit_in_bytes" if controllers else "memory.max"
+        if not controllers or "memory" in controllers.split(","):
+            limits = (_read(_CGROUPS / controllers / folder / name) for folder in (own, *own.parents))
+            yield from (int(limit) for limit in limits if limit.isdigit())
+
+
+def _read(path: Path) -> str:
+    with suppress(OSError):
+        return path.read_text().strip()
+    return ""
+
+
+def require_memory(what: str, nbytes: float, advice: str, error: type[HpcFlError] = DataError) -> None:
+    """Raise ``error`` if ``nbytes`` exceed :func:`memory_limit`. ``what`` is the subject of the message."""
+    if nbytes > _ALWAYS_FITS and nbytes > (limit := memory_limit()):
+        raise error(
+            f"{what} would need about {format_bytes(nbytes)} of memory, and this process is limited to "
+            f"{format_bytes(limit)}: {advice}"
+        )
