@@ -53,7 +53,7 @@ from hpc_fl.engine.assemble.privacy import as_trial, first_call_notices, make_mo
 from hpc_fl.engine.assemble.scheduler import in_virtual_time
 from hpc_fl.engine.assemble.training.dp_sgd import with_calibrated_noise
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
-from hpc_fl.engine.assemble.training.function import local_function, why_no_epsilon
+from hpc_fl.engine.assemble.training.function import local_function, trained_by_function, why_no_epsilon
 from hpc_fl.engine.assemble.training.work import (
     make_work,
     require_usable_groups,
@@ -201,9 +201,7 @@ def make_context(
 
     parties = make_parties(asked, read(0), transport, main_device(asked, world.local_rank), placement, before)
     try:
-        placed = _place_model(
-            asked, model, parties, world, transport, party, kept, unguarded=before.unguarded
-        )
+        placed = _place_model(asked, model, parties, world, transport, party, kept, before)
         context = _with_training(
             placed, read, world, transport, party, spans, local, own_model=model is not None
         )
@@ -252,8 +250,7 @@ def _place_model(
     transport: Transport,
     party: Transport | None,
     kept: KeptModule | None,
-    *,
-    unguarded: bool,
+    before: ResumeInfo,
 ) -> _PlacedModel:
     """Build the model, check that it fits, and put it whole or split on this rank's devices."""
     workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
@@ -268,11 +265,13 @@ def _place_model(
         deferred=is_distributed(asked, workers),
         sharded=workers is not None and workers.sharded,
         local_ranks=world.local_size,
-        unguarded=unguarded,
+        unguarded=before.unguarded,
     )
     built = (
         build() if kept is None or workers is not None else kept.get((device, parties.dataset.classes), build)
     )
+    if asked.training.local is not None:
+        built = trained_by_function(built, before)
     config, why_codec = _with_parties_and_codec(asked, parties, built.shared_shapes, world)
     footprint = RunBuffers(config, built, device, len(parties.store.party_ids), transport.size).footprint()
     if workers is None:
@@ -293,7 +292,7 @@ def _place_model(
             )
         parties = data_on(parties, flat.device)
     require_writable(flat.state_dict())
-    return _PlacedModel(config, why_codec, parties, built, flat, stages, unguarded)
+    return _PlacedModel(config, why_codec, parties, built, flat, stages, before.unguarded)
 
 
 def _with_training(

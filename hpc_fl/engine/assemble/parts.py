@@ -86,6 +86,7 @@ def read_data(
     Returns:
         One data set for all parties, or this rank's own parties.
     """
+    began = FirstReading(before.recipe, before.legacy_split, before.blank_merged_cells)
     made = component(
         config.data,
         "data",
@@ -94,7 +95,7 @@ def read_data(
         round_=round_,
         grows=bool(config.data.online),
         split=split_rule(config, legacy=before.legacy_split),
-        began=FirstReading(before.recipe, before.legacy_split) if before.resumed else None,
+        began=began if before.resumed else None,
     )
     return data.function(made.func, made.keywords)
 

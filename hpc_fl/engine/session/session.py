@@ -122,7 +122,7 @@ class Session:
                 transport,
                 Spans(self._trace),
                 model=model,
-                dataset=dataset if opened is None or before.legacy_split else opened,
+                dataset=dataset if opened is None or before.reads_as_earlier else opened,
                 placement=placement,
                 before=before,
                 open_data=agreement.open_data,

@@ -1,6 +1,6 @@
 """The executor that hands each party's local training to the user's own function."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from math import isfinite, nan
@@ -14,10 +14,11 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.rng import key
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ConfigError, ModelError, few
+from hpc_fl.models.object_state import ObjectState
 from hpc_fl.models.preserve import Digest, digest
 from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
 from hpc_fl.training.determinism import seed_generators
-from hpc_fl.training.executor import LocalBuffers, LocalWork, StepHook, Trained
+from hpc_fl.training.executor import LocalBuffers, LocalWork, Received, StepHook, Trained
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.function_state import pack_state, unpack_state
 from hpc_fl.training.optim import OptimizerSpec
@@ -97,7 +98,10 @@ LocalFunction: TypeAlias = Callable[[nn.Module, Batches, LocalContext], Any]
 
 
 class FunctionExecutor(LoopExecutor):
-    """Calls ``function`` for one party at a time, with the seeds and the batches of the built-in loop."""
+    """Calls ``function`` for one party at a time, with the seeds and the batches of the built-in loop.
+
+    The parties share one module, so whatever the function changes besides the weights is undone after it.
+    """
 
     def __init__(
         self,
@@ -110,8 +114,15 @@ class FunctionExecutor(LoopExecutor):
         super().__init__(model, store, work, buffers)
         self._function = function
         self._parameters = dict(model.module.named_parameters())
-        self._frozen = {name: one for name, one in self._parameters.items() if not one.requires_grad}
-        self._frozen_values = self._digests()
+        self._frozen = {name for name, one in self._parameters.items() if not one.requires_grad}
+
+    def train(
+        self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
+    ) -> Iterator[Trained]:
+        # Recorded for each call, so that what a callback sets between rounds stays.
+        self._untouched = ObjectState(self._model.module.train())
+        self._constants = self._digests()
+        yield from super().train(party_ids, received, round_, hook)
 
     def _train_one(self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None) -> Trained:
         if hook is not None:
@@ -126,24 +137,33 @@ class FunctionExecutor(LoopExecutor):
         state = unpack_state(buffers.function_state.get(party_id, {}), model.device)
         rate = optimizer.learning_rate(feed.round_)
         context = LocalContext(feed.round_, party_id, model.device, state, rate, optimizer)
-        with ExitStack() as opened:
-            batches = Batches(feed, party_id, self.before_step, opened)
-            metrics = self._call(batches, context) if len(batches) else {}
-        loss = metrics.pop("loss", 0.0) if not len(batches) or buffers.leave(party_id) else nan
+        try:
+            with ExitStack() as opened:
+                batches = Batches(feed, party_id, self.before_step, opened)
+                metrics = self._call(batches, context) if len(batches) else {}
+            # The state may hold views of the weights, which are about to be overwritten with the update.
+            packed = pack_state(state) if state or party_id in buffers.function_state else None
+            loss = metrics.pop("loss", 0.0) if not len(batches) or buffers.leave(party_id) else nan
+        finally:
+            lasting = self._untouched.restore()
+        if lasting:
+            raise ModelError(
+                f"training.local: the function has changed the {few(lasting)} object in the model, which "
+                "cannot be undone for the next party. Create it in the function, or use context.state."
+            )
         update = model.values.sub_(received)
         buffers.function_metrics[party_id] = metrics
-        if (state or party_id in buffers.function_state) and isfinite(loss) and update.isfinite().all():
-            buffers.function_state[party_id] = pack_state(state)
+        if packed is not None and isfinite(loss) and update.isfinite().all():
+            buffers.function_state[party_id] = packed
         losses, samples = torch.full((1,), loss, device=model.device), self._weight(feed.store, party_id)
         return Trained((party_id,), update.unsqueeze(0), losses, samples, np.array([batches.taken]))
 
     def _call(self, batches: Batches, context: LocalContext) -> dict[str, float]:
-        """Run the function, and leave nothing in the module that would reach the next party."""
+        """Run the function, and collect its weights. Raise ModelError for a change that would be lost."""
         model = self._model
-        model.module.train()
         try:
             with torch.enable_grad():
-                returned = self._function(model.module, batches, context)
+                metrics = _as_metrics(self._function(model.module, batches, context))
         finally:
             for name, parameter in model.module.named_parameters():
                 parameter.requires_grad_(name not in self._frozen).grad = None
@@ -155,15 +175,17 @@ class FunctionExecutor(LoopExecutor):
             )
         model.collect_parameters()
         model.collect_buffers()
-        if changed := sorted(name for name, _ in self._digests().items() - self._frozen_values.items()):
+        if changed := sorted(name for name, _ in self._digests().items() - self._constants.items()):
             raise ModelError(
-                f"training.local: the function has changed {few(changed)}, which the model was built with as "
-                "frozen and so is not exchanged. Build it with requires_grad=True, or use context.state."
+                f"training.local: the function has changed {few(changed)}, which the model treats as "
+                "constant and so is not exchanged. Build a parameter with requires_grad=True, give a buffer "
+                "a rule in training.buffers, or use context.state."
             )
-        return _as_metrics(returned)
+        return metrics
 
     def _digests(self) -> dict[str, Digest]:
-        return {name: digest(parameter) for name, parameter in self._frozen.items()}
+        """Summarise the frozen parameters and constant buffers, so that writes through ``.data`` show."""
+        return {name: digest(tensor) for name, tensor in self._model.frozen().items()}
 
 
 def _as_metrics(returned: Any) -> dict[str, float]:

@@ -1,10 +1,15 @@
 """A user's function in place of the built-in local training."""
 
 import difflib
+import itertools
+import json
+import random
 import runpy
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from local_functions import Gan, adversarial, keeping, plain
@@ -141,6 +146,131 @@ def test_options_that_need_the_built_in_steps_are_rejected_by_name(tmp_path, set
 def test_a_function_whose_work_would_be_lost_is_an_error(tmp_path, local, message):
     with pytest.raises((ConfigError, ModelError), match=message):
         train(tmp_path, local, model=lambda: mlp(nn.PReLU().requires_grad_(False)))
+
+
+def test_the_state_has_the_values_that_it_had_when_the_function_returned(tmp_path):
+    returned = {}
+
+    def local(model, batches, context):
+        if context.round:
+            torch.testing.assert_close(context.state["previous"], returned[context.party], rtol=0, atol=0)
+            context.state.clear()
+        plain(model, batches, context)
+        context.state["previous"] = model.state_dict()
+        returned[context.party] = {name: one.clone() for name, one in model.state_dict().items()}
+
+    train(tmp_path, local, model=lambda: mlp(nn.BatchNorm1d(5)))
+    assert len(returned) == 3
+
+
+class Slotted:
+    __slots__ = ("scale", "shift")
+
+
+class Adjustable(nn.Module):
+    """Its output depends on one Python object of each kind."""
+
+    def __init__(self):
+        super().__init__()
+        self.net, self.options = mlp(nn.Dropout(0.0)), SimpleNamespace(scales={"out": [1.0]}, skipped=set())
+        self.mask, self.table, self.slotted = torch.ones(6), np.ones(6, np.float32), Slotted()
+        self.generators = torch.Generator(), random.Random(0), np.random.default_rng(0)
+        self.legacy_generator, self.calls, self.slotted.scale = np.random.RandomState(0), itertools.count(), 1
+        self.register_buffer("constant", torch.ones(2))
+
+    def forward(self, x):
+        scale = self.options.scales["out"][-1] * self.slotted.scale * (1 + len(self.options.skipped))
+        x = x * self.mask * torch.from_numpy(self.table) + getattr(self.slotted, "shift", 0)
+        return self.net(x) * scale * getattr(self, "temperature", 1)
+
+
+def _draws(model):
+    own, python, numpy = model.generators
+    return (
+        float(torch.rand((), generator=own)),
+        python.random(),
+        numpy.random(),
+        model.legacy_generator.rand(),
+    )
+
+
+MEDDLING = {
+    "layers": lambda model: (setattr(model.net[1], "p", 0.9), setattr(model.net, "2", nn.ReLU())),
+    "added": lambda model: (
+        model.register_buffer("temperature", torch.tensor(3.0)),
+        model.net.append(nn.Tanh()),
+    ),
+    "class": lambda model: setattr(model.net[2], "__class__", nn.Sigmoid),
+    "forward": lambda model: setattr(model.net[2], "forward", torch.sin),
+    "module hook": lambda model: model.net.register_forward_hook(lambda _, __, out: 2 * out),
+    "gradient hook": lambda model: model.net[0].weight.register_hook(torch.zeros_like),
+    "step hook": lambda model: model.net[0].bias.register_post_accumulate_grad_hook(
+        lambda bias: setattr(bias, "grad", None)
+    ),
+    "containers": lambda model: (model.options.scales["out"].append(2.0), model.options.skipped.add(1)),
+    "values": lambda model: (model.mask.data.zero_(), model.table.fill(2)),
+    "slots": lambda model: (setattr(model.slotted, "scale", 2), setattr(model.slotted, "shift", 1)),
+}
+
+
+@pytest.mark.parametrize("change", MEDDLING)
+def test_what_a_function_does_to_the_model_object_reaches_no_other_party(tmp_path, change):
+    draws = set()
+
+    def local(model, batches, context):
+        metrics = plain(model, batches, context)
+        draws.add(_draws(model))
+        MEDDLING[change](model)
+        return metrics
+
+    found, records = train(tmp_path / "meddling", local, "rounds=2", model=Adjustable)
+    expected, expected_records = train(tmp_path / "plain", plain, "rounds=2", model=Adjustable)
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    assert records[-1]["loss"] == expected_records[-1]["loss"]
+    assert len(draws) == 1
+
+
+@pytest.mark.parametrize(
+    ("local", "message"),
+    [
+        (lambda model, *_: next(model.calls), "changed the count object.*cannot be undone"),
+        (lambda model, *_: model.constant.data.add_(1).sum(), "changed constant.*training.buffers"),
+    ],
+)
+def test_a_change_that_cannot_be_undone_is_an_error(tmp_path, local, message):
+    with pytest.raises(ModelError, match=message):
+        train(tmp_path, local, model=Adjustable)
+
+
+def normalised_gan():
+    gan = Gan()
+    gan.critic.insert(1, nn.BatchNorm1d(16))
+    return gan
+
+
+def test_the_manuals_gan_trains_on_labelled_data_and_averages_its_statistics(tmp_path):
+    def local(model, batches, context):
+        return adversarial(model, (x for x, _ in batches), context)
+
+    found, records = train(tmp_path, local, model=normalised_gan, ranks=2)
+    assert found["critic.1.running_mean"].abs().min() > 0
+    score = (found["generator.bias"] - X).square().mean()
+    assert (records[-1]["loss"], records[-1].get("accuracy")) == (pytest.approx(float(score)), None)
+
+
+def test_a_run_of_format_5_keeps_statistics_that_forward_does_not_change_constant(tmp_path, monkeypatch):
+    def model():
+        found = Adjustable()
+        found.unused = nn.BatchNorm1d(3)
+        return found
+
+    with monkeypatch.context() as patch:
+        patch.setattr("hpc_fl.engine.assemble.context.trained_by_function", lambda built, _: built)
+        expected, _ = train(tmp_path / "whole", plain, model=model)
+        train(tmp_path / "parts", plain, "rounds=1", model=model)
+    versions = tmp_path / "parts" / "versions.json"
+    versions.write_text(json.dumps(json.loads(versions.read_text()) | {"format": 5}))
+    torch.testing.assert_close(train(tmp_path / "parts", plain, model=model, resume=True)[0], expected)
 
 
 def test_noise_claims_no_epsilon_where_the_function_sees_several_parties(tmp_path):

@@ -20,6 +20,8 @@ from hpc_fl.engine.rundir import RunDir
 _PRIVATE_SPLITS_SINCE: Final = 4
 """The first run format in which differential privacy changes the train/test split."""
 _DROPS_INNER_STATE_SINCE: Final = 5
+_FILLS_MERGED_CELLS_SINCE: Final = 6
+_AVERAGES_ALL_STATISTICS_SINCE: Final = 6
 
 
 def read_resume_info(
@@ -52,8 +54,18 @@ def read_resume_info(
 
     recipe, names, classes, since, began, unguarded = on_root(declare(transport, RESUME_STATE), kept)
     shared = data_hooks().load_preprocessing(recipe) if recipe else None
-    legacy, replicates = since < _PRIVATE_SPLITS_SINCE, since < _DROPS_INNER_STATE_SINCE
-    return ResumeInfo(shared, own_recipe, tuple(names), classes, legacy, began, unguarded, replicates)
+    return ResumeInfo(
+        shared,
+        own_recipe,
+        tuple(names),
+        classes,
+        legacy_split=since < _PRIVATE_SPLITS_SINCE,
+        resumed=began,
+        unguarded=unguarded,
+        replicates_inner_state=since < _DROPS_INNER_STATE_SINCE,
+        blank_merged_cells=since < _FILLS_MERGED_CELLS_SINCE,
+        statistics_from_trial=since < _AVERAGES_ALL_STATISTICS_SINCE,
+    )
 
 
 def allows_absent_sites(config: Config) -> bool:

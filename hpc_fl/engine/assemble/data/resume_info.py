@@ -21,6 +21,9 @@ class ResumeInfo:
         resumed: The run has read its data before.
         unguarded: The run began in a release that did not keep private rows out of the model.
         replicates_inner_state: The run began in a release that always replicated optimiser state.
+        blank_merged_cells: The run began in a release that read merged cells of workbooks as empty.
+        statistics_from_trial: The run began in a release that, with ``training.local`` too, averaged only
+            the running statistics that the trial pass changed.
     """
 
     recipe: Preprocessing | None = None
@@ -31,6 +34,13 @@ class ResumeInfo:
     resumed: bool = False
     unguarded: bool = False
     replicates_inner_state: bool = False
+    blank_merged_cells: bool = False
+    statistics_from_trial: bool = False
+
+    @property
+    def reads_as_earlier(self) -> bool:
+        """Whether the run reads its data differently from a new run."""
+        return self.legacy_split or self.blank_merged_cells
 
 
 NEW_RUN: Final = ResumeInfo()

@@ -1,12 +1,18 @@
 """Finds the user's local training function, and decides what privacy holds with it."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from inspect import signature
+
+import torch
 
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility import check_config
 from hpc_fl.config.functions import import_function
 from hpc_fl.config.training import FROM_PYTHON
+from hpc_fl.core.slots import running_statistics
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.executors.function import LocalFunction
 
@@ -37,6 +43,21 @@ def local_function(config: Config, given: LocalFunction | None) -> LocalFunction
             f"training.local: got {function!r:.80}, expected a function of (model, batches, context)"
         ) from None
     return function
+
+
+def trained_by_function(built: BuiltModule, before: ResumeInfo) -> BuiltModule:
+    """Correct the trial's findings for a model whose ``forward`` may only score it, as a GAN's does.
+
+    A scalar from ``forward`` is the model's loss even if the data have labels. Normalisation layers that
+    ``forward`` does not call may still be trained, so their running statistics are averaged.
+    """
+    module, trial = built.module.train(), built.trial
+    if not trial.outputs.dim():
+        trial = replace(trial, outputs=torch.zeros(0), call=replace(trial.call, own_loss=True))
+    if not before.statistics_from_trial:
+        layers = {name: module.get_submodule(name.rpartition(".")[0]) for name in running_statistics(module)}
+        trial = replace(trial, changing=trial.changing | {name for name in layers if layers[name].training})
+    return replace(built, trial=trial)
 
 
 def keeps_metrics_private(config: Config) -> bool:
