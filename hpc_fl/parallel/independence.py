@@ -1,14 +1,17 @@
 """Check that micro-batches give the outputs of the whole batch, which fails if the samples interact.
 
 The trace runs on two micro-batches together, and on each of them alone. BatchNorm and random layers are known
-to depend on the batch, so they are replaced by functions that do not.
+to depend on the batch, so they are replaced by functions that do not. Running statistics that a model keeps
+in buffers of its own act like BatchNorm, and get a warning.
 """
 
-from collections.abc import Sequence
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import torch
 from torch import Tensor, fx, nn
+from torch._ops import OpOverload
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
@@ -36,6 +39,10 @@ _SAMPLES_INTERACT: Final = (
     "batch_first=True, or pass batch_dim=1 to split() and keep time and batch apart in the outputs. "
     "Otherwise set microbatches to 1."
 )
+_RUNNING_STATISTICS: Final = (
+    "the model updates a buffer from its batch and then uses it. Like BatchNorm, that sees one micro-batch "
+    "at a time, so the gradients differ from those of the whole batch. Set microbatches to 1 to avoid this."
+)
 
 _Statistics = tuple[Tensor, Tensor]
 """A BatchNorm call's mean of each channel and its one scale."""
@@ -51,18 +58,25 @@ def require_independent_samples(capture: Capture, module: nn.Module, batches: Se
         batches: The arguments of one or more micro-batches of the same sample shape.
     """
     first, second = _two_different(capture, batches)
-    leaves = pytree.tree_leaves(first), pytree.tree_leaves(second)
-    both = pytree.tree_unflatten(
-        [
-            one if dim is None else torch.cat([one, other], dim)
-            for one, other, dim in zip(*leaves, capture.input_dims, strict=True)
-        ],
-        pytree.tree_structure(first),
-    )
-    forward, statistics = as_function(capture, module, _awakened(module)), list[_Statistics]()
+    if _outputs_agree(capture, module, first, second, frozen={}):
+        return
+    buffers = {name: buffer.detach() for name, buffer in module.named_buffers()}
+    if not buffers or not _outputs_agree(capture, module, first, second, frozen=buffers):
+        raise MicrobatchError(_SAMPLES_INTERACT)
+    warnings.warn(_RUNNING_STATISTICS, RuntimeWarning, stacklevel=2)
+
+
+def _outputs_agree(
+    capture: Capture, module: nn.Module, first: Arguments, second: Arguments, frozen: Mapping[str, Tensor]
+) -> bool:
+    """Compare two micro-batches together with each alone, ignoring writes to the ``frozen`` buffers."""
+    leaves = zip(pytree.tree_leaves(first), pytree.tree_leaves(second), capture.input_dims, strict=True)
+    joined = [one if dim is None else torch.cat([one, other], dim) for one, other, dim in leaves]
+    both = pytree.tree_unflatten(joined, pytree.tree_structure(first))
+    forward, statistics = as_function(capture, module, {**_awakened(module), **frozen}), list[_Statistics]()
 
     def run(arguments: Arguments) -> dict[str, Tensor]:
-        with preserved_buffers(module), ConstantDraws(), _FixedBatchNorm(statistics):  # type: ignore[no-untyped-call]
+        with preserved_buffers(module), ConstantDraws(), _FixedStatistics(statistics, frozen.values()):  # type: ignore[no-untyped-call]
             values = forward(arguments)
         return {name: values[name].cpu() for name in capture.returned if _is_real(values[name])}
 
@@ -73,10 +87,10 @@ def require_independent_samples(capture: Capture, module: nn.Module, batches: Se
             found = [part[name] for part in parts]
             if name not in trained and all(one.shape == expected.shape for one in found):
                 continue  # A statistic for the log may depend on the batch.
-            if (error := _error(expected, found)) > tolerance:
-                noise = _distance(expected, run(both)[name])
-                if error > tolerance + _NOISE_MARGIN * noise:
-                    raise MicrobatchError(_SAMPLES_INTERACT)
+            excess = _error(expected, found) - tolerance
+            if excess > 0 and excess > _NOISE_MARGIN * _distance(expected, run(both)[name]):
+                return False
+    return True
 
 
 def _is_real(value: Any) -> bool:
@@ -113,16 +127,20 @@ def _awakened(module: nn.Module) -> dict[str, Tensor]:
     return values
 
 
-class _FixedBatchNorm(TorchFunctionMode):
-    """Normalises with the ``statistics`` of the first pass, which that pass appends to the list."""
+class _FixedStatistics(TorchFunctionMode):
+    """Gives BatchNorm the ``statistics`` of the first pass, and skips writes to the ``frozen`` tensors."""
 
-    def __init__(self, statistics: list[_Statistics]) -> None:
+    def __init__(self, statistics: list[_Statistics], frozen: Iterable[Tensor]) -> None:
         super().__init__()
-        self._statistics, self._calls = statistics, 0
+        self._statistics, self._calls, self._frozen = statistics, 0, set(map(id, frozen))
 
     def __torch_function__(
         self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
+        if isinstance(func, OpOverload) and func._schema.is_mutable and id(args[0]) in self._frozen:
+            if func is torch.ops.aten.copy_.default and args[1].shape == args[0].shape:
+                args[1].copy_(args[0])  # After `self.buffer = value`, the trace continues with the value.
+            return args[0]
         if func not in _BATCH_NORMS:
             return func(*args, **(kwargs or {}))
         x, self._calls = args[0], self._calls + 1

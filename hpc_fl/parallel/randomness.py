@@ -145,7 +145,8 @@ class ConstantDraws(TorchDispatchMode):  # type: ignore[no-untyped-call]
             return drawn
         if drawn.is_floating_point():
             return drawn.fill_(0.5)
-        return drawn.fill_(given.get("low", given.get("from", "bernoulli" in func.__name__)))
+        lowest: Any = given.get("low", given.get("from", 0))
+        return drawn.fill_(1 if "bernoulli" in func.__name__ else lowest)
 
 
 @cache

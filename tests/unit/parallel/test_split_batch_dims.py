@@ -160,6 +160,14 @@ def test_an_example_of_equal_samples_hides_nothing():
             split(module, example)
 
 
+def test_running_statistics_of_the_models_own_are_pointed_out():
+    module = Around(lambda own, x: x - own.mean.lerp_(x.detach().mean(0), 0.5))
+    module.register_buffer("mean", torch.zeros(WIDTH))
+    with pytest.warns(RuntimeWarning, match="Like BatchNorm"):
+        split(module, torch.randn(BATCH, WIDTH))
+    assert not module.mean.any()
+
+
 def test_one_microbatch_suits_any_model():
     whole, x = encoder(), torch.randn(TIME, BATCH, WIDTH)
     assert_like_unsplit(split(deepcopy(whole), x, microbatches=1), whole, x, labels(TIME, BATCH), per_token)
