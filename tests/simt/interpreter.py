@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
+from standin.build import cached_build, compiler_version
 
 from hpc_fl.compression.backends.cupy_launcher import CupyLauncher
 
@@ -52,25 +53,46 @@ class Order(IntEnum):
 def build(
     folder: Path, files: tuple[str, ...] = FILES, *, sources: Path = SOURCES, sanitize: bool = False
 ) -> None:
-    """Compile each file into a library in ``folder``, two at a time. Errors carry the compiler's output."""
+    """Link each file's library into ``folder``, and compile those that are not cached, two at a time."""
 
-    def compile_one(file: str) -> None:
-        names = re.findall(r"^KERNEL\(\w+\)\s*(\w+)\(", (sources / f"{file}.cu").read_text(), re.MULTILINE)
-        entries = ", ".join(f'{{"{name}", [](void** a) {{ simt::call(&{name}, a); }}}}' for name in names)
-        unit = folder / f"{file}.cpp"
-        unit.write_text(f'#include "{sources / file}.cu"\n' + ENTRIES.format(entries))
-        flags = (*FLAGS, *(SANITIZE if sanitize else ()), "-include", str(HERE / "simt.h"))
+    def link(file: str) -> None:
+        headers = {one.name: one.read_text() for one in sorted(sources.glob("*.cuh"))}
+        library = compiled((sources / f"{file}.cu").read_text(), headers, sanitize=sanitize)
+        (folder / f"lib{file}.so").symlink_to(library / "libmodule.so")
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(link, files))
+
+
+def compiled(source: str, headers: dict[str, str], *, sanitize: bool = False) -> Path:
+    """Return the folder with the library ``module`` of a CUDA source, cached by a hash of all its inputs.
+
+    Raises:
+        RuntimeError: With the compiler's output, if the source does not compile.
+    """
+    names = re.findall(r"^KERNEL\(\w+\)\s*(\w+)\(", source, re.MULTILINE)
+    entries = ", ".join(f'{{"{name}", [](void** a) {{ simt::call(&{name}, a); }}}}' for name in names)
+    texts = headers | {
+        "simt.h": (HERE / "simt.h").read_text(),
+        "module.cpp": source + ENTRIES.format(entries),
+    }
+    command = ["g++", *FLAGS, *(SANITIZE if sanitize else ()), "-include", "simt.h", "module.cpp"]
+
+    def compile_in(folder: Path) -> None:
+        for name, text in texts.items():
+            (folder / name).write_text(text)
         done = subprocess.run(
-            ["g++", *flags, "-o", str(folder / f"lib{file}.so"), str(unit)],
+            [*command, "-o", "libmodule.so"],
+            cwd=folder,
             capture_output=True,
             text=True,
             check=False,
+            timeout=3000,
         )
         if done.returncode:
             raise RuntimeError(done.stderr)
 
-    with ThreadPoolExecutor(2) as pool:
-        list(pool.map(compile_one, files))
+    return cached_build((texts, command, compiler_version()), compile_in)
 
 
 class Interpreter(CupyLauncher):

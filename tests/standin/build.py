@@ -1,10 +1,11 @@
-"""Compile the stand-in's native code once per machine, keyed by a hash of its inputs."""
+"""Compile the tests' native code once per machine, keyed by a hash of its inputs."""
 
 import fcntl
 import os
 import shutil
 import subprocess
 import sys
+from functools import cache
 from hashlib import sha256
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -25,6 +26,11 @@ def torch_folder():
 
 def torch_has_gpu_backend():
     return any((torch_folder() / "lib" / f"libc10_{name}.so").exists() for name in ("cuda", "hip"))
+
+
+@cache
+def compiler_version():
+    return subprocess.run(["g++", "--version"], capture_output=True, text=True, timeout=60, check=True).stdout
 
 
 def cached_build(inputs, build):

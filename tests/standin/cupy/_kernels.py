@@ -6,7 +6,6 @@ from cupy._array import operand
 from simt import interpreter
 
 from standin.activity import report
-from standin.build import cached_build
 from standin.runtime import device_index
 
 _lock = threading.Lock()  # The interpreter's state is global.
@@ -16,14 +15,7 @@ class Module:
     def load(self, cubin):
         if not cubin.endswith(b"\0"):  # CuPy's compiler returns the binary without its last byte.
             raise RuntimeError("CUDA_ERROR_INVALID_IMAGE: the binary is incomplete")
-        source = cubin[:-1].decode()
-
-        def build(folder):
-            (folder / "module.cu").write_text(source)
-            interpreter.build(folder, ("module",), sources=folder)
-
-        inputs = source, (interpreter.HERE / "simt.h").read_text(), interpreter.FLAGS, interpreter.ENTRIES
-        self._interpreter = interpreter.Interpreter(cached_build(inputs, build))
+        self._interpreter = interpreter.Interpreter(interpreter.compiled(cubin[:-1].decode(), {}))
 
     def get_function(self, name):
         def launch(grid, block, args):

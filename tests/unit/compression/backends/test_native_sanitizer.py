@@ -10,6 +10,7 @@ from pathlib import Path
 
 import nanobind
 import pytest
+from standin.build import cached_build, compiler_version
 
 TESTS = Path(__file__).parents[3]
 NANOBIND = Path(nanobind.include_dir()).parent
@@ -27,11 +28,17 @@ NOT_OURS = "nanobind.cpp"
 TIME_LIMIT = 300.0
 
 
-def compiled(source: Path, folder: Path) -> Path:
-    to = folder / f"{source.stem}.o"
+def compiled(source: Path) -> Path:
+    """Return the source's object file, which is cached by a hash of the source, the headers and the tools."""
     checks = () if source.name == NOT_OURS else SANITIZERS
-    gxx("-c", *checks, f"-I{SOURCES}", *(f"-isystem{path}" for path in INCLUDES), str(source), "-o", str(to))
-    return to
+    includes = f"-I{SOURCES}", *(f"-isystem{path}" for path in INCLUDES)
+    headers = [one.read_text() for one in sorted(SOURCES.iterdir()) if one.suffix != ".cpp"]
+    inputs = source.read_text(), headers, FLAGS, checks, compiler_version(), nanobind.__version__, sys.version
+
+    def build(folder: Path) -> None:
+        gxx("-c", *checks, *includes, str(source), "-o", str(folder / "unit.o"))
+
+    return cached_build(inputs, build) / "unit.o"
 
 
 def linked(objects: Iterable[Path], folder: Path) -> Path:
@@ -45,11 +52,10 @@ def gxx(*arguments: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def objects(need: Callable[[object, str], None], tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+def objects(need: Callable[[object, str], None]) -> dict[str, Path]:
     """Each source, compiled."""
     need(shutil.which("g++"), "g++")
-    folder = tmp_path_factory.mktemp("objects")
-    return {source.name: compiled(source, folder) for source in SOURCES.glob("*.cpp")}
+    return {source.name: compiled(source) for source in SOURCES.glob("*.cpp")}
 
 
 def runtime(name: str) -> str:
@@ -83,6 +89,6 @@ def test_sanitizer_detects_injected_off_by_one(objects: dict[str, Path], tmp_pat
     text = (SOURCES / wrong.name).read_text()
     assert "indices[j] < n;" in text
     wrong.write_text(text.replace("indices[j] < n;", "indices[j] <= n;"))
-    done = run(linked((objects | {wrong.name: compiled(wrong, tmp_path)}).values(), tmp_path), 0)
+    done = run(linked((objects | {wrong.name: compiled(wrong)}).values(), tmp_path), 0)
     assert done.returncode != 0
     assert "heap-buffer-overflow" in done.stderr
