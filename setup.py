@@ -1,9 +1,12 @@
 """What pyproject.toml cannot say: the kernels' place and their compilation."""
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import nanobind
 from setuptools import Extension, find_packages, setup
+from setuptools.command.build_ext import build_ext
 
 CPU = Path("kernels", "cpu")
 NANOBIND = Path(nanobind.include_dir()).parent
@@ -14,7 +17,24 @@ def files(*endings: str) -> list[str]:
     return sorted(str(path) for ending in endings for path in CPU.glob(f"*{ending}"))
 
 
+class ParallelBuild(build_ext):
+    """Compiles the files of an extension side by side; setuptools does that only for whole extensions."""
+
+    def build_extensions(self) -> None:
+        compile_files = self.compiler.compile
+
+        def compile_each(sources: list[str], **options: Any) -> list[str]:
+            # A few at most, because a cluster's login node is shared.
+            with ThreadPoolExecutor(4) as pool:
+                found = pool.map(lambda source: compile_files([source], **options), sources)
+                return [one for objects in found for one in objects]
+
+        self.compiler.compile = compile_each
+        super().build_extensions()
+
+
 setup(
+    cmdclass={"build_ext": ParallelBuild},
     # Installed as a top-level package of its own, kernels/ would clash with others of that name.
     packages=[*find_packages(include=["hpc_fl*"]), "hpc_fl._kernels"],
     package_dir={"hpc_fl._kernels": "kernels"},
