@@ -3,7 +3,8 @@
 #
 #   bash scripts/test.sh                 the quick tests, which need no root and install nothing outside .venv
 #   bash scripts/test.sh --all           every test and the docs; builds Horovod and, as root, installs system packages
-#   bash scripts/test.sh [--all] ARGS    the tests that these pytest arguments select, e.g. tests/unit/comm -x
+#   bash scripts/test.sh --full          like --all, but with every case of each grid instead of a fixed selection
+#   bash scripts/test.sh [FLAG] ARGS     the tests that these pytest arguments select, e.g. tests/unit/comm -x
 #
 # Paths are relative to the checkout. Every step runs even if an earlier one failed. The exit code is pytest's, or 1
 # if another step failed. With HPC_FL_REQUIRE=all, a test that lacks a program fails instead of being skipped.
@@ -14,8 +15,9 @@ cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.."
 unset PYTHONDONTWRITEBYTECODE
 
 all=false
-if [[ "${1:-}" == --all ]]; then
+if [[ "${1:-}" == --all || "${1:-}" == --full ]]; then
     all=true
+    [[ "$1" == --all ]] || export HPC_FL_FULL_GRIDS=1
     shift
 fi
 
@@ -79,13 +81,15 @@ run_suite() {
 bash scripts/setup.sh dev
 check ruff check .
 check ruff format --check .
-# mypy uses one core, for more than a minute the first time, so it runs beside the next steps.
+# mypy and the docs take minutes of one core, so they use the processor time that the tests leave idle. Most of
+# mypy's time goes to torch. It checks its cache against each file's hash, so all checkouts can share one.
 types="$(mktemp)"
-.venv/bin/python -m mypy >"$types" 2>&1 &
+nice -n 19 .venv/bin/python -m mypy --cache-dir "${XDG_CACHE_HOME:-${HOME:-.}/.cache}/hpc_fl/mypy" >"$types" 2>&1 &
 mypy=$!
 if $all; then
-    printf '== docs\n'
-    bash scripts/docs.sh build || failed+=(docs)
+    manual="$(mktemp)"
+    nice -n 19 bash scripts/docs.sh build >"$manual" 2>&1 &
+    docs=$!
     # The tests report whatever could not be installed.
     bash scripts/install_test_tools.sh &
     tools=$!
@@ -105,6 +109,11 @@ else
         '   horovod   comparisons with Horovod, and Horovod as the transport' \
         '   mpich     runs under MPICH' \
         '   docs      the strict build of the manual'
+fi
+if $all; then
+    printf '== docs\n'
+    wait "$docs" || failed+=(docs)
+    cat -- "$manual" && rm -f -- "$manual"
 fi
 printf '== mypy\n'
 wait "$mypy" || failed+=(mypy)

@@ -1,16 +1,16 @@
 """Shared by all tests. Being here puts this folder on sys.path, so that tests import `laws.*`."""
 
 import gc
+import logging
 import os
-import random
 import signal
-from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
 import fork_server
+import grids
 import hypothesis
 import pytest
 from device_selection import hide_gpus, only_device_tests
@@ -47,12 +47,13 @@ os.environ.pop("PYTHONUNBUFFERED", None)
 os.environ.setdefault("USE_HUB_KERNELS", "NO")
 
 # A busy machine is no failure; tests that could hang have limits of their own.
-hypothesis.settings.register_profile("hpc_fl", deadline=None)
+hypothesis.settings.register_profile("hpc_fl", deadline=None, max_examples=100 if grids.FULL else 40)
 hypothesis.settings.load_profile("hpc_fl")
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "sampled: a fixed quarter of the cases is quick, and the rest is slow")
+    for marker in grids.MARKERS:
+        config.addinivalue_line("markers", marker)
     # A waking thread would otherwise preempt the holder of the interpreter lock, only to wait for that lock.
     with suppress(AttributeError, OSError):
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
@@ -61,15 +62,11 @@ def pytest_configure(config):
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    """Honour the `sampled` marker. A seeded draw, unlike every fourth case, does not follow one parameter."""
-    cases = defaultdict(list)
-    for item in items:
-        if item.get_closest_marker("sampled") and not item.get_closest_marker("slow"):
-            cases[item.path, item.originalname].append(item)
-    for group in cases.values():
-        for item in random.Random(0).sample(group, len(group) * 3 // 4):
-            item.add_marker(pytest.mark.slow)
+def pytest_collection_modifyitems(config, items):
+    """Reduce the grids before `-m` and `-k` select, so that neither changes which cases a test has."""
+    selected = grids.select(items)
+    config.hook.pytest_deselected(items=list(set(items) - set(selected)))
+    items[:] = selected
 
 
 @pytest.hookimpl(wrapper=True)
@@ -126,6 +123,15 @@ def _no_flushes():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", lambda _: None)
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_trace_log():
+    """pytest listens to every logger that does not propagate, for which torch would describe each trace."""
+    import torch  # noqa: F401 - importing it configures the logger
+
+    logging.getLogger("torch.__trace").propagate = True
+    logging.getLogger("torch.__trace").handlers.clear()
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -108,6 +108,7 @@ TWELVE_BUCKETS = {
 }
 
 
+@pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.usefixtures("gpus_of_their_own")
 @pytest.mark.parametrize("hosts", ["aa", "aabb"])

@@ -47,6 +47,7 @@ def assert_no_payload_reaches_the_host(activity, most=FLAGS):
     assert not copies, repr(copies)
 
 
+@pytest.mark.wide(times=2)
 @pytest.mark.sampled
 @pytest.mark.parametrize("case", ["onebit-blocks", "chunks", "topk-segments", "bounded"])
 @pytest.mark.parametrize("law", LAWS)
@@ -54,6 +55,7 @@ def test_property_of_two_levels_on_gpus(law, case):
     mpi.run_ranks("abab", lambda transport: law(transport, CASES[case], "cuda"))
 
 
+@pytest.mark.wide(times=2)
 @pytest.mark.sampled
 @pytest.mark.parametrize("case", ["onebit", "chunks", "topk", "bounded", "split"])
 @pytest.mark.parametrize("law", ONE_LEVEL_LAWS)
@@ -105,6 +107,7 @@ def assert_close_to_the_cpu(found, options, hosts):
     assert ((found[0][0] - expected).abs() > tolerance).float().mean() < 1e-3
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", ["aaa", "aabb"])
 @pytest.mark.parametrize("case", REDUCTIONS)
@@ -129,6 +132,7 @@ def mixed(x, rank):
     return split.distribute(x) if rank == 0 else x.cuda() if rank % 2 else x
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", ["aaa", "aabb"])
 @pytest.mark.parametrize("case", ["onebit", "chunks", "bounded", "bf16", "qsgd"])

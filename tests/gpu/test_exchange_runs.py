@@ -81,6 +81,7 @@ def test_run_without_kernels_needs_no_cupy(exchange, tmp_path):
         assert_resumed_run_matches_cpu(case_with(exchange=exchange), GPU, tmp_path, tolerance=1e-4)
 
 
+@pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.standin
 @pytest.mark.parametrize("codec", ["topk", "onebit"])

@@ -40,6 +40,7 @@ def subject(to_device: Callable[[Host], Any] = from_cupy) -> Subject:
     return Subject(backend_of(cupy.empty(0)), to_device, cupy.asnumpy)
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @pytest.mark.parametrize("to_device", [from_cupy, from_torch])
 @pytest.mark.parametrize("n", (0, 33) if standin.installed() else SIZES)

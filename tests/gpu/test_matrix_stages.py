@@ -1,12 +1,11 @@
 """Features give their whole-model results with the model on two GPUs, and keep its vectors split.
 
 The cases are those of the device matrix that the configuration accepts with two stages. Transports and codecs
-have multi-device tests of their own, so their cases run only with HPC_FL_MATRIX=all, as do the variants with
-tensor parallelism and with each case's own number of ranks.
+have multi-device tests of their own, and some features differ from others only in scalars on the host. Those
+cases run only with the full grids, as do tensor parallelism and each case's own number of ranks.
 """
 
 import gc
-import os
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 import standin
 import torch
 import yaml
+from grids import FULL
 from matrix_cases import BASE, CASES, as_parameters, make_case, merge
 from matrix_runner import CPU, GPU, changed, run_leg
 from split_components import hourglass
@@ -27,8 +27,20 @@ pytestmark = [
     pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning"),
 ]
 
-EVERYTHING = os.environ.get("HPC_FL_MATRIX") == "all"
-ONLY_WITH_EVERYTHING = ("codec-", "collective-", "dense-", "sparse-", "mixer-", "exchange-", "secure-ckks")
+ONLY_IN_FULL = (
+    *("codec-", "collective-", "dense-", "sparse-", "mixer-", "exchange-", "secure-ckks"),
+    *(
+        "cohort-all",
+        "cohort-clustered",
+        "cohort-fixed",
+        "cohort-poisson",
+        "cohort-uniform",
+        "cohort-weighted",
+    ),
+    *("aggregator-mean", "aggregator-multi_krum", "attack-label_flip", "attack-nan", "executor-loop"),
+    *("strategy-fedavg", "strategy-fedadagrad", "strategy-fedyogi", "strategy-admm-", "strategy-fedprox-"),
+    *("strategy-fedasync", "transform-clip", "prune-magnitude", "training-asgd", "gossip-clipped-idle"),
+)
 STAGES = GPU | {"parallel": {"stages": 2, "cuts": ["1"], "balance": "layers", "microbatches": 1}}
 SHARDS = GPU | {"parallel": {"shards": 2, "devices": ["cuda:0", "cuda:1"], "microbatches": 1}}
 HOURGLASS = "split_components:hourglass"
@@ -54,7 +66,7 @@ def generate_cases():
             hpc_fl.make_config(merge(settings, STAGES))
         except ConfigError:
             continue
-        if EVERYTHING or not case.name.startswith(ONLY_WITH_EVERYTHING):
+        if FULL or not case.name.startswith(ONLY_IN_FULL):
             yield replace(case, settings=settings)
 
 
@@ -80,7 +92,7 @@ SPLIT_CASES = list(generate_cases())
 @pytest.mark.sampled
 @pytest.mark.parametrize("case", as_parameters(SPLIT_CASES))
 def test_two_stages_match_cpu_without_gathering_the_model(case, tmp_path):
-    if case.ranks == 2 and case.settings["parties"] > 2 and not EVERYTHING:
+    if case.ranks == 2 and case.settings["parties"] > 2 and not FULL:
         case = replace(case, ranks=1)
     with standin.record() if standin.installed() else nullcontext() as activity:
         values = train_and_resume(case, STAGES, tmp_path / "split")
@@ -99,7 +111,7 @@ def cases_named(*names):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "case",
-    SPLIT_CASES if EVERYTHING else cases_named("prune-structured", "strategy-ensemble", "training-adam"),
+    SPLIT_CASES if FULL else cases_named("prune-structured", "strategy-ensemble", "training-adam"),
     ids=lambda case: case.name,
 )
 def test_two_shards_match_cpu(case, tmp_path):

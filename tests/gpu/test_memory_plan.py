@@ -81,6 +81,7 @@ def test_each_of_two_gpus_peaks_at_most_at_six_tenths_of_one_as_planned(name, sp
     assert max(first, second) <= 0.6 * whole
 
 
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ACTIVATIONS)
 @pytest.mark.parametrize("split", [{}, STAGES], ids=["whole", "stages"])

@@ -60,6 +60,7 @@ def test_loss_gradients_and_outputs_match_the_whole_model(name, how):
     torch.testing.assert_close(on_host(gradients(model.module)), expected, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MODULES)
 @pytest.mark.parametrize("how", ["stages", "stages of shards"])

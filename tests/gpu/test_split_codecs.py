@@ -120,6 +120,7 @@ def test_unusable_split_buffers_are_rejected():
         TopK(0.1).encode_keeping(ODD.zeros(), None, unsplit("cuda:0").zeros())
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @pytest.mark.parametrize("split", [False, True])
 @pytest.mark.parametrize("case", CASES)

@@ -33,6 +33,7 @@ def test_law(built: Path, law: str, n: int) -> None:
     LAWS[law](subject(built, Order.SHUFFLED, seed=n + 1), n)
 
 
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.parametrize("order", [order for order in Order if order is not Order.SHUFFLED])
 @pytest.mark.parametrize("law", LAWS)
@@ -47,6 +48,7 @@ def test_malformed_payloads_are_rejected(built: Path, hostile: str, order: Order
     HOSTILE[hostile](subject(built, order))
 
 
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.parametrize("order", Order)
 @pytest.mark.parametrize("kind", ["gaussian", "heavy", "zeros", "equal", "ties", "ascending", "few"])

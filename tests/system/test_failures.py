@@ -132,6 +132,7 @@ PLAIN = ("exception", "error", "interrupt")
 """Also without ULFM, where the rest would be the same code again; errors and exits wait 5 s for agreement."""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "ulfm"), [*((kind, True) for kind in FAILURES), *((kind, False) for kind in PLAIN)]
 )
@@ -247,6 +248,7 @@ def test_the_job_fails_if_all_ranks_are_killed(tmp_path: Path) -> None:
     assert "ranks 0, 1, 2 did not exit normally" in output
 
 
+@pytest.mark.slow
 def test_the_launcher_does_not_kill_surviving_ranks(tmp_path: Path) -> None:
     job = Job(
         tmp_path,
@@ -286,6 +288,7 @@ def _early(folder: Path, first: str, *, ulfm: bool, ranks: int = 3) -> "subproce
     return launch(script, ranks, ulfm)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("first", "ulfm", "said"),
     [
@@ -348,6 +351,7 @@ def test_ranks_do_not_outlive_a_killed_mpirun(tmp_path: Path, ulfm: bool) -> Non
         time.sleep(0.1)
 
 
+@pytest.mark.wide
 @each_way
 @pytest.mark.parametrize("signum", [signal.SIGHUP, signal.SIGKILL])
 def test_ranks_do_not_outlive_a_killed_launcher(tmp_path: Path, signum: signal.Signals, ulfm: bool) -> None:
@@ -375,6 +379,7 @@ while True:
         time.sleep(0.1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("signum", "ulfm"),
     [(signal.SIGTERM, False), (signal.SIGTERM, True), (signal.SIGINT, True), (signal.SIGUSR1, True)],

@@ -7,6 +7,7 @@ from pathlib import Path
 from textwrap import dedent
 
 import pytest
+from grids import full_only
 from jobs import ROOT, assert_tests_pass, mpirun, run
 from system.small_run import SMALL
 
@@ -29,13 +30,13 @@ def run_ranks(ranks: int, folder: Path, body: str) -> tuple[int, str]:
     return run([sys.executable, "-c", launcher.format(ranks, str(script))])
 
 
-@pytest.mark.parametrize("ranks", [1, 2, 3, 4])
+@pytest.mark.parametrize("ranks", [2, 3, *full_only(1, 4)])
 @pytest.mark.horovod
 def test_transport_properties_hold_over_horovod(ranks: int) -> None:
     assert_tests_pass(ranks, "tests/parallel_horovod", HPC_FL_REQUIRE="all")
 
 
-@pytest.mark.parametrize("ranks", [1, 2, 3, 4])
+@pytest.mark.parametrize("ranks", [2, 3, *full_only(1, 4)])
 @pytest.mark.horovod
 def test_our_horovod_api_matches_horovod(ranks: int) -> None:
     """Call by call: results, gradients, training, kinds of error."""

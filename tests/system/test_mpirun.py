@@ -19,14 +19,25 @@ def test_quick_parallel_tests_pass_on_two_ranks():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("ranks", "markers"), [(2, "slow"), (3, ""), (4, "")])
-def test_parallel_tests_pass(ranks, markers):
-    """Three ranks are fresh processes, whose hash seeds and addresses differ."""
-    fresh = {fork_server.VARIABLE: ""} if ranks == 3 else {}
-    assert_tests_pass(ranks, "tests/parallel", "-m", markers, seconds=900, **fresh)
+def test_all_parallel_tests_pass_on_three_ranks():
+    """The ranks are fresh processes, whose hash seeds and addresses differ."""
+    assert_tests_pass(3, "tests/parallel", seconds=900, **{fork_server.VARIABLE: ""})
 
 
 @pytest.mark.slow
+def test_collectives_and_parties_of_two_ranks_pass_on_four_ranks():
+    assert_tests_pass(4, *COLLECTIVES, *files_of("training"), seconds=900)
+
+
+@pytest.mark.slow
+@pytest.mark.full_grid
+@pytest.mark.parametrize(("ranks", "markers"), [(2, "slow"), (4, "")])
+def test_the_other_parallel_tests_pass_on_even_numbers_of_ranks(ranks, markers):
+    assert_tests_pass(ranks, "tests/parallel", "-m", markers, seconds=900)
+
+
+@pytest.mark.slow
+@pytest.mark.full_grid
 @pytest.mark.parametrize("ranks", [5, 7, 8])
 def test_collectives_pass_on_many_ranks(ranks):
     assert_tests_pass(ranks, *(files_of("dense") if ranks == 7 else COLLECTIVES), seconds=900)

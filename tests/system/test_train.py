@@ -125,6 +125,7 @@ def test_a_failed_run_says_how_to_resume(tmp_path: Path) -> None:
     assert f"rounds      {int(done) + 1} to {int(done) + 1}" in output
 
 
+@pytest.mark.slow
 def test_an_elastic_run_survives_a_dead_rank(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(OWN.format(failure="os.kill(os.getpid(), 9)", calls=100))
     words = [w for w in SMALL if not w.startswith("model")]
@@ -141,6 +142,7 @@ def test_an_elastic_run_survives_a_dead_rank(tmp_path: Path) -> None:
     assert " on without worker1" in (tmp_path / "run" / "events.jsonl").read_text()
 
 
+@pytest.mark.slow
 def test_an_error_on_all_ranks_is_printed_once(tmp_path: Path) -> None:
     code, output = finish(start(tmp_path, "-n", "3", *SMALL, "model=nowhere:make", "rounds=1"))
     assert code == EXIT_CONFIG

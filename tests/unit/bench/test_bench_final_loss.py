@@ -56,6 +56,7 @@ def test_bad_options_fail_before_any_training(options, error, message):
         next(final_loss.run({"task": "decoder", **options}))
 
 
+@pytest.mark.usefixtures("forked")
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_a_short_run_learns_with_and_without_compression(monkeypatch):

@@ -109,6 +109,7 @@ def remove(folder: Path, name: str) -> str:
     return name
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @SIZES
 @pytest.mark.parametrize("damage", [truncate, flip, remove])

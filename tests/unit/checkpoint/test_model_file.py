@@ -84,6 +84,7 @@ def test_the_run_folder_has_the_model(make: Any, changes: dict[str, Any], tmp_pa
     assert torch.equal(fresh.eval()(x), result.model.eval()(x))
 
 
+@pytest.mark.usefixtures("forked")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["safetensors", "pt"])
 def test_any_checkpoint_is_exported_without_the_module(kind: str, tmp_path: Path) -> None:

@@ -112,6 +112,7 @@ def test_the_resolved_configuration_can_be_used_again(tmp_path: Path) -> None:
     assert "name: fedyogi" in first.stdout
 
 
+@pytest.mark.usefixtures("forked")
 @pytest.mark.slow
 def test_data_draws_the_partition(tmp_path: Path) -> None:
     done = hpc_fl("data", "parties=4", "-o", "labels.png", cwd=tmp_path)
@@ -120,6 +121,7 @@ def test_data_draws_the_partition(tmp_path: Path) -> None:
     assert "labels.png" in done.stdout
 
 
+@pytest.mark.usefixtures("forked")
 @pytest.mark.slow
 def test_plan_shows_the_stages(tmp_path: Path) -> None:
     done = hpc_fl("plan", "model=mlp", "parallel.stages=2", cwd=tmp_path)

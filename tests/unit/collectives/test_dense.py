@@ -27,6 +27,7 @@ from hpc_fl.errors import TransportError, TransportTimeout
 SIZES_OF_WORLDS = [1, 2, 5]  # 3 and 4: under mpirun, tests/system/test_mpirun.py
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES_OF_WORLDS)
 @pytest.mark.parametrize("case", dense_laws.CASES.values(), ids=dense_laws.CASES)
@@ -37,6 +38,7 @@ def test_dense_allreduce_property(
     run_ranks(size, lambda transport: law(transport, case))
 
 
+@pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 5])
 @pytest.mark.parametrize("law", auto_laws.LAWS)

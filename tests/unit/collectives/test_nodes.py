@@ -39,6 +39,7 @@ def on_hosts(hosts, work):
     return run_ranks(len(hosts), work, hosts=hosts)
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", ["aabb", "abcabc", "bbbaaa"])
 @pytest.mark.parametrize("case", CASES)
@@ -47,6 +48,7 @@ def test_property_of_two_levels(law, case, hosts):
     on_hosts(hosts, lambda transport: law(transport, CASES[case], "cpu"))
 
 
+@pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.parametrize("case", ["onebit-blocks", "chunks", "topk", "bounded"])
 @pytest.mark.parametrize("law", ONE_LEVEL_LAWS)

@@ -23,6 +23,7 @@ from hpc_fl.errors import CodecError, TransportTimeout, WireError
 Law = Callable[[Transport, Case], None]
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 5])  # 3 and 4: under mpirun, tests/system/test_mpirun.py
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)

@@ -36,6 +36,7 @@ from hpc_fl.errors import CodecError, WireError
 SIZES = [1, 2, 5]  # 3 and 4: under mpirun, tests/system/test_mpirun.py
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
@@ -44,6 +45,7 @@ def test_sparse_reduction_property(law: Law, make: Make, size: int) -> None:
     run_ranks(size, lambda transport: law(transport, make))
 
 
+@pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("make", EXACT.values(), ids=EXACT)
@@ -59,6 +61,7 @@ def test_global_topk_property(make: Make, size: int) -> None:
     run_ranks(size, lambda transport: sparse_laws.law_the_k_largest_of_the_sum(transport, make))
 
 
+@pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("law", [*sparse_laws.LAWS_OF_ALL, *sparse_bytes_laws.LAWS_OF_ALL])

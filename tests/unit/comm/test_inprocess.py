@@ -23,6 +23,7 @@ from hpc_fl.errors import TransportError, TransportTimeout
 Law = Callable[[Transport], None]
 
 
+@pytest.mark.wide(times=2)
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
 @pytest.mark.parametrize("law", LAWS)

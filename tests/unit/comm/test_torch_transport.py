@@ -179,6 +179,7 @@ def test_connecting_without_the_other_ranks_times_out():
         connect(dist.HashStore(), 0, 2, 0.1)
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("leave", [crash, lambda t: t._mesh.close()], ids=["crash", "exit"])
 @pytest.mark.parametrize("call", ["allreduce", "barrier", "recv", "send"])
 @pytest.mark.parametrize("size", [4, 10])

@@ -90,6 +90,7 @@ WRONG: dict[str, Any] = {
 }
 
 
+@pytest.mark.wide(times=2)
 @pytest.mark.sampled
 @ALL
 @pytest.mark.parametrize("wrong", WRONG)

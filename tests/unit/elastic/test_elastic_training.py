@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 from dying_ranks import DEAD, Death, train_with_deaths
+from grids import thinned
 from torch import nn
 
 import hpc_fl
@@ -63,7 +64,7 @@ def test_a_death_at_any_message_of_the_last_rounds_loses_nothing(tmp_path, victi
     """The messages are those of a round, its commit, its checkpoint, and the end of the run."""
     settings = SCAFFOLD | {"rounds": 2, "checkpoint": {"every": 1}}
     expected = undisturbed(tmp_path, **settings)
-    for message in range(victim // 2, 1000, 2):
+    for message in thinned(range(victim // 2, 1000, 2), 2):
         run = survive(tmp_path / str(message), 3, {victim: Death(1, message)}, **settings)
         assert_no_round_lost(run, 2)
         for result in run.survivors:
@@ -80,7 +81,7 @@ def test_a_death_at_any_message_of_the_last_rounds_loses_nothing(tmp_path, victi
 @pytest.mark.slow
 def test_a_second_death_at_any_message_of_the_recovery_loses_nothing(tmp_path):
     expected = undisturbed(tmp_path, **SCAFFOLD)
-    for message in range(2, 60, 4):
+    for message in thinned(range(2, 60, 4), 3):
         run = survive(tmp_path / str(message), 4, {0: Death(2), 2: Death(2, message)}, **SCAFFOLD)
         assert run.results[::2] == [DEAD, DEAD]
         assert_no_round_lost(run)

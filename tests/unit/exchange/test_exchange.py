@@ -18,6 +18,7 @@ from hpc_fl.exchange.message import Contribution, Incoming, Outgoing
 from hpc_fl.exchange.outbox import finite_rows
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 9])
 @pytest.mark.parametrize("make", exchange_laws.MAKERS.values(), ids=exchange_laws.MAKERS)
@@ -28,6 +29,7 @@ def test_law(
     run_ranks(size, lambda transport: law(transport, make))
 
 
+@pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 9])
 @pytest.mark.parametrize("law", payload_laws.LAWS)

@@ -9,6 +9,7 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 
 
+@pytest.mark.wide(times=2)
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 8])
 @pytest.mark.parametrize("law", neighbor_laws.LAWS)

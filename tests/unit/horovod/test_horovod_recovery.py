@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from dying_ranks import DEAD, Death, Killed, on_dying_ranks
+from grids import thinned
 from laws.horovod_ranks import on_ranks
 from torch import nn
 
@@ -98,7 +99,7 @@ def test_a_death_at_any_message_leaves_the_survivors_with_one_state(survive):
         train(state, 2)
         return train(state, 4)
 
-    for message in range(0, 200, 3):
+    for message in thinned(range(0, 200, 3), 2):
         victim, first, second = survive(3, work, {0: Death(1, message)})
         assert first == second == sorted(first, reverse=True)
         assert (len(first), first[0]) == (4, 3)

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 import torch
 from gloo_ranks import run_process_groups
+from grids import full_only
 from laws.horovod_ranks import on_ranks
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -285,7 +286,7 @@ CHECKS = [check_horovod, check_ddp, check_synchronous]
 
 @pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:DistributedOptimizer. gradients were changed")
-@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 12), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize("seeds", [range(5), *full_only(range(5, 12))], ids=str)
 @pytest.mark.parametrize("check", CHECKS)
 def test_random_loops_equal_plain_torch_with_and_without_a_lossless_codec(check, seeds):
     for seed in seeds:

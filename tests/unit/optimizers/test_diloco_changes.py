@@ -6,6 +6,7 @@ from copy import deepcopy
 import pytest
 import torch
 from dying_ranks import Death, on_dying_ranks
+from grids import full_only
 from torch import nn
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
@@ -144,9 +145,7 @@ def random_case(seed):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(
-    "seed", [*range(1, 5), *(pytest.param(n, marks=pytest.mark.slow) for n in range(5, 13))]
-)
+@pytest.mark.parametrize("seed", [*range(1, 5), *full_only(*range(5, 13))])
 def test_random_runs_agree_keep_frozen_layers_and_resume_exactly(seed):
     rng, frozen_at, options = random_case(seed)
     ends = [rng.randint(12, 20) for _ in range(rng.randint(1, 3))]
@@ -166,9 +165,7 @@ def test_random_runs_agree_keep_frozen_layers_and_resume_exactly(seed):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 12))]
-)
+@pytest.mark.parametrize("seed", [*range(4), *full_only(*range(4, 12))])
 def test_survivors_agree_after_a_death_while_layers_change(seed):
     rng, _, options = random_case(seed)
     options["fragments"] = min(options["fragments"], 2)

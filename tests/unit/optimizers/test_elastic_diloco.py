@@ -3,6 +3,7 @@
 import pytest
 import torch
 from dying_ranks import Death, on_dying_ranks
+from grids import thinned
 from laws.elastic_islands import Life, inner_step, island_model, recompute
 from torch import nn
 
@@ -79,7 +80,7 @@ def test_a_death_at_any_message_loses_no_outer_step(options, committed):
 @pytest.mark.slow
 def test_a_second_death_during_the_recovery_loses_no_outer_step():
     options = STREAMING | {"top_k": True}
-    for message in range(1, 40, 6):
+    for message in thinned(range(1, 40, 6), 2):
         survivors = survive(4, {0: Death(5), 2: Death(5, message)}, **options)
         lives = {0: Life(last=5), 1: Life(), 3: Life()}
         assert (last_step_of(2, survivors[0], lives, options) or 0) >= 5

@@ -28,6 +28,7 @@ ranks = pytest.mark.parametrize("size", [1, 2, 3, 4])
 makers = pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @ranks
 @makers

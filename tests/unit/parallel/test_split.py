@@ -38,6 +38,7 @@ def _in_stages(name: str, stages: int, microbatches: int, **options: str) -> Spl
     return Split(case.module, plan, Workers.on(on))
 
 
+@pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("schedule", SCHEDULES)

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from grids import full_only
 from torch import nn
 from torch.nn import functional
 from torch.nn.utils import parametrizations
@@ -226,7 +227,7 @@ def check_against_plain_torch(model, x, y):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [9, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 4))])
+@pytest.mark.parametrize("seed", [4, 9, *full_only(2)])
 def test_a_step_follows_changes_of_the_module_whatever_the_options(seed):
     rng = random.Random(seed)
     torch.manual_seed(seed)

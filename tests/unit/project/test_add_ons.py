@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import sys
 
@@ -55,6 +57,7 @@ except ModuleNotFoundError as error:
 """
 
 
+@pytest.mark.slow
 def test_runs_without_sites_need_neither_add_on(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     done = subprocess.run(

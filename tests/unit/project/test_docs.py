@@ -152,6 +152,8 @@ def test_the_library_example_learns(
     assert float(accuracy[1]) > 0.8
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("forked")
 def test_the_ddp_example_learns_and_sends_fewer_bytes(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(blocks(ROOT / "README.md", "python")[0])
     code, output = torchrun(2, "train.py", folder=tmp_path)  # a single rank would send nothing

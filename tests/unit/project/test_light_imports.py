@@ -24,6 +24,7 @@ print(*(module.__name__ for module in own if "__file__" in vars(module)))
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("package", ["hpc_fl.ddp", "hpc_fl.horovod", "hpc_fl.collectives"])
 def test_public_names_load_no_federated_training_code(package: str) -> None:
     done = subprocess.run(

@@ -3,7 +3,6 @@
 import shutil
 import subprocess
 import tomllib
-from collections import Counter
 
 import pytest
 from jobs import ROOT
@@ -12,7 +11,7 @@ from laws import dense_laws
 INSTALLERS = ("install_test_tools.sh", "install_horovod.sh")
 RECORDER = """#!/bin/sh
 echo "$(basename "$0") $*" >> "{log}"
-case "$*" in *"${{FAIL:-nothing}}"*) exit 3; esac
+case "$*${{HPC_FL_FULL_GRIDS:+ full grids}}" in *"${{FAIL:-nothing}}"*) exit 3; esac
 """
 MARKERS = [
     marker.partition(":")[0]
@@ -79,25 +78,9 @@ def test_a_failed_step_fails_the_run_without_stopping_it(run_script, step):
     assert any(" tests/system " in call for call in calls)
 
 
-def test_a_sampled_test_runs_a_quarter_of_its_cases_in_the_quick_tier_and_all_in_the_full_one(request):
-    class Case:
-        def __init__(self, name, *markers):
-            self.path, self.originalname, self.markers = request.path, name, set(markers)
-
-        def get_closest_marker(self, name):
-            return name in self.markers
-
-        def add_marker(self, marker):
-            self.markers.add(marker.name)
-
-    sizes = {"one": 1, "three": 3, "many": 41}
-    cases = [Case(name, "sampled") for name, size in sizes.items() for _ in range(size)]
-    cases += [Case("unmarked") for _ in range(8)]
-    request.config.pluginmanager.get_plugin(
-        str(ROOT / "tests" / "conftest.py")
-    ).pytest_collection_modifyitems(cases)
-    quick = Counter(case.originalname for case in cases if "slow" not in case.markers)
-    assert (quick, len(cases)) == ({"one": 1, "three": 1, "many": 11, "unmarked": 8}, 53)
+@pytest.mark.parametrize(("flag", "code"), [("--all", 0), ("--full", 3)])
+def test_only_the_full_tier_asks_for_the_full_grids(run_script, flag, code):
+    assert run_script("scripts/test.sh", flag, FAIL="tests/gpu full grids")[0].returncode == code
 
 
 def test_asserts_in_shared_checks_show_their_values():

@@ -65,6 +65,7 @@ def run_in_new_process(program: str, *arguments: str | Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_every_former_path_imports_the_current_module() -> None:
     run_in_new_process(IMPORT_EVERY_MODULE, *(release / "modules.txt" for release in RELEASES))
 

@@ -79,6 +79,7 @@ def kept(folder: Path) -> Snapshot:
 CASES = [(folder, 2) for folder in FOLDERS] + [(folder, 3) for folder in FOLDERS if folder.parent == FIRST]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("folder", "ranks"), CASES, ids=lambda value: str(value)[-16:].replace("/", "-"))
 def test_a_stored_run_resumes_to_the_values_of_its_own_release(
     folder: Path, ranks: int, tmp_path: Path

@@ -58,6 +58,7 @@ def test_the_predicted_network_times_are_within_a_fifth_of_simgrids(need):
     assert [one.holds for one in records] == [True] * 4, records
 
 
+@pytest.mark.usefixtures("forked")
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_a_real_job_ends_with_one_model_for_each_scheme():

@@ -60,6 +60,7 @@ def w_after(
     return float(session.federation.params[0])
 
 
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "rounds"),
@@ -137,6 +138,7 @@ def reached(rate: float) -> Any:
     return 1 - (1 - rate * A) ** STEPS
 
 
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.usefixtures("numbers")
 @pytest.mark.parametrize("strategy", ["fedavg", "fednova", "fedprox", "easgd"])

@@ -80,6 +80,7 @@ def weighted_sum(parties, name):
     return sum(float(SHARES[party]) * own[name] for party, own in parties.items() if name in own)
 
 
+@pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.parametrize("exchange", [CLIP, NORM_BOUND, QSGD], ids=["clip", "norm_bound", "qsgd"])
 @pytest.mark.parametrize("strategy", [SCAFFOLD, FEDDYN, ADMM], ids=lambda strategy: strategy["name"])

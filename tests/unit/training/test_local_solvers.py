@@ -59,6 +59,7 @@ def test_a_party_alone_solves_its_problem_in_a_round(tmp_path: Path) -> None:
     assert np.allclose(solved(tmp_path, rounds=3, parties=1), expected, atol=2e-3)
 
 
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.parametrize("cohort", ["all", {"name": "uniform", "size": 3}])
 @pytest.mark.parametrize("l1", [0.02, 0.5])
@@ -105,6 +106,7 @@ def objective(w: Any, l2: float) -> float:
     return float(((x @ w - y) ** 2).mean() + l2 / 2 * (w**2).sum())
 
 
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.parametrize("l2", [0.1, 1.0])
 @pytest.mark.parametrize("cohort", ["all", {"name": "uniform", "size": 3}])

@@ -27,13 +27,18 @@ from hpc_fl.compression.backends.native import Native
 SETS = tuple(load().sets)
 
 
-@pytest.fixture(params=[(isa, threads) for isa in SETS for threads in (1, 3)], ids=lambda p: f"{p[0]}-{p[1]}")
-def subject(request: pytest.FixtureRequest) -> Subject:
+@pytest.fixture(params=SETS)
+def isa(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture(params=[1, 3])
+def subject(request: pytest.FixtureRequest, isa: str) -> Subject:
     """Provide each instruction set with one thread, and with three threads even for small inputs."""
-    isa, threads = request.param
-    return Subject(Native(isa, threads, per_thread=1), lambda x: x, lambda x: x)
+    return Subject(Native(isa, request.param, per_thread=1), lambda x: x, lambda x: x)
 
 
+@pytest.mark.pairwise
 @pytest.mark.sampled
 @pytest.mark.parametrize("law", LAWS)
 def test_equals_the_reference(subject: Subject, law: str) -> None:
@@ -46,12 +51,13 @@ def test_malformed_payloads_are_rejected(subject: Subject, hostile: str) -> None
     HOSTILE[hostile](subject)
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow
+@pytest.mark.parametrize("n", [12_289, 70_001])
 @pytest.mark.parametrize("law", LAWS)
-def test_equals_the_reference_over_many_blocks(subject: Subject, law: str) -> None:
+def test_equals_the_reference_over_many_blocks(subject: Subject, law: str, n: int) -> None:
     """Parts of several threads, samples smaller than the buffer, guesses that fail."""
-    for n in (12_289, 70_001):
-        LAWS[law](subject, n)
+    LAWS[law](subject, n)
 
 
 ANY = Subject(Native(), lambda x: x, lambda x: x)

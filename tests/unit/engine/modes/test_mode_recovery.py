@@ -30,12 +30,14 @@ def cases():
         for place, (names, settings) in enumerate(bundles(mode)):
             if names[0] not in PRIVATE:
                 marks = () if place == 0 and mode in (Mode.SYNCHRONOUS, Mode.GOSSIP) else pytest.mark.slow
-                yield pytest.param(mode, settings, place, id=f"{mode}-{'+'.join(names)}", marks=marks)
+                yield pytest.param(mode, names, settings, place, id=f"{mode}-{'+'.join(names)}", marks=marks)
 
 
+@pytest.mark.wide("mode", "names", times=2)
 @pytest.mark.sampled
-@pytest.mark.parametrize(("mode", "settings", "place"), list(cases()))
-def test_recovery_from_memory_equals_a_resume(mode, settings, place, tmp_path):
+@pytest.mark.parametrize(("mode", "names", "settings", "place"), list(cases()))
+def test_recovery_from_memory_equals_a_resume(mode, names, settings, place, tmp_path):
+    assert not PRIVATE.keys() & set(names), "secret noise differs between the two runs"
     before = PARTIES if mode in SSP_MODES else 2
     tree = nested(BASE, mode_settings(mode), REGRESSION, settings, {"rounds": before + 2})
     elastic = nested(tree, {"checkpoint.every": None, "elastic.residuals": "replicate"})

@@ -77,6 +77,7 @@ def edges_of(step: Step, directed: bool) -> set[Any]:
     return set(pairs) if directed else set(map(frozenset, pairs))
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow
 @pytest.mark.parametrize("directed", [False, True])
 @pytest.mark.parametrize("size", SIZES)
@@ -94,6 +95,7 @@ def test_every_edge_and_node_is_drawn_once(tmp_path: Path, graph: str, size: int
         assert len(nodes.get_offsets()) == size  # type: ignore[arg-type]
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 3, 30])
 @pytest.mark.parametrize("size", SIZES)

@@ -1,6 +1,5 @@
 """Gossip runs on thread ranks: their properties and their errors."""
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -9,8 +8,7 @@ import torch
 from laws import gossip_training_laws
 from laws.gossip_training_laws import gossip, models_of
 
-from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.comm.transport import Transport
+from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import ConfigError
@@ -19,12 +17,6 @@ from hpc_fl.errors import ConfigError
 @pytest.fixture(autouse=True)
 def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("law", gossip_training_laws.LAWS)
-def test_gossip_run_property(law: Callable[[Transport, Path], None], tmp_path: Path) -> None:
-    run_ranks(1, lambda transport: law(transport, tmp_path))
 
 
 def spoilt(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

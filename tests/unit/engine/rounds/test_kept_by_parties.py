@@ -109,6 +109,7 @@ def two_heads(transport: Transport, folder: Path, *, resume: bool = False, **cha
     return session
 
 
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", ["identity", "onebit"])
 @pytest.mark.parametrize("strategy", ["fedavg", "scaffold", "fedprox", "easgd", "fedadam"])

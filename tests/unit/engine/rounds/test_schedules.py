@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from grids import full_only
 from laws.training_laws import params_of, run
 from torch import nn
 
@@ -109,7 +110,7 @@ def check(seed: int, folder: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, 60, 20))
+@pytest.mark.parametrize("first", [0, *full_only(20, 40)])
 def test_each_update_counts_once(first: int, tmp_path: Path) -> None:
     for seed in range(first, first + 20):
         check(seed, tmp_path / str(seed))

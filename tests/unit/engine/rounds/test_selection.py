@@ -161,6 +161,7 @@ def test_predicted_updates_survive_a_resume(cohort: dict[str, Any], tmp_path: Pa
     assert torch.equal(params_of(again), whole)
 
 
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "cohort",

@@ -15,8 +15,14 @@ from hpc_fl.errors import TopologyError
 from hpc_fl.gossip import topology
 from hpc_fl.gossip.topology import Graph, MixingMatrix, Schedule, Topology
 
+EDGES = (1, 2, 3, 4, 5, 8, 12, 17, 32, 33)
+"""The smallest sizes, powers of two and their neighbours, a prime, and a size with several factors."""
 each = pytest.mark.parametrize(
-    ("make", "size"), [case[1:] for case in CASES], ids=[f"{case[0]}-{case[2]}" for case in CASES]
+    ("make", "size"),
+    [
+        pytest.param(make, size, id=f"{name}-{size}", marks=() if size in EDGES else pytest.mark.full_grid)
+        for name, make, size in CASES
+    ],
 )
 seeds = st.integers(0, 2**32)
 

@@ -1,0 +1,74 @@
+"""The selection from a grid keeps each pair of values, and the full grids stay available."""
+
+from itertools import combinations, product
+from types import SimpleNamespace
+
+import grids
+import pytest
+
+
+class Case:
+    """What the selection reads of a collected test."""
+
+    path, name, originalname = "file", "test", "test"
+
+    def __init__(self, values, *markers):
+        self.values, self.callspec = values, SimpleNamespace(params=dict(zip("abcd", values, strict=False)))
+        self.markers = {marker.name: marker for marker in markers}
+
+    def get_closest_marker(self, name):
+        return self.markers.get(name)
+
+    def add_marker(self, marker):
+        self.markers[marker.name] = marker
+
+
+@pytest.fixture(autouse=True)
+def _reduced(monkeypatch):
+    monkeypatch.setattr(grids, "FULL", False)
+
+
+def select(rows, *markers):
+    return [case.values for case in grids.select([Case(row, *markers) for row in rows])]
+
+
+def pairs_in(rows):
+    return {pair for row in rows for pair in combinations(enumerate(row), 2)}
+
+
+@pytest.mark.parametrize("sizes", [(13, 15, 3), (2, 2, 2, 2), (19, 3, 2, 2)])
+def test_each_pair_of_values_stays_in_about_as_few_cases_as_possible(sizes):
+    rows = list(product(*map(range, sizes)))
+    kept, (*_, second, first) = select(rows, pytest.mark.pairwise), sorted(sizes)
+    assert pairs_in(kept) == pairs_in(rows)
+    assert len(kept) <= 1.1 * first * second + 2
+    assert kept == select(rows, pytest.mark.pairwise)
+
+
+def test_a_test_without_a_marker_keeps_every_case():
+    rows = list(product(range(3), repeat=3))
+    assert select(rows) == rows
+
+
+def test_a_wide_grid_keeps_each_value_as_often_as_asked():
+    kept = select(product(range(10), "abcde"), pytest.mark.wide(times=2))
+    assert all(sum(value in row for row in kept) >= 2 for value in (*range(10), *"abcde"))
+    assert len(kept) <= 22
+    bundles = [(["x", "y"], 1), (["y"], 2), (["z"], 3)]
+    assert select(bundles, pytest.mark.wide("a")) == [bundles[0], bundles[2]]
+
+
+def test_a_full_run_has_every_case(monkeypatch):
+    rows = list(product(range(3), repeat=3))
+    assert (select(rows, pytest.mark.full_grid), grids.thinned(range(9), 4)) == ([], range(0, 9, 4))
+    monkeypatch.setattr(grids, "FULL", True)
+    assert (select(rows, pytest.mark.full_grid, pytest.mark.wide), grids.thinned(range(9), 4)) == (
+        rows,
+        range(9),
+    )
+
+
+@pytest.mark.parametrize(("size", "quick"), [(1, 1), (3, 1), (41, 11)])
+def test_a_quarter_of_a_sampled_tests_cases_is_quick(size, quick):
+    cases = grids.select([Case((number,), pytest.mark.sampled) for number in range(size)])
+    assert (len(cases), sum("slow" not in case.markers for case in cases)) == (size, quick)
