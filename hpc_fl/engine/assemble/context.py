@@ -308,6 +308,8 @@ def _with_training(
 ) -> RunContext:
     """Add the cohort, the local work and the executor to a placed model."""
     parties, flat, record = placed.parties, placed.flat, PrivacyRecord()
+    # An unusable graph is reported before the executors are timed, which can take minutes.
+    schedule = make_schedule(placed.config, transport, parties.placement)
     for reason in filter(None, (*parties.unbounded, why_no_epsilon(placed.config, parties.placement))):
         record.no_bound(reason)
     secret = make_secret_cohort(placed.config, world)
@@ -349,7 +351,7 @@ def _with_training(
         executor_choice=choice,
         own_model=own_model,
         why_codec=placed.why_codec,
-        schedule=make_schedule(config, transport, parties.placement),
+        schedule=schedule,
         ledger=ledger,
         online=Online(config, read, parties, transport, flat.device, after_reload, record),
         stages=placed.stages,

@@ -5,8 +5,10 @@ import pytest
 import hpc_fl
 from hpc_fl.checkpoint.migrations import migrate_config
 from hpc_fl.core.telemetry.units import format_clock
+from hpc_fl.engine.assemble import context
 from hpc_fl.errors import HpcFlError, TopologyError
 from hpc_fl.gossip import topology
+from hpc_fl.gossip.topology import graph
 
 BASE = "rounds=1", "model=logistic", "partition=shuffle", "training.executor=loop", "telemetry.progress=false"
 
@@ -51,6 +53,14 @@ def test_a_setting_that_cannot_work_is_named(setting, says, tmp_path):
 def test_a_graph_that_cannot_fit_is_rejected(build):
     with pytest.raises(TopologyError, match="would need about"):
         build()
+
+
+def test_a_graph_that_cannot_fit_is_rejected_before_the_executors_are_timed(monkeypatch, tmp_path):
+    monkeypatch.setattr(context, "choose_executor", lambda *_, **__: pytest.fail("the executors came first"))
+    monkeypatch.setattr(graph, "_EDGE_BYTES", 10**15)
+    settings = "data={name: synthetic, shape: [4]}", "parties=5", "exchange.topology=complete"
+    with pytest.raises(HpcFlError, match="5 nodes with 20 edges would need about"):
+        hpc_fl.train(hpc_fl.load_config(None, [*BASE, *settings]), run_dir=tmp_path)
 
 
 def test_a_stored_run_with_more_rounds_than_are_now_accepted_opens():
