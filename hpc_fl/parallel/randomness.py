@@ -135,9 +135,8 @@ class ConstantDraws(TorchDispatchMode):  # type: ignore[no-untyped-call]
         names = [argument.name for argument in func._schema.arguments]
         given = dict(zip(names, args, strict=False)) | (kwargs or {})
         if any(name in names for name in _SWITCHES):
-            return func(
-                **given | {name: type(given[name] or False)(0) for name in _SWITCHES if name in given}
-            )
+            off = {name: 0.0 if "dropout" in name else False for name in _SWITCHES if name in given}
+            return func(**given | off)
         drawn = func(**given)
         if func.overloadpacket is torch.ops.aten.randperm:
             return drawn.sort(descending=True).values
