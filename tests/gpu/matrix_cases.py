@@ -81,6 +81,24 @@ solver-cocoa: {data: {task: regression, classes: null}, training: {batch_size: n
 
 QUICK = ("strategy-scaffold", "strategy-dpsgd", "codec-topk", "codec-onebit", "noise-local", "mode-streaming")
 """The cases that also run in the quick tier."""
+REPEATED = {
+    "strategy-fedprox-ssp-virtual",
+    "strategy-fedprox-ssp-realtime",
+    "strategy-admm-ssp-virtual",
+    "strategy-admm-asynchronous-realtime",
+    "strategy-fedasync-asynchronous-virtual",
+    "strategy-fedbuff-asynchronous-realtime",
+    "cohort-all",
+    "cohort-weighted",
+    "cohort-fixed",
+    "aggregator-mean",
+    "codec-identity",
+    "collective-dense",
+    "sparse-auto",
+    "mixer-dense",
+    "executor-loop",
+}
+"""The cases that only the full grid has: defaults, and pairs whose two parts run in other cases."""
 
 VIRTUAL_TIME = {"simulate": {"periods": [1, 2, 1, 3]}}
 
@@ -221,10 +239,13 @@ def feature_cases():
 
 def as_parameters(cases):
     """Return the cases as named pytest parameters, all but ``QUICK`` marked as slow."""
-    return [
-        pytest.param(case, id=case.name, marks=() if case.name in QUICK else pytest.mark.slow)
-        for case in cases
-    ]
+    parameters = []
+    for case in cases:
+        marks = [] if case.name in QUICK else [pytest.mark.slow]
+        if case.name in REPEATED:
+            marks.append(pytest.mark.full_grid)
+        parameters.append(pytest.param(case, id=case.name, marks=marks))
+    return parameters
 
 
 CASES = [*strategy_cases(), *exchange_cases(), *privacy_cases(), *training_cases(), *feature_cases()]

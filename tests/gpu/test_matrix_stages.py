@@ -39,7 +39,7 @@ ONLY_IN_FULL = (
     ),
     *("aggregator-mean", "aggregator-multi_krum", "attack-label_flip", "attack-nan", "executor-loop"),
     *("strategy-fedavg", "strategy-fedadagrad", "strategy-fedyogi", "strategy-admm-", "strategy-fedprox-"),
-    *("strategy-fedasync", "transform-clip", "prune-magnitude", "training-asgd", "gossip-clipped-idle"),
+    *("strategy-fedasync", "transform-clip", "training-asgd", "gossip-clipped-idle"),
 )
 STAGES = GPU | {"parallel": {"stages": 2, "cuts": ["1"], "balance": "layers", "microbatches": 1}}
 SHARDS = GPU | {"parallel": {"shards": 2, "devices": ["cuda:0", "cuda:1"], "microbatches": 1}}

@@ -74,7 +74,16 @@ def checked_peaks(case, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "split"), [*((name, STAGES) for name in FEATURES), ("sgd", SHARDS)])
+@pytest.mark.parametrize(
+    ("name", "split"),
+    [
+        *(
+            pytest.param(name, STAGES, marks=pytest.mark.full_grid if name in ("sgd", "scaffold") else ())
+            for name in FEATURES
+        ),
+        ("sgd", SHARDS),
+    ],
+)
 def test_each_of_two_gpus_peaks_at_most_at_six_tenths_of_one_as_planned(name, split, tmp_path):
     (whole,) = checked_peaks(case_of(FEATURES[name]), tmp_path / "whole")
     first, second = checked_peaks(case_of(FEATURES[name], split), tmp_path / "split")

@@ -40,7 +40,7 @@ def devices_of(module):
         *(("transformer", how) for how in SPLITS if how != "stages"),
         ("unet", "interleaved"),
         ("llama", "stages"),
-        ("llama", "shards"),
+        pytest.param("llama", "shards", marks=pytest.mark.full_grid),
     ],
 )
 def test_loss_gradients_and_outputs_match_the_whole_model(name, how):

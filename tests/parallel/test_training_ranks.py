@@ -28,6 +28,8 @@ OF_GROUPS = {
 def runs_here(law: object) -> bool:
     launch = launched()
     ranks = 1 if launch is None else launch.size
+    if ranks == 1 and law in stage_laws.LAWS:
+        return False
     return ranks == 3 if law in OF_EVERY_CODEC else ranks != 4 or law in OF_GROUPS
 
 

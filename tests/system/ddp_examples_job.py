@@ -51,9 +51,15 @@ def with_and_without_residuals(script, checkpoint):
 
 
 def released():
-    """Run the examples of earlier releases as they were. The framework examples take an output folder."""
+    """Run the examples of earlier releases as they were, unless today's is the same file.
+
+    The framework examples take an output folder.
+    """
     printed = {}
     for script in sorted(RELEASED.glob("*/examples/ddp/*.py")):
+        today = EXAMPLES / script.name
+        if today.exists() and today.read_text() == script.read_text():
+            continue
         name = f"{script.parents[2].name}/{script.stem}"
         printed[name] = run(script, *([name] if script.stem.startswith("with_") else []))
     return printed

@@ -13,6 +13,7 @@ TIME_LIMIT = 600.0
 pytestmark = pytest.mark.usefixtures("forked")
 
 
+@pytest.mark.full_grid
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_every_codec_trains(tmp_path: Path) -> None:

@@ -33,7 +33,9 @@ def cases():
         for place, (names, settings) in enumerate(bundles(mode)):
             quick = names == ["dp_sgd"] if mode.trains_in_background else place == 0 and not mode.virtual_time
             marks = () if quick else pytest.mark.slow
-            yield pytest.param(mode, settings, 1 + place % 2, id=f"{mode}-{'+'.join(names)}", marks=marks)
+            yield pytest.param(
+                mode, names, settings, 1 + place % 2, id=f"{mode}-{'+'.join(names)}", marks=marks
+            )
 
 
 def keep_state(tensors):
@@ -41,14 +43,15 @@ def keep_state(tensors):
     return lambda session: tensors.update(tensors_of(session.federation.snapshot()))
 
 
+@pytest.mark.wide("mode", "names", times=3)
 @pytest.mark.sampled
-@pytest.mark.parametrize(("mode", "settings", "ranks"), list(cases()))
-def test_run_resumes_exactly(mode, settings, ranks, tmp_path):
+@pytest.mark.parametrize(("mode", "names", "settings", "ranks"), list(cases()))
+def test_run_resumes_exactly(mode, names, settings, ranks, tmp_path):
     probe, settings = Probe(mode, ranks, tmp_path), REGRESSION | settings
     if mode in SSP_MODES:  # A round is one update, and the next after the checkpoint is a party's second.
         settings |= {"rounds": PARTIES + 1, "checkpoint.every": PARTIES}
     longer = settings | {"rounds": settings["rounds"] + 1}
-    private = any(settings.items() >= one.items() for one in PRIVATE.values())
+    private = not PRIVATE.keys().isdisjoint(names)
     with cheap_run_folders():
         whole = probe.run(settings, **task(mode))
         folder = whole.result.run_dir

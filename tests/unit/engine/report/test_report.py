@@ -161,7 +161,7 @@ def test_the_training_timeline_continues_across_a_resume(tmp_path: Path) -> None
     "records",
     [
         [record(1)],
-        [record(1, accuracy=False)],
+        pytest.param([record(1, accuracy=False)], marks=pytest.mark.full_grid),
         [record(number, accuracy=False) for number in range(1, 4)],
         [record(number, accuracy=number % 2 == 0) for number in range(1, 7)],
         [record(1, ranks=5), record(2, ranks=4)],
@@ -169,7 +169,7 @@ def test_the_training_timeline_continues_across_a_resume(tmp_path: Path) -> None
         [record(1) | {"party_accuracy": {"min": None, "mean": None, "max": None, "std": None}}],
         [{"round": 1, "elapsed": 0.0}],
         [record(number) for number in range(1, 400)],
-        [own_models(1)],
+        pytest.param([own_models(1)], marks=pytest.mark.full_grid),
         [own_models(number) for number in range(1, 3)],
         [own_models(1) | {"consensus_distance": 0.0}],
         [own_models(1) | {"model_accuracy": None, "model_loss": None}, record(2)],
