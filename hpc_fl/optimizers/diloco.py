@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -20,33 +20,28 @@ from hpc_fl.compression.specs import Spec
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.state import substate
 from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.errors import CheckpointError, ConfigError
+from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Exchange
 from hpc_fl.optimizers.across_islands import AcrossIslands, Description, digest
+from hpc_fl.optimizers.diloco_state import (
+    KEPT,
+    KEPT_COUNT,
+    PARAMETERS,
+    SHARD,
+    STEPS,
+    check_state,
+    shard_identity,
+)
 from hpc_fl.optimizers.island import island_of
 from hpc_fl.optimizers.island_exchange import close_exchange, fit_codec, open_exchange
 from hpc_fl.optimizers.island_streams import IslandStreams
-from hpc_fl.optimizers.island_training import TrainingWatch, Use, saved_parameters
+from hpc_fl.optimizers.island_training import TrainingWatch, Use
 from hpc_fl.optimizers.island_votes import Roll, call_roll, vote_on_parameters
 from hpc_fl.optimizers.local_shard import LocalShard, checksum
-from hpc_fl.optimizers.saved_state import (
-    absence_faults,
-    damage_message,
-    is_count,
-    reduction_faults,
-    tensor_faults,
-)
 from hpc_fl.strategies.diloco import DiLoCo as OuterStep
 from hpc_fl.strategies.streams import Fragment
 
 T = TypeVar("T")
-
-_STEPS: Final = "steps"
-_SHARD: Final = "shard"
-_KEPT: Final = "kept"
-_KEPT_COUNT: Final = "kept_count"
-_PARAMETERS: Final = "parameters"
-_VECTORS: Final = ("params", "momentum", "update")
 
 
 @dataclass(eq=False)
@@ -158,7 +153,7 @@ class DiLoCo:
     def _build_streams(self) -> None:
         """Create the streams of the shard's parameters, with their present values as the global model."""
         shard, leads = self._shard, self._island.leads
-        names = self._fragment_names(shard.parameters)
+        names = shard.padded_fragments(self.fragments, shard.parameters)
         bounds = pairwise(accumulate((shard.numel(part) if leads else 0 for part in names), initial=0))
         fragments = [
             Fragment(slice(start, stop), self._exchange(stop - start, part if leads else []))
@@ -174,12 +169,6 @@ class DiLoCo:
             across=self._across,
             names=dict(zip(fragments, names, strict=True)),
         )
-
-    def _fragment_names(self, names: Sequence[str]) -> list[list[str]]:
-        """Divide the named parameters among the fragments, of which some are empty if there are too few."""
-        filled = min(self.fragments, len(names))
-        parts = self._shard.fragments(filled, names) if filled else []
-        return [*parts, *([] for _ in range(self.fragments - filled))]
 
     def _make_streams(self, *arguments: Any, **options: Any) -> IslandStreams:
         return IslandStreams(*arguments, **options)
@@ -422,14 +411,14 @@ class DiLoCo:
         The state belongs to this rank, so every rank saves its own.
         """
         shared, kept = self._streams.state()
-        own = {f"{_KEPT}.{name}": tensor for name, tensor in kept.get(self._transport.rank, {}).items()}
-        return self._copies(shared | own | {_KEPT_COUNT: torch.tensor(len(own))})
+        own = {f"{KEPT}.{name}": tensor for name, tensor in kept.get(self._transport.rank, {}).items()}
+        return self._copies(shared | own | {KEPT_COUNT: torch.tensor(len(own))})
 
     def _copies(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return copies of the streams' ``state``, the global model and the position."""
-        identity = self._identity(self._shard.parameters)
-        numbers = {_STEPS: torch.tensor(self.steps), _SHARD: torch.tensor(identity)}
-        found = {**numbers, _PARAMETERS: self._watch.state(), "params": self._streams.agreed, **state}
+        identity = shard_identity(self._shard, self._island, self._shard.parameters)
+        numbers = {STEPS: torch.tensor(self.steps), SHARD: torch.tensor(identity)}
+        found = {**numbers, PARAMETERS: self._watch.state(), "params": self._streams.agreed, **state}
         return {name: tensor.detach().clone() for name, tensor in found.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -443,72 +432,12 @@ class DiLoCo:
                 division into fragments, if it has a missing, misshapen or non-finite entry, or if the states
                 are of different steps. Nothing is changed then.
         """
-        self._require_intact(tensor_faults(state))
-        if not self._across.island.leads:  # such a replica needs only the schedule
-            state = {
-                name: one[:0] if name in _VECTORS else one for name, one in state.items() if "." not in name
-            }
-        self._require_intact(self._schedule_faults(state))
-        steps = int(state[_STEPS])
-        names = saved_parameters(self._shard, state.get(_PARAMETERS))
-        fits = names is not None and self._fits(state, names)
-        misfit, last, negated_first = self._across.max(int(not fits), steps, -steps)
-        if misfit or names is None:
-            raise CheckpointError(
-                "DiLoCo: this is the state of another model, or of other fragments, or of another rank of "
-                "the island. Load on each rank the state that it saved, with the same model and options."
-            )
-        if last != -negated_first:
-            raise CheckpointError(
-                f"DiLoCo: the ranks have states of steps {-negated_first} to {last}. Load one checkpoint."
-            )
-        self._require_intact(self._residual_faults(state, names))
+        state, names = check_state(state, self._shard, self._across, self.fragments)
         if names != self._shard.parameters:
             self._select(names)
-        self._streams.restore(state, {self._transport.rank: substate(state, _KEPT)})
-        self._watch.restore(state.get(_PARAMETERS))
-        self.steps = steps
-
-    def _require_intact(self, faults: Iterator[str]) -> None:
-        """Raise CheckpointError on all ranks if any has found a fault. Every rank must call this."""
-        fault = next(faults, None)
-        if self._across.max(int(fault is not None))[0]:
-            raise CheckpointError(
-                damage_message("DiLoCo", fault or "another rank names the fault in its own")
-            )
-
-    @staticmethod
-    def _schedule_faults(state: Mapping[str, Tensor]) -> Iterator[str]:
-        yield from absence_faults(state, [_STEPS, "due", *_VECTORS])
-        for name in (_STEPS, _SHARD, _KEPT_COUNT):
-            if name in state and not is_count(state[name]):
-                yield f"{name} is {state[name].tolist()!r:.60}, expected a number from 0"
-        if state["due"].shape[1:] != (2,) or (state["due"] < 0).any():
-            yield f"due is {state['due'].tolist()!r:.60}, expected a step and a weight for each fragment"
-
-    def _residual_faults(self, state: Mapping[str, Tensor], names: Sequence[str]) -> Iterator[str]:
-        found = len(substate(state, _KEPT))
-        # Earlier releases saved no count, and an elastic run saves neither a count nor residuals.
-        if self._island.leads and found < (saved := int(state.get(_KEPT_COUNT, 0))):
-            yield f"{saved - found} of the {saved} residual entries, named {_KEPT}.*, are missing"
-        for number, part in enumerate(self._fragment_names(names)):
-            prefix = f"{_KEPT}.{number}.update"
-            yield from reduction_faults(substate(state, prefix), self._shard.numel(part), f"{prefix}.")
-
-    def _identity(self, names: Sequence[str]) -> int:
-        """Return a hash of the named parameters' shapes, and of the part of them that this rank holds."""
-        shard = self._shard
-        return digest(
-            (digest(shard.whole_shapes(names)), digest(shard.placements(names)), self._island.shard)
-        )
-
-    def _fits(self, state: Mapping[str, Tensor], names: Sequence[str]) -> bool:
-        identity, n = self._identity(names), self._shard.numel(names) if self._island.leads else 0
-        return (
-            int(state.get(_SHARD, identity)) == identity  # earlier releases saved none
-            and all(state[name].shape == (n,) for name in _VECTORS)
-            and len(state["due"]) == self.fragments
-        )
+        self._streams.restore(state, {self._transport.rank: substate(state, KEPT)})
+        self._watch.restore(state.get(PARAMETERS))
+        self.steps = int(state[STEPS])
 
     def close(self) -> None:
         """Wait for fragments in flight and free the communication resources. Every rank must call this."""

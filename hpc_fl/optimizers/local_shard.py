@@ -142,6 +142,12 @@ class LocalShard:
         segments = [Segment(*place, torch.float32) for place in places]
         return [[segment.name for segment in part] for part in split_into_fragments(segments, number)]
 
+    def padded_fragments(self, number: int, names: Sequence[str]) -> list[list[str]]:
+        """Return :meth:`fragments`, of which the last ones are empty if there are too few parameters."""
+        filled = min(number, len(names))
+        parts = self.fragments(filled, names) if filled else []
+        return [*parts, *([] for _ in range(number - filled))]
+
     def changed_buffers(self) -> dict[str, bool]:
         """Return whether each saved floating-point buffer, other than ``statistics``, has changed."""
         return {name: checksum(self._slots[name].tensor) != was for name, was in self._checksums.items()}

@@ -1,0 +1,109 @@
+"""The entries of DiLoCo's saved state, and the checks that all ranks make before any of them loads it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from torch import Tensor
+
+from hpc_fl.core.state import substate
+from hpc_fl.errors import CheckpointError
+from hpc_fl.optimizers.across_islands import AcrossIslands, digest
+from hpc_fl.optimizers.island import Island
+from hpc_fl.optimizers.island_training import saved_parameters
+from hpc_fl.optimizers.local_shard import LocalShard
+from hpc_fl.optimizers.saved_state import (
+    absence_faults,
+    damage_message,
+    is_count,
+    reduction_faults,
+    tensor_faults,
+)
+
+STEPS: Final = "steps"
+SHARD: Final = "shard"
+"""The :func:`shard_identity` of the rank that saved the state."""
+KEPT: Final = "kept"
+"""The prefix of the codecs' state, such as the error-feedback residuals."""
+KEPT_COUNT: Final = "kept_count"
+PARAMETERS: Final = "parameters"
+"""The table of :meth:`TrainingWatch.state`."""
+_VECTORS: Final = ("params", "momentum", "update")
+
+
+def shard_identity(shard: LocalShard, island: Island, names: Sequence[str]) -> int:
+    """Return a hash of the named parameters' shapes, and of the part of them that this rank holds."""
+    return digest((digest(shard.whole_shapes(names)), digest(shard.placements(names)), island.shard))
+
+
+def check_state(
+    state: Mapping[str, Tensor], shard: LocalShard, across: AcrossIslands, fragments: int
+) -> tuple[Mapping[str, Tensor], list[str]]:
+    """Check that the ranks' saved states are intact and fit the model. Every rank must call this.
+
+    Args:
+        state: This rank's saved state.
+        shard: This rank's part of the model.
+        across: The connection to the other islands.
+        fragments: The number of fragments.
+
+    Returns:
+        The entries that this rank loads, and the names of the parameters that were synchronised.
+
+    Raises:
+        CheckpointError: On all ranks, if any state is damaged or does not fit, or if their steps differ.
+    """
+    island = across.island
+    _require_intact(across, tensor_faults(state))
+    if not island.leads:  # such a replica needs only the schedule
+        state = {name: one[:0] if name in _VECTORS else one for name, one in state.items() if "." not in name}
+    _require_intact(across, _schedule_faults(state))
+    steps = int(state[STEPS])
+    names = saved_parameters(shard, state.get(PARAMETERS))
+    fits = names is not None and len(state["due"]) == fragments and _fits(state, shard, island, names)
+    misfit, last, negated_first = across.max(int(not fits), steps, -steps)
+    if misfit or names is None:
+        raise CheckpointError(
+            "DiLoCo: this is the state of another model, or of other fragments, or of another rank of "
+            "the island. Load on each rank the state that it saved, with the same model and options."
+        )
+    if last != -negated_first:
+        raise CheckpointError(
+            f"DiLoCo: the ranks have states of steps {-negated_first} to {last}. Load one checkpoint."
+        )
+    lengths = [shard.numel(part) for part in shard.padded_fragments(fragments, names)]
+    _require_intact(across, _residual_faults(state, island, lengths))
+    return state, names
+
+
+def _require_intact(across: AcrossIslands, faults: Iterator[str]) -> None:
+    """Raise CheckpointError on all ranks if any has found a fault. Every rank must call this."""
+    fault = next(faults, None)
+    if across.max(int(fault is not None))[0]:
+        raise CheckpointError(damage_message("DiLoCo", fault or "another rank names the fault in its own"))
+
+
+def _schedule_faults(state: Mapping[str, Tensor]) -> Iterator[str]:
+    yield from absence_faults(state, [STEPS, "due", *_VECTORS])
+    for name in (STEPS, SHARD, KEPT_COUNT):
+        if name in state and not is_count(state[name]):
+            yield f"{name} is {state[name].tolist()!r:.60}, expected a number from 0"
+    if state["due"].shape[1:] != (2,) or (state["due"] < 0).any():
+        yield f"due is {state['due'].tolist()!r:.60}, expected a step and a weight for each fragment"
+
+
+def _fits(state: Mapping[str, Tensor], shard: LocalShard, island: Island, names: Sequence[str]) -> bool:
+    identity, n = shard_identity(shard, island, names), shard.numel(names) if island.leads else 0
+    saved = int(state.get(SHARD, identity))  # earlier releases saved none
+    return saved == identity and all(state[name].shape == (n,) for name in _VECTORS)
+
+
+def _residual_faults(state: Mapping[str, Tensor], island: Island, lengths: Sequence[int]) -> Iterator[str]:
+    found = len(substate(state, KEPT))
+    # Earlier releases saved no count, and an elastic run saves neither a count nor residuals.
+    if island.leads and found < (saved := int(state.get(KEPT_COUNT, 0))):
+        yield f"{saved - found} of the {saved} residual entries, named {KEPT}.*, are missing"
+    for number, n in enumerate(lengths):
+        prefix = f"{KEPT}.{number}.update"
+        yield from reduction_faults(substate(state, prefix), n, f"{prefix}.")
