@@ -4,12 +4,20 @@ Like Open MPI, it takes GPU tensors in point-to-point calls and blocking collect
 streams, so the caller's stream is waited for first. No copy to the host is recorded.
 """
 
+import ctypes
 from functools import wraps
 
 import torch
 
 from hpc_fl.comm.threads import transport as threads
-from standin.nccl import _on_host
+
+
+def _on_host(tensor):
+    """Return a CPU tensor on the same memory. Nothing is copied, so no transfer is recorded."""
+    if not tensor.numel():
+        return torch.empty(tensor.shape, dtype=tensor.dtype)
+    memory = (ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr())
+    return torch.frombuffer(memory, dtype=tensor.dtype).as_strided(tensor.shape, tensor.stride())
 
 
 def _as_mpi_sees(buf):

@@ -1,16 +1,14 @@
-"""A strict stand-in for ProcessGroupNCCL, which moves the stand-in GPUs' memory over gloo on loopback.
+"""Strict stand-ins for torch's NCCL backend and process group, which move GPU memory over gloo on loopback.
 
-It assumes the worst that NCCL allows: a GPU runs the operations of all its communicators one at a time, and
-an operation ends only when all its ranks run it. The ranks first compare their descriptions of an operation.
-
-As with torch's WorkNCCL, an operation whose peer is gone keeps running until its communicator is aborted. It
-then counts as completed, and its `wait` raises nothing.
+As in torch, a call is queued on the communicator's own stream after the current stream, and returns at once.
+An operation ends only when all its ranks run it. The ranks first compare their descriptions of it.
 """
 
-import ctypes
 import json
+import math
 import os
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
@@ -18,38 +16,34 @@ from functools import cache
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import _create_work_from_future
 
+from standin import streams
 from standin.activity import report
+from standin.nccl_work import InFlight, Operation, Work
 
 DEADLOCK_SECONDS = 30.0
-"""An operation that has waited this long for its peers is reported as a deadlock."""
+"""An operation of a ProcessGroupNCCL that has waited this long for its peers is reported as a deadlock."""
+GROUP_TIMEOUT = timedelta(seconds=120)
+"""The timeout of a UserProcessGroup that was given none, and of connecting any."""
 DTYPES = {
-    *(torch.int8, torch.uint8, torch.int32, torch.int64),
+    *(torch.bool, torch.int8, torch.uint8, torch.int32, torch.int64),
     *(torch.float16, torch.bfloat16, torch.float32, torch.float64),
 }
-OPERATIONS = {getattr(dist.ReduceOp, name): name for name in ("SUM", "PRODUCT", "MIN", "MAX")}
-_DESCRIPTION_BYTES = 256
+REDUCTIONS = ("SUM", "AVG", "PRODUCT", "MIN", "MAX")
+_DESCRIPTION_BYTES = 1024
+_PREFIX = "NCCL stand-in"
 _thread = threading.local()
 
 
 def _require(condition, message):
     if not condition:
-        raise RuntimeError(f"NCCL stand-in: {message}")
+        raise dist.DistBackendError(f"{_PREFIX}: {message}")
 
 
-def _on_host(tensor):
-    """Return a CPU tensor on the same memory. Nothing is copied, so no transfer is recorded."""
-    if not (tensor.is_cuda and tensor.numel()):
-        return torch.empty(tensor.shape, dtype=tensor.dtype) if tensor.is_cuda else tensor
-    memory = (ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr())
-    return torch.frombuffer(memory, dtype=tensor.dtype).as_strided(tensor.shape, tensor.stride())
-
-
-def _connect(store, rank, size, seconds):
+def _connect(store, rank, size, timeout):
     options = dist.ProcessGroupGloo._Options()
     options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
-    options._timeout, options._threads = timedelta(seconds=seconds), 1
+    options._timeout, options._threads = timeout, 1
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
@@ -62,84 +56,232 @@ def _engine(_gpu):
     return ThreadPoolExecutor(1, "stand-in GPU")
 
 
-class Work:
-    def __init__(self, future):
-        self._future = future
-
-    def is_completed(self):
-        return self._future.done()
-
-    def wait(self):
-        _require(self.is_completed(), "wait() does not block the host; poll is_completed() first")
-        self._future.result()
-        return True
+def _bytes(count):
+    return torch.empty(count, dtype=torch.uint8, device="cpu")
 
 
-class StreamWork(Work):
-    """Work whose `wait` orders the current stream after it. Kernels run at once here, so it blocks."""
-
-    def wait(self):
-        self._future.result()
-        return True
+def _as_tensor(data):
+    return torch.frombuffer(data, dtype=torch.uint8) if data else _bytes(0)
 
 
-class ProcessGroupNCCL:
-    """The part of the backend's interface that hpc_fl uses. Its operations are recorded with kind "nccl"."""
+def _single(tensors):
+    (tensor,) = [tensors] if isinstance(tensors, torch.Tensor) else tensors
+    return tensor
+
+
+def _reduction(opts):
+    """Return the name of the reduction in options or a ReduceOp."""
+    operation = getattr(opts, "reduceOp", dist.ReduceOp.SUM if opts is None else opts)
+    names = [name for name in REDUCTIONS if operation == getattr(dist.ReduceOp, name)]
+    _require(names, "this reduction is not supported")
+    return names[0]
+
+
+def _reduce(wire, data, dtype, name):
+    if data.numel():
+        options, values = dist.AllreduceOptions(), data.view(dtype)
+        options.reduceOp = getattr(dist.ReduceOp, "SUM" if name == "AVG" else name)
+        wire.allreduce([values], options).wait()
+        if name == "AVG":
+            values.copy_(values / wire.size())
+    return data
+
+
+def _gather(wire, data):
+    gathered = _bytes(wire.size() * len(data))
+    if len(data):
+        wire._allgather_base(gathered, data).wait()
+    return gathered
+
+
+def _split_bytes(tensor, splits, size):
+    """Return the bytes for each rank. As in torch, splits count along the first dimension."""
+    if not splits:
+        _require(len(tensor) % size == 0, "the tensor's first dimension does not divide equally")
+        splits = [len(tensor) // size] * size
+    _require(len(splits) == size and min(splits) >= 0, "there must be one split for each rank")
+    _require(sum(splits) == len(tensor), "the splits do not add up to the tensor's first dimension")
+    return [int(rows) * math.prod(tensor.shape[1:]) * tensor.element_size() for rows in splits]
+
+
+def _compare(descriptions, expected):
+    """Check the ranks' descriptions: [name, dtype, elements, bytes for each rank, bytes from each rank]."""
+    calls = [json.loads(bytes(one.numpy())) for one in descriptions]
+    _require([call[0] for call in calls] == expected, f"the order of calls differs: {calls}")
+    _require(all(call[1:3] == calls[0][1:3] for call in calls), f"sizes or dtypes differ: {calls}")
+    if expected[0] == "alltoall":
+        arriving = [list(column) for column in zip(*(call[3] for call in calls), strict=True)]
+        _require(arriving == [call[4] for call in calls], f"sizes or dtypes differ: {calls}")
+
+
+class _Communicator:
+    """The operations of one rank of a communicator. They are recorded with kind "nccl".
+
+    A subclass provides `_prepare(device)`, which sets `_wire` and returns the executor of the operations, and
+    `_failed(name, error)`, which handles a peer that is gone or late.
+    """
 
     class Options:
         __slots__ = ("_timeout", "global_ranks_in_group", "group_name", "is_high_priority_stream")
 
-    def __init__(self, store, rank, size, options):
-        _require(isinstance(options, self.Options), "the options must be ProcessGroupNCCL.Options")
+    def _set_up(self, store, rank, size):
         self._store, self._rank, self._size = store, rank, size
-        self._device = self._wire = None
-        self._open, self._ended = True, threading.Event()
-        self.ends_process_on_error = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3") in ("1", "3")
+        self._stream = self._wire = None
+        self._open, self._in_flight = True, InFlight()
 
-    def allreduce(self, tensors, opts):
-        names = [name for operation, name in OPERATIONS.items() if opts.reduceOp == operation]
-        _require(names, "this reduction is not supported")
-        options = dist.AllreduceOptions()
-        options.reduceOp = opts.reduceOp
-
-        def run(wire, mine, host):
-            self._compare_with_all(wire, mine, f"allreduce {names[0]}")
-            wire.allreduce([host], options).wait()
-
-        return self._enqueue(f"allreduce {names[0]}", tensors, run)
-
-    def alltoall_base(self, output_tensor, input_tensor, output_split_sizes, input_split_sizes):
-        _require(not (output_split_sizes or input_split_sizes), "only equal splits are implemented")
-        equal = output_tensor.shape == input_tensor.shape and len(input_tensor) % self._size == 0
-        _require(equal, "the splits are not equal")
-        return self._into(
-            output_tensor, "alltoall", input_tensor, lambda wire, *both: wire.alltoall_base(*both, [], [])
+    def allreduce(self, tensors, opts=None):
+        tensor, name = _single(tensors), _reduction(opts)
+        dtype = tensor.dtype
+        return self._collective(
+            f"allreduce {name}", [tensor], [tensor], opts, lambda wire, data: _reduce(wire, data, dtype, name)
         )
 
-    def _allgather_base(self, output, input):
+    def broadcast(self, tensors, opts=None):
+        tensor, options = _single(tensors), dist.BroadcastOptions()
+        options.rootRank = root = getattr(opts, "rootRank", opts or 0)
+        _require(0 <= root < self._size, f"invalid root {root}")
+        nbytes = tensor.nbytes
+
+        def run(wire, data):
+            data = data if len(data) else _bytes(nbytes)
+            wire.broadcast([data], options).wait()
+            return data
+
+        inputs, outputs = ([tensor], []) if root == self._rank else ([], [tensor])
+        return self._collective(f"broadcast from {root}", inputs, outputs, opts, run, results=[tensor])
+
+    def allgather(self, output_tensors, input_tensors, opts=None):
+        tensor = _single(input_tensors)
+        outputs = output_tensors if tensor is input_tensors else _single(output_tensors)
+        equal = [output.numel() for output in outputs] == [tensor.numel()] * self._size
+        _require(equal, "the output must hold one input of each rank")
+        return self._collective("allgather", [tensor], outputs, opts, _gather)
+
+    def _allgather_base(self, output, input, opts=None):
         _require(output.numel() == self._size * input.numel(), "the output must hold one input of each rank")
-        return self._into(output, "allgather", input, lambda wire, *both: wire._allgather_base(*both))
+        offset = input.data_ptr() - output.data_ptr()
+        apart = not -input.nbytes < offset < output.nbytes
+        _require(apart or offset == self._rank * input.nbytes, "in place, the input must be the rank's part")
+        return self._collective("allgather", [input], [output], opts, _gather)
 
-    def _into(self, output, name, tensor, call):
-        _require((output.device, output.dtype) == (tensor.device, tensor.dtype), "the output differs in kind")
-        _require(output.is_contiguous(), "tensors must be contiguous")
+    def _reduce_scatter_base(self, output, input, opts=None):
+        _require(input.numel() == self._size * output.numel(), "the input must hold one output of each rank")
+        name, dtype = _reduction(opts), input.dtype
+        part = slice(self._rank * output.nbytes, (self._rank + 1) * output.nbytes)
 
-        def run(wire, mine, host):
-            self._compare_with_all(wire, mine, name)
-            call(wire, _on_host(output), host).wait()
+        def run(wire, data):
+            return _reduce(wire, data, dtype, name)[part]
 
-        return self._enqueue(name, [tensor], run, StreamWork)
+        return self._collective(f"reduce_scatter {name}", [input], [output], opts, run)
 
-    def _compare_with_all(self, wire, mine, name):
-        everyone = [torch.empty_like(mine) for _ in range(self._size)]
-        wire.allgather([everyone], [mine]).wait()
-        self._compare(everyone, [name] * self._size)
+    def alltoall_base(self, output, input, output_split_sizes, input_split_sizes, opts=None):
+        sent = _split_bytes(input, input_split_sizes, self._size)
+        received = _split_bytes(output, output_split_sizes, self._size)
+        apart = not -input.nbytes < input.data_ptr() - output.data_ptr() < output.nbytes
+        _require(apart or not (input.numel() and output.numel()), "an all-to-all cannot work in place")
+
+        def run(wire, data):
+            wire.alltoall_base(result := _bytes(sum(received)), data, received, sent).wait()
+            return result
+
+        return self._collective("alltoall", [input], [output], opts, run, sizes=[None, sent, received])
+
+    def barrier(self, opts=None):
+        device = self._stream.device if self._stream else torch.device("cuda", torch.cuda.current_device())
+        flag = torch.empty(0, device=device)
+        return self._collective("barrier", [flag], [], opts, lambda _, data: data)
 
     def send(self, tensors, dstRank, tag):  # noqa: N803 - torch's name
-        return self._point_to_point("send", "recv", tensors, dstRank, tag)
+        return self._point_to_point("send", "recv", _single(tensors), dstRank, tag)
 
     def recv(self, tensors, srcRank, tag):  # noqa: N803 - torch's name
-        return self._point_to_point("recv", "send", tensors, srcRank, tag)
+        return self._point_to_point("recv", "send", _single(tensors), srcRank, tag)
+
+    def _collective(self, name, inputs, outputs, opts, run, **details):
+        def exchange(wire, mine, data):
+            self._compare_with_all(wire, mine, name)
+            return run(wire, data)
+
+        return self._enqueue(name, inputs, outputs, exchange, getattr(opts, "asyncOp", True), **details)
+
+    def _compare_with_all(self, wire, mine, name):
+        _compare(_gather(wire, mine).view(self._size, -1), [name] * self._size)
+
+    def _point_to_point(self, name, counterpart, tensor, peer, tag):
+        _require(tag == 0, f"NCCL ignores tags, got {tag}")
+        _require(0 <= peer < self._size and peer != self._rank, f"invalid peer {peer}")
+        nbytes = tensor.nbytes
+
+        def exchange(wire, mine, data):
+            theirs = torch.empty_like(mine)
+            for work in (wire.recv([theirs], peer, 0), wire.send([mine], peer, 0)):
+                work.wait()
+            _compare([mine, theirs], [name, counterpart])
+            data = data if name == "send" else _bytes(nbytes)
+            getattr(wire, name)([data], peer, 0).wait()
+            return data
+
+        inputs, outputs = ([tensor], []) if name == "send" else ([], [tensor])
+        return self._enqueue(name, inputs, outputs, exchange, asynchronous=True)
+
+    def _enqueue(self, name, inputs, outputs, exchange, asynchronous, sizes=None, results=None):
+        first = self._checked([*inputs, *outputs])
+        engine = self._prepare(first.device)
+        self._stream = self._stream or torch.cuda.Stream(first.device)
+        report("nccl", name, first.device.index, first.nbytes)
+        text = json.dumps([name, str(first.dtype), *(sizes or [first.numel()])]).ljust(_DESCRIPTION_BYTES)
+        wire = self._wire
+
+        def execute(data):
+            try:
+                return exchange(wire, _as_tensor(bytearray(text.encode())), _as_tensor(data)).numpy()
+            except RuntimeError as error:
+                if str(error).startswith(_PREFIX):
+                    raise
+                return self._failed(name, error)
+
+        # A synchronous call runs on the current stream, and returns no work.
+        current = torch.cuda.current_stream(first.device)
+        stream, operation = self._stream if asynchronous else current, Operation(inputs, outputs)
+        stream.wait_stream(current)
+        work = Work(self._in_flight, operation, stream, results or outputs, blocks_host=name == "barrier")
+        self._in_flight.submit(engine, operation, execute)
+        if asynchronous:
+            return work
+        work.wait()
+        return None
+
+    def _checked(self, tensors):
+        """Return the first of a call's tensors, after checking all of them."""
+        first = tensors[0]
+        _require(self._open, "the communicator was shut down")
+        for tensor in tensors:
+            plain = type(tensor) in (torch.Tensor, torch.nn.Parameter)
+            _require(plain and tensor.is_cuda, "tensors must be on a GPU")
+            _require(tensor.is_contiguous(), "tensors must be contiguous")
+            _require(tensor.dtype in DTYPES, f"{tensor.dtype} is not supported")
+            _require(
+                (tensor.device, tensor.dtype) == (first.device, first.dtype), "the output differs in kind"
+            )
+        _require(
+            not self._stream or self._stream.device == first.device, "a communicator has one GPU per rank"
+        )
+        return first
+
+
+class ProcessGroupNCCL(_Communicator):
+    """The backend, as hpc_fl's own transport constructs it.
+
+    It assumes the worst that NCCL allows: a GPU runs the operations of all these communicators one at a time.
+    As with torch's WorkNCCL, an operation whose peer is gone keeps running until its communicator is aborted.
+    It then counts as completed, and its `wait` raises nothing.
+    """
+
+    def __init__(self, store, rank, size, options):
+        _require(isinstance(options, self.Options), "the options must be ProcessGroupNCCL.Options")
+        self._set_up(store, rank, size)
+        self._ended = threading.Event()
+        self.ends_process_on_error = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3") in ("1", "3")
 
     def shutdown(self):
         self._open, self._wire = False, None
@@ -159,65 +301,67 @@ class ProcessGroupNCCL:
         if wire is not None:
             sever(wire)
 
-    def _point_to_point(self, name, counterpart, tensors, peer, tag):
-        _require(tag == 0, f"NCCL ignores tags, got {tag}")
-        _require(0 <= peer < self._size and peer != self._rank, f"invalid peer {peer}")
-
-        def run(wire, mine, host):
-            theirs = torch.empty_like(mine)
-            for work in (wire.recv([theirs], peer, 0), wire.send([mine], peer, 0)):
-                work.wait()
-            self._compare([mine, theirs], [name, counterpart])
-            getattr(wire, name)([host], peer, 0).wait()
-
-        return self._enqueue(name, tensors, run)
-
-    def _enqueue(self, name, tensors, run, work=Work):
-        (tensor,) = tensors
-        _require(self._open, "the communicator was shut down")
-        _require(type(tensor) is torch.Tensor and tensor.is_cuda, "tensors must be on a GPU")
-        _require(tensor.is_contiguous(), "tensors must be contiguous")
-        _require(tensor.dtype in DTYPES, f"{tensor.dtype} is not supported")
-        _require(tensor.device.index == torch.cuda.current_device(), "the tensor's GPU must be current")
-        _require(self._device in (None, tensor.device), "a communicator has one GPU per rank")
-        gpu = physical_gpu(tensor.device)
+    def _prepare(self, device):
+        _require(device.index == torch.cuda.current_device(), "the tensor's GPU must be current")
+        gpu = physical_gpu(device)
         if self._wire is None:  # As in torch, the first call blocks until all ranks have made theirs.
-            self._device = tensor.device
-            self._wire = _connect(self._store, self._rank, self._size, DEADLOCK_SECONDS)
-            sharing = self._store.add(f"users of {gpu}", 1)
-            _require(sharing == 1, "two ranks use the same GPU")
-        report("nccl", name, tensor.device.index, tensor.nbytes)
-        ready = torch.cuda.current_stream(tensor.device).record_event()
-        text = json.dumps([name, tensor.numel(), str(tensor.dtype)]).ljust(_DESCRIPTION_BYTES)
-        mine, wire = torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8), self._wire
+            self._wire = _connect(self._store, self._rank, self._size, timedelta(seconds=DEADLOCK_SECONDS))
+            _require(self._store.add(f"users of {gpu}", 1) == 1, "two ranks use the same GPU")
+        return _engine(gpu)
 
-        def execute():
-            ready.query()  # Completes the copies that were ordered before the call.
-            try:
-                run(wire, mine, _on_host(tensor))
-            except RuntimeError as error:
-                if str(error).startswith("NCCL stand-in"):
-                    raise
-                patience = 0 if "Timed out" in str(error) else DEADLOCK_SECONDS
-                _require(self._ended.wait(patience), f"deadlock in {name}")
-
-        return work(_engine(gpu).submit(execute))
-
-    @staticmethod
-    def _compare(descriptions, expected):
-        calls = [json.loads(bytes(one.numpy())) for one in descriptions]
-        _require([call[0] for call in calls] == expected, f"the order of calls differs: {calls}")
-        _require(all(call[1:] == calls[0][1:] for call in calls), f"sizes or dtypes differ: {calls}")
+    def _failed(self, name, error):
+        patience = 0 if "Timed out" in str(error) else DEADLOCK_SECONDS
+        _require(self._ended.wait(patience), f"deadlock in {name}")
 
 
-class UserProcessGroup(dist.ProcessGroup):
-    """The group of `init_process_group("nccl")`, with the collectives that DDP needs. Its calls block."""
+class UserProcessGroup(_Communicator, dist.ProcessGroup):
+    """The group of `init_process_group("nccl")` and `new_group`. The constructor waits for all ranks.
 
-    Options = ProcessGroupNCCL.Options
+    Its ranks may share a GPU. If a peer is gone, or later than the timeout, `wait` raises DistBackendError.
+    The last argument is the timeout, or options that hold it.
+    """
 
-    def __init__(self, store, rank, size, _options=None):
-        super().__init__(rank, size)
-        self._store, self._wire = store, _connect(dist.PrefixStore("user", store), rank, size, 120.0)
+    supports_splitting = False  # This makes `new_group` construct a group, without help from other ranks.
+    _device_types = (torch.device("cuda"),)
+
+    def __init__(self, store, rank, size, options=GROUP_TIMEOUT):
+        dist.ProcessGroup.__init__(self, rank, size)
+        self._set_up(store, rank, size)
+        self.options, self._splits = self.Options(), Counter()
+        self._wire = _connect(dist.PrefixStore("user", store), rank, size, GROUP_TIMEOUT)
+        self.set_timeout(options if isinstance(options, timedelta) else options._timeout)
+        self._engine = ThreadPoolExecutor(1, "stand-in NCCL")
+        streams.wait_for_at_synchronize(self._in_flight)
+
+    all_gather_single = _Communicator._allgather_base
+    reduce_scatter_single = _Communicator._reduce_scatter_base
+    all_to_all_single = _Communicator.alltoall_base
+
+    def split_group(
+        self, ranks, timeout=None, opts=None, group_name=None, group_desc=None, device_types=None
+    ):
+        """Return the group of `ranks`, or None if this rank is not among them."""
+        ranks = tuple(ranks)
+        valid = ranks and len(set(ranks)) == len(ranks) and set(ranks) <= set(range(self._size))
+        _require(valid, f"invalid ranks {ranks}")
+        if self._rank not in ranks:
+            return None
+        self._splits[ranks] += 1
+        store = dist.PrefixStore(f"split {group_name} {ranks} {self._splits[ranks]}", self._store)
+        return UserProcessGroup(store, ranks.index(self._rank), len(ranks), timeout or self.options._timeout)
+
+    def set_timeout(self, timeout):
+        self.options._timeout = timeout
+        self._wire.set_timeout(timeout)
+
+    def shutdown(self):
+        self._open, self._wire = False, None
+        self._engine.shutdown(wait=False)
+
+    def abort(self):
+        if self._wire is not None:
+            sever(self._wire)
+        self.shutdown()
 
     def getBackendName(self):  # noqa: N802 - torch's name
         return "nccl"
@@ -225,32 +369,20 @@ class UserProcessGroup(dist.ProcessGroup):
     def get_group_store(self):
         return self._store
 
+    def _get_backend(self, device):
+        if device.type != "cuda":
+            raise RuntimeError(f"No backend type associated with device type {device.type}")
+        return self
+
     def _set_sequence_number_for_group(self):
         pass
 
-    def allreduce(self, tensors, opts=None):
-        return _finished(self._wire.allreduce(_aliases(tensors), opts or dist.AllreduceOptions()), tensors)
+    def _prepare(self, _device):
+        return self._engine
 
-    def broadcast(self, tensors, opts):
-        return _finished(self._wire.broadcast(_aliases(tensors), opts), tensors)
-
-    def allgather(self, outputs, inputs, opts=None):
-        return _finished(self._wire.allgather(list(map(_aliases, outputs)), _aliases(inputs)), outputs[0])
-
-    def barrier(self, opts=None):
-        return _finished(self._wire.barrier(), [])
-
-
-def _aliases(tensors):
-    _require(all(tensor.is_cuda for tensor in tensors), "tensors must be on a GPU")
-    return [_on_host(tensor) for tensor in tensors]
-
-
-def _finished(work, result):
-    work.wait()
-    future = torch.futures.Future()
-    future.set_result(result)
-    return _create_work_from_future(future)
+    def _failed(self, name, error):
+        late = f"timed out after {self.options._timeout.total_seconds()} s"
+        _require(False, f"{name} {late if 'Timed out' in str(error) else 'failed: a remote process exited'}")
 
 
 def patch_distributed():

@@ -1,6 +1,7 @@
 """Replacements of torch.cuda.Stream and torch.cuda.Event, on the queues of csrc/streams.h."""
 
 import itertools
+import threading
 import weakref
 
 import torch
@@ -10,6 +11,7 @@ from standin.runtime import MAX_DEVICES, device_index, library
 
 _ids = itertools.count(MAX_DEVICES)
 _device_of_stream = {}
+_communicators = weakref.WeakKeyDictionary()
 
 
 def _complete(queue):
@@ -107,9 +109,17 @@ def set_stream(stream):
         library().set_stream(stream.device_index, stream.cuda_stream)
 
 
+def wait_for_at_synchronize(in_flight):
+    """Make this thread's `synchronize` wait for a group's operations. Other threads may be other ranks."""
+    _communicators[in_flight] = threading.get_ident()
+
+
 def synchronize(device=None):
     index = device_index(device)
     report("sync", "device", index, blocking=True)
+    for reference in _communicators.keyrefs():
+        if (in_flight := reference()) and _communicators[in_flight] == threading.get_ident():
+            in_flight.drain()
     _complete(index)
     for stream, owner in _device_of_stream.copy().items():
         if owner == index:

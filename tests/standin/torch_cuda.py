@@ -6,7 +6,7 @@ from uuid import NAMESPACE_OID, UUID, uuid5
 
 import torch
 
-from standin import streams
+from standin import batch_norm, streams
 from standin.runtime import DEVICE_COUNT, VISIBLE, device_index, library, usage
 
 VIEWS = {
@@ -61,6 +61,8 @@ def patch_torch():
 
 def _register_operators():
     _python_kernels.impl("native_dropout", _dropout, "CUDA")
+    for name, kernel in batch_norm.KERNELS.items():
+        _python_kernels.impl(name, kernel, "CUDA")
     for key in ("CUDA", "AutogradCUDA"):  # torch's recurrent layers use these cells on CUDA only.
         _python_kernels.impl("_thnn_fused_lstm_cell", _lstm_cell, key)
         _python_kernels.impl("_thnn_fused_gru_cell", _gru_cell, key)

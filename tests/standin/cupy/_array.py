@@ -22,8 +22,8 @@ _capsule_pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c
 _charged = set()
 
 
-class _TorchMemory:
-    """Expose a tensor's memory to NumPy and keep the tensor alive."""
+class DLPackMemory:
+    """Expose a tensor's memory to NumPy and keep the tensor alive. The class has CuPy's name."""
 
     def __init__(self, tensor):
         self.tensor = tensor.detach()
@@ -74,7 +74,7 @@ def operand(x):
                 f"The array is on device {x._device}, but the current device is {device_index()}"
             )
         unbound = cuda.get_current_stream().ptr != library().get_stream(x._device)
-        if unbound and isinstance(_owner(x._values), _TorchMemory):
+        if unbound and isinstance(_owner(x._values), DLPackMemory):
             raise RuntimeError("CuPy uses a torch tensor on another stream than torch's current stream")
         return x._values
     if isinstance(x, list | tuple):
@@ -133,7 +133,8 @@ class ndarray(np.lib.mixins.NDArrayOperatorsMixin):  # noqa: N801 - CuPy's name
             report("operation", "memset", self._device)
             ctypes.memset(operand(self).ctypes.data, value, nbytes)
 
-        return SimpleNamespace(ptr=self._values.ctypes.data, memset_async=memset_async)
+        memory = _owner(self._values)
+        return SimpleNamespace(ptr=self._values.ctypes.data, mem=memory, memset_async=memset_async)
 
     def __getattr__(self, name):
         if name.startswith("_") or name == "ctypes":
@@ -214,7 +215,7 @@ def from_dlpack(tensor):
         return ndarray(np.empty(tensor.shape, _numpy_dtype(tensor)))
     if not tensor.data_ptr():
         raise BufferError(f"Can't export a {type(tensor).__name__} that has no storage")
-    return ndarray(np.asarray(_TorchMemory(tensor)))
+    return ndarray(np.asarray(DLPackMemory(tensor)))
 
 
 def array(x, dtype=None, copy=True):
