@@ -1,5 +1,6 @@
 """Device and stream selection of the CUDA backend, its deferred errors, and its transfers."""
 
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -10,6 +11,7 @@ import torch
 from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit, TopK
+from hpc_fl.compression.arrays import as_array
 from hpc_fl.compression.backends import backend_of, download, on_device, upload
 from hpc_fl.compression.backends.cupy_launcher import CupyLauncher
 from hpc_fl.core.multidevice import DeviceLayout
@@ -64,10 +66,36 @@ def test_kernels_and_cupy_operations_use_the_current_torch_stream(launched_on):
 def test_callers_own_cupy_stream_waits_for_the_enclosed_work():
     x, host = torch.ones(4, device="cuda"), torch.zeros(4, pin_memory=True)
     with cupy.cuda.Stream(non_blocking=True) as stream:
-        with on_device(x):
+        with on_device(cupy.ones(4)):
             host.copy_(x, non_blocking=True)
         stream.synchronize()
     assert host.tolist() == [1] * 4
+
+
+@pytest.mark.standin
+@pytest.mark.parametrize("kind", ["tensor", "view", "device", "cupy"])
+def test_only_a_callers_cupy_array_ties_a_side_stream_to_the_default_stream(kind):
+    x, before, inside = torch.ones(1, device="cuda"), *torch.zeros(2, 1, pin_memory=True)
+    given = {"tensor": x, "view": as_array(x), "device": x.device, "cupy": cupy.ones(1)}[kind]
+    before.copy_(x, non_blocking=True)  # A download reads as NaN until something has waited for it.
+    with torch.cuda.stream(side := torch.cuda.Stream()), on_device(given):
+        side.synchronize()
+        side_waited = before.item() == 1
+        inside.copy_(x, non_blocking=True)
+    torch.cuda.default_stream().synchronize()
+    assert side_waited == (inside.item() == 1) == (kind == "cupy")
+    side.synchronize()
+
+
+def test_a_nested_on_device_makes_three_calls():
+    x, files = torch.ones(1, device="cuda"), []
+    with torch.cuda.stream(torch.cuda.Stream()), on_device(x):
+        previous = sys.getprofile()
+        sys.setprofile(lambda frame, event, _: event == "call" and files.append(frame.f_globals["__name__"]))
+        with on_device(x):
+            pass
+        sys.setprofile(previous)
+    assert sum(name.startswith("hpc_fl") for name in files) == 3
 
 
 @pytest.mark.gpus(2)

@@ -4,8 +4,9 @@ torch and CuPy each have their own current stream per thread and device. All GPU
 torch's, so kernels, CuPy operations and torch operations run in program order without host synchronisation.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+import sys
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Final
@@ -19,7 +20,9 @@ from hpc_fl.compression.backends.signature import Array
 
 _ALIGNMENT: Final = 16
 """The kernels use vector loads on arrays that start at a multiple of this many bytes."""
-_ON_HOST: Final = nullcontext()
+_UNCHANGED: Final = nullcontext()
+_streams: Final[dict[tuple[int, int], Any]] = {}
+"""CuPy's handles of torch's streams, by GPU and pointer. torch takes its streams from a small pool."""
 
 
 def gpu_index(x: Any) -> int | None:
@@ -35,14 +38,27 @@ def gpu_index(x: Any) -> int | None:
 def on_device(x: Any) -> AbstractContextManager[None]:
     """Return a context in which CuPy runs on the GPU of ``x``, on torch's current stream of that GPU.
 
-    If CuPy was on another stream, events order the enclosed work after that stream's earlier work and before
-    its later work. The host does not wait.
+    Enter the context at once. The host does not wait, and for a tensor or a device no stream waits either.
+    The owner of a CuPy array may work on CuPy's stream, so events order the enclosed work after that stream's
+    earlier work and before its later work. A view of a tensor counts as a tensor on CuPy's default stream.
 
     Args:
         x: A tensor, an array or a ``torch.device``. For host memory, or without CuPy, nothing is done.
     """
     index = gpu_index(x)
-    return _ON_HOST if index is None or why_no_cupy() else _on_gpu(index)
+    if index is None or why_no_cupy():
+        return _UNCHANGED
+    cupy = sys.modules["cupy"]
+    outer, pointer = cupy.cuda.get_current_stream(index), torch.cuda.current_stream(index).cuda_stream
+    if outer.ptr == pointer:
+        return _UNCHANGED if torch.cuda.current_device() == index else torch.cuda.device(index)
+    if (index, pointer) not in _streams:
+        with torch.cuda.device(index):
+            _streams[index, pointer] = cupy.cuda.Stream.from_external(_StreamHandle(pointer))
+    is_callers = isinstance(x, cupy.ndarray) and outer is not _streams.get((index, outer.ptr))
+    if is_callers and not outer.ptr:  # CuPy does not export the class of the memory that it borrows.
+        is_callers = type(x.data.mem).__name__ != "DLPackMemory"
+    return _OnStream(index, _streams[index, pointer], outer if is_callers else None)
 
 
 @dataclass(frozen=True)
@@ -55,21 +71,25 @@ class _StreamHandle:
         return 0, self.pointer
 
 
-@contextmanager
-def _on_gpu(index: int) -> Iterator[None]:
-    cuda = import_cupy().cuda
-    with torch.cuda.device(index):
-        outer, pointer = cuda.get_current_stream(), torch.cuda.current_stream().cuda_stream
-        if outer.ptr == pointer:
-            yield
-            return
-        stream = cuda.Stream.from_external(_StreamHandle(pointer))
-        stream.wait_event(outer.record())
+class _OnStream(AbstractContextManager[None]):
+    """Makes a GPU and a CuPy stream current, and orders the enclosed work within ``callers`` if given."""
+
+    def __init__(self, index: int, stream: Any, callers: Any) -> None:
+        self._device, self._stream, self._callers = torch.cuda.device(index), stream, callers
+
+    def __enter__(self) -> None:
+        self._device.__enter__()
+        if self._callers is not None:
+            self._stream.wait_event(self._callers.record())
+        self._stream.__enter__()
+
+    def __exit__(self, *error: object) -> None:
         try:
-            with stream:
-                yield
+            self._stream.__exit__(*error)
+            if self._callers is not None:
+                self._callers.wait_event(self._stream.record())
         finally:
-            outer.wait_event(stream.record())
+            self._device.__exit__(None, None, None)
 
 
 def upload(arrays: Sequence[NDArray[Any]], like: Any) -> list[Array]:
@@ -95,7 +115,7 @@ def upload(arrays: Sequence[NDArray[Any]], like: Any) -> list[Array]:
             for start, array in zip(starts, arrays, strict=True)
         ]
 
-    with _on_gpu(index):
+    with on_device(like):
         # torch's host allocator does not reuse this block before the copy has finished.
         pinned = torch.empty(max(total, 1), dtype=torch.uint8, pin_memory=True)
         for view, array in zip(views(pinned.numpy()), arrays, strict=True):

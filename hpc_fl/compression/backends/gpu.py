@@ -83,10 +83,13 @@ class GpuBackend(Backend):
             return failed
 
     def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
-        indices = sorted({index for index in map(gpu_index, (*given, *named.values())) if index is not None})
-        if len(indices) > 1:
-            raise CodecError(f"{name}: the arguments are on GPUs {indices}. Move them to one GPU.")
-        with on_device(torch.device("cuda", indices[0]) if indices else self._device):
+        firsts: dict[int, Any] = {}
+        for argument in (*given, *named.values()):
+            if (index := gpu_index(argument)) is not None:
+                firsts.setdefault(index, argument)
+        if len(firsts) > 1:
+            raise CodecError(f"{name}: the arguments are on GPUs {sorted(firsts)}. Move them to one GPU.")
+        with on_device(next(iter(firsts.values()), self._device)):
             arguments = SIGNATURES[name].check(_device_array, given, named)
             stream = torch.cuda.current_stream()
             _unchecked.streams[self._kernels, stream.device, stream.cuda_stream] = stream
