@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.comm.control import allgather_bytes
+from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import TransportError, TransportTimeout, few
 
@@ -126,6 +127,8 @@ def describe_mismatch(everyone: Mapping[int, Mapping[str, str]]) -> str:
 
 def name_absent_ranks(transport: Transport, error: TransportTimeout) -> TransportTimeout:
     """Return the timeout of a collective's first message, extended by the ranks that have not joined it."""
+    if isinstance(transport, GroupTransport):  # Its messages need all ranks.
+        return TransportTimeout(f"{error}; torch's flight recorder can name the absent ranks")
     return TransportTimeout(f"{error}; {_roll_call(transport)}")
 
 

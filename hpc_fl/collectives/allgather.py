@@ -7,7 +7,8 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.collectives.messages import other_ranks, wait_for
+from hpc_fl.collectives.messages import fence, other_ranks, wait_for
+from hpc_fl.comm.phases import Phases
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.core.telemetry.ledger import Ledger
 
@@ -74,6 +75,13 @@ class Allgather:
         self._ledger.add("allgather", allgather_bytes_sent(payload_bytes, transport.size))
         self._ledger.add("headers", allgather_bytes_sent(headers, transport.size))
         return Gathering(messages, [*receives, *sends])
+
+    def phases(self, message: bytes | bytearray, payload_bytes: int) -> Phases[Sequence[NDArray[np.uint8]]]:
+        """Run the allgather in phases, and return all ranks' messages. A process group needs this form."""
+        gathering = self.start(message, payload_bytes)
+        yield from fence(self._transport, self._ledger)
+        gathering.wait()
+        return gathering.messages
 
 
 def _pieces(buffer: NDArray[Any]) -> list[NDArray[Any]]:

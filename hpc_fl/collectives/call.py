@@ -59,11 +59,18 @@ class Checks:
         while self.requests:
             self.requests.pop().wait()
 
+    def flag(self, device: torch.device) -> Tensor:
+        """Return a float32 scalar on ``device`` that is 0 unless a flag is set. The host does not wait."""
+        found = torch.zeros((), dtype=torch.float32, device=device)
+        for place in {flag.device for flag in self.flags}:
+            is_set = torch.cat([one for one in self.flags if one.device == place]).any()
+            found += bool(is_set) if is_set.is_cpu else is_set.to(device)
+        return found
+
     def failed(self) -> bool:
-        """Return whether any flag is set, which waits once for each GPU. Other ranks may find otherwise."""
+        """Return whether any flag is set, which waits for the GPUs. Other ranks may find otherwise."""
         self.wait()
-        devices = {flag.device for flag in self.flags}
-        return any(torch.cat([one for one in self.flags if one.device == device]).any() for device in devices)
+        return bool(self.flags and self.flag(self.flags[0].device))
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +15,7 @@ from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.call import CollectiveCall, Placement
 from hpc_fl.collectives.collective import CollectiveQueue, Reduced, Reduction, Running, check_threads
 from hpc_fl.collectives.residual import RESIDUAL, Piece, Residual
+from hpc_fl.comm.phases import Phases, complete, within
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
@@ -79,7 +81,7 @@ class Compressed(Reduction):
         return codec.collectives[0] == cls.name
 
     @abstractmethod
-    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Overwrite ``x`` with the result and return the excluded ranks."""
 
     def allreduce(
@@ -99,9 +101,16 @@ class Compressed(Reduction):
         return self._lane.submit(lambda: self._call(buffer, weight, number))
 
     def _call(self, buffer: Tensor, weight: float, number: int, note: bytes = b"") -> Reduced:
+        return complete(self.allreduce_phases(buffer, weight, number, note))
+
+    def allreduce_phases(
+        self, buffer: Tensor, weight: float = 1.0, round_: int | None = None, note: bytes = b""
+    ) -> Phases[Reduced]:
+        """Run :meth:`allreduce` in phases, without a thread. The first one waits for all ranks to begin."""
+        number = self._number(round_)
         agreement = self._handshake(self._facts_of(buffer), weight, note, number, Placement.of(buffer))
         call = CollectiveCall.agreed(agreement, number, mean=self.mean)
-        left_out = self.run(buffer, call)
+        left_out = yield from self.run(buffer, call)
         return Reduced(sum(call.weights_without(left_out)), left_out, agreement.notes)
 
     def _handshake(
@@ -111,19 +120,21 @@ class Compressed(Reduction):
         self._charge_headers(agreement.nbytes)
         return agreement
 
-    def run(self, buffer: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+    def run(self, buffer: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Reduce ``buffer`` without a handshake, in a call that the ranks have agreed on for many buffers.
 
         Returns:
             The excluded ranks. In an optimistic call, these count as a failure of its checks.
         """
         array = as_array(buffer)
-        with on_device(array):
-            x = as_tensor(array)
-            if self._residual is not None:
-                self._residual.begin(x)
-                self._writes = [self._residual.store] if self._in_place else []
-            return self._reduce(x, call) if self._transport.size > 1 else self._alone(x, call)
+        x = buffer if type(buffer) is Tensor and not buffer.requires_grad else as_tensor(array)
+        return within(partial(on_device, x), self._run(x, call))
+
+    def _run(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
+        if self._residual is not None:
+            self._residual.begin(x)
+            self._writes = [self._residual.store] if self._in_place else []
+        return (yield from self._reduce(x, call)) if self._transport.size > 1 else self._alone(x, call)
 
     def describe(self) -> str:
         """Return the name of the algorithm, with the choices that it made in the last call."""
@@ -139,8 +150,8 @@ class Compressed(Reduction):
     def deliver(self, buffer: Tensor) -> None:
         """Complete a ``deferred`` call on ``buffer``, unless it has been rolled back. Nothing is sent."""
         writes, self._writes = self._writes, []
-        with on_device(as_array(buffer)):
-            for write in writes:
+        for write in writes:
+            with on_device(buffer):
                 write()
 
     def _facts_of(self, buffer: object) -> CallSignature:

@@ -22,6 +22,8 @@ from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.rows import RowLink, not_finite
 from hpc_fl.comm.buffers import is_split
 from hpc_fl.comm.gate import gate_of
+from hpc_fl.comm.group import GroupTransport
+from hpc_fl.comm.phases import Phases, complete
 from hpc_fl.comm.staging import on_host, uses_nccl
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, FP16, Codec, Identity
@@ -57,7 +59,9 @@ class Summed(Compressed):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._make = self.dense or _DENSE.get(type(self.codec), AutoDense)
+        self._on_group = isinstance(self._transport, GroupTransport)
+        default = DenseAllreduce if self._on_group else _DENSE.get(type(self.codec), AutoDense)
+        self._make = self.dense or default
         self._dense: Collective | None = None
         self._short: ShortMean | None = None
         # Another collective may mask the buffers, and a site's gate admits only the declared messages.
@@ -90,31 +94,37 @@ class Summed(Compressed):
         if self._may_shorten and 0 < len(buffer) <= SHORT and not any(reduced.notes):
             ranks, signature = self._transport, self._facts_of(buffer)
             self._short = ShortMean(
-                ranks, self.ledger, signature, len(buffer), mean=self.mean, add=self._add_scaled
+                ranks,
+                self.ledger,
+                signature,
+                len(buffer),
+                mean=self.mean,
+                add=lambda x, share: complete(self._add_scaled(x, share)),
             )
         self._may_shorten = False
         return reduced
 
-    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
-        if type(self.codec) in _HALVES and self.dense is None and call.stays_on_gpus(self._transport):
-            return self._reduce_halves_on_gpus(x, call)
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
+        in_rows = self._on_group or call.stays_on_gpus(self._transport)
+        if type(self.codec) in _HALVES and self.dense is None and in_rows:
+            return (yield from self._reduce_halves_in_rows(x, call))
         rank, shared = self._transport.rank, self._shared_mean(x)
         if shared is None:
             left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x))
         elif not (left_out := self._reduce_shared(shared, x, call)):
             return ()
-        self._add_scaled(x, call.shares(left_out)[rank])
+        yield from self._add_scaled(x, call.shares(left_out)[rank])
         return left_out
 
-    def _reduce_halves_on_gpus(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+    def _reduce_halves_in_rows(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Sum each shard on one rank in float32, so that a value is rounded twice for any number of ranks."""
         link, dtype = RowLink(self._transport, self.ledger, call), _HALVES[type(self.codec)]
         takes_part, width = call.weights[link.rank] > 0, max(1, -(-len(x) // link.size))
         left_out = self._not_finite(not takes_part or all_finite(x)) if call.checks is None else ()
         if takes_part and call.checks is not None:
             call.checks.flags.append(not_finite(x))
-        link.reduce_scatter(scale_by_share(x, call.shares(left_out)[link.rank]), width, dtype)
-        link.allgather(x, width, dtype)
+        yield from link.reduce_scatter(scale_by_share(x, call.shares(left_out)[link.rank]), width, dtype)
+        yield from link.allgather(x, width, dtype)
         if call.checks is None:
             link.checks.wait()
         return left_out
@@ -136,22 +146,26 @@ class Summed(Compressed):
                 shared.write(floats(host))
         return left_out
 
-    def _add_scaled(self, x: Tensor, share: float) -> None:
+    def _add_scaled(self, x: Tensor, share: float) -> Phases[None]:
         """Sum ``share`` times ``x`` over the ranks in place. A share of 0 also clears NaNs."""
         dense = self._collective()
         if share > 0 and type(dense) is Halves:
             dense.allreduce_scaled(x, share)
         else:
-            self._add(scale_by_share(x, share))
+            yield from self._add(scale_by_share(x, share))
 
-    def _add(self, x: Tensor) -> None:
+    def _add(self, x: Tensor) -> Phases[None]:
         """Sum ``x`` over the ranks in place. A user's own collective is given host memory."""
         dense = self._collective()
-        if isinstance(dense, AutoDense | DenseAllreduce | Algorithm):
+        if self._on_group:
+            request = dense.start(x)
+            yield None
+            request.wait()
+        elif isinstance(dense, AutoDense | DenseAllreduce | Algorithm):
             dense.allreduce(x)
-            return
-        with on_host(x) as host:
-            dense.allreduce(host)
+        else:
+            with on_host(x) as host:
+                dense.allreduce(host)
 
     def _collective(self) -> Collective:
         if self._dense is None:
@@ -168,7 +182,7 @@ class Linear(Summed):
 
     name = "linear"
 
-    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         rank = self._transport.rank
         takes_part = call.weights[rank] > 0
         codec, payload = self.codec.at(call.number, 0), None
@@ -179,7 +193,7 @@ class Linear(Summed):
         payload = payload or codec.encode(x.zero_())
         sums = [as_tensor(part).mul_(call.shares(left_out)[rank]) for part in payload.parts]
         for values in sums:
-            self._add(values)
+            yield from self._add(values)
         codec.decode(replace(payload, parts=tuple(map(as_array, sums))), x)
         return left_out
 

@@ -25,6 +25,7 @@ from hpc_fl.collectives.compressed_sum import Summed, scale_by_share
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.lowrank_batches import multiply, subtract_product, transposed
 from hpc_fl.collectives.lowrank_factors import LeftFactors, Plan, SentFactors, Workspace
+from hpc_fl.comm.phases import Phases
 from hpc_fl.compression.arrays import all_finite, as_array
 from hpc_fl.compression.lowrank import LowRank, factor_device, orthonormal, start_from
 from hpc_fl.core.multidevice import MultiDeviceTensor
@@ -53,7 +54,7 @@ class LowRankMean(Summed):
     _sent: SentFactors | None = None
     """This rank's factors from the last call that changed its residual."""
 
-    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         rank = self._transport.rank
         self.codec.check_size(x.numel())
         corrected = x if self._residual is None else self._residual.both()[1]
@@ -67,7 +68,7 @@ class LowRankMean(Summed):
         left_out = self._not_finite(not takes_part or all_finite(sent.left.flat), commit=False)
         enters = takes_part and rank not in left_out
         share = call.shares(left_out)[rank] if enters else 0.0
-        self._add(scale_by_share(sent.left.flat, share))
+        yield from self._add(scale_by_share(sent.left.flat, share))
         for left in sent.left.by_shape:
             left.copy_(orthonormal(left.mT).mT)
         if enters:
@@ -78,7 +79,7 @@ class LowRankMean(Summed):
                 self._sent, sent.pending = sent, True
         else:
             work.right_sum.flat.zero_()
-        self._add(work.right_sum.flat)
+        yield from self._add(work.right_sum.flat)
         if not all_finite(work.right_sum.flat):
             raise sum_overflow_error()
         for right, start in zip(work.right_sum.by_shape, work.start.by_shape, strict=True):

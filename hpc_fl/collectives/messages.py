@@ -15,6 +15,8 @@ import torch
 from numpy.typing import NDArray
 
 from hpc_fl.collectives.device_payloads import BODY_TAG, MARKER, header_and_body, is_on_gpu, receive_body
+from hpc_fl.comm.group import GroupTransport
+from hpc_fl.comm.phases import Phases
 from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import Codec, Payload
@@ -158,6 +160,20 @@ def sent_by(rank: int) -> Iterator[None]:
         yield
     except WireError as error:
         raise WireError(f"message of rank {rank}: {error}") from error
+
+
+def fence(transport: Transport, ledger: Ledger | None = None) -> Phases[None]:
+    """End a phase of sends, before waiting for their messages. Every rank must run this equally often.
+
+    A process group moves the messages here, and ``ledger`` counts their framing. Other transports have
+    started to send them already.
+    """
+    if not isinstance(transport, GroupTransport):
+        yield None
+        return
+    framing = yield from transport.deliver()
+    if ledger is not None:
+        ledger.add("headers", framing)
 
 
 def progress(requests: Sequence[Request]) -> None:

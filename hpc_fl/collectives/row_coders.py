@@ -7,7 +7,7 @@ rows of short and empty shards are padded.
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
@@ -15,9 +15,9 @@ from torch import Tensor
 
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.residual import Piece, Residual
-from hpc_fl.collectives.rows import add_entries, for_kernel, rows_device, sum_sparse_rows
+from hpc_fl.collectives.rows import add_entries, blank_rows, for_kernel, rows_device, sum_sparse_rows
 from hpc_fl.compression import QSGD, Chunks, Kept
-from hpc_fl.compression.arrays import as_array, move_like
+from hpc_fl.compression.arrays import as_array, as_tensor, move_like
 from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.backends.chunks import code_bytes, low_bits, selected_count
 from hpc_fl.compression.backends.device import gpu_index
@@ -28,6 +28,15 @@ from hpc_fl.compression.specs import GRAIN
 from hpc_fl.errors import NotFiniteError
 
 _SCALES: Final = "scales"
+
+
+class Terms(NamedTuple):
+    """The terms of a shard's sum: ``own`` times ``share``, and ``rows`` times ``shares`` (m, 1)."""
+
+    own: Tensor
+    share: float
+    rows: Sequence[Tensor]
+    shares: Tensor
 
 
 class RowCoder(ABC):
@@ -48,8 +57,8 @@ class RowCoder(ABC):
         """Encode consecutive shards into their blank rows. Return the state other than the residual."""
 
     @abstractmethod
-    def _add(self, parts: Sequence[Tensor], shares: Tensor, out: Tensor) -> None:
-        """Add the rows of one shard, times their ``shares`` (m, 1), to ``out``."""
+    def _sum(self, terms: Terms, out: Tensor) -> None:
+        """Overwrite ``out``, which may be ``terms.own``, with the sum of terms that have some rows."""
 
     @abstractmethod
     def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
@@ -65,7 +74,7 @@ class RowCoder(ABC):
         for run in filter(len, runs):
             rows = [part[run.start // self.width : -(-run.stop // self.width)] for part in parts]
             # The rows of a split buffer are on the host, but a run of it may lie on one GPU.
-            beside = [one.to(rows_device(run.of(x))) for one in rows]
+            beside = rows if type(x) is Tensor else [one.to(rows_device(run.of(x))) for one in rows]
             if residual is None:
                 self._encode(Inputs(as_array(run.of(x))), beside)
             else:
@@ -74,19 +83,22 @@ class RowCoder(ABC):
                 if written is not target:
                     target.copy_(written)
 
-    def encode_sum(
-        self,
-        sums: Tensor,
-        terms: Sequence[Tensor],
-        shares: Tensor,
-        residual: Residual | None,
-        row: list[Tensor],
-    ) -> None:
-        """Add the rows ``terms``, times their ``shares`` (m, 1), to the shard ``sums``, and encode it."""
-        if len(shares) and len(sums):
-            device = rows_device(sums)
-            self._add([one.to(device) for one in terms], shares.to(device), sums)
+    def encode_sum(self, terms: Terms, sums: Tensor, residual: Residual | None, row: list[Tensor]) -> None:
+        """Write the sum of a shard's terms to ``sums``, and encode it."""
+        if len(terms.shares) and len(sums):
+            if (device := rows_device(sums)) != terms.shares.device:
+                terms = terms._replace(
+                    rows=[one.to(device) for one in terms.rows], shares=terms.shares.to(device)
+                )
+            self._sum(terms, sums)
+        else:
+            _write_own(terms, sums)
         self.encode(sums, [Piece(0, len(sums))], residual, row)
+
+
+def _write_own(terms: Terms, out: Tensor) -> Tensor:
+    """Overwrite ``out`` with the own term, and return it. A share of 0 also clears NaNs."""
+    return torch.mul(terms.own, terms.share, out=out) if terms.share > 0 else out.zero_()
 
 
 class SignRows(RowCoder):
@@ -107,8 +119,7 @@ class SignRows(RowCoder):
         return self._placed[key]
 
     def blank(self, rows: int, device: torch.device) -> list[Tensor]:
-        scales = torch.zeros(rows, len(self._starts), dtype=torch.float32, device=device)
-        return [scales, torch.zeros(rows, self.width // 8, dtype=torch.uint8, device=device)]
+        return blank_rows(rows, device, (len(self._starts), torch.float32), (self.width // 8, torch.uint8))
 
     def _encode(self, inputs: Inputs, parts: Sequence[Tensor]) -> Kept:
         g, scales, before = inputs.g, parts[0].view(-1), inputs.kept.get(_SCALES)
@@ -118,12 +129,31 @@ class SignRows(RowCoder):
         )
         return {_SCALES: scales if self._scale is None else scales.fill_(self._scale)}
 
-    def _add(self, parts: Sequence[Tensor], shares: Tensor, out: Tensor) -> None:
-        total, bits = as_array(out), parts[1][:, : -(-len(out) // 8)].contiguous()
-        terms = for_kernel(bits), for_kernel(parts[0] * shares)
-        # The kernel also encodes the sum, but without the residual, which a resumed run adds differently.
-        unused = for_kernel(torch.empty_like(bits[0])), for_kernel(torch.empty_like(parts[0][0]))
-        backend_of(total).add_sign_sum(total, 1.0, *terms, None, None, total, self._bounds(total), *unused)
+    def _others(self, terms: Terms) -> tuple[Array, Array]:
+        """Return the other ranks' bits and weighted scales, as the kernel takes them."""
+        scales, bits = terms.rows
+        return for_kernel(bits[:, : -(-len(terms.own) // 8)].contiguous()), for_kernel(scales * terms.shares)
+
+    def _sum(self, terms: Terms, out: Tensor) -> None:
+        total, (bits, scales) = as_array(_write_own(terms, out)), self._others(terms)
+        unused = (for_kernel(torch.empty_like(as_tensor(one[0]))) for one in (bits, scales))
+        backend_of(total).add_sign_sum(
+            total, 1.0, bits, scales, None, None, total, self._bounds(total), *unused
+        )
+
+    def encode_sum(self, terms: Terms, sums: Tensor, residual: Residual | None, row: list[Tensor]) -> None:
+        # One kernel sums and encodes, unless a restored residual must be added in between.
+        has_terms = terms.share > 0 and len(terms.shares) and len(sums)
+        beside_rows = type(sums) is Tensor and sums.device == terms.shares.device
+        if not (has_terms and beside_rows) or residual is None or residual.is_restored:
+            super().encode_sum(terms, sums, residual, row)
+            return
+        shard, own, scales = Piece(0, len(sums)), as_array(terms.own), row[0].view(-1)
+        inputs, bits = residual.inputs(sums, shard), row[1].view(-1)[: -(-len(sums) // 8)]
+        feedback = inputs.e, inputs.kept.get(_SCALES), inputs.c
+        outputs = self._bounds(own), for_kernel(bits), for_kernel(scales)
+        backend_of(own).add_sign_sum(own, terms.share, *self._others(terms), *feedback, *outputs)
+        residual.keep(self, shard, {_SCALES: scales})
 
     def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
         x, scales = as_array(out), parts[0][: -(-len(out) // self.width)].view(-1)
@@ -137,18 +167,11 @@ class SignRows(RowCoder):
 class VoteRows(SignRows):
     """The rows of signSGD, of which the owner takes the majority, with its own row among them."""
 
-    def encode_sum(
-        self,
-        sums: Tensor,
-        terms: Sequence[Tensor],
-        shares: Tensor,
-        residual: Residual | None,
-        row: list[Tensor],
-    ) -> None:
+    def encode_sum(self, terms: Terms, sums: Tensor, residual: Residual | None, row: list[Tensor]) -> None:
         assert self._scale is not None
         row[0].fill_(self._scale)
-        if len(shares):
-            backend_of(terms[1]).majority(for_kernel(terms[1]), for_kernel(row[1][0]))
+        if len(terms.shares):
+            backend_of(terms.rows[1]).majority(for_kernel(terms.rows[1]), for_kernel(row[1][0]))
 
 
 class RoundedRows(RowCoder):
@@ -159,8 +182,8 @@ class RoundedRows(RowCoder):
         self._bits, self.width = codec.width, -(-self.width // codec.block) * codec.block
 
     def blank(self, rows: int, device: torch.device) -> list[Tensor]:
-        sizes = zip(nearest_sizes(self.width, self._bits), (torch.int16, torch.uint8), strict=True)
-        return [torch.zeros(rows, size, dtype=dtype, device=device) for size, dtype in sizes]
+        blocks, code_bytes = nearest_sizes(self.width, self._bits)
+        return blank_rows(rows, device, (blocks, torch.int16), (code_bytes, torch.uint8))
 
     def _first(self, n: int, scales: Tensor, codes: Tensor) -> tuple[Array, Array]:
         """Return the codes and scales of the first n elements of each row, as the kernels take them."""
@@ -169,16 +192,17 @@ class RoundedRows(RowCoder):
         return for_kernel(codes[..., :code_bytes].contiguous()), for_kernel(bits)
 
     def _encode(self, inputs: Inputs, parts: Sequence[Tensor]) -> Kept:
-        outputs = self._first(inputs.g.size, *(part.view(-1) for part in parts))
+        outputs = self._first(inputs.g.size, parts[0].view(-1), parts[1].view(-1))
         backend_of(inputs.g).add_rounded(inputs.g, inputs.e, inputs.c, self._bits, *outputs)
         return {}
 
-    def _add(self, parts: Sequence[Tensor], shares: Tensor, out: Tensor) -> None:
-        total, terms = as_array(out), self._first(len(out), *parts)
-        backend_of(total).sum_rounded(*terms, for_kernel(shares.view(-1)), self._bits, 1.0, total, 1.0, total)
+    def _sum(self, terms: Terms, out: Tensor) -> None:
+        rows, shares = self._first(len(out), *terms.rows), for_kernel(terms.shares.view(-1))
+        own, total = as_array(terms.own) if terms.share > 0 else None, as_array(out)
+        backend_of(total).sum_rounded(*rows, shares, self._bits, 1.0, own, terms.share, total)
 
     def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
-        x, joined = as_array(out), self._first(len(out), *(part.view(1, -1) for part in parts))
+        x, joined = as_array(out), self._first(len(out), parts[0].view(1, -1), parts[1].view(1, -1))
         backend_of(x).sum_rounded(*joined, None, self._bits, 1.0, None, 0.0, x)
 
 
@@ -236,14 +260,14 @@ class ChunkRows(RowCoder):
         backend.decode_chunks(*inputs, len(unary) * self.width, *self._form, *outputs)
         return indices, values
 
-    def _add(self, parts: Sequence[Tensor], shares: Tensor, out: Tensor) -> None:
-        (indices, values), (size, keep, _) = self._entries(parts), self._form
+    def _sum(self, terms: Terms, out: Tensor) -> None:
+        (indices, values), (size, keep, _) = self._entries(terms.rows), self._form
         # Each chunk gets room for its padding, so that a row's positions ascend, as the kernel requires.
         rows, slots = (torch.arange(one, dtype=torch.int32, device=out.device) for one in indices.shape)
         indices += slots // keep * keep - rows[:, None] * self.width
         padded = values.new_empty(self._chunks, size + keep)
-        sum_sparse_rows(indices, values * shares, padded.view(-1))
-        out += padded[:, :size].reshape(-1)[: len(out)]
+        sum_sparse_rows(indices, values * terms.shares, padded.view(-1))
+        _write_own(terms, out).add_(padded[:, :size].reshape(-1)[: len(out)])
 
     def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
         indices, values = self._entries(parts)

@@ -3,7 +3,10 @@
 A rank's messages are the rows of one matrix, so an exchange costs the same few Python calls for any number
 of ranks. Under NCCL and a CUDA-aware MPI, the rows never leave the GPU::
 
-    row   | part 0 | part 1 | ... | not finite | CRC-32 |      the checksum only if the row passes the host
+    row   | part 0 | part 1 | ... | not finite | CRC-32 |
+
+Only a row that passes the host has the checksum. An optimistic call sends no flag either, because its caller
+compares the ranks' flags once for all its buffers.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -16,6 +19,8 @@ from zlib_ng.zlib_ng import crc32
 
 from hpc_fl.collectives.call import Checks, CollectiveCall, sum_overflow_error
 from hpc_fl.collectives.dense.algorithm import dense_bytes
+from hpc_fl.comm.group import GroupTransport
+from hpc_fl.comm.phases import Phases
 from hpc_fl.comm.staging import Staged, uses_nccl
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
@@ -31,12 +36,17 @@ Kind = Literal["alltoall", "allgather"]
 FEW_RANKS: Final = 8
 """Up to so many CPU ranks exchange a message per peer, which overlaps with encoding. More exchange rows."""
 _CHECKSUM_BYTES: Final = 4
+_ALIGNMENT: Final = 16
+"""The kernels use vector loads on parts that start at a multiple of this many bytes."""
 _AT_ONCE: Final = 1 << 24
 """The most elements of an uncompressed exchange in flight, which bounds its temporary memory."""
 
 
 class Rows(NamedTuple):
-    """Messages: ``parts`` (rows, elements) of any dtypes, and whether each sender ``failed`` (rows,)."""
+    """Messages: ``parts`` (rows, elements) of any dtypes, and whether each sender ``failed`` (rows,).
+
+    In an optimistic call, ``failed`` stays this rank's own flag (1,).
+    """
 
     parts: Sequence[Tensor]
     failed: Tensor
@@ -57,7 +67,7 @@ class RowLink:
         self._direct = call.stays_on_gpus(transport)
         self.checks = call.checks or Checks()
 
-    def exchange(self, kind: Kind, rows: Rows) -> Rows:
+    def exchange(self, kind: Kind, rows: Rows) -> Phases[Rows]:
         """Send row r to rank r, or with "allgather" the only row to all. Return one row from each rank.
 
         ``rows.failed`` is one flag for all rows.
@@ -65,28 +75,34 @@ class RowLink:
         Raises:
             WireError: If a row that came through host memory is corrupt. The error names the sender.
         """
-        columns = [part.view(torch.uint8) for part in rows.parts]
-        flags = rows.failed.view(torch.uint8).expand(len(columns[0]), 1)
-        packed = torch.cat([*columns, flags], 1)
-        self._ledger.add("allreduce", (self.size - 1) * (packed.shape[1] - 1))
-        self._ledger.add("headers", (self.size - 1) * (1 if self._direct else 1 + _CHECKSUM_BYTES))
+        columns, failed = [part.view(torch.uint8) for part in rows.parts], rows.failed
+        body, sends_flags = sum([one.shape[1] for one in columns]), self._call.checks is None
+        if sends_flags:
+            columns.append(failed.view(torch.uint8).expand(len(columns[0]), 1))
+        packed = torch.cat(columns, 1)
+        self._ledger.add("allreduce", (self.size - 1) * body)
+        self._ledger.add(
+            "headers", (self.size - 1) * (sends_flags + (0 if self._direct else _CHECKSUM_BYTES))
+        )
         if self._direct:
-            received = self.move(kind, packed)
-            failed = received[:, -1] != 0
+            received = yield from self.move(kind, packed)
+            failed = received[:, -1] != 0 if sends_flags else failed
         else:
-            host = self._through_host(kind, np.asarray(Staged(packed).read()))
-            received, failed = as_tensor(upload([host], packed)[0]), torch.from_numpy(host[:, -1] != 0)
-        parts, start = [part.new_empty(self.size, part.shape[1]) for part in rows.parts], 0
-        for part, column in zip(parts, columns, strict=True):
-            part.view(torch.uint8).copy_(received[:, start : start + column.shape[1]])
-            start += column.shape[1]
-        return Rows(parts, failed)
+            host = yield from self._through_host(kind, np.asarray(Staged(packed).read()))
+            received = as_tensor(upload([host], packed)[0])
+            failed = torch.from_numpy(host[:, -1] != 0) if sends_flags else failed
+        copies = torch.split_with_sizes_copy(received, [one.shape[1] for one in columns], 1)
+        return Rows([copy.view(part.dtype) for part, copy in zip(rows.parts, copies, strict=False)], failed)
 
-    def move(self, kind: Kind, rows: Tensor) -> Tensor:
+    def move(self, kind: Kind, rows: Tensor) -> Phases[Tensor]:
         """Exchange the contiguous ``rows`` as they are. Under NCCL only the current stream waits for them."""
         transport: Any = self._transport
         received = rows.new_empty(self.size, rows.shape[1])
-        if self._direct and uses_nccl(transport):
+        if isinstance(transport, GroupTransport):
+            request = transport.launch(kind, rows, received)
+            yield None
+            request.wait()
+        elif self._direct and uses_nccl(transport):
             self.checks.requests.append(transport.enqueue(kind, rows, received))
         else:
             getattr(transport, kind)(rows, received)
@@ -99,17 +115,17 @@ class RowLink:
         self._ledger.add("headers", dense_bytes(2, self.size))
         return int(most[0])
 
-    def _through_host(self, kind: Kind, rows: Any) -> Any:
+    def _through_host(self, kind: Kind, rows: Any) -> Phases[Any]:
         signed = np.concatenate([rows, _checksums(rows)], 1)
-        received = self.move(kind, torch.from_numpy(signed)).numpy()
+        received = (yield from self.move(kind, torch.from_numpy(signed))).numpy()
         rows, checksums = received[:, :-_CHECKSUM_BYTES], received[:, -_CHECKSUM_BYTES:]
         for source in np.flatnonzero((_checksums(rows) != checksums).any(1)):
             raise WireError(f"message of rank {source}: payload checksum does not match: the data is corrupt")
         return rows
 
     def conclude(
-        self, failed: Tensor, add_up: Callable[[list[float]], tuple[T, Tensor]]
-    ) -> tuple[T, tuple[int, ...]]:
+        self, failed: Tensor, add_up: Callable[[list[float]], Phases[tuple[T, Tensor]]]
+    ) -> Phases[tuple[T, tuple[int, ...]]]:
         """Sum the received rows, and return the result and the excluded ranks.
 
         The first attempt assumes that all ranks are finite, so that the host need not wait for their flags.
@@ -121,45 +137,52 @@ class RowLink:
         Raises:
             NotFiniteError: On all ranks, if the sum overflows and the call is not optimistic.
         """
-        result, overflowed = add_up(self._call.shares())
+        result, overflowed = yield from add_up(self._call.shares())
         if self._call.checks is not None:
             self.checks.flags += [failed, overflowed]
             return result, ()
         self.checks.wait()
-        flags = np.array(torch.cat([failed, overflowed.to(failed.device)]).tolist())
+        flags = np.array(torch.cat([failed, overflowed.to(failed.device)]).tolist(), bool)
         left_out, is_too_large = (
             tuple(np.flatnonzero(flags[: self.size]).tolist()),
             bool(flags[self.size :].any()),
         )
         if left_out:
-            result, overflowed = add_up(self._call.shares(left_out))
+            result, overflowed = yield from add_up(self._call.shares(left_out))
             self.checks.wait()
             is_too_large = bool(overflowed.any())
         if is_too_large:
             raise sum_overflow_error()
         return result, left_out
 
-    def reduce_scatter(self, x: Tensor, width: int, dtype: torch.dtype = torch.float32) -> None:
+    def reduce_scatter(self, x: Tensor, width: int, dtype: torch.dtype = torch.float32) -> Phases[None]:
         """Sum slice r of ``x``, of ``width`` elements, on rank r in place. Terms are sent as ``dtype``."""
         for whole, rest, mine in self._columns(x, width):
-            rows = x.new_zeros(self.size, whole.shape[1], dtype=dtype)
-            rows[: len(whole)] = _saturated(whole, dtype)
-            rows[len(whole) : len(whole) + 1, : len(rest)] = _saturated(rest, dtype)
-            mine.copy_(self._move_floats("alltoall", rows).sum(0, dtype=torch.float32)[: len(mine)])
+            # The columns of a short buffer are the buffer itself.
+            terms = x if whole.shape[1] == width else torch.cat([whole.reshape(-1), rest])
+            rows = yield from self._move_floats("alltoall", terms, self.size, whole.shape[1], dtype)
+            torch.sum(rows[:, : len(mine)], 0, dtype=torch.float32, out=mine)
 
-    def allgather(self, x: Tensor, width: int, dtype: torch.dtype = torch.float32) -> None:
+    def allgather(self, x: Tensor, width: int, dtype: torch.dtype = torch.float32) -> Phases[None]:
         """Copy slice r of ``x`` from rank r to all ranks in place, rounded to ``dtype`` on all of them."""
         for whole, rest, mine in self._columns(x, width):
-            row = x.new_zeros(1, whole.shape[1], dtype=dtype)
-            row[0, : len(mine)] = _saturated(mine, dtype)
-            rows = self._move_floats("allgather", row)
-            whole.copy_(rows[: len(whole)])
-            if len(rest):
-                rest.copy_(rows[len(whole), : len(rest)])
+            rows = yield from self._move_floats("allgather", mine, 1, whole.shape[1], dtype)
+            if whole.shape[1] == width:
+                x.copy_(rows.view(-1)[: len(x)])
+            else:
+                whole.copy_(rows[: len(whole)])
+                rest.copy_(rows[len(whole) :].view(-1)[: len(rest)])
 
-    def _move_floats(self, kind: Kind, rows: Tensor) -> Tensor:
-        self._ledger.add("allreduce", (self.size - 1) * rows[0].nbytes)
-        return self.move(kind, rows.view(torch.uint8)).view(rows.dtype)
+    def _move_floats(
+        self, kind: Kind, x: Tensor, rows: int, width: int, dtype: torch.dtype
+    ) -> Phases[Tensor]:
+        """Send ``x`` as rows of ``dtype``, padded with zeros."""
+        if dtype is not torch.float32:
+            x = x.to(dtype).clamp_(torch.finfo(dtype).min, torch.finfo(dtype).max)
+        if len(x) < rows * width:
+            x = torch.constant_pad_nd(x, (0, rows * width - len(x)))
+        self._ledger.add("allreduce", (self.size - 1) * width * dtype.itemsize)
+        return (yield from self.move(kind, x.view(rows, width).view(torch.uint8))).view(dtype)
 
     def _columns(self, x: Tensor, width: int) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """Yield views of the next elements of all whole slices, of the last short one, and of the own one."""
@@ -172,10 +195,6 @@ class RowLink:
 
 def _checksums(rows: Any) -> Any:
     return np.fromiter(map(crc32, rows), np.uint32, len(rows)).view(np.uint8).reshape(len(rows), -1)
-
-
-def _saturated(x: Tensor, dtype: torch.dtype) -> Tensor:
-    return x if dtype is torch.float32 else x.clamp(torch.finfo(dtype).min, torch.finfo(dtype).max)
 
 
 def rows_device(x: Tensor) -> torch.device:
@@ -201,12 +220,36 @@ def not_finite(x: Tensor) -> Tensor:
     return ~(torch.linalg.vector_norm(x, torch.inf, keepdim=True) < torch.inf)  # type: ignore[no-any-return]
 
 
-def contributions(rows: Rows, shares: Sequence[float], skipped: int = -1) -> tuple[list[Tensor], Tensor]:
-    """Return the parts of the ranks with a positive share other than ``skipped``, and their shares (m, 1)."""
-    factors = np.array(shares)
-    senders = np.flatnonzero((factors > 0) & (np.arange(len(factors)) != skipped))
-    chosen, weights = map(as_tensor, upload([senders, factors[senders].astype(np.float32)], rows.parts[0]))
-    return [part.index_select(0, chosen) for part in rows.parts], weights[:, None]
+class Contributions:
+    """Chooses the received rows that enter a sum. Unchanged shares stay on the device."""
+
+    _key: object = None
+
+    def of(self, rows: Rows, shares: Sequence[float], skipped: int = -1) -> tuple[list[Tensor], Tensor]:
+        """Return the parts of the ranks with a positive share except ``skipped``, and their shares (m, 1)."""
+        first = rows.parts[0]
+        if self._key != (key := (tuple(shares), skipped, first.device)):
+            factors = np.array(shares)
+            senders = np.flatnonzero((factors > 0) & (np.arange(len(factors)) != skipped))
+            chosen, weights = map(as_tensor, upload([senders, factors[senders].astype(np.float32)], first))
+            start = int(senders[0]) if len(senders) else 0
+            consecutive = not len(senders) or senders[-1] - start == len(senders) - 1
+            self._chosen = slice(start, start + len(senders)) if consecutive else chosen
+            self._key, self._weights = key, weights[:, None]
+        if isinstance(self._chosen, slice):
+            return [part[self._chosen] for part in rows.parts], self._weights
+        return [part.index_select(0, self._chosen) for part in rows.parts], self._weights
+
+
+def blank_rows(rows: int, device: torch.device, *parts: tuple[int, torch.dtype]) -> list[Tensor]:
+    """Return zeros (rows, elements) for each part's (elements, dtype), from one allocation."""
+    lengths = [rows * elements * dtype.itemsize for elements, dtype in parts]
+    rooms = [length + -length % _ALIGNMENT for length in lengths]
+    memory = torch.zeros(sum(rooms), dtype=torch.uint8, device=device).split(rooms)
+    return [
+        room[:length].view(dtype).view(rows, elements)
+        for room, length, (elements, dtype) in zip(memory, lengths, parts, strict=True)
+    ]
 
 
 def add_entries(x: Tensor, indices: Tensor, values: Tensor) -> None:
@@ -224,6 +267,6 @@ def add_entries(x: Tensor, indices: Tensor, values: Tensor) -> None:
 def sum_sparse_rows(indices: Tensor, values: Tensor, out: Tensor) -> None:
     """Overwrite ``out`` with the sum of sparse rows, added in order. Each row's int32 ``indices`` ascend."""
     array, (rows, entries) = as_array(out), indices.shape
-    starts = torch.arange(rows + 1, device=indices.device) * entries
+    starts = torch.arange(0, (rows + 1) * entries, entries, device=indices.device)
     joined = for_kernel(indices.view(-1)), for_kernel(values.view(-1))
     backend_of(array).write_sparse(*joined, for_kernel(starts), array)

@@ -13,7 +13,8 @@ its buffer once, encoded, and gets the sums once.
 
 A few CPU ranks send each piece as a message, while they encode the next. On GPUs and on many ranks, the sign
 codecs, nearest rounding and chunks process all shards together, and each phase is one collective: see
-:mod:`hpc_fl.collectives.rows`.
+:mod:`hpc_fl.collectives.rows`. A process group has only collectives, so it uses rows whenever the codec's
+size is fixed.
 
 With 1 bit: Tang et al.: 1-bit Adam, ICML 2021; Zheng, Huang, Kwok: Communication-Efficient Distributed
 Blockwise Momentum SGD with Error-Feedback, NeurIPS 2019.
@@ -29,16 +30,18 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives.call import CollectiveCall, Placement, sum_overflow_error
-from hpc_fl.collectives.messages import other_ranks, progress, send_payload, sent_by, wait_for
+from hpc_fl.collectives.messages import fence, other_ranks, progress, send_payload, sent_by, wait_for
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.piece_coder import Found, PieceCoder
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.rounded_coder import RoundedCoder
-from hpc_fl.collectives.row_coders import ChunkRows, RoundedRows, RowCoder, SignRows
-from hpc_fl.collectives.rows import FEW_RANKS, RowLink, Rows, attempt, contributions, not_finite, rows_device
+from hpc_fl.collectives.row_coders import ChunkRows, RoundedRows, RowCoder, SignRows, Terms
+from hpc_fl.collectives.rows import FEW_RANKS, Contributions, RowLink, Rows, attempt, not_finite, rows_device
 from hpc_fl.collectives.sharded_state import ShardedState
 from hpc_fl.collectives.sign_coder import SignCoder, SignMessages
 from hpc_fl.comm.gate import gate_of
+from hpc_fl.comm.group import GroupTransport
+from hpc_fl.comm.phases import Phases
 from hpc_fl.comm.transport import Request
 from hpc_fl.compression import QSGD, Chunks, Codec, OneBit, Payload, SignSGD
 from hpc_fl.compression.arrays import all_finite
@@ -112,23 +115,25 @@ class Sharded(ShardedState):
         # A rank begins with its neighbour, or all would send to rank 0 first.
         self._turns = lru_cache(1)(lambda n: self._cut(n).turns(self._transport.rank + 1))
         self._row_coder = lru_cache(1)(self._make_row_coder)
+        self._contributions = Contributions()
 
     @classmethod
     def carries(cls, codec: Codec) -> bool:
         # Any divisible codec works here, even if it prefers another collective.
         return codec.divisible if cls is Sharded else super().carries(codec)
 
-    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         if not self.disposable:
-            return self._exchange(x, call)
+            return (yield from self._exchange(x, call))
         # The first sum overwrites the own term, so no rank can be excluded afterwards.
         with suppress(NotFiniteError):
-            if not self._exchange(x, call):
+            if not (yield from self._exchange(x, call)):
                 return ()
         self.clear_residuals()
         raise NotFiniteError("a rank's buffer or the sum is not finite: skip this step. The residuals are 0.")
 
-    def _exchange(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+    def _exchange(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
+        """Prepare the residuals, and return the exchange that suits the call."""
         self._shards = self._cut(x.numel())
         split = isinstance(x, MultiDeviceTensor)
         if (split or self.disposable) and self._residual is not None and not self.encodes_own:
@@ -148,7 +153,8 @@ class Sharded(ShardedState):
             or not 0 < n <= MAX_N - size * self.codec.grain
         ):
             return False
-        if call.placement is Placement.HOST and size <= FEW_RANKS:
+        prefers_messages = kind is Chunks or not isinstance(self._transport, GroupTransport)
+        if call.placement is Placement.HOST and size <= FEW_RANKS and prefers_messages:
             return False
         needs_one_device = kind is Chunks or self._rounds
         return kind in (OneBit, SignSGD) or (needs_one_device and call.placement is not Placement.MIXED)
@@ -158,43 +164,42 @@ class Sharded(ShardedState):
         kind = RoundedRows if self._rounds else ChunkRows if type(codec) is Chunks else self.sign_rows
         return kind(codec, self._cut(n))
 
-    def _reduce_rows(self, coder: RowCoder, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+    def _reduce_rows(self, coder: RowCoder, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Run each phase as one collective."""
         link, n, device = RowLink(self._transport, self.ledger, call), x.numel(), rows_device(x)
         own = Piece(min(link.rank * coder.width, n), min((link.rank + 1) * coder.width, n))
         runs = [Piece(0, n)] if self.encodes_own else [Piece(0, own.start), Piece(own.stop, n)]
         takes_part, parts = call.weights[link.rank] > 0, coder.blank(link.size, device)
         failed = attempt(x, partial(coder.encode, x, runs if takes_part else [], self._residual, parts))
-        if takes_part and not self.encodes_own:
-            failed |= not_finite(own.of(x)).to(device)
-        received = link.exchange("alltoall", Rows(parts, failed))
+        # An optimistic call sees a NaN of the own shard in its sum.
+        if takes_part and not self.encodes_own and call.checks is None:
+            failed = failed | not_finite(own.of(x)).to(device)
+        received = yield from link.exchange("alltoall", Rows(parts, failed))
         sums = own.of(x) if self.encodes_own else self._allocate_sums(x)
 
-        def spread(shares: list[float]) -> Rows:
-            row, share = coder.blank(1, device), shares[link.rank]
-            if not self.encodes_own and share > 0:
-                torch.mul(own.of(x), share, out=sums)
-            elif not self.encodes_own:
-                sums.zero_()
+        def spread(shares: list[float]) -> Phases[Rows]:
+            row = coder.blank(1, device)
             if self._server is not None:
                 self._server.begin(sums, over=True)
-            terms = contributions(received, shares, -1 if self.encodes_own else link.rank)
-            overflowed = attempt(x, partial(coder.encode_sum, sums, *terms, self._server, row))
+            others = self._contributions.of(received, shares, -1 if self.encodes_own else link.rank)
+            terms = Terms(own.of(x), shares[link.rank], *others)
+            overflowed = attempt(x, partial(coder.encode_sum, terms, sums, self._server, row))
             return link.exchange("allgather", Rows(row, overflowed))
 
-        result, left_out = link.conclude(received.failed, spread)
+        result, left_out = yield from link.conclude(received.failed, spread)
         if takes_part and link.rank not in left_out and self._residual is not None:
             self._residual.commit()
         self._commit_sums()
         self._write(partial(coder.decode, result, x))
         return left_out
 
-    def _reduce_piecewise(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+    def _reduce_piecewise(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Run both phases one piece at a time, so that encoding and decoding overlap with sending."""
         rank, peers, shares = self._transport.rank, other_ranks(self._transport), call.shares()
         coder, own, takes_part = self._coder(x, call), self._shards.of[rank], shares[rank] > 0
         arrivals = [[coder.expect(source, piece) for source in peers] for piece in own]
         kept, sends, finite = self._scatter(coder, takes_part=takes_part)
+        yield from fence(self._transport, self.ledger)
         found, sums = [], []
         for piece, coming in zip(own, arrivals, strict=True):
             found.append(
@@ -215,7 +220,7 @@ class Sharded(ShardedState):
         if left_out:
             shares = call.shares(left_out)
             sums = [coder.encode_sum(piece, terms, shares) for piece, terms in zip(own, found, strict=True)]
-        self._spread(coder, sums)
+        yield from self._spread(coder, sums)
         return left_out
 
     def _coder(self, x: Tensor, call: CollectiveCall) -> PieceCoder:
@@ -263,7 +268,7 @@ class Sharded(ShardedState):
         ]
         add_up(codec, [(one, shares[one], payload) for one, payload in received_payloads], out, begun=begun)
 
-    def _spread(self, coder: PieceCoder, sums: Sequence[Payload | None]) -> None:
+    def _spread(self, coder: PieceCoder, sums: Sequence[Payload | None]) -> Phases[None]:
         """Send the own encoded ``sums`` to all ranks, and decode the sums of all owners into the buffer."""
         rank, peers = self._transport.rank, other_ranks(self._transport)
         turns = self._turns(coder.x.numel())
@@ -272,6 +277,7 @@ class Sharded(ShardedState):
         for payload in sums:
             sends += send_payload(self._transport, self.ledger, payload, peers, "allreduce")
             progress(sends)
+        yield from fence(self._transport, self.ledger)
         for piece, payload in zip(self._shards.of[rank], sums, strict=True):
             if payload is not None:
                 self._write(partial(coder.decode, payload, piece))

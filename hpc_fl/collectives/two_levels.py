@@ -29,6 +29,7 @@ from hpc_fl.collectives.residual import RESIDUAL, Piece, require_length
 from hpc_fl.collectives.rows import RowLink
 from hpc_fl.collectives.sharded_state import PLACE, SERVER, ShardedState, whole_residual
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.phases import Phases, complete
 from hpc_fl.comm.staging import on_host
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.compression.sections import codec_for
@@ -94,7 +95,7 @@ class TwoLevels(Compressed):
         width = self._width(n)
         return Piece(min(place * width, n), min((place + 1) * width, n))
 
-    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         rank, n = self._transport.rank, x.numel()
         if self.feedback and self._n is not None:
             require_length(x, self._n)
@@ -107,7 +108,7 @@ class TwoLevels(Compressed):
         left_out = () if call.checks else self._not_finite(call.weights[rank] == 0 or all_finite(x))
         factor, across = self._weighted(call, left_out)
         checks, roll_back = call.checks or Checks(), self.savepoint()
-        self._exchange(scale_by_share(x, factor), replace(across, checks=checks))
+        yield from self._exchange(scale_by_share(x, factor), replace(across, checks=checks))
         if factor > 0:
             self._elsewhere = None
         # Each slice reaches all nodes, so the ranks of one node together know every overflow.
@@ -127,28 +128,29 @@ class TwoLevels(Compressed):
         factor = own / float(units[self.nodes.across.rank]) if own else 0.0
         return factor, replace(call, weights=tuple(shares.tolist()), mean=False)
 
-    def _exchange(self, x: Tensor, call: CollectiveCall) -> None:
+    def _exchange(self, x: Tensor, call: CollectiveCall) -> Phases[None]:
         inside, n = self.nodes.inside, x.numel()
         if call.stays_on_gpus(self._transport):
-            link = RowLink(inside, Ledger(), call)
-            link.reduce_scatter(x, self._width(n))
-            self._reduce_slice(x, call)
-            link.allgather(x, self._width(n))
+            # Only a stream waits for these fast collectives, so they get no phases of their own.
+            link, width = RowLink(inside, Ledger(), call), self._width(n)
+            complete(link.reduce_scatter(x, width))
+            yield from self._reduce_slice(x, call)
+            complete(link.allgather(x, width))
             return
         slices = [
             slice(one.start, one.stop) for one in (self._slice(n, place) for place in range(inside.size))
         ]
         with on_host(x) as host:
             self.nodes.memory.gather(floats(host), slices)
-            self._reduce_slice(host, replace(call, placement=Placement.HOST))
+            yield from self._reduce_slice(host, replace(call, placement=Placement.HOST))
             self.nodes.memory.spread(floats(host), slices)
 
-    def _reduce_slice(self, x: Tensor, call: CollectiveCall) -> None:
+    def _reduce_slice(self, x: Tensor, call: CollectiveCall) -> Phases[None]:
         """Reduce this rank's slice between the nodes. An overflow must not keep it from the allgather."""
         assert call.checks is not None
         mine = self._slice(x.numel(), self.nodes.inside.rank)
         try:
-            if len(mine) and self.between.run(mine.of(x), call):
+            if len(mine) and (yield from self.between.run(mine.of(x), call)):
                 call.checks.fail()
         except NotFiniteError:
             call.checks.fail()

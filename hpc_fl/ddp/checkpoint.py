@@ -8,17 +8,14 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any, Final, Self
 
-import numpy as np
-import safetensors.torch
 from torch import Tensor
 
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.collectives.sharded_state import PLACE, SERVER, whole_residual
 from hpc_fl.collectives.two_levels import SLICE
-from hpc_fl.comm.transport import Transport
-from hpc_fl.core.state import flatten_state, substate
-from hpc_fl.errors import CheckpointError, TransportTimeout, few
+from hpc_fl.core.state import substate
+from hpc_fl.errors import CheckpointError, few
 from hpc_fl.optimizers.bucket import Bucket
 from hpc_fl.optimizers.bucket_reductions import state_of
 from hpc_fl.optimizers.saved_state import (
@@ -159,30 +156,6 @@ class Checkpoint:
         residuals = [{RESIDUAL: whole_residual(one, mean=True) * factor} for one in own if RESIDUAL in one]
         # Given several states, a reduction resets what depends on the job. Every rank must get that result.
         reduction.restore(shared if codec == self.codec else {}, {}, *residuals)
-
-    def gathered(self, transport: Transport, timeout: float) -> Self:
-        """Return the checkpoint with all ranks' residuals on rank 0, and unchanged elsewhere (collective)."""
-        if transport.rank > 0:
-            parts = flatten_state({str(rank): own for rank, own in self.ranks.items()})
-            message = np.frombuffer(safetensors.torch.save(parts), np.uint8)
-            transport.send(np.array([len(message)], np.int64), 0)
-            transport.send(message, 0)
-            return self
-        ranks, length = dict(self.ranks), np.zeros(1, np.int64)
-        for source in range(1, transport.size):
-            try:
-                transport.irecv(length, source).wait(timeout)
-            except TransportTimeout:
-                raise TransportTimeout(
-                    f"state_dict(gather=True): rank {source} did not call it within {timeout} s. Every rank "
-                    "must call it, so move the call out of `if rank == 0`, or raise the timeout."
-                ) from None
-            message = np.empty(int(length[0]), np.uint8)
-            transport.recv(message, source)
-            for key, tensor in safetensors.torch.load(message.tobytes()).items():
-                rank, _, name = key.partition(".")
-                ranks.setdefault(int(rank), {})[name] = tensor
-        return replace(self, ranks=ranks)
 
 
 def _faults(state: Mapping[str, Any]) -> Iterator[str]:

@@ -8,20 +8,19 @@ quantisers of :class:`Method` skip even that: their residuals are updated in pla
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from operator import is_
-from typing import Final, TypeVar
+from typing import Final
 
 import torch
 from torch import Tensor, nn
 from torch.futures import Future
 from torch.optim import Optimizer
 
-from hpc_fl.collectives.collective import CollectiveQueue
 from hpc_fl.collectives.reduction import Route
-from hpc_fl.comm.transport import Transport
+from hpc_fl.comm.group import GroupTransport
+from hpc_fl.comm.phases import Phases, Pipeline, within
 from hpc_fl.compression import Codec
 from hpc_fl.ddp.checkpoint import Checkpoint, warn_of_lone_save
 from hpc_fl.ddp.codecs import for_bucket
@@ -29,14 +28,11 @@ from hpc_fl.ddp.discards import DiscardDetector
 from hpc_fl.ddp.hook import DDPBucket, Hook
 from hpc_fl.ddp.optimizers import Corrections
 from hpc_fl.ddp.replica import Layout, Replica
-from hpc_fl.ddp.side_streams import SideStreams
+from hpc_fl.ddp.step_reductions import StepReductions
 from hpc_fl.optimizers.bucket import NONE, Bucket, views_of
-from hpc_fl.optimizers.bucket_reductions import BucketReductions
 from hpc_fl.optimizers.buckets import BucketQueue, BucketWait, agree_on_order
 from hpc_fl.optimizers.method import Method
-
-A = TypeVar("A")
-T = TypeVar("T")
+from hpc_fl.optimizers.side_streams import SideStreams
 
 _SAVED: Final = "s"
 """Ends a step's note of all buckets' kinds if this rank has saved its state since the last step."""
@@ -44,38 +40,39 @@ _SEPARATOR: Final = ","
 
 
 class CompressedHook(Hook):
-    """Reduces full buckets in a background thread and stream, and waits for all in a step's last call.
+    """Launches each full bucket's exchange, advances the earlier ones, and completes all in the last call.
+
+    Everything runs in the thread of the backward pass, so all ranks launch their collectives in one order.
+    GPU work goes to a side stream, for which the backward pass waits only after its last bucket.
 
     Args:
         replica: The DDP module.
         transport: Its ranks.
         codec: The codec, which is adapted to each bucket.
-        scale: Returns the loss scale of the current backward pass.
+        scale: Returns the loss scale of the current backward pass, for use on a device.
         route: The levels, and the scheme of a sparse sum.
     """
 
     def __init__(
         self,
         replica: Replica,
-        transport: Transport,
+        transport: GroupTransport,
         codec: Codec,
-        scale: Callable[[], float],
+        scale: Callable[[torch.device], float | Tensor],
         route: Route,
     ) -> None:
         super().__init__(replica, transport)
         self._codec, self._read_scale = codec, scale
-        self._reductions = BucketReductions(
+        self._reductions = StepReductions(
             transport,
             lambda shapes: for_bucket(self._codec, shapes),
             ledger=self.ledger,
             route=route,
-            deferred=True,
         )
-        self._queue, self._thread = BucketQueue(self._send), CollectiveQueue("hpc_fl ddp")
+        self._queue, self._pipeline = BucketQueue(self._send), Pipeline()
         self._streams = SideStreams()
         self._pending: Checkpoint | None = None
         """A loaded checkpoint whose buckets do not exist yet."""
-        self._failure: Exception | None = None
         self._saved = False
         self._discards = DiscardDetector(replica.names)
         self._corrections: Corrections | None = None
@@ -101,14 +98,13 @@ class CompressedHook(Hook):
             self._corrections = Corrections(optimizers, method, self.replica.names)
 
     def _begin(self) -> None:
-        if self._failure is not None:
-            raise self._failure
-        self._joined, self._scale = self.replica.has_joined, self._read_scale()
+        self._joined, self._scales = self.replica.has_joined, dict[torch.device, float | Tensor]()
         # In a majority vote, zeros would count as positive signs.
         abstains = not self.replica.counts_joined_ranks or self._codec.collectives[0] == "vote"
         self._weight = 0.0 if self._joined and abstains else 1.0
         self._received: list[tuple[DDPBucket, Future[Tensor]]] = []
         self._roll_backs: list[Callable[[], None]] = []
+        self._reductions.settle()
         self._reductions.overflowed = False
         self._discarded = self._buckets_of(self._discards.begin())
         for bucket in self._discarded:
@@ -120,15 +116,22 @@ class CompressedHook(Hook):
     def _average(self, bucket: DDPBucket, *, last: bool) -> Future[Tensor]:
         future: Future[Tensor] = Future()
         self._received.append((bucket, future))
+        if (device := bucket.buffer.device) not in self._scales:
+            self._scales[device] = self._read_scale(device)
         is_first = not self._queue.laid_out or self._pending is not None
-        if not is_first:
-            self._fill(bucket)
-        elif last:
-            self._lay_out()
-            for received, _ in self._received:
-                self._fill(received)
-        if last:
-            self._finish(is_first=is_first)
+        try:
+            if not is_first:
+                self._fill(bucket)
+            elif last:
+                self._lay_out()
+                for received, _ in self._received:
+                    self._fill(received)
+            if last:
+                self._finish(is_first=is_first)
+        except Exception as error:
+            error.add_note("ddp.compress: the gradient exchange failed. Another rank may show the cause.")
+            self._refusal = "after a failed exchange"
+            raise
         return future
 
     def _lay_out(self) -> None:
@@ -159,13 +162,16 @@ class CompressedHook(Hook):
             bucket.share = float(self._reductions.of(bucket).feedback)
 
     def _fill(self, received: DDPBucket) -> None:
-        """Hand the unscaled gradients of one of DDP's buckets to the engine."""
+        """Hand the gradients of one of DDP's buckets to the engine."""
         parameters, buffer = received
-        known = (self._ddp_views.get(one) for one in (parameters[0], parameters[-1]))
-        if any(view is None or not _shares_storage(view, buffer) for view in known):
+        first, last = self._ddp_views.get(parameters[0]), self._ddp_views.get(parameters[-1])
+        if (
+            first is None
+            or last is None
+            or not (_shares_storage(first, buffer) and _shares_storage(last, buffer))
+        ):
             self._ddp_views |= views_of(buffer, parameters)
-        for bucket in {self._queue.bucket_of[parameter] for parameter in parameters}:
-            bucket.factor = 1 / self._scale
+        for bucket in self._buckets_of(parameters):
             self._choose_memory(bucket, received)
         for parameter in parameters:
             absent = self._joined or parameter.grad is None
@@ -186,35 +192,32 @@ class CompressedHook(Hook):
             bucket.work_in(bucket.flat.new_empty(bucket.n))
 
     def _send(self, bucket: Bucket) -> BucketWait:
-        on_side_stream = self._streams.after_current(bucket.flat.device)
-        running = self._thread.submit(partial(self._guarded, on_side_stream, self._reduce, bucket))
-        return lambda: running.wait() or ()
-
-    def _reduce(self, bucket: Bucket) -> None:
         if bucket.number == 0:
             self._reductions.begin(self._weight, self.steps, [one.number for one in self._discarded])
-        self._roll_backs.append(self._reductions.of(bucket).savepoint())
-        self._reductions.reduce(bucket)
+        self._streams.after_current(bucket.flat.device)
+        self._pipeline.add(within(partial(self._streams.on, bucket.flat.device), self._exchange(bucket)))
+        return tuple  # The pipeline waits, and the kinds are gathered once for all buckets.
 
-    def _guarded(self, context: AbstractContextManager[object], work: Callable[[A], T], argument: A) -> T:
-        """Run a part of the exchange. If it fails, end the exchanges of all ranks."""
-        if self._failure is not None:
-            raise self._failure
-        try:
-            with context:
-                return work(argument)
-        except Exception as error:
-            error.add_note("ddp.compress: the gradient exchange failed. Another rank may show the cause.")
-            self._failure = error
-            self.transport.revoke()  # The other ranks may be waiting for this one.
-            raise
+    def _exchange(self, bucket: Bucket) -> Phases[None]:
+        """Unscale a full bucket and reduce it."""
+        if (scale := self._scale_of(bucket)) is not None:
+            bucket.flat.mul_(1 / scale)
+        bucket.add_carry(bucket.carry)
+        self._roll_backs.append(self._reductions.of(bucket).savepoint())
+        yield from self._reductions.exchange(bucket)
+
+    def _scale_of(self, bucket: Bucket) -> float | Tensor | None:
+        """Return the loss scale on the bucket's device, or None if it is known to be 1."""
+        scale = self._scales[bucket.flat.device]
+        return scale if isinstance(scale, Tensor) or scale != 1 else None
 
     def _conclude(self) -> list[tuple[str, ...]]:
         """Wait for all buckets, and return all ranks' kinds of gradients for each of them."""
         buckets = [bucket for bucket, _ in self._queue.arrivals()]
+        self._pipeline.drain()
         self._streams.join()
         note = _SEPARATOR.join(bucket.kinds for bucket in buckets) + _SAVED * self._saved
-        notes = set(self._guarded(nullcontext(), self._reductions.conclude, note.encode()))
+        notes = set(self._reductions.conclude(note.encode()))
         if self._saved and not all(theirs.decode().endswith(_SAVED) for theirs in notes):
             warn_of_lone_save(self.transport.rank)
         kinds = (theirs.decode().removesuffix(_SAVED).split(_SEPARATOR) for theirs in notes)
@@ -234,7 +237,7 @@ class CompressedHook(Hook):
             for received, _ in self._received:  # Every optimiser of the model must skip this step.
                 received.buffer.fill_(torch.nan)
         else:
-            self._reductions.deliver(self._queue.laid_out)
+            self._reductions.deliver()
             for bucket, everyone in zip(self._queue.laid_out, kinds, strict=True):
                 self._deliver(bucket, everyone)
                 if is_first and bucket not in self._borrowing:
@@ -252,18 +255,23 @@ class CompressedHook(Hook):
 
     def _deliver(self, bucket: Bucket, kinds: Iterable[str]) -> None:
         """Write a bucket's scaled mean to DDP's buffers."""
-        for parameter, mean, kind in bucket.results(kinds):
+        results = list(bucket.results(kinds, finite=True))
+        if (scale := self._scale_of(bucket)) is not None:
+            bucket.flat.mul_(scale)
+        for parameter, mean, kind in results:
             target = self._ddp_views[parameter]
             if kind == NONE:
                 target.zero_()
                 continue
-            if self._scale != 1.0:
-                mean.mul_(self._scale)
             if bucket not in self._borrowing:
                 target.copy_(mean)
             # DDP does not update the existing gradient of a parameter that no rank has used.
             if parameter not in self._used and parameter.grad is not None and not self._joined:
                 parameter.grad.copy_(target)
+
+    def _share_on_link(self) -> float:
+        traffic = self.transport.traffic
+        return traffic.link / traffic.sent if traffic.link and not self._reductions.has_two_levels else 1.0
 
     def describe(self) -> str:
         return self._reductions.describe()
@@ -271,6 +279,7 @@ class CompressedHook(Hook):
     def save(self, empty: Checkpoint, *, local: bool) -> Checkpoint:
         if self._pending is not None:
             return self._pending
+        self._reductions.settle()
         checkpoint = replace(empty, buckets=self._names())
         lost = self._buckets_of(self._discards.lost())
         for bucket in self._queue.laid_out:
@@ -280,6 +289,7 @@ class CompressedHook(Hook):
 
     def load(self, checkpoint: Checkpoint) -> None:
         super().load(checkpoint)
+        self._reductions.settle()
         self._pending = checkpoint
         self._discards.forget()
         fits = self._reductions.method == self.method and checkpoint.buckets in ([], self._names())
@@ -300,7 +310,6 @@ class CompressedHook(Hook):
         if self._corrections is not None:
             self._corrections.close()
         self._discards.close()
-        self._thread.close()
         self._reductions.close()
         super().close()
 

@@ -11,7 +11,7 @@ from torch._C._distributed_c10d import GradBucket
 from torch.futures import Future
 
 from hpc_fl.collectives.dense.algorithm import dense_bytes
-from hpc_fl.comm.transport import Transport
+from hpc_fl.comm.group import GroupTransport
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.ddp.checkpoint import Checkpoint
 from hpc_fl.ddp.replica import Replica
@@ -35,16 +35,30 @@ class Hook(ABC):
 
     Attributes:
         steps: The number of completed exchanges.
-        dense_bytes: The bytes that DDP's own allreduce would have sent from this rank.
         method: The method that has chosen the codec, if any.
     """
 
     method: Method | None = None
 
-    def __init__(self, replica: Replica, transport: Transport) -> None:
+    def __init__(self, replica: Replica, transport: GroupTransport) -> None:
         self.replica, self.transport, self.ledger = replica, transport, Ledger()
-        self.steps = self.dense_bytes = self._missing = 0
-        self._closed = False
+        self.steps = self._dense_bytes = self._missing = 0
+        self._arrived: set[nn.Parameter] = set()
+        """The first parameter of each bucket of the current step."""
+        self._refusal = ""
+
+    @property
+    def dense_bytes(self) -> int:
+        """DDP's own bytes, scaled so that their ratio to the ledger's is the saving on a node's link."""
+        transport = self.transport
+        if transport.local_size in (1, transport.size):
+            return self._dense_bytes
+        # DDP's ring leaves a node once, so the node's ranks share the bytes of one.
+        return round(self._dense_bytes / transport.local_size / self._share_on_link())
+
+    @abstractmethod
+    def _share_on_link(self) -> float:
+        """Return the share of the ledger's bytes that leave the node."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle and copy as None, because a copy of a DDP module has no active hook."""
@@ -52,18 +66,23 @@ class Hook(ABC):
 
     def run(self, bucket: GradBucket) -> Future[Tensor]:
         """Start to average a bucket."""
-        if self._closed:
-            raise TransportError(
-                "ddp.compress: backward() after close(). Wrap the model in a new DDP module."
-            )
         parameters: Any = bucket.parameters()
+        if self._missing and parameters[0] in self._arrived:
+            # The ranks may have stopped at different buckets, so any further collective could hang.
+            self._refusal = self._refusal or "after an interrupted backward pass"
+        if self._refusal:
+            raise TransportError(
+                f"ddp.compress: backward() {self._refusal}. Wrap the model in a new DDP module."
+            )
         received = DDPBucket(parameters, bucket.buffer())
         # bucket.index() and is_last() are wrong in the first step of a static graph, so count parameters.
         if not self._missing:
             self._missing = len(self.replica.names)
+            self._arrived.clear()
             self._begin()
         self._missing -= len(parameters)
-        self.dense_bytes += received.dense_bytes(self.transport.size)
+        self._arrived.add(parameters[0])
+        self._dense_bytes += received.dense_bytes(self.transport.size)
         return self._average(received, last=not self._missing)
 
     @abstractmethod
@@ -90,9 +109,8 @@ class Hook(ABC):
         self.steps = checkpoint.steps
 
     def close(self) -> None:
-        """Free the communication resources. Every rank must call this."""
-        self._closed = True
-        self.transport.close()
+        """Free the residuals, and refuse further steps."""
+        self._refusal = "after close()"
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -103,6 +121,9 @@ def run_hook(hook: Hook, bucket: GradBucket) -> Future[Tensor]:
 
 class DenseHook(Hook):
     """Repeats DDP's own arithmetic on DDP's own buckets and process group, so the result is DDP's."""
+
+    def _share_on_link(self) -> float:
+        return 1 / self.transport.local_size
 
     def _begin(self) -> None:
         self._ranks = self.transport.size

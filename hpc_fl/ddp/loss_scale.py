@@ -43,8 +43,11 @@ def watch_scalers() -> None:
                 kind.scale = _announcing(scale)
 
 
-def current_scale() -> float:
-    """Return the loss scale of the backward pass that this thread runs, or 1 if its loss is not scaled."""
+def current_scale(device: torch.device | None = None) -> float | Tensor:
+    """Return the loss scale of the backward pass that this thread runs, or 1 if its loss is not scaled.
+
+    For a GPU ``device`` the scale is a scalar there, because reading it would wait for the forward pass.
+    """
     task = torch._C._current_graph_task_id()
     # Another thread's pass may end at any time, without the lock. Only valuerefs() copies in one step.
     running = (reference() for reference in _PASSES.valuerefs())
@@ -52,7 +55,11 @@ def current_scale() -> float:
     if passes and task not in passes and in_nested_backward():
         # The nested pass of a reentrant activation checkpoint has a higher id than the outer pass.
         task = max((number for number in passes if number < task), default=task)
-    return passes[task].scaler.get_scale() if task in passes else 1.0
+    if task not in passes:
+        return 1.0
+    if device is None or device.type == "cpu":
+        return passes[task].scaler.get_scale()
+    return passes[task].scaler.scale(torch.ones((), dtype=torch.float32, device=device))
 
 
 def _announcing(scale: Callable[..., Any]) -> Any:

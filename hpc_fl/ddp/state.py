@@ -9,12 +9,14 @@ from torch import nn
 from torch.optim import Optimizer
 
 from hpc_fl.collectives.agreement import handshake
-from hpc_fl.collectives.reduction import Route, transport_of
+from hpc_fl.collectives.reduction import Route
+from hpc_fl.comm.group import transport_on
 from hpc_fl.compression import Codec
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.ddp.checkpoint import Checkpoint
 from hpc_fl.ddp.codecs import CodecLike, resolve_codec
 from hpc_fl.ddp.compressed_hook import CompressedHook
+from hpc_fl.ddp.gather import gathered
 from hpc_fl.ddp.hook import DenseHook, Hook, run_hook
 from hpc_fl.ddp.loss_scale import current_scale, watch_scalers
 from hpc_fl.ddp.optimizers import OptimizerLike, resolve_optimizers
@@ -51,7 +53,11 @@ class CompressionState:
 
     @property
     def dense_bytes(self) -> int:
-        """The bytes that DDP's own allreduce would have sent from this rank in the same steps."""
+        """The bytes that DDP's own allreduce would have sent from this rank in the same steps.
+
+        On several nodes of several ranks, they are scaled so that ``dense_bytes / bytes_sent`` is the saving
+        on a node's link. DDP's ring puts the bytes of only one of a node's ranks on that link.
+        """
         return self._hook.dense_bytes
 
     @property
@@ -87,7 +93,7 @@ class CompressionState:
             ```
         """
         checkpoint = self._hook.save(self._empty(), local=not gather)
-        return (checkpoint.gathered(self._hook.transport, timeout) if gather else checkpoint).to_dict()
+        return (gathered(checkpoint, self._hook.transport, timeout) if gather else checkpoint).to_dict()
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *others: Mapping[str, Any]) -> None:
         """Continue from a saved state. Every rank must call this before its next backward pass.
@@ -136,7 +142,7 @@ class CompressionState:
         return Checkpoint(hook.steps, repr(self._codec), hook.transport.size, shapes, method=method)
 
     def close(self) -> None:
-        """Free the residuals and the background thread before the process ends. Every rank must call this.
+        """Free the residuals, and remove the hooks from the parameters and the optimiser.
 
         This is optional. The DDP module cannot run another backward pass afterwards.
         """
@@ -157,8 +163,10 @@ def compress(
 
     Pass ``optimizer`` or ``ratio`` to have a method chosen that keeps the loss, or pass a ``codec``.
 
-    Buckets are sent during the backward pass, to the ranks of the module's process group. Lossy codecs get
-    error feedback. If a gradient is not finite on some rank, all gradients become NaN on every rank and the
+    Buckets are sent during the backward pass, by the collectives of the module's process group, whose timeout
+    and network apply. Lossy codecs get error feedback.
+
+    If a gradient is not finite on some rank, all gradients become NaN on every rank and the
     residuals forget the step, so that a ``GradScaler`` skips it everywhere. Gradients that the script clears
     without a step leave nothing in the residuals either. The scaler's current scale is found by wrapping
     ``GradScaler.scale``, and steps are seen through torch's global optimiser hooks.
@@ -214,7 +222,7 @@ def compress(
         raise CodecError(
             "ddp.compress: levels=2 needs a codec or optimizer=. Leave it out for DDP's own sum."
         )
-    transport = transport_of(replica.group)
+    transport = transport_on(replica.group, device=next(iter(replica.names)).device)
     parameters = blake2b(repr(replica.shapes()).encode(), digest_size=4).hexdigest()
     facts = {"ddp.compress codec": method or chosen, "digest of the parameters": parameters}
     handshake(transport, facts | vars(route))
@@ -224,7 +232,8 @@ def compress(
     else:
         if loss_scale is None:
             watch_scalers()
-        hook = CompressedHook(replica, transport, chosen, loss_scale or current_scale, route)
+        read_scale = current_scale if loss_scale is None else lambda _: loss_scale()
+        hook = CompressedHook(replica, transport, chosen, read_scale, route)
         if method is not None:
             hook.use(method, optimizers)
     try:

@@ -83,7 +83,14 @@ class Bucket:
         gradient = parameter.grad
         if len(self._missing) == len(self.parameters) and not self._holds_gradient(parameter):
             self._reallocate_if_referenced()
-        return self.put(parameter, gradient if has_gradient(parameter) else None)
+        is_full = self.put(parameter, gradient if has_gradient(parameter) else None)
+        self.add_carry([parameter])
+        return is_full
+
+    def add_carry(self, parameters: Iterable[nn.Parameter]) -> None:
+        """Add the carry-over of those ``parameters`` that have one to their local gradients."""
+        for parameter in self.carry.keys() & parameters:
+            self._input_views[parameter].add_(self.carry[parameter])
 
     def _holds_gradient(self, parameter: nn.Parameter) -> bool:
         """Return whether the parameter's gradient is stored at its place in the result."""
@@ -113,8 +120,6 @@ class Bucket:
             torch.mul(gradient.detach(), self.factor, out=view)
         elif gradient.data_ptr() != view.data_ptr():
             view.copy_(gradient.detach())
-        if parameter in self.carry:
-            view.add_(self.carry[parameter])
         self._kinds[parameter] = NONE if gradient is None else SPARSE if gradient.is_sparse else DENSE
         self._missing.discard(parameter)
         return not self._missing
@@ -134,10 +139,13 @@ class Bucket:
         for parameter in tuple(self._missing):
             self.take(parameter)
 
-    def results(self, everyone: Iterable[str]) -> Iterator[tuple[nn.Parameter, Tensor, str]]:
+    def results(
+        self, everyone: Iterable[str], *, finite: bool = False
+    ) -> Iterator[tuple[nn.Parameter, Tensor, str]]:
         """Yield (parameter, view of the result, kind over all ranks), and update the carry-over.
 
         ``everyone`` holds the :attr:`kinds` of all ranks. A view of kind ``NONE`` must not be applied.
+        ``finite`` says that the result is known to be finite, which saves a wait for a GPU.
         """
         for (parameter, view), kinds in zip(
             self._result_views.items(), zip(*everyone, strict=True), strict=True
@@ -145,7 +153,7 @@ class Bucket:
             kind = min(kinds)
             if kind != NONE:
                 self.carry.pop(parameter, None)
-            elif self.share and view.isfinite().all():
+            elif self.share and (finite or view.isfinite().all()):
                 self.carry[parameter] = view * (self.share * self.damping)
             yield parameter, view, kind
 

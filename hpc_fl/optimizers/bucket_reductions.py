@@ -1,6 +1,6 @@
 """The compressed allreduces of a model's gradient buckets, with their error-feedback residuals."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,6 +16,8 @@ from hpc_fl.collectives.nodes import Nodes, find_nodes
 from hpc_fl.collectives.reduction import REDUCTIONS, Route, open_reduction, wants_two_levels
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.collectives.sharded_state import SERVER
+from hpc_fl.collectives.two_levels import TwoLevels
+from hpc_fl.comm.phases import Phases, complete
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, Codec
 from hpc_fl.core.state import flatten_state
@@ -27,10 +29,11 @@ from hpc_fl.optimizers.method import Method
 
 
 class _Undelivered(NamedTuple):
-    """The results of a bucket's exchange that :meth:`BucketReductions.deliver` needs."""
+    """The results of a bucket's exchange that its delivery needs."""
 
     own_norm: Tensor | None
     small_result: Tensor | None
+    failed: bool
 
 
 class BucketReductions:
@@ -46,12 +49,12 @@ class BucketReductions:
         method: The method that has chosen the codec, if any. Replace the attribute, and the result of
             ``codec``, only just before :meth:`lay_out`.
         route: The levels, and the scheme of a sparse sum.
-        deferred: Whether a step ends with :meth:`conclude` and :meth:`deliver`. That saves memory, and
-            :meth:`reduce` need not wait for a GPU.
     """
 
     overflowed = False
     """Whether a rank's bucket has held a NaN or an infinity since the caller reset this flag."""
+    deferred = False
+    """Whether the calls are optimistic, and their results may be written later."""
 
     def __init__(
         self,
@@ -62,10 +65,9 @@ class BucketReductions:
         ledger: Ledger | None = None,
         method: Method | None = None,
         route: Route = Route(),  # noqa: B008 - it is immutable
-        deferred: bool = False,
     ) -> None:
         self._transport, self._codec, self._mean, self._ledger = transport, codec, mean, ledger or Ledger()
-        self.method, self._route, self._deferred = method, route, deferred
+        self.method, self._route = method, route
         self._nodes: Nodes | None = None
         self._buckets: Sequence[Bucket] = ()
         self._reductions: dict[int, Compressed] = {}
@@ -78,6 +80,11 @@ class BucketReductions:
     def disposable(self) -> bool:
         """Whether the residuals have no copy, so that a roll-back zeroes them instead of restoring them."""
         return self.method is not None and not self.method.corrects
+
+    @property
+    def has_two_levels(self) -> bool:
+        """Whether only the nodes' sums are compressed, so that the ledger counts the bytes between nodes."""
+        return any(isinstance(one, TwoLevels) for one in self._reductions.values())
 
     def lay_out(self, buckets: Sequence[Bucket]) -> None:
         """Free the reductions of the previous layout, and switch to these buckets (collective)."""
@@ -106,7 +113,7 @@ class BucketReductions:
                 raise CodecError(f"collective {collective.name} cannot carry {codec.name}")
             handshake(self._transport, {"bucket": bucket.number, "codec": codec, "elements": bucket.n})
             nodes = self._nodes if wants_two_levels(codec, self._route.levels, collective) else None
-            memory = {"disposable": True} if self.disposable else {"deferred": self._deferred}
+            memory = {"disposable": True} if self.disposable else {"deferred": self.deferred}
             options = self._route.scheme_for(codec) | {"decay": decay} | memory
             self._reductions[bucket.number] = self._open(nodes, codec, **options)
             if bucket.number in self._small and self._small_reduction is None:
@@ -126,33 +133,32 @@ class BucketReductions:
 
         The residuals of a bucket are zeroed on all ranks if any rank lists its number in ``discarded``.
         """
-        placement = Placement.of_all(Placement.of(bucket.flat) for bucket in self._buckets)
-        note = " ".join(map(str, sorted(discarded))).encode()
-        agreement = self._handshake(self._facts, weight, note, round_, placement)
-        checks = Checks() if self._deferred else None
+        agreement = self._agree(weight, round_, discarded)
+        checks = Checks() if self.deferred else None
         self._call = CollectiveCall.agreed(agreement, round_, mean=self._mean, checks=checks)
         for number in {int(word) for theirs in set(agreement.notes) for word in theirs.split()}:
             self._reductions[number].clear_residuals()
 
-    def require_agreement(self, facts: Mapping[str, object]) -> None:
-        """Raise TransportError on all ranks if their ``facts`` differ, or if some call :meth:`begin`."""
-        self._handshake(CallSignature(facts), 0.0, b"", 0)
+    def _agree(self, weight: float, round_: int, discarded: Collection[int]) -> Agreement:
+        placement = Placement.of_all(Placement.of(bucket.flat) for bucket in self._buckets)
+        note = " ".join(map(str, sorted(discarded))).encode()
+        return self._handshake(self._facts, weight, note, round_, placement)
 
     def _handshake(
         self, facts: CallSignature, number: float, note: bytes, round_: int, mark: int = 0
     ) -> Agreement:
-        if self._nodes is not None:
-            return self._nodes.handshake(self._ledger, facts, number, note, round_, mark)
-        agreement = handshake(self._transport, facts, number, note, round_, mark=mark)
-        self._ledger.add("headers", allgather_bytes_sent(agreement.nbytes, self._transport.size))
+        gather = self._nodes.allgather if self._nodes else None
+        agreement = handshake(self._transport, facts, number, note, round_, mark=mark, gather=gather)
+        self._charge_headers(agreement.nbytes)
         return agreement
 
-    def reduce(self, bucket: Bucket) -> None:
-        """Reduce ``bucket.flat`` in place (collective).
+    def _charge_headers(self, nbytes: int) -> None:
+        """Count an allgather of ``nbytes`` from each rank. With two levels, count what leaves the node."""
+        peers = self._nodes.across if self._nodes else self._transport
+        self._ledger.add("headers", allgather_bytes_sent(nbytes, peers.size))
 
-        Unless deferred, a bucket that is not finite on some rank is filled with NaN on all, so that every
-        rank's GradScaler skips the step.
-        """
+    def exchange(self, bucket: Bucket) -> Phases[None]:
+        """Run a bucket's reduction up to its delivery, and set :attr:`overflowed` if the host sees a NaN."""
         call, reduction = self._call, self.of(bucket)
         damps = self.method is not None and self.method.corrects
         own = torch.linalg.vector_norm(bucket.flat) if damps else None
@@ -160,67 +166,57 @@ class BucketReductions:
         if (positions := self._small.get(bucket.number)) is not None:
             small = bucket.flat.index_select(0, positions)
             bucket.flat.index_fill_(0, positions, 0.0)
-        failed = _fails(reduction, bucket.flat, call)
+        failed = yield from _fails(reduction, bucket.flat, call)
         if small is not None:
             assert self._small_reduction is not None
-            failed |= _fails(self._small_reduction, small, call)
-        self._undelivered[bucket.number] = _Undelivered(own, small)
+            failed |= yield from _fails(self._small_reduction, small, call)
+        self._undelivered[bucket.number] = _Undelivered(own, small, failed)
         self.overflowed |= failed
-        if failed and not self._deferred:
+
+    def reduce(self, bucket: Bucket) -> None:
+        """Reduce ``bucket.flat`` in place (collective).
+
+        A bucket that is not finite on some rank is filled with NaN on all, so that every rank's GradScaler
+        skips the step.
+        """
+        complete(self.exchange(bucket))
+        if self._undelivered[bucket.number].failed:
             bucket.flat.fill_(torch.nan)
             if self.disposable:
-                reduction.clear_residuals()
-        elif not self._deferred:
-            self.deliver([bucket])
+                self.of(bucket).clear_residuals()
+        elif (norms := self._deliver(bucket)) is not None:
+            own, result = torch.stack(norms).tolist()
+            self._damp([bucket], self._gather_norms(own), [result])
 
-    def conclude(self, note: bytes) -> tuple[bytes, ...]:
-        """End a deferred step's exchange: set :attr:`overflowed` on all ranks alike, and gather the notes."""
-        assert self._call.checks is not None
-        failed = self._call.checks.failed() or self.overflowed
-        agreement = self._handshake(self._facts, failed, note, self._call.number)
-        self.overflowed = any(agreement.numbers)
-        return agreement.notes
+    def _deliver(self, bucket: Bucket) -> tuple[Tensor, Tensor] | None:
+        """Write a finite bucket's result. For damping, return the local gradient's norm and its own."""
+        own, small, _ = self._undelivered.pop(bucket.number)
+        self.of(bucket).deliver(bucket.flat)
+        if small is not None:
+            bucket.flat.index_copy_(0, self._small[bucket.number], small)
+        return None if own is None else (own, torch.linalg.vector_norm(bucket.flat))
 
-    def deliver(self, buckets: Sequence[Bucket]) -> None:
-        """Write the results of finite buckets (collective). If deferred, they can no longer roll back."""
-        norms: dict[Bucket, Tensor] = {}
-        for bucket in buckets:
-            own, small = self._undelivered.pop(bucket.number)
-            self.of(bucket).deliver(bucket.flat)
-            if small is not None:
-                bucket.flat.index_copy_(0, self._small[bucket.number], small)
-            if own is not None:
-                norms[bucket] = torch.stack([own, torch.linalg.vector_norm(bucket.flat)])
-        if norms:
-            self._damp(norms)
+    def _gather_norms(self, own: float) -> NDArray[np.float32]:
+        """Return each rank's norm as (ranks, 1), or copies of the own if no other is used (collective)."""
+        everyone = np.full((self._transport.size, 1), own, np.float32)
+        if self.method is not None and not self.method.as_released:
+            gather = (self._nodes or self._transport).allgather
+            gather(everyone[0].copy().view(np.uint8), everyone.reshape(-1).view(np.uint8))
+            self._charge_headers(everyone[0].nbytes)
+        return everyone
 
-    def _damp(self, norms: Mapping[Bucket, Tensor]) -> None:
-        """Shrink outdated residuals, given the norms of each bucket's local gradient and of its result."""
+    def _damp(self, buckets: Sequence[Bucket], own: NDArray[np.float32], results: Sequence[float]) -> None:
+        """Shrink stale residuals, given the norms of the local gradients (ranks, buckets) and the results."""
         assert self.method is not None
-        device, weights = next(iter(norms)).flat.device, self._call.weights
-        own, results = np.array(torch.stack([pair.to(device) for pair in norms.values()]).tolist()).T
-        bounds = own if self.method.as_released else self._mean_over_ranks(own)
-        if not weights[self._transport.rank]:
+        weights, rank = np.array(self._call.weights), self._transport.rank
+        if not weights[rank]:
             return
-        results /= 1.0 if self._mean else sum(weights)
-        for bucket, bound, result in zip(norms, bounds.tolist(), results.tolist(), strict=True):
-            bucket.damping = residual_damping(bound, result)
+        counted, total = weights > 0, 1.0 if self._mean else sum(self._call.weights)
+        bounds = own[rank] if self.method.as_released else weights[counted] / weights.sum() @ own[counted]
+        for bucket, bound, result in zip(buckets, bounds.tolist(), results, strict=True):
+            bucket.damping = residual_damping(bound, result / total)
             if bucket.damping < 1:
                 self.of(bucket).scale_residuals(bucket.damping)
-
-    def _mean_over_ranks(self, own: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return the mean of each number over the ranks, with the step's weights (collective)."""
-        everyone, weights = (
-            np.empty((self._transport.size, len(own)), np.float32),
-            np.array(self._call.weights),
-        )
-        gather = (self._nodes or self._transport).allgather
-        gather(own.astype(np.float32).view(np.uint8), everyone.reshape(-1).view(np.uint8))
-        peers = self._nodes.across if self._nodes else self._transport
-        self._ledger.add("headers", allgather_bytes_sent(everyone[0].nbytes, peers.size))
-        counted = weights > 0
-        mean: NDArray[np.float64] = weights[counted] / weights.sum() @ everyone[counted]
-        return mean
 
     def close(self) -> None:
         """Free the reductions."""
@@ -241,9 +237,9 @@ def state_of(bucket: Bucket, reduction: Compressed, *, zeroed: bool = False) -> 
     return state | flatten_state({"carry": bucket.state()})
 
 
-def _fails(reduction: Compressed, x: Tensor, call: CollectiveCall) -> bool:
+def _fails(reduction: Compressed, x: Tensor, call: CollectiveCall) -> Phases[bool]:
     """Reduce ``x``, and return whether the host has seen a buffer or a sum that is not finite."""
     try:
-        return bool(reduction.run(x, call))
+        return bool((yield from reduction.run(x, call)))
     except NotFiniteError:
         return True

@@ -15,7 +15,7 @@ from torch.amp import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 
 from hpc_fl.collectives.rows import RowLink
-from hpc_fl.comm.torch.process_groups import over_process_group
+from hpc_fl.comm.group import transport_on
 from hpc_fl.compression import BF16, OneBit, TopK
 from hpc_fl.ddp import compress
 
@@ -160,7 +160,7 @@ def test_a_step_of_12_buckets_waits_twice_and_exchanges_on_a_side_stream(case, h
     def prepare(rank):
         torch.cuda.set_device(rank % 2)
         group, module = UserProcessGroup(store, rank, len(hosts)), deepcopy(model).cuda()
-        over_process_group(group, hosts[rank]).close()
+        transport_on(group, hosts[rank])
         ddp = DistributedDataParallel(module, process_group=group, bucket_cap_mb=0.01)
         optimizer = torch.optim.AdamW(module.parameters())
         state = compress(ddp, **options, optimizer=None if "codec" in options else optimizer)

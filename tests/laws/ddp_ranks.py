@@ -12,7 +12,7 @@ from gloo_ranks import gloo_group, in_threads
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from hpc_fl.comm.torch.process_groups import over_process_group
+from hpc_fl.comm.group import transport_on
 from hpc_fl.compression import QSGD, Chain, Chunks, OneBit, RandomK, Ternary, Threshold, TopK, WarmUp
 from hpc_fl.compression.specs import LowRankSpec
 from hpc_fl.ddp import compress
@@ -140,7 +140,7 @@ def on_ranks(size, work, hosts=None):
         if (groups := _GROUPS.pop((size, hosts), None)) is None:
             groups = in_threads(size, partial(gloo_group, dist.HashStore(), size=size))
             if hosts:
-                in_threads(size, lambda rank: over_process_group(groups[rank], hosts[rank]).close())
+                in_threads(size, lambda rank: transport_on(groups[rank], hosts[rank]))
         results = in_threads(size, lambda rank: run(groups[rank]))
     _GROUPS[size, hosts] = groups
     return results

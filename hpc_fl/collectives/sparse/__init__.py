@@ -30,13 +30,14 @@ from hpc_fl.collectives.call import CollectiveCall, sum_overflow_error
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.residual import Piece
-from hpc_fl.collectives.rows import FEW_RANKS, RowLink, add_entries, attempt, rows_device
+from hpc_fl.collectives.rows import FEW_RANKS, Contributions, RowLink, add_entries, attempt, rows_device
 from hpc_fl.collectives.sparse.fixed import Bounded, PaddedSplit, Selection, gather_is_cheap, padded_gather
 from hpc_fl.collectives.sparse.output import output_for
 from hpc_fl.collectives.sparse.scheme import Peers, SparseCall, SparseScheme
 from hpc_fl.collectives.sparse.split import REFRESH, Regions, SplitScheme
 from hpc_fl.collectives.sparse.vector import SparseVector, growth_exponent
 from hpc_fl.collectives.sparse.whole import Gather, SparseDoubling
+from hpc_fl.comm.phases import Phases
 from hpc_fl.compression.arrays import HOST, all_finite, as_array, as_tensor, move_all_like
 from hpc_fl.compression.backends import Array
 from hpc_fl.compression.codec import Inputs
@@ -116,38 +117,39 @@ class SparseSum(Compressed):
         names = [self.scheme] if self.scheme in makers else list(EXACT)
         self._schemes = {name: makers[name](self._peers) for name in names}
         self._choice: dict[object, SparseScheme] = {}
+        self._contributions = Contributions()
 
     def describe(self) -> str:
         return f"{self.name} by {self._chosen}"
 
-    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         rank, parts = self._transport.rank, [Piece(one.start, one.stop) for one in sections_of(x.numel())]
         if len(parts) == 1:
-            left_out = self._reduce_part(x, parts[0], call)
+            left_out = yield from self._reduce_part(x, parts[0], call)
         else:  # All parts must exclude the same ranks.
             left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x), commit=False)
             finite = replace(call, weights=tuple(call.weights_without(left_out)))
             for part in parts:
-                if self._reduce_part(x, part, finite):
+                if (yield from self._reduce_part(x, part, finite)):
                     raise sum_overflow_error()
         if self._residual is not None and call.weights[rank] > 0 and rank not in left_out:
             self._residual.commit()
         return left_out
 
-    def _reduce_part(self, x: Tensor, part: Piece, call: CollectiveCall) -> tuple[int, ...]:
+    def _reduce_part(self, x: Tensor, part: Piece, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Reduce a part of the buffer, and write its next residual without committing that."""
         codec = codec_for(self.codec.at(call.number, self._transport.rank), part.start, part.stop, x.numel())
         name = self._fixed_scheme(codec, len(part), call)
         if name is None:
-            return self._reduce_on_host(codec, x, part, call)
+            return (yield from self._reduce_on_host(codec, x, part, call))
         self._announce(name)
         link, mine = RowLink(self._transport, self.ledger, call), self._selection(codec, x, part, call)
+        reduce = padded_gather
         if name == BOUNDED:
-            write, left_out, dropped = Bounded(len(part), len(mine.values), link.size).reduce(link, mine)
+            reduce = Bounded(len(part), len(mine.values), link.size).reduce
         elif name == _PADDED_SPLIT:
-            write, left_out, dropped = PaddedSplit(len(part), link.size).reduce(link, mine)
-        else:
-            write, left_out, dropped = padded_gather(link, mine)
+            reduce = PaddedSplit(len(part), link.size).reduce
+        write, left_out, dropped = yield from reduce(link, mine, self._contributions)
         if self._residual is not None and dropped is not None:
             add_entries(part.of(self._residual.both()[1]), mine.indices, mine.values * dropped * self.decay)
         self._write(partial(write, part.of(x)))
@@ -194,7 +196,9 @@ class SparseSum(Compressed):
         indices = torch.arange(count, dtype=torch.int32, device=rows_device(x))
         return Selection(indices, torch.zeros_like(indices, dtype=torch.float32), failed)
 
-    def _reduce_on_host(self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall) -> tuple[int, ...]:
+    def _reduce_on_host(
+        self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall
+    ) -> Phases[tuple[int, ...]]:
         rank, output = self._transport.rank, output_for(x if len(part) == x.numel() else part.of(x))
         selected, code = self._selected(codec, x, part, call)
         counts = self._gather_counts(code)
@@ -208,7 +212,9 @@ class SparseSum(Compressed):
             return left_out
         scheme, scaled = self.choose(load), selected.scaled(call.shares(left_out)[rank])
         self._announce(scheme.name)
-        union = scheme.reduce(scaled, load, lambda *terms: self._write(partial(output.put, *terms)))
+        union = yield from scheme.reduce(
+            scaled, load, lambda *terms: self._write(partial(output.put, *terms))
+        )
         self._write(output.flush)
         if union is not None:
             self._growth = growth_exponent(union, load.most, load.ranks)

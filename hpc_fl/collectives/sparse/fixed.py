@@ -25,15 +25,16 @@ from torch import Tensor
 
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.rows import (
+    Contributions,
     RowLink,
     Rows,
     add_entries,
     attempt,
-    contributions,
     for_kernel,
     not_finite,
     sum_sparse_rows,
 )
+from hpc_fl.comm.phases import Phases
 from hpc_fl.compression.arrays import chunks
 from hpc_fl.compression.backends import backend_of
 
@@ -74,17 +75,22 @@ class FixedSum(NamedTuple):
     dropped: Tensor | None = None
 
 
-def padded_gather(link: RowLink, mine: Selection) -> FixedSum:
+def padded_gather(link: RowLink, mine: Selection, contributions: Contributions) -> Phases[FixedSum]:
     """Sum all ranks' selections exactly, in rank order. Every rank must call this."""
-    received = link.exchange("allgather", Rows([mine.indices[None], mine.values[None]], mine.failed))
+    received = yield from link.exchange(
+        "allgather", Rows([mine.indices[None], mine.values[None]], mine.failed)
+    )
 
-    def add_up(shares: list[float]) -> tuple[tuple[Tensor, Tensor], Tensor]:
-        (indices, values), factors = contributions(received, shares)
-        values *= factors
+    def add_up(shares: list[float]) -> Phases[tuple[tuple[Tensor, Tensor], Tensor]]:
+        yield from ()  # Every rank adds for itself, so nothing more is sent.
+        (indices, values), factors = contributions.of(received, shares)
+        values = values * factors
         # No sum of an element can exceed the sum of the ranks' largest magnitudes.
-        return (indices, values), ~(values.abs().amax(1).sum(0, keepdim=True) < math.inf)
+        return (indices, values), ~(
+            torch.linalg.vector_norm(values, math.inf, 1).sum(0, keepdim=True) < math.inf
+        )
 
-    (indices, values), left_out = link.conclude(received.failed, add_up)
+    (indices, values), left_out = yield from link.conclude(received.failed, add_up)
     return FixedSum(lambda x: sum_sparse_rows(indices, values, x) if len(indices) else x.zero_(), left_out)
 
 
@@ -111,21 +117,21 @@ class _OwnersSum(ABC):
         """Return :attr:`FixedSum.dropped`."""
         return None
 
-    def reduce(self, link: RowLink, mine: Selection) -> FixedSum:
+    def reduce(self, link: RowLink, mine: Selection, contributions: Contributions) -> Phases[FixedSum]:
         """Sum the ranks' selections, none of which is empty. Every rank must call this."""
         blocks = mine.indices.long() // self._ranks
         owners = (mine.indices + _rotation(blocks)) % self._ranks
         rows, fits = self._rows_for(link, owners, blocks, mine.values)
-        received = link.exchange("alltoall", Rows(rows, mine.failed))
+        received = yield from link.exchange("alltoall", Rows(rows, mine.failed))
 
-        def add_up(shares: list[float]) -> Rows:
-            (arrived, values), factors = contributions(received, shares)
+        def add_up(shares: list[float]) -> Phases[Rows]:
+            (arrived, values), factors = contributions.of(received, shares)
             sums = values.new_zeros(self._width + values.shape[1])
             if len(arrived):
-                sum_sparse_rows(arrived, values.mul_(factors), sums)
+                sum_sparse_rows(arrived, values * factors, sums)
             return link.exchange("allgather", self._sent_sums(link, sums[: self._width]))
 
-        result, left_out = link.conclude(received.failed, add_up)
+        result, left_out = yield from link.conclude(received.failed, add_up)
         return FixedSum(partial(self._write, result), left_out, self._dropped(result, owners, blocks, fits))
 
     def _rows_for(

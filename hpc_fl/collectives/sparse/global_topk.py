@@ -9,6 +9,7 @@ from hpc_fl.collectives.call import sum_overflow_error
 from hpc_fl.collectives.messages import wait_for
 from hpc_fl.collectives.sparse.scheme import Peers, require_finite_parts
 from hpc_fl.collectives.sparse.vector import SparseVector, concat_vectors
+from hpc_fl.comm.phases import Phases
 from hpc_fl.compression.backends import Array
 
 _MAGNITUDE: Final = 0x7FFFFFFF
@@ -90,18 +91,22 @@ class GlobalTopK:
         return found, left
 
 
-def allgather_selected(peers: Peers, chosen: SparseVector, counts: Sequence[int], k: int) -> SparseVector:
+def allgather_selected(
+    peers: Peers, chosen: SparseVector, counts: Sequence[int], k: int
+) -> Phases[SparseVector]:
     """Allgather the selected elements, of which rank r holds ``counts[r]``. Every rank must call this.
 
     Indices must ascend with the rank. Very unequal counts are rebalanced first, so that all ranks send the
     same amount.
     """
     if max(counts) > 2 * -(-k // peers.size):
-        chosen, counts = _rebalance(peers, chosen, counts)
-    return _exchange(peers, [(chosen, peers.others)], chosen, counts)
+        chosen, counts = yield from _rebalance(peers, chosen, counts)
+    return (yield from _exchange(peers, [(chosen, peers.others)], chosen, counts))
 
 
-def _rebalance(peers: Peers, chosen: SparseVector, counts: Sequence[int]) -> tuple[SparseVector, list[int]]:
+def _rebalance(
+    peers: Peers, chosen: SparseVector, counts: Sequence[int]
+) -> Phases[tuple[SparseVector, list[int]]]:
     """Redistribute the elements evenly and in order. Return this rank's elements and all counts."""
     rank, held = peers.rank, np.cumsum([0, *counts]).tolist()
     wanted = [target * held[-1] // peers.size for target in range(peers.size + 1)]
@@ -113,17 +118,19 @@ def _rebalance(peers: Peers, chosen: SparseVector, counts: Sequence[int]) -> tup
 
     sent = [(chosen.at(moves(rank, target)), [target]) for target in peers.others]
     coming = [move.stop - move.start for move in (moves(source, rank) for source in range(peers.size))]
-    return _exchange(peers, sent, chosen.at(moves(rank, rank)), coming), np.diff(wanted).tolist()
+    mine = yield from _exchange(peers, sent, chosen.at(moves(rank, rank)), coming)
+    return mine, np.diff(wanted).tolist()
 
 
 def _exchange(
     peers: Peers, sent: Sequence[tuple[SparseVector, list[int]]], own: SparseVector, counts: Sequence[int]
-) -> SparseVector:
+) -> Phases[SparseVector]:
     """Send each vector in ``sent`` to its ranks, and join ``own`` with the received vectors in rank order."""
     arrivals = {
         source: peers.expect(source, own.n, counts[source]) for source in peers.others if counts[source]
     }
     sends = [request for part, ranks in sent if len(part) for request in peers.send(part, ranks)]
+    yield from peers.fence()
     parts = {source: peers.receive(arrival, own.values) for source, arrival in arrivals.items()}
     wait_for(sends)
     return concat_vectors(

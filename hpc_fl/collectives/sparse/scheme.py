@@ -11,10 +11,11 @@ from numpy.typing import NDArray
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.call import sum_overflow_error
 from hpc_fl.collectives.dense.algorithm import cut, dense_bytes
-from hpc_fl.collectives.messages import Link, PendingPayload, other_ranks, send_payload, sent_by
+from hpc_fl.collectives.messages import Link, PendingPayload, fence, other_ranks, send_payload, sent_by
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.sparse.vector import SparseVector, sparse_size
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.phases import Phases
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression.backends import Array
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -78,6 +79,10 @@ class Peers:
         payload = vector.payload() if vector is not None and ranks else None
         return send_payload(self._transport, self._ledger, payload, ranks, "allreduce")
 
+    def fence(self) -> Phases[None]:
+        """End a phase of sends. Every rank must run this equally often, before it waits for their vectors."""
+        return fence(self._transport, self._ledger)
+
     def expect(self, source: int, n: int, most: int) -> PendingPayload:
         """Post a receive for a vector of length ``n`` with at most ``most`` entries."""
         return PendingPayload.expect(self._transport, source, n, sparse_size(min(n, most), n))
@@ -117,7 +122,7 @@ class SparseScheme(ABC):
         """Estimate the time of one call."""
 
     @abstractmethod
-    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> int | None:
+    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> Phases[int | None]:
         """Sum ``mine`` over the ranks and pass each piece of the sum to ``put``. Every rank must call this.
 
         Returns:

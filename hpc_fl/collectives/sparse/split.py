@@ -32,6 +32,7 @@ from hpc_fl.collectives.sparse.scheme import (
     pieces_for,
 )
 from hpc_fl.collectives.sparse.vector import SparseVector, sparse_size, sum_vectors
+from hpc_fl.comm.phases import Phases
 from hpc_fl.comm.transport import Request
 
 REFRESH: Final = 32
@@ -70,10 +71,10 @@ class SplitScheme(SparseScheme):
         touched = load.most * load.ranks.bit_length() / load.ranks + spread
         return link.seconds(rounds, others * nbytes / load.ranks) + TOUCH * touched
 
-    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> int:
+    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> Phases[int]:
         shards = self._shards(mine, load)
         if load.keep is not None:
-            return self._reduce_topk(mine, shards, load, put, exact=True)
+            return (yield from self._reduce_topk(mine, shards, load, put, exact=True))
         count = pieces_for(sparse_size(load.most, load.n) // load.ranks)
         # All shards' first pieces, all their second ones, ...
         turns = list(zip(*(equal_parts(one.start, one.stop, count) for one in shards), strict=True))
@@ -88,10 +89,12 @@ class SplitScheme(SparseScheme):
             }
             for of in turns
         ]
+        yield from peers.fence()
         for pieces, (merge, _) in zip(turns, scattered, strict=True):
             sums.append(merge())
             sends += peers.send(sums[-1], peers.others if len(pieces[peers.rank]) else [])
             progress(sends)
+        yield from peers.fence()
         union, finite = 0, True
         for pieces, sum_, arrivals in zip(turns, sums, spread, strict=True):
             found = {rank: peers.receive(arrival, mine.values) for rank, arrival in arrivals.items()}
@@ -127,12 +130,15 @@ class SplitScheme(SparseScheme):
 
     def _reduce_topk(
         self, mine: SparseVector, pieces: Sequence[Piece], load: SparseCall, put: Put, *, exact: bool
-    ) -> int:
+    ) -> Phases[int]:
         """Pass the largest elements of the sum to ``put``, and return the size of the union."""
         keep = load.most if load.keep is None else load.keep
         merge, scattering = self._scatter(mine, pieces, load)
+        yield from self._peers.fence()
         chosen, counts, union = self._largest.choose(merge(), keep, exact=exact)
-        kept = allgather_selected(self._peers, chosen.placed(pieces[self._peers.rank], load.n), counts, keep)
+        kept = yield from allgather_selected(
+            self._peers, chosen.placed(pieces[self._peers.rank], load.n), counts, keep
+        )
         wait_for(scattering)
         put(Piece(0, load.n), [kept])
         return union
@@ -184,6 +190,6 @@ class Regions(SplitScheme):
         nbytes = 2 * others * sparse_size(load.most, load.n) / load.ranks
         return link.seconds(2 * others, nbytes) + TOUCH * load.most * (load.ranks.bit_length() + 1)
 
-    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> int:
+    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> Phases[int]:
         exact = self._refresh_due(load) or load.keep is not None
         return self._reduce_topk(mine, self._shards(mine, load), load, put, exact=exact)

@@ -34,6 +34,7 @@ from hpc_fl.collectives.sparse.vector import (
     sum_is_finite,
     sum_vectors,
 )
+from hpc_fl.comm.phases import Phases
 
 _COUNT_EVERY: Final = 32
 """The number of calls between counts of the union, whose size decides which scheme is cheapest."""
@@ -49,7 +50,7 @@ class Gather(SparseScheme):
         others = load.ranks - 1
         return link.seconds(others, others * sparse_size(load.most, load.n)) + TOUCH * load.ranks * load.most
 
-    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> int | None:
+    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> Phases[int | None]:
         peers = self._peers
         pieces = equal_parts(0, load.n, pieces_for(sparse_size(load.most, load.n)))
         sources = [rank for rank in peers.others if load.counts[rank]]
@@ -60,6 +61,7 @@ class Gather(SparseScheme):
         for part in cut if load.counts[peers.rank] else []:
             sends += peers.send(part, peers.others)
             progress(sends)
+        yield from peers.fence()
         count_union = load.keep is not None or load.number % _COUNT_EVERY == 0
         sums: list[SparseVector] = []
         finite = True
@@ -97,22 +99,29 @@ class SparseDoubling(SparseScheme):
         # A step begins when the one before has come: its latency is not hidden by another message's.
         return link.seconds(len(unions), nbytes) + TOUCH * (2 * sum(unions) + load.union(load.ranks))
 
-    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> int:
+    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> Phases[int]:
         peers = self._peers
         core = 1 << (peers.size.bit_length() - 1)
+        is_extra, has_extras = peers.rank >= core, core < peers.size
         extra = [peers.rank + core] if peers.rank + core < peers.size else []
         sum_: SparseVector | None = SparseVector.made(mine.n, mine.indices, mine.values)
-        if peers.rank >= core:
-            wait_for(peers.send(sum_, [peers.rank - core]))
-            sum_ = peers.receive(peers.expect(peers.rank - core, load.n, sum(load.counts)), mine.values)
-        else:
+        if has_extras:
+            sends = peers.send(sum_, [peers.rank - core] if is_extra else [])
+            yield from peers.fence()
             for rank in extra:
                 sum_ = _plus(sum_, peers.receive(peers.expect(rank, load.n, load.counts[rank]), mine.values))
-            step = 1
-            while step < core:
-                sum_ = self._exchange_and_add(sum_, mine, load, step, core)
-                step *= 2
-            wait_for(peers.send(sum_, extra))
+            wait_for(sends)
+        for step in (1 << level for level in range(core.bit_length() - 1)):
+            if is_extra:
+                yield from peers.fence()
+            else:
+                sum_ = yield from self._exchange_and_add(sum_, mine, load, step, core)
+        if has_extras:
+            sends = peers.send(sum_, extra)
+            yield from peers.fence()
+            if is_extra:
+                sum_ = peers.receive(peers.expect(peers.rank - core, load.n, sum(load.counts)), mine.values)
+            wait_for(sends)
         if sum_ is None:
             raise sum_overflow_error()
         put(Piece(0, load.n), [sum_ if load.keep is None else sum_.largest(load.keep)])
@@ -120,13 +129,14 @@ class SparseDoubling(SparseScheme):
 
     def _exchange_and_add(
         self, sum_: SparseVector | None, like: SparseVector, load: SparseCall, step: int, core: int
-    ) -> SparseVector | None:
+    ) -> Phases[SparseVector | None]:
         """Swap partial sums with the partner at distance ``step``, and return their sum."""
         partner = self._peers.rank ^ step
         first = partner & ~(step - 1)
         total_selected = sum(sum(load.counts[base::core]) for base in range(first, first + step))
         arrival = self._peers.expect(partner, load.n, total_selected)
         sends = self._peers.send(sum_, [partner])
+        yield from self._peers.fence()
         sum_ = _plus(sum_, self._peers.receive(arrival, like.values))
         wait_for(sends)
         return sum_

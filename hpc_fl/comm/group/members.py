@@ -1,0 +1,89 @@
+"""The facts about a process group that outlive a transport: its ranks' hosts, and its subgroups."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+
+from hpc_fl.comm.torch.process_groups import store_of
+from hpc_fl.errors import ConfigError
+
+
+@dataclass
+class Members:
+    """The ranks of one process group. It must not refer to the group, whose life it would prolong.
+
+    Attributes:
+        hosts: A number for each rank, which is equal for the ranks of one machine.
+        name: A text that no other group has, not even one from before a restart.
+    """
+
+    hosts: list[int]
+    name: str
+    _subgroups: dict[object, tuple[dist.ProcessGroup, Members]] = field(default_factory=dict)
+
+    def subgroup(
+        self, group: dist.ProcessGroup, parts: Sequence[Sequence[int]]
+    ) -> tuple[dist.ProcessGroup, Members]:
+        """Return this rank's part of ``group``. Every rank must call this, with ascending ranks in a part."""
+        key = tuple(map(tuple, parts))
+        if key not in self._subgroups:
+            number, mine = next((i, part) for i, part in enumerate(parts) if group.rank() in part)
+            name = f"{self.name}.{len(self._subgroups)}.{number}"
+            members = Members([self.hosts[rank] for rank in mine], name)
+            self._subgroups[key] = _create(group, parts, number, name), members
+        return self._subgroups[key]
+
+
+def _create(
+    group: dist.ProcessGroup, parts: Sequence[Sequence[int]], mine: int, name: str
+) -> dist.ProcessGroup:
+    """Create the subgroups, with the backend and the timeout of ``group``, and return number ``mine``."""
+    if group not in dist.distributed_c10d._world.pg_map or group.size() < dist.get_world_size():
+        return _construct(group, parts[mine], name)
+    in_world, backend = dist.get_process_group_ranks(group), dist.get_backend(group)
+    made: list[dist.ProcessGroup] = [
+        dist.new_group([in_world[rank] for rank in part], timeout_of(group), backend) for part in parts
+    ]
+    return made[mine]
+
+
+def _construct(group: dist.ProcessGroup, ranks: Sequence[int], name: str) -> dist.ProcessGroup:
+    """Construct a subgroup from new backends, because ``new_group`` needs the ranks outside ``group`` too."""
+    store, rank = dist.PrefixStore(name, store_of(group)), ranks.index(group.rank())
+    made: Any = dist.ProcessGroup(store, rank, len(ranks))
+    for device_type, backend in backends_of(group).items():
+        kind = backend.name().upper()
+        if kind not in ("GLOO", "NCCL"):
+            raise ConfigError(
+                f"subgroups of a process group with only some of the job's ranks need gloo or NCCL, but its "
+                f"backend is {backend.name()}. Pass levels=1."
+            )
+        options = backend._Options() if kind == "GLOO" else backend.Options()
+        options._timeout = timeout_of(group) or dist.default_pg_timeout
+        if kind == "GLOO":  # They are the network interfaces.
+            options._devices = backend.options._devices
+        new = type(backend)(dist.PrefixStore(device_type, store), rank, len(ranks), options)
+        if backend is group:
+            return cast("dist.ProcessGroup", new)
+        backend_type = getattr(dist.ProcessGroup.BackendType, kind)
+        made._set_default_backend(backend_type)
+        made._register_backend(torch.device(device_type), backend_type, new)
+    return cast("dist.ProcessGroup", made)
+
+
+def backends_of(group: dist.ProcessGroup) -> dict[str, Any]:
+    """Return the group's backend for each type of device. A group written in Python is its own backend."""
+    backends = {device.type: group._get_backend(device) for device in group._device_types}
+    return backends or {"cuda" if "nccl" in group.name().lower() else "cpu": group}
+
+
+def timeout_of(group: dist.ProcessGroup) -> timedelta | None:
+    """Return the longest timeout of the group's backends, if they reveal one."""
+    options = [getattr(backend, "options", None) for backend in backends_of(group).values()]
+    return max((one._timeout for one in options if one is not None), default=None)

@@ -1,0 +1,254 @@
+"""The transport on a script's process group. Every operation is one of the group's own collectives."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from hashlib import blake2b
+from secrets import randbits
+from typing import Any, Final, Literal, NoReturn
+from weakref import WeakKeyDictionary
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from hpc_fl.comm import buffers
+from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.group.mailbox import Mailbox
+from hpc_fl.comm.group.members import Members, backends_of
+from hpc_fl.comm.mirror import device_tensor
+from hpc_fl.comm.phases import Phases
+from hpc_fl.comm.transport import Buffer, Counts, ReduceOp, Request, RequestGroup, Shorter, Transport
+from hpc_fl.comm.window import Window, no_windows_error
+from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
+
+_MEMBERS: Final[WeakKeyDictionary[dist.ProcessGroup, Members]] = WeakKeyDictionary()
+_OPERATIONS: Final = buffers.Operations(sum="SUM", min="MIN", max="MAX", prod="PRODUCT")
+_HOST: Final = torch.device("cpu")
+
+
+def transport_on(
+    group: dist.ProcessGroup, host: str | None = None, *, device: torch.device | None = None
+) -> GroupTransport:
+    """Return a transport that uses only the collectives of ``group``. Every rank of the group must call this.
+
+    Args:
+        group: The process group.
+        host: Replaces the host name in the first call for a group, so that one machine can play several.
+        device: The device of the caller's tensors. The default is the current GPU if the group has NCCL.
+    """
+    if group not in _MEMBERS:
+        name = blake2b((host or socket.gethostname()).encode(), digest_size=7).digest()
+        unplaced = GroupTransport(group, Members([0] * group.size(), ""), device)
+        table = allgather_integers(unplaced, int.from_bytes(name, "little"), randbits(62))
+        _MEMBERS[group] = Members(table[:, 0].tolist(), f"hpc_fl-{table[0, 1]:x}")
+    return GroupTransport(group, _MEMBERS[group], device)
+
+
+@dataclass
+class Traffic:
+    """The bytes that a rank has ``sent`` on a group and its subgroups, and its part of a node's ``link``."""
+
+    sent: float = 0.0
+    link: float = 0.0
+
+
+class GroupTransport(Transport):
+    """A Transport on a process group. Create it with :func:`transport_on`.
+
+    All ranks must launch in one order, together with the script's own collectives on the group. A duplicate
+    does not lift that rule. Under NCCL, waiting for GPU tensors orders the current stream, and does not block
+    the host. :meth:`isend` and :meth:`irecv` take effect at the next :meth:`deliver`.
+
+    Attributes:
+        device: The GPU from which NCCL sends, or the host.
+    """
+
+    concurrent = False
+    accepts_device_buffers = True
+    has_windows = False
+
+    def __init__(
+        self,
+        group: dist.ProcessGroup,
+        members: Members,
+        device: torch.device | None,
+        traffic: Traffic | None = None,
+    ) -> None:
+        self.group, self.members, self.traffic = group, members, traffic or Traffic()
+        self.rank, self.size = group.rank(), group.size()
+        self._local = [rank for rank, host in enumerate(members.hosts) if host == members.hosts[self.rank]]
+        self.node, self.local_size = self._local[0], len(self._local)
+        self.local_rank = self._local.index(self.rank)
+        backends = backends_of(group)
+        self._takes_host_memory = "cpu" in backends
+        has_nccl = "cuda" in backends and "nccl" in backends["cuda"].name().lower()
+        on_gpu = torch.cuda.is_available() if device is None else device.type == "cuda"
+        self.nccl = has_nccl and (on_gpu or not self._takes_host_memory)
+        self.device = _HOST
+        if self.nccl:
+            self.device = device if device and on_gpu else torch.device("cuda", torch.cuda.current_device())
+        self.name = f"the script's process group ({'NCCL' if self.nccl else group.name()})"
+        self._mailbox = Mailbox()
+
+    def launch(
+        self,
+        kind: Literal["alltoall", "allgather"],
+        send: Buffer,
+        recv: Buffer,
+        send_bytes: Counts = (),
+        recv_bytes: Counts = (),
+    ) -> Request:
+        """Start to move the bytes of ``send`` into ``recv`` (collective).
+
+        An all-to-all has equal parts, unless the bytes to and from each rank are given.
+        """
+        source, target = self._for_backend(_bytes_of(send)), _bytes_of(recv)
+        landing = target if target.device == source.device else source.new_empty(len(target))
+        if kind == "allgather":
+            self._count_ring((self.size - 1) * len(source))
+            return _Launched(kind, self.group._allgather_base, (landing, source), landing, target)
+        sizes = send_bytes or [len(source) // self.size] * self.size
+        self.traffic.sent += len(source) - sizes[self.rank]
+        self.traffic.link += len(source) - sum(map(sizes.__getitem__, self._local))
+        arguments = landing, source, list(recv_bytes), list(send_bytes)
+        return _Launched(kind, self.group.alltoall_base, arguments, landing, target)
+
+    def _for_backend(self, tensor: Tensor) -> Tensor:
+        """Return the tensor if the backend takes its memory, and otherwise a copy that it takes."""
+        if self.nccl if tensor.is_cuda else self._takes_host_memory:
+            return tensor
+        return tensor.pin_memory().to(self.device, non_blocking=True) if self.nccl else tensor.cpu()
+
+    def _count_ring(self, nbytes: float) -> None:
+        """Count a collective that runs around a ring, which leaves each node once."""
+        self.traffic.sent += nbytes
+        self.traffic.link += nbytes / self.local_size if self.local_size < self.size else 0.0
+
+    def iallreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Request:
+        target, options = _tensor_of(buf), dist.AllreduceOptions()
+        options.reduceOp = getattr(dist.ReduceOp, _OPERATIONS[op])
+        self._count_ring(2 * (self.size - 1) / self.size * target.nbytes)
+        landing = self._for_backend(target)
+        return _Launched("allreduce", self.group.allreduce, ([landing], options), landing, target)
+
+    def broadcast(self, buf: Buffer, root: int = 0) -> None:
+        target, options = _bytes_of(buf), dist.BroadcastOptions()
+        options.rootRank, landing = root, self._for_backend(target)
+        _Launched("broadcast", self.group.broadcast, ([landing], options), landing, target).wait()
+
+    def barrier(self) -> None:
+        self.allreduce(np.zeros(1, np.int32))  # NCCL's own barrier guesses the device.
+
+    def allgather(self, send: Buffer, recv: Buffer) -> None:
+        self.launch("allgather", send, recv).wait()
+
+    def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
+        buffers.gather_counts(send, recv, counts, self.rank, self.size)
+        mine, target = _tensor_of(send), _tensor_of(recv)
+        rows = mine.new_empty(self.size, max(1, *counts))
+        self.allgather(torch.nn.functional.pad(mine, (0, rows.shape[1] - len(mine))), rows)
+        target[: sum(counts)].copy_(torch.cat([row[:count] for row, count in zip(rows, counts, strict=True)]))
+
+    def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
+        mine, is_root = _tensor_of(send), self.rank == root
+        counts = [len(mine) * (rank == root) for rank in range(self.size)]
+        self.alltoallv(mine, counts, mine[:0] if recv is None else recv, [len(mine) * is_root] * self.size)
+
+    def alltoall(self, send: Buffer, recv: Buffer) -> None:
+        self.launch("alltoall", send, recv).wait()
+
+    def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
+        source, target = _tensor_of(send)[: sum(send_counts)], _tensor_of(recv)[: sum(recv_counts)]
+        nbytes = ([count * source.itemsize for count in counts] for counts in (send_counts, recv_counts))
+        self.launch("alltoall", source, target, *nbytes).wait()
+
+    def isend(self, buf: Buffer, dest: int, tag: int = 0) -> Request:
+        self._mailbox.send(_bytes_of(buf), dest, tag)
+        return RequestGroup([])
+
+    def irecv(self, buf: Buffer, source: int, tag: int = 0, shorter: Shorter = "any") -> Request:
+        return self._mailbox.receive(_bytes_of(buf), source, tag, shorter)
+
+    def deliver(self) -> Phases[int]:
+        """Move the messages of all :meth:`isend` calls, and return the bytes of framing sent (collective)."""
+        return self._mailbox.deliver(self)
+
+    def split(self, color: int, key: int = 0) -> GroupTransport:
+        """See Transport. The ranks keep their order, as in torch's subgroups, which are created only once."""
+        colors = allgather_integers(self, color)[:, 0]
+        parts = [np.flatnonzero(colors == one).tolist() for one in np.unique(colors)]
+        if len(parts) == 1:
+            return self.dup()
+        try:
+            return GroupTransport(*self.members.subgroup(self.group, parts), self.device, self.traffic)
+        except RuntimeError as error:
+            raise _translated("creating a subgroup", error) from error
+
+    def dup(self) -> GroupTransport:
+        return GroupTransport(self.group, self.members, self.device, self.traffic)
+
+    def close(self) -> None:
+        """Do nothing, because the groups belong to torch."""
+
+    def window(self, elements: int) -> Window:
+        raise no_windows_error(self.name, "a one-sided window")
+
+    def _unsupported(self, *_: object, **__: object) -> NoReturn:
+        raise TransportError(f"{self.name} has only collectives, and can neither be revoked nor shrunk")
+
+    send = revoke = agree = shrink = abort = _unsupported
+
+
+class _Launched:
+    """The Request of a collective, whose result is in ``landing`` and belongs in ``target``."""
+
+    def __init__(
+        self, what: str, call: Callable[..., Any], arguments: tuple[Any, ...], landing: Tensor, target: Tensor
+    ) -> None:
+        self._what, self._copy = what, None if landing is target else (target, landing)
+        try:
+            self._work = call(*arguments)
+        except RuntimeError as error:
+            raise _translated(what, error) from error
+
+    def wait(self, timeout: float | None = None) -> None:
+        """Wait within the group's timeout, and drop torch's work object, which holds the tensors."""
+        work, copy, self._work, self._copy = self._work, self._copy, None, None
+        try:
+            if work is not None:
+                work.wait()
+        except RuntimeError as error:
+            raise _translated(self._what, error) from error
+        if copy is not None:
+            copy[0].copy_(copy[1])
+
+    def done(self) -> bool:
+        if self._work is not None and self._work.is_completed():
+            self.wait()
+        return self._work is None
+
+
+def _translated(what: str, error: RuntimeError) -> TransportError:
+    """Return the error for one of torch's, whose types do not tell a timeout from a lost rank."""
+    text = f"{what} on the script's process group: {error}"
+    if "timed out" in text.lower() or "timeout" in text.lower():
+        return TransportTimeout(text)
+    return DeadRanksError(text, ())
+
+
+def _tensor_of(buf: Buffer) -> Tensor:
+    """Return a flat tensor on the memory of a contiguous buffer. A read-only array is copied."""
+    if isinstance(buf, Tensor):
+        return buf.view(-1)
+    if not isinstance(buf, np.ndarray):
+        return device_tensor(buf).view(-1)
+    return torch.from_numpy(buf if buf.flags.writeable else buf.copy()).view(-1)
+
+
+def _bytes_of(buf: Buffer) -> Tensor:
+    tensor = _tensor_of(buf)
+    return tensor.view(torch.uint8) if len(tensor) else tensor.new_empty(0, dtype=torch.uint8)

@@ -1,0 +1,66 @@
+"""The collection of all ranks' saved residuals on rank 0, by the process group's own collectives."""
+
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import numpy as np
+import safetensors.torch
+
+from hpc_fl.collectives.agreement import handshake
+from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.group import GroupTransport
+from hpc_fl.comm.torch.process_groups import store_of
+from hpc_fl.comm.transport import wait_until
+from hpc_fl.core.state import flatten_state
+from hpc_fl.ddp.checkpoint import Checkpoint
+from hpc_fl.errors import TransportTimeout
+
+_AT_ONCE: Final = 64 << 20
+"""The most bytes that rank 0 receives in one collective. Under NCCL they pass through its GPU."""
+
+
+def gathered(checkpoint: Checkpoint, transport: GroupTransport, timeout: float) -> Checkpoint:
+    """Return the checkpoint with all ranks' residuals on rank 0, and unchanged elsewhere (collective)."""
+    _wait_for_all(transport, timeout)
+    handshake(transport, {"ddp.compress call": "state_dict(gather=True)"})
+    parts = flatten_state({str(rank): own for rank, own in checkpoint.ranks.items()})
+    is_root, size = transport.rank == 0, transport.size
+    message = np.frombuffer(b"" if is_root else safetensors.torch.save(parts), np.uint8)
+    lengths, step = allgather_integers(transport, len(message))[:, 0], max(1, _AT_ONCE // size)
+    messages = [bytearray() for _ in range(size)]
+    for start in range(0, lengths.max(), step):
+        piece, counts = message[start : start + step], np.clip(lengths - start, 0, step) * is_root
+        received = np.empty(counts.sum(), np.uint8)
+        transport.alltoallv(piece, [len(piece), *[0] * (size - 1)], received, counts.tolist())
+        for whole, part in zip(messages, np.split(received, np.cumsum(counts)[:-1]), strict=True):
+            whole.extend(part.data)
+    ranks = dict(checkpoint.ranks)
+    while messages:
+        for key, tensor in (safetensors.torch.load(bytes(one)) if (one := messages.pop(0)) else {}).items():
+            rank, _, name = key.partition(".")
+            ranks.setdefault(int(rank), {})[name] = tensor
+    return replace(checkpoint, ranks=ranks)
+
+
+def _wait_for_all(transport: GroupTransport, timeout: float) -> None:
+    """Let rank 0 wait for the others in the group's store, since a collective could not be taken back."""
+    store = store_of(transport.group)
+    keys = {rank: f"{transport.members.name}/gather/{rank}" for rank in range(1, transport.size)}
+    if transport.rank > 0:
+        store.add(keys[transport.rank], 1)
+        return
+
+    def has_arrived(key: str) -> bool:
+        return store.add(key, 0) > 0
+
+    for rank, key in keys.items():
+        try:
+            wait_until(partial(has_arrived, key), timeout, "gather")
+        except TransportTimeout:
+            raise TransportTimeout(
+                f"state_dict(gather=True): rank {rank} did not call it within {timeout} s. Every rank must "
+                "call it, so move the call out of `if rank == 0`, or raise the timeout."
+            ) from None
+    for key in keys.values():
+        store.add(key, -1)

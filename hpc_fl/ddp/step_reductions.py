@@ -1,0 +1,116 @@
+"""The reductions of a DDP step, in which the host waits twice, however many buckets there are.
+
+::
+
+    begin       the ranks agree on the step, their weights and the discarded gradients     first wait
+    exchange    each bucket's phases, which assume that all values are finite
+    conclude    the ranks gather their non-finite flags, gradient norms and notes          second wait
+    deliver     the results are written, unless the caller rolls back
+"""
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from hpc_fl.collectives.agreement import Agreement, CallSignature, Gather, handshake
+from hpc_fl.comm.group import GroupTransport
+from hpc_fl.compression.arrays import as_tensor
+from hpc_fl.compression.backends import upload
+from hpc_fl.optimizers.bucket_reductions import BucketReductions
+from hpc_fl.optimizers.side_streams import SideStreams
+
+
+class _ResultNorms(NamedTuple):
+    """The norm of each bucket's result, which is on the host once ``copied`` has passed."""
+
+    values: Tensor
+    copied: torch.cuda.Event | None
+
+
+class StepReductions(BucketReductions):
+    """Bucket reductions whose results are checked and written once per step, which also saves memory."""
+
+    deferred = True
+    _transport: GroupTransport
+    _own_norms: NDArray[np.float32]
+    """The norms of the local gradients in the last step, as (ranks, buckets)."""
+    _result_norms: _ResultNorms | None = None
+    _control: SideStreams | None = None
+
+    def _handshake(
+        self,
+        facts: CallSignature,
+        number: float,
+        note: bytes,
+        round_: int,
+        mark: int = 0,
+        gather: Gather | None = None,
+    ) -> Agreement:
+        """Agree in one allgather of all ranks, because under NCCL each further hop is a wait of the host."""
+        agreement = handshake(self._transport, facts, number, note, round_, mark=mark, gather=gather)
+        self._charge_headers(agreement.nbytes)
+        return agreement
+
+    def _agree(self, weight: float, round_: int, discarded: Collection[int]) -> Agreement:
+        # On a stream of its own, the message need not wait for the forward pass that is still queued.
+        self._control = self._control or SideStreams()
+        with self._control.on(self._transport.device):
+            return super()._agree(weight, round_, discarded)
+
+    def require_agreement(self, facts: Mapping[str, object]) -> None:
+        """Raise TransportError on all ranks if their ``facts`` differ, or if some call :meth:`begin`."""
+        self._handshake(CallSignature(facts), 0.0, b"", 0)
+
+    def conclude(self, note: bytes) -> tuple[bytes, ...]:
+        """End a step's exchange: set :attr:`overflowed` on all ranks alike, and gather the notes.
+
+        Every rank must call this, on streams that follow all buckets' phases.
+        """
+        checks = self._call.checks
+        assert checks is not None
+        device = self._buckets[0].flat.device
+        norms = [self._undelivered[bucket.number].own_norm for bucket in self._buckets]
+        measured = torch.stack([one.to(device) for one in (checks.flag(device), *norms) if one is not None])
+        table = np.empty((self._transport.size, len(measured)), np.float32)
+
+        def gather(record: NDArray[np.uint8], records: NDArray[np.uint8]) -> None:
+            row = torch.cat([as_tensor(upload([record], device)[0]), measured.view(torch.uint8)])
+            rows = np.empty((len(table), len(row)), np.uint8)
+            self._transport.allgather(row, rows)
+            records[:], table.view(np.uint8)[:] = rows[:, : len(record)].reshape(-1), rows[:, len(record) :]
+
+        agreement = self._handshake(self._facts, self.overflowed, note, self._call.number, gather=gather)
+        self._charge_headers(measured.nbytes)
+        if len(table) == 1:
+            table[0] = measured.tolist()
+        self.overflowed, self._own_norms = any(agreement.numbers) or bool(table[:, 0].any()), table[:, 1:]
+        return agreement.notes
+
+    def deliver(self) -> None:
+        """Write the results of a finite step, which can then no longer roll back. Nothing is sent."""
+        norms = [self._deliver(bucket) for bucket in self._buckets]
+        if results := [pair[1].to(self._buckets[0].flat.device) for pair in norms if pair is not None]:
+            values = torch.stack(results)
+            on_host = values.to("cpu", non_blocking=True)
+            copied = torch.cuda.current_stream(values.device).record_event() if values.is_cuda else None
+            self._result_norms = _ResultNorms(on_host, copied)
+
+    def settle(self) -> None:
+        """Damp the residuals of the last step. Call this before their next use; it saves a wait."""
+        norms, self._result_norms = self._result_norms, None
+        if norms is None:
+            return
+        if norms.copied is not None and not norms.copied.query():  # type: ignore[no-untyped-call]
+            norms.copied.synchronize()
+        self._damp(self._buckets, self._own_norms, norms.values.tolist())
+        for bucket in self._buckets:
+            if bucket.damping < 1:
+                bucket.carry = {parameter: one * bucket.damping for parameter, one in bucket.carry.items()}
+
+    def close(self) -> None:
+        self._result_norms = None
+        super().close()
