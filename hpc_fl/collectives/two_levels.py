@@ -29,7 +29,7 @@ from hpc_fl.collectives.residual import RESIDUAL, Piece, require_length
 from hpc_fl.collectives.rows import RowLink
 from hpc_fl.collectives.sharded_state import PLACE, SERVER, ShardedState, whole_residual
 from hpc_fl.comm.control import allgather_integers
-from hpc_fl.comm.phases import Phases, complete
+from hpc_fl.comm.phases import Phases, complete, with_pauses
 from hpc_fl.comm.staging import on_host
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.compression.sections import codec_for
@@ -42,6 +42,8 @@ SLICE: Final = "slice"
 """The prefix of the state that is equal only among the ranks of one slice."""
 _ALIGNMENT: Final = 16
 """Slices start at multiples of a cache line's elements."""
+_PAUSES: Final = 2
+"""The usual number between the nodes. It is fixed, because a slice may be empty or choose another scheme."""
 
 
 @dataclass(eq=False)
@@ -134,7 +136,7 @@ class TwoLevels(Compressed):
             # Only a stream waits for these fast collectives, so they get no phases of their own.
             link, width = RowLink(inside, Ledger(), call), self._width(n)
             complete(link.reduce_scatter(x, width))
-            yield from self._reduce_slice(x, call)
+            yield from with_pauses(_PAUSES, self._reduce_slice(x, call))
             complete(link.allgather(x, width))
             return
         slices = [
@@ -142,7 +144,7 @@ class TwoLevels(Compressed):
         ]
         with on_host(x) as host:
             self.nodes.memory.gather(floats(host), slices)
-            yield from self._reduce_slice(host, replace(call, placement=Placement.HOST))
+            yield from with_pauses(_PAUSES, self._reduce_slice(host, replace(call, placement=Placement.HOST)))
             self.nodes.memory.spread(floats(host), slices)
 
     def _reduce_slice(self, x: Tensor, call: CollectiveCall) -> Phases[None]:

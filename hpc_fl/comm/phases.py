@@ -39,6 +39,18 @@ def within(context: Callable[[], AbstractContextManager[object]], phases: Phases
         yield hint
 
 
+def with_pauses(count: int, phases: Phases[None]) -> Phases[None]:
+    """Pause exactly ``count`` times, not counting :data:`SOON`, however many phases the exchange has.
+
+    Ranks whose exchanges differ in length then reach their next common collective at the same point.
+    """
+    for _ in range(count):
+        while next(phases, None):
+            yield SOON
+        yield None
+    complete(phases)
+
+
 class Pipeline:
     """The exchanges in flight, each of which advances by one phase whenever another is added."""
 
