@@ -97,8 +97,8 @@ def coordinator_address(places: Sequence[Place], interface: str | None) -> str:
     chosen = addresses.chosen_address(interface)
     if chosen and routed and addresses.is_loopback(chosen):
         raise ConfigError(
-            f"{'comm.interface' if interface else 'GLOO_SOCKET_IFNAME'}: other hosts cannot reach the "
-            "loopback interface; name another interface, or none"
+            f"{addresses.chooser(interface)}: other hosts cannot reach the loopback interface; name another "
+            "interface, or none"
         )
     return chosen or routed or addresses.LOOPBACK
 

@@ -57,7 +57,7 @@ class Ticket:
     """The address of a run's coordinator, and the secret that admits a worker.
 
     Attributes:
-        address: The coordinator's IPv4 address.
+        address: The coordinator's IPv4 or IPv6 address.
         port: The port on which it admits workers.
         secret: The run's secret, in hexadecimal.
         slot: The number that the launcher gave this worker, or None for a worker that joins by itself.

@@ -186,6 +186,7 @@ def test_workers_start_on_the_hosts_of_the_virtual_cluster(need, tmp_path):
             "PYTHONPATH": jobs.PYTHONPATH,
             "HPC_FL_SSH": f"sh {lab.folder / 'agent'}",
             "GLOO_SOCKET_IFNAME": "",
+            "NCCL_SOCKET_IFNAME": "",
         }
         command = [*CLI, "train", *SETTINGS, "rounds=3", *options]
         done = lab.execute(1, command, timeout=jobs.TIME_LIMIT, env=env, capture=True)

@@ -51,7 +51,7 @@ def test_a_rank_that_exits_while_others_wait_ends_the_job(ending):
     assert line.startswith("rank 1 ended, but others wait for it: ranks 0, 2 in allreduce")
 
 
-@pytest.mark.parametrize(("job", "rank"), [("killed", 1), ("killed root", 0)])
+@pytest.mark.parametrize(("job", "rank"), [("killed", 1), ("killed root", 0), ("killed beside a handler", 1)])
 def test_a_killed_rank_ends_the_job_and_is_named_once(ending, job, rank):
     codes, output = ending(job)
     assert codes == [-9 if one == rank else 1 for one in range(3)], output
@@ -69,9 +69,16 @@ def test_waiting_ranks_say_for_whom_they_wait(ending, job, text):
     assert text in output
 
 
-@pytest.mark.parametrize("job", ["early exit", "own init first", "own group destroyed", "spawn"])
+@pytest.mark.parametrize("job", ["early exit", "own init first", "own group destroyed", "regrouped", "spawn"])
 def test_a_normal_end_is_silent(ending, job):
     assert ending(job) == ([0, 0, 0], "")
+
+
+@pytest.mark.parametrize("job", ["handler", "flag", "interrupt"])
+def test_a_rank_finishes_its_emergency_checkpoint_although_the_others_have_died(ending, job):
+    codes, output = ending(job)
+    assert -15 in codes, output
+    assert output.splitlines().count("saved") == 1, output
 
 
 def test_the_parent_of_spawned_ranks_gets_the_exception(ending):

@@ -3,6 +3,8 @@
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
+from pathlib import Path
 
 import pytest
 from jobs import PYTHONPATH
@@ -37,6 +39,33 @@ transport.allreduce(total)
 listening = sorted({address for address, _ in listened + listening_sockets()})
 print(json.dumps([transport.rank, transport.local_rank, total[-1], listening, refused]) + "\\n", end="")
 """
+ON_IPV6 = """
+import json, os, socket
+import numpy as np
+import torch.distributed as dist
+from hpc_fl.collectives.reduction import transport_of
+from hpc_fl.comm import runtime
+
+def address_of(transport):
+    transport.allreduce(total := np.ones(100_000))
+    assert total[-1] == 2
+    return transport.rendezvous()[1]
+
+rank, lookup = int(os.environ["RANK"]), socket.getaddrinfo
+# Rank 0's name is loopback for itself, and for the other host its address on the last network.
+master = "fd00:2::1" if rank else "127.0.1.1"
+socket.getaddrinfo = lambda host, *rest, **more: lookup(master if host == "master" else host, *rest, **more)
+seen = [address_of(runtime.start())]
+del os.environ["MASTER_ADDR"]
+store = dist.TCPStore(master if rank else "localhost", 29400, is_master=rank == 0, wait_for_workers=False)
+for variable in ("", "^lo,eth,second,sixb"):
+    os.environ["GLOO_SOCKET_IFNAME"] = "sixb"
+    dist.init_process_group("gloo", store=dist.PrefixStore(variable, store), rank=rank, world_size=2)
+    os.environ.update(GLOO_SOCKET_IFNAME="", NCCL_SOCKET_IFNAME=variable)
+    seen.append(address_of(transport_of(dist.group.WORLD)))
+    dist.destroy_process_group()
+print(json.dumps(seen))
+"""
 OWN_NAME_IS_LOOPBACK = """
 own=$(mktemp -p "$0"); sed "s/.* $(hostname)$/127.0.1.1 $(hostname)/" /etc/hosts >"$own"
 mount --bind "$own" /etc/hosts && exec "$@"
@@ -59,7 +88,8 @@ def on_both_hosts(lab, folder, command_of):
 
     def on_host(index):
         command = ["sh", "-c", OWN_NAME_IS_LOOPBACK, str(folder), *command_of(index)]
-        env = {"PYTHONPATH": PYTHONPATH, "GLOO_SOCKET_IFNAME": "", "MASTER_ADDR": lab.layout.host_names[0]}
+        env = {"PYTHONPATH": PYTHONPATH, "MASTER_ADDR": lab.layout.host_names[0]}
+        env |= {"GLOO_SOCKET_IFNAME": "", "NCCL_SOCKET_IFNAME": ""}
         return lab.execute(index + 1, command, timeout=LIMIT, env=env, capture=True)
 
     with ThreadPoolExecutor(2) as pool:
@@ -96,6 +126,24 @@ def test_ranks_listen_on_the_chosen_interface(lab, tmp_path):
         return ["env", f"RANK={rank}", "WORLD_SIZE=2", sys.executable, "-c", RANK, "second"]
 
     assert on_both_hosts(lab, tmp_path, command) == [[r, 0, 3.0, [f"192.0.2.{r + 1}"], []] for r in (0, 1)]
+
+
+def test_ranks_find_the_ipv6_network_of_their_store_or_take_that_of_nccl(need, lab, tmp_path):
+    need(Path("/proc/net/if_inet6").exists(), "this kernel has no IPv6")
+    for host, (number, name) in product((1, 2), enumerate(("sixa", "sixb"), 1)):
+        steps = [
+            f"ip link add {name} link {netns.INTERFACE} type macvlan mode bridge",
+            f"echo 0 >/proc/sys/net/ipv6/conf/{name}/disable_ipv6",
+            f"ip link set {name} up",
+            f"ip address add fd00:{number}::{host}/64 dev {name} nodad",
+        ]
+        assert lab.execute(host, ["sh", "-c", " && ".join(steps)], timeout=LIMIT).returncode == 0
+
+    def command(rank):
+        return ["env", f"RANK={rank}", "WORLD_SIZE=2", "MASTER_ADDR=master", sys.executable, "-c", ON_IPV6]
+
+    expected = [[f"fd00:{network}::{host}" for network in (2, 2, 1)] for host in (1, 2)]
+    assert on_both_hosts(lab, tmp_path, command) == expected
 
 
 def test_a_submitted_job_runs_under_an_srun_without_pmi(need, tmp_path_factory):

@@ -19,7 +19,7 @@ import torch.distributed as dist
 import torch.multiprocessing
 
 from hpc_fl.comm import runtime, stalls
-from hpc_fl.comm.torch import addresses, bootstrap, mesh  # noqa: F401 - imported once for all ranks
+from hpc_fl.comm.torch import addresses, bootstrap, mesh, signal_handlers  # noqa: F401 - imported once
 from hpc_fl.comm.torch.rendezvous import serve_store
 from hpc_fl.errors import ConfigError
 
@@ -114,6 +114,53 @@ def harmless_early_exit():
     assert {address for address, _ in listened + addresses.listening_sockets()} == {"127.0.0.1"}
 
 
+def regrouped():
+    """Create the default group three times, the last time with other ranks, and close nothing."""
+    me, counts = int(os.environ["RANK"]), []
+    for turn, rank in enumerate((me, me, RANKS - 1 - me)):
+        dist.init_process_group("gloo", f"file://{Path.cwd()}/regrouped-{turn}", rank=rank, world_size=RANKS)
+        transport, ranks = runtime.start(dist.group.WORLD), np.zeros(RANKS, np.int64)
+        transport.allgather(np.array([me]), ranks)
+        assert (transport.rank, ranks[rank], transport.timeout) == (rank, me, 1800)
+        counts.append(threading.active_count())
+        dist.destroy_process_group()
+    assert counts[0] == counts[1]
+
+
+def emergency_save(saver, how):
+    """Return a job in which one rank reacts to a signal for longer than the others take to die of it."""
+
+    def save(*_):
+        time.sleep(3)
+        print("saved", flush=True)
+        sys.exit(0)
+
+    def job():
+        transport, flag = runtime.start(), []
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits SIG_IGN.
+        if transport.rank == saver and how != "interrupt":
+            signal.signal(signal.SIGTERM, save if how == "handler" else lambda *_: flag.append(True))
+            signal_handlers.GRACE_SECONDS = 0.0 if how == "handler" else 100.0
+        try:
+            transport.barrier()
+            if transport.rank == saver:
+                signal.raise_signal(signal.SIGINT if how == "interrupt" else signal.SIGTERM)
+        except KeyboardInterrupt:
+            save()
+        if flag:
+            save()
+        time.sleep(1)
+        signal.raise_signal(signal.SIGTERM)
+
+    return job
+
+
+def killed_beside_a_handler():
+    signal.signal(signal.SIGTERM, print)
+    signal_handlers.GRACE_SECONDS = 1000.0
+    on_one_rank(kill)()
+
+
 def _spawned(rank, folder, fails):
     dist.init_process_group("gloo", f"file://{folder}/store-{fails}", rank=rank, world_size=2)
     on_one_rank(fail if fails else list)()
@@ -140,6 +187,11 @@ JOBS = {
     "exit": on_one_rank(sys.exit),
     "killed": on_one_rank(kill),
     "killed root": on_one_rank(kill, rank=0),
+    "killed beside a handler": killed_beside_a_handler,
+    "handler": emergency_save(0, "handler"),
+    "flag": emergency_save(2, "flag"),
+    "interrupt": emergency_save(0, "interrupt"),
+    "regrouped": regrouped,
     "slow": slow_rank,
     "late": late_rank,
     "early exit": harmless_early_exit,

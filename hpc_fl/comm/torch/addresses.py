@@ -1,10 +1,12 @@
-"""The choice of the IPv4 addresses on which ranks listen. Only the standard library is imported."""
+"""The choice of the addresses on which ranks listen. Only the standard library is imported."""
 
-import fcntl
+import ctypes
+import logging
 import os
 import socket
 import struct
 from contextlib import suppress
+from functools import cache
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -12,11 +14,26 @@ from typing import Final
 from hpc_fl.errors import ConfigError, listed
 
 LOOPBACK: Final = "127.0.0.1"
-_GET_INTERFACE_ADDRESS: Final = 0x8915
-"""The ioctl SIOCGIFADDR."""
 _ANY_PORT: Final = 9
 _LISTENING: Final = "0A"
 """The state of a listening socket in /proc/net/tcp."""
+_UP: Final = 1
+"""The flag IFF_UP."""
+_ADDRESS_BYTES: Final[dict[int, slice]] = {socket.AF_INET: slice(4, 8), socket.AF_INET6: slice(8, 24)}
+"""The place of the address in a ``sockaddr_in`` and a ``sockaddr_in6``."""
+
+_warn_once: Final = cache(logging.getLogger("hpc_fl").warning)
+
+
+class _InterfaceAddress(ctypes.Structure):
+    """The first fields of getifaddrs(3)'s ``struct ifaddrs``."""
+
+    _fields_ = (
+        ("next", ctypes.c_void_p),
+        ("name", ctypes.c_char_p),
+        ("flags", ctypes.c_uint),
+        ("address", ctypes.POINTER(ctypes.c_ushort)),  # A sockaddr begins with its family.
+    )
 
 
 def host_id() -> str:
@@ -31,32 +48,89 @@ def host_id() -> str:
         return socket.gethostname()
 
 
-def interfaces() -> dict[str, str]:
-    """Return the address of each network interface that has one, by name."""
-    found = {}
-    with socket.socket(type=socket.SOCK_DGRAM) as probe:
-        for _, name in socket.if_nameindex():
-            with suppress(OSError):
-                answer = fcntl.ioctl(probe, _GET_INTERFACE_ADDRESS, struct.pack("256s", name.encode()))
-                found[name] = socket.inet_ntoa(answer[20:24])
+def own_addresses() -> list[tuple[str, str]]:
+    """Return the interface and the address for each address of this host, in the order of gloo and NCCL.
+
+    IPv4 comes first. Link-local IPv6 addresses are excluded, because each host writes them differently.
+    """
+    libc, first, found = ctypes.CDLL(None, use_errno=True), ctypes.c_void_p(), []
+    if libc.getifaddrs(ctypes.byref(first)):
+        raise OSError(ctypes.get_errno(), "cannot list the network interfaces")
+    place = first.value
+    while place:
+        entry = _InterfaceAddress.from_address(place)
+        if entry.flags & _UP and entry.address and (part := _ADDRESS_BYTES.get(entry.address[0])):
+            address = ip_address(ctypes.string_at(entry.address, part.stop)[part])
+            if entry.address[0] == socket.AF_INET or not address.is_link_local:
+                found.append((os.fsdecode(entry.name), str(address)))
+        place = entry.next
+    libc.freeifaddrs(first)
     return found
 
 
+def interfaces() -> dict[str, str]:
+    """Return the first address of each network interface that has one, by name."""
+    found: dict[str, str] = {}
+    for name, address in own_addresses():
+        found.setdefault(name, address)
+    return found
+
+
+def loopback() -> str:
+    """Return the loopback address, which is IPv6's only on a host without IPv4's."""
+    return next((address for _, address in own_addresses() if is_loopback(address)), LOOPBACK)
+
+
 def chosen_address(interface: str | None) -> str | None:
-    """Return the address of `interface`, or else of GLOO_SOCKET_IFNAME's first. None if neither is given.
+    """Return the address of the interface that the user has chosen, or None if there is no choice.
+
+    The choice is `interface`, else the first name in GLOO_SOCKET_IFNAME, else NCCL_SOCKET_IFNAME's match.
 
     Raises:
-        ConfigError: If this host has no such interface with an address.
+        ConfigError: If this host has no interface of that name with an address.
     """
     name = interface or os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
     if not name:
-        return None
+        return _chosen_for_nccl()
     if name not in (known := interfaces()):
         raise ConfigError(
-            f"{'comm.interface' if interface else 'GLOO_SOCKET_IFNAME'}: got {name!r}, but "
-            f"{socket.gethostname()} has no such interface with an IPv4 address. Use one of {listed(known)}."
+            f"{chooser(interface)}: got {name!r}, but {socket.gethostname()} has no such interface with an "
+            f"address. Use one of {listed(known)}."
         )
     return known[name]
+
+
+def chooser(interface: str | None) -> str:
+    """Return the name of the setting that :func:`chosen_address` follows."""
+    if interface:
+        return "comm.interface"
+    return "GLOO_SOCKET_IFNAME" if os.environ.get("GLOO_SOCKET_IFNAME") else "NCCL_SOCKET_IFNAME"
+
+
+def _chosen_for_nccl() -> str | None:
+    """Return the first address that NCCL_SOCKET_IFNAME and NCCL_SOCKET_FAMILY allow, loopback last.
+
+    The value is a list of prefixes. A leading ``^`` excludes them, and ``=`` after it makes them whole names.
+    """
+    if not (value := os.environ.get("NCCL_SOCKET_IFNAME")):
+        return None
+    excludes, exact = value.startswith("^"), value.removeprefix("^").startswith("=")
+    # NCCL reads a port after a colon, and ignores it for sockets.
+    entries = [entry.partition(":")[0] for entry in value[excludes + exact :].split(",")]
+    names = tuple(filter(None, entries))
+    family = os.environ.get("NCCL_SOCKET_FAMILY")
+    allowed = [
+        address
+        for name, address in own_addresses()
+        if (name in names if exact else name.startswith(names)) != excludes
+        and (family not in ("AF_INET", "AF_INET6") or family == family_of(address).name)
+    ]
+    if not allowed:  # Clusters set the variable for all hosts, also those without the GPUs' network.
+        _warn_once(
+            f"NCCL_SOCKET_IFNAME={value} matches no interface of {socket.gethostname()}, so hpc_fl uses the "
+            f"route to the other hosts. To choose, set GLOO_SOCKET_IFNAME to one of {listed(interfaces())}."
+        )
+    return min(allowed, key=is_loopback, default=None)
 
 
 def suggest_to_nccl(address: str) -> None:
@@ -66,18 +140,39 @@ def suggest_to_nccl(address: str) -> None:
 
 def interface_of(address: str) -> str:
     """Return the name of the interface that has `address`, or else loopback's."""
-    return next((name for name, found in interfaces().items() if found == address), "lo")
+    return next((name for name, found in own_addresses() if found == address), "lo")
+
+
+def resolve_all(host: str) -> list[str]:
+    """Return the addresses of a host, which may be in brackets. Those with a route, and IPv4, come first.
+
+    Raises:
+        ConfigError: If the host has no address.
+    """
+    try:
+        found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError) as error:
+        raise ConfigError(
+            f"cannot resolve the host {host!r} ({getattr(error, 'strerror', error)}). Set MASTER_ADDR to the "
+            "address of the host of rank 0."
+        ) from error
+    unique = dict.fromkeys(str(place[0]) for *_, place in found)
+    return sorted(unique, key=lambda address: (address_towards(address) is None, family_of(address)))
 
 
 def resolve(host: str) -> str:
-    """Return the address of a host. Raises ConfigError if it has none."""
-    try:
-        return socket.gethostbyname(host)
-    except OSError as error:
-        raise ConfigError(
-            f"cannot resolve the host {host!r} ({error.strerror}). Set MASTER_ADDR to the IPv4 address of "
-            "the host of rank 0."
-        ) from error
+    """Return the best address of a host. Raises ConfigError if it has none."""
+    return resolve_all(host)[0]
+
+
+def family_of(address: str) -> socket.AddressFamily:
+    """Return the family of the sockets for an IPv4 or IPv6 address."""
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def listen(address: str, port: int = 0) -> socket.socket:
+    """Return a TCP socket that listens on `address` alone, by default on a free port."""
+    return socket.create_server((address, port), family=family_of(address), backlog=socket.SOMAXCONN)
 
 
 def is_loopback(address: str) -> bool:
@@ -87,7 +182,7 @@ def is_loopback(address: str) -> bool:
 
 def address_towards(peer: str) -> str | None:
     """Return this host's address on the route to the address `peer`, or None. Nothing is sent."""
-    with socket.socket(type=socket.SOCK_DGRAM) as probe, suppress(OSError):
+    with suppress(OSError), socket.socket(family_of(peer), socket.SOCK_DGRAM) as probe:
         probe.connect((peer, _ANY_PORT))
         return str(probe.getsockname()[0])
     return None
@@ -105,14 +200,17 @@ def outward_address(peer: str | None = None) -> str:
                 return address
     known = interfaces()
     candidates = [known[name] for name in (*_default_route_interfaces(), *known) if name in known]
-    return next((address for address in candidates if not is_loopback(address)), LOOPBACK)
+    return next((address for address in candidates if not is_loopback(address)), loopback())
 
 
 def _default_route_interfaces() -> list[str]:
+    found = []
     with suppress(OSError):
         routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()]
-        return [name for name, destination, *_ in routes if destination == "00000000"]
-    return []
+        found += [name for name, destination, *_ in routes if destination == "00000000"]
+        routes = [line.split() for line in Path("/proc/net/ipv6_route").read_text().splitlines()]
+        found += [name for _, prefix_length, *_, name in routes if prefix_length == "00"]
+    return found
 
 
 def listening_sockets() -> list[tuple[str, int]]:

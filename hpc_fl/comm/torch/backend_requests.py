@@ -29,7 +29,7 @@ class BackendRequest(Pending):
     """
 
     def __init__(self, what: str, group: Group, peers: Sequence[int], nccl: Nccl) -> None:
-        super().__init__(what, group.mesh.timeout, group.calls)
+        super().__init__(what, group.timeout, group.calls)
         self._group, self._peers, self._nccl = group, peers, nccl
         self._give_up = inf
 

@@ -37,7 +37,7 @@ class Group:
     """One rank's view of a group. A group is an allotted range of tags, so it costs no thread or socket."""
 
     def __init__(self, mesh: Mesh, scope: Scope) -> None:
-        self.mesh, self.scope = mesh, scope
+        self.mesh, self.scope, self.timeout = mesh, scope, mesh.timeout
         self.rank, self.size = scope.members.index(mesh.rank), len(scope.members)
         self.others = [(self.rank + step) % self.size for step in range(1, self.size)]
         self.calls = CallCounters(f"{mesh.id}:{scope.context}")
@@ -81,7 +81,7 @@ class Group:
         shorter: Shorter = "no",
     ) -> Receive:
         """Post a receive. Without a target it accepts a message of any length."""
-        receive = Receive(what, self.mesh.timeout, self.calls, target, shorter)
+        receive = Receive(what, self.timeout, self.calls, target, shorter)
         self.mesh.mailbox.post(self._key(source, channel, tag), receive)
         return receive
 
@@ -112,7 +112,7 @@ class Group:
         if error := self.failure(what):
             raise error
         self.calls.collectives += channel == Channel.COLLECTIVE
-        request = Pending(what, self.mesh.timeout, self.calls)
+        request = Pending(what, self.timeout, self.calls)
         advance(_Relay(self, what, channel, next(self._tags[channel])).run(algorithm), request.future)
         return request
 

@@ -4,6 +4,7 @@ gloo cannot poll a receive, does not report a message's length, and aborts the p
 long. It would also need a thread for each peer, and a new set of connections for each independent group.
 """
 
+import os
 import select
 import socket
 import struct
@@ -16,6 +17,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from functools import partial
 from typing import Any, Final
+from zlib import crc32
 
 import numpy as np
 
@@ -25,8 +27,12 @@ FRAME_BYTES: Final = 264 << 10
 """The longest message that is copied: a collective's 256 KB segment and its envelope. Others are "long"."""
 NOTHING: Final[Bytes] = np.empty(0, np.uint8)
 
-_HEADER: Final = struct.Struct("<6q")
+_FIELDS: Final = struct.Struct("<6q")
 """The message's kind, its number on the link, the context, channel, tag and length."""
+_HEADER: Final = struct.Struct(f"<{_FIELDS.size}sQ")
+"""The fields and their checksum. A wrong length would make the reader wait for bytes that never come."""
+_LONGEST: Final = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+"""No message can be longer than this host's memory."""
 _SCRATCH_BYTES: Final = 64 << 10
 
 
@@ -39,6 +45,35 @@ class Kind(IntEnum):
     """A collective of the context has failed, because the peer that the tag names has exited."""
     REVOKE = 3
     GOODBYE = 4
+
+
+class _BadMessageError(Exception):
+    """The peer's stream cannot be read any further. The text says what the peer has sent."""
+
+
+def pack_header(kind: int, serial: int, address: tuple[int, ...], length: int) -> bytes:
+    """Return the header of a message. ``address`` is the context, the channel and the tag."""
+    fields = _FIELDS.pack(kind, serial, *address, length)
+    return _HEADER.pack(fields, crc32(fields))
+
+
+def _unpack_header(data: Bytes) -> tuple[int, ...]:
+    """Return the fields of the header with which ``data`` begins, or raise _BadMessageError."""
+    packed, checksum = _HEADER.unpack_from(data.data)
+    fields = _FIELDS.unpack(packed)
+    if checksum != crc32(packed) or not Kind.DATA <= fields[0] <= Kind.GOODBYE:
+        raise _BadMessageError(
+            "a corrupt message header. Check the network, and that all ranks run the same version of hpc_fl"
+        )
+    if not 0 <= fields[-1] <= _LONGEST:
+        raise _too_long(fields[-1])
+    return fields
+
+
+def _too_long(length: int) -> _BadMessageError:
+    return _BadMessageError(
+        f"a message of {length:,} bytes, which this host cannot hold. Send smaller buffers"
+    )
 
 
 @dataclass
@@ -69,7 +104,7 @@ class _Link:
     def send(self, kind: Kind, address: tuple[int, ...], data: Bytes) -> int:
         with self.lock:
             self._serial += 1
-            header, sent = _HEADER.pack(kind, self._serial, *address, data.size), 0
+            header, sent = pack_header(kind, self._serial, address, data.size), 0
             if not self._unsent:
                 try:
                     sent = self.socket.sendmsg([header, data.data])
@@ -174,6 +209,9 @@ class Links:
                         pass
                     except OSError:
                         self._end(open_links.pop(descriptor), crashed=not self._leaving)
+                    except _BadMessageError as error:
+                        self._mailbox.reject(link.peer, str(error))
+                        self._end(open_links.pop(descriptor), crashed=True)
         finally:
             for link in open_links.values():
                 self._end(link, crashed=True)
@@ -190,7 +228,9 @@ class Links:
     def _read(self, link: _Link) -> bool:
         """Read what has arrived. Return False after the peer's last message. Raise OSError if it is gone."""
         if (arriving := link.arriving) is not None:
-            arriving.filled += _receive_into(link.socket, arriving.message.data[arriving.filled :])
+            rest = arriving.message.data[arriving.filled :]
+            room = rest if rest.flags.writeable else self._scratch[: rest.size]
+            arriving.filled += _receive_into(link.socket, room)
             if arriving.filled == arriving.message.data.size:
                 link.arriving = None
                 self._complete(arriving)
@@ -199,7 +239,7 @@ class Links:
         self._scratch.data[:kept] = link.head
         data = self._scratch[: kept + _receive_into(link.socket, self._scratch[kept:])]
         while data.size >= _HEADER.size:
-            kind, serial, context, channel, tag, length = _HEADER.unpack_from(data.data)
+            kind, serial, context, channel, tag, length = _unpack_header(data)
             if kind == Kind.GOODBYE:
                 return False
             key, end = Key(link.peer, context, channel, tag), _HEADER.size + length
@@ -224,8 +264,17 @@ class Links:
         """Prepare for the rest of a message, in its receive's buffer if that fits exactly."""
         receive = self._mailbox.claim(key)
         target = None if receive is None or start.offer else receive.target
-        data = target if target is not None and target.size == length else np.empty(length, np.uint8)
-        data[: start.data.size] = start.data
+        if target is not None and target.size < length:
+            # The receive fails on the length alone, so the bytes are dropped. This array takes no memory.
+            data = np.broadcast_to(np.uint8(0), length)
+        else:
+            try:
+                data = target if target is not None and target.size == length else np.empty(length, np.uint8)
+            except MemoryError:
+                if receive is not None:  # Back in the mailbox, it fails with the other receives.
+                    self._mailbox.post(key, receive)
+                raise _too_long(length) from None
+            data[: start.data.size] = start.data
         receipt = partial(self.send, Kind.DATA, key._replace(channel=Channel.RECEIPT, tag=serial))
         message = Message(data, start.offer, receipt if length > FRAME_BYTES else None)
         return _Arriving(key, message, receive, start.data.size)

@@ -139,6 +139,8 @@ class Mailbox:
         self._revoked: set[int] = set()
         self._gone: dict[int, bool] = {}
         """The peers that send nothing more, and whether each crashed rather than said goodbye."""
+        self._rejected: dict[int, str] = {}
+        """The peers that were disconnected, and what each had sent."""
         self._missed: set[tuple[int, int]] = set()
         """The contexts and the peers that have exited in the middle of one of their collectives."""
         self.scopes: dict[int, Scope] = {}
@@ -186,6 +188,9 @@ class Mailbox:
             if (peer == key.peer and peer in self._gone)
             or (shared and (self._gone.get(peer) or (key.context, peer) in self._missed))
         ]
+        for rank in dead:
+            if sent := self._rejected.get(scope.members[rank]):
+                return DeadRanksError(f"{what}: rank {rank} was disconnected, because it sent {sent}", dead)
         if dead:
             return DeadRanksError(f"{what}: rank {', '.join(map(str, dead))} has died or exited", dead)
         if self._is_revoked(key):
@@ -201,6 +206,10 @@ class Mailbox:
         with self._lock:
             self._gone.setdefault(peer, crashed)
         self._fail_hopeless()
+
+    def reject(self, peer: int, sent: str) -> None:
+        """Record, for the errors that follow :meth:`lose`, that `peer` has `sent` something unreadable."""
+        self._rejected[peer] = sent
 
     def miss(self, context: int, peer: int) -> bool:
         """Fail a group's collectives, which `peer` has left. Return whether the other ranks may not know."""

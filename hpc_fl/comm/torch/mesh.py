@@ -6,12 +6,14 @@ import json
 import os
 import socket
 import threading
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from secrets import token_hex
 from typing import Any, Final
 
-from torch._C._distributed_c10d import PrefixStore, Store
+from torch._C._distributed_c10d import Store
 
 from hpc_fl.comm.open_files import reserve_open_files
 from hpc_fl.comm.torch import addresses
@@ -19,7 +21,7 @@ from hpc_fl.comm.torch.connecting import connect_all
 from hpc_fl.comm.torch.link import Kind, Links
 from hpc_fl.comm.torch.mailbox import Channel, Key, Mailbox, Scope
 from hpc_fl.comm.transport import CALLS_BY_GROUP
-from hpc_fl.errors import TransportError
+from hpc_fl.errors import HpcFlError, TransportError, TransportTimeout
 
 _CONNECT_SECONDS: Final = 1800.0
 """The limit for connecting when the transport has none. It is torch.distributed's default."""
@@ -30,8 +32,8 @@ _GOODBYE_SECONDS: Final = 10.0
 class Mesh:
     """A full mesh of links between the ranks.
 
-    See `transport.connect` for the arguments. `connect_within` replaces `timeout` while connecting.
-    Every rank must construct it.
+    See `transport.connect` for the arguments, but no other mesh may have used the keys of `store`.
+    `connect_within` replaces `timeout` while connecting. Every rank must construct it.
 
     Attributes:
         hosts: The host name of every rank.
@@ -50,13 +52,13 @@ class Mesh:
         size: int,
         timeout: float | None,
         *,
-        address: str | None,
-        interface: str | None,
+        address: str,
         nccl: bool,
         host: str | None,
         connect_within: float | None = None,
     ) -> None:
         self.rank, self.size, self.timeout = rank, size, timeout
+        self.store, self.address = store, address
         self.mailbox = Mailbox()
         self.on_failure: list[Callable[[], None]] = []
         self.on_close: list[Callable[[], None]] = []
@@ -64,23 +66,12 @@ class Mesh:
         self._connect_limit = connect_within or timeout or _CONNECT_SECONDS
         self.abandoned, self._closing = threading.Event(), threading.Lock()
         reserve_open_files(size, f"each of {size:,} ranks of the torch transport")
-        try:
-            # Each rank counts its own meshes, so that one store can serve several in turn.
-            self.store = PrefixStore(f"hpc_fl/{store.add(f'hpc_fl/meshes/{rank}', 1)}", store)
-            everyone = self._gather(
-                "rank", [host or socket.gethostname(), addresses.host_id(), nccl, token_hex(8)]
-            )
+        with connection_errors(rank, size):
+            everyone = self._gather("rank", [host or socket.gethostname(), nccl, token_hex(8)])
             self.hosts: list[str] = [other[0] for other in everyone]
-            self.nccl: bool = all(other[2] for other in everyone)
-            self.id: str = everyone[0][3]
-            one_host = all(other[1] == everyone[0][1] for other in everyone)
-            self.address = address or _listening_address(interface if size > 1 else None, one_host=one_host)
-            connections = {} if size == 1 else self._connect(self.address)
-        except (RuntimeError, OSError) as error:
-            raise TransportError(
-                f"rank {rank} of {size} cannot connect to the other ranks: {first_line(error)}. Check that "
-                "all ranks have started, and that they can reach each other on the chosen network interface"
-            ) from None
+            self.nccl: bool = all(other[1] for other in everyone)
+            self.id: str = everyone[0][2]
+            connections = {} if size == 1 else self._connect(address)
         self.links = Links(connections, self.mailbox, self.report_failure)
         atexit.register(self.close)  # Without a goodbye, the peers would take this rank's exit for a crash.
 
@@ -92,8 +83,7 @@ class Mesh:
         return list(map(json.loads, self.store.multi_get(keys)))
 
     def _connect(self, address: str) -> dict[int, socket.socket]:
-        family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        with socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN) as listener:
+        with addresses.listen(address) as listener:
             listeners = list(map(tuple, self._gather("listener", listener.getsockname()[:2])))
             return connect_all(listener, self.id, self.rank, listeners, self._connect_limit)
 
@@ -154,18 +144,43 @@ class Mesh:
         while self.on_close:
             self.on_close.pop()()
         self.links.close(min(_GOODBYE_SECONDS, self.timeout or _GOODBYE_SECONDS))
+        del self.store  # It has a socket, and on its host a thread.
         if self.abandoned.is_set():  # A run may abandon any number of meshes.
-            del self.store
             for group in [group for group in list(CALLS_BY_GROUP) if group.startswith(self.id)]:
                 del CALLS_BY_GROUP[group]
+
+    def close_from_finalizer(self) -> None:
+        """Close, in another thread if the garbage collector has interrupted the mesh's own code."""
+        if self._pid != os.getpid():
+            return
+        if self.links.is_interrupted() or self.mailbox.is_stuck():
+            threading.Thread(target=self.close, name="hpc_fl close").start()
+        else:
+            self.close()
+
+
+class Lease:
+    """Closes a mesh when the last reference to the lease is dropped, even if groups are still open."""
+
+    def __init__(self, mesh: Mesh) -> None:
+        weakref.finalize(self, mesh.close_from_finalizer).atexit = False
+
+
+@contextmanager
+def connection_errors(rank: int, size: int) -> Iterator[None]:
+    """Turn the errors of stores and sockets into a TransportError that says what to check."""
+    try:
+        yield
+    except (RuntimeError, OSError, TransportTimeout) as error:
+        timed_out = isinstance(error, TransportTimeout | TimeoutError)
+        if isinstance(error, HpcFlError) and not timed_out:
+            raise
+        raise (TransportTimeout if timed_out else TransportError)(
+            f"rank {rank} of {size} cannot connect to the other ranks: {first_line(error)}. Check that all "
+            "ranks are running, and that comm.interface or GLOO_SOCKET_IFNAME names a network that they share"
+        ) from None
 
 
 def first_line(error: BaseException) -> str:
     """Return a backend's error message without its C++ stack trace."""
     return str(error).strip().partition("\n")[0].rstrip(".")
-
-
-def _listening_address(interface: str | None, *, one_host: bool) -> str:
-    if one_host and interface is None:
-        return addresses.LOOPBACK
-    return addresses.chosen_address(interface) or addresses.outward_address(os.environ.get("MASTER_ADDR"))

@@ -1,7 +1,7 @@
 """Failure handling for ranks that torch.distributed connects, which has no counterpart of MPI_Abort.
 
-Every rank keeps a TCP connection to a coordinator thread on rank 0, and exits when that connection closes.
-The messages are lines of JSON::
+Every rank keeps a TCP connection to a coordinator thread on rank 0, and exits when that connection closes,
+although not in the middle of a script's signal handler. The messages are lines of JSON::
 
     rank -> coordinator   {"state": ...}            where the rank waits, or that it has ended (comm.stalls)
                           {"claim": code}           the rank has failed, and wants to print its error
@@ -21,7 +21,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from multiprocessing.util import Finalize
 from typing import Any, Final, NoReturn
@@ -29,6 +29,7 @@ from typing import Any, Final, NoReturn
 from hpc_fl.comm import stalls
 from hpc_fl.comm.guard import BEFORE_REPORT, print_failure
 from hpc_fl.comm.launch.liveness import let_mpirun_read
+from hpc_fl.comm.torch.signal_handlers import wait_for_handlers
 from hpc_fl.errors import EXIT_FAILURE
 
 _ANSWER_SECONDS: Final = 10.0
@@ -37,6 +38,8 @@ _HEAD_START_SECONDS: Final = 2.0
 """The time that one rank gets to print or exit, before the exit of others makes the launcher kill it."""
 _KEEPALIVE: Final = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 6}
 """A host that has lost its power or its network closes no connection. It is noticed after two minutes."""
+_LONGEST_LINE: Final = 256 << 20
+"""The longest message, a rank's last report, takes about 40 bytes for each group that the rank has had."""
 
 
 class Channel:
@@ -45,10 +48,12 @@ class Channel:
     def __init__(self, connection: socket.socket) -> None:
         self.connection = connection
         self.closed = False
-        self._received = b""
+        self.ending = "died: it was killed or crashed"
+        """What has happened to the other side, once the channel is `closed`."""
+        self._received = bytearray()
         self._sending = threading.Lock()
         connection.settimeout(None)
-        if connection.family == socket.AF_INET:
+        if connection.family != socket.AF_UNIX:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option, value in _KEEPALIVE.items():
@@ -61,14 +66,27 @@ class Channel:
         with self._sending, suppress(OSError):
             self.connection.sendall(f"{json.dumps(message)}\n".encode())
 
-    def receive(self) -> Iterator[dict[str, Any]]:
-        """Yield the messages that have arrived on a readable connection, or set `closed`."""
+    def receive(self) -> list[dict[str, Any]]:
+        """Return the messages that have arrived on a readable connection, or set `closed`."""
         data = b""
         with suppress(OSError):
             data = self.connection.recv(1 << 16)
         self.closed = not data
-        *lines, self._received = (self._received + data).split(b"\n")
-        return map(json.loads, lines)
+        self._received += data
+        lines: list[bytearray] = []
+        if b"\n" in data:
+            *lines, self._received = self._received.split(b"\n")
+        with suppress(ValueError):
+            are_objects = all(line[:1] in b"{" for line in (*lines, self._received))
+            if are_objects and len(self._received) <= _LONGEST_LINE:
+                return list(map(json.loads, lines))
+        self.closed, self.ending = True, "sent a corrupt message: check the network"
+        return []
+
+    def end(self) -> None:
+        """Close the connection after the messages that were sent."""
+        with suppress(OSError):
+            self.connection.shutdown(socket.SHUT_WR)
 
 
 class Coordinator:
@@ -80,6 +98,14 @@ class Coordinator:
         threading.Thread(target=self._run, name="hpc_fl coordinator", daemon=True).start()
 
     def _run(self) -> None:
+        if not self._watch():
+            self._broadcast(release=True)
+            return
+        for channel in reversed(self._channels):  # Each rank's monitor then ends its process.
+            channel.end()
+
+    def _watch(self) -> bool:
+        """Return True when the job has failed and must end, or False when all ranks have ended."""
         selector = selectors.DefaultSelector()
         for rank, channel in enumerate(self._channels):
             selector.register(channel.connection, selectors.EVENT_READ, rank)
@@ -95,17 +121,16 @@ class Coordinator:
                 if channel.closed:
                     selector.unregister(channel.connection)
                     if first is None:
-                        self._announce(f"rank {rank} died: it was killed or crashed; the job was ended\n")
-                        exit_now(EXIT_FAILURE)
-                    if first[0] == rank:
-                        exit_now(first[1])
+                        self._announce(f"rank {rank} {channel.ending}; the job was ended\n")
+                    if first is None or first[0] == rank:
+                        return True
             if first is None and (deadlock := self._reports.check()):
                 self._announce(f"{deadlock}\n")
                 # mp.spawn shows the exception of the process that exits first.
                 self._broadcast(release=True)
                 time.sleep(_HEAD_START_SECONDS)
-                exit_now(EXIT_FAILURE)
-        self._broadcast(release=True)
+                return True
+        return False
 
     def _announce(self, text: str) -> None:
         self._broadcast(failed=(None, EXIT_FAILURE))
@@ -160,15 +185,18 @@ class Monitor:
             self.first = None, EXIT_FAILURE
             self.decided.set()
             if self.rank == 1:
-                _print_once("rank 0 died: it was killed or crashed; the job was ended\n", besides=self)
+                _print_once(f"rank 0 {self.channel.ending}; the job was ended\n", besides=self)
             else:
                 time.sleep(_HEAD_START_SECONDS)
+        wait_for_handlers(_script_ended)
         exit_now(EXIT_FAILURE)
 
 
 _monitors: Final[list[Monitor]] = []
 """One monitor for each set of ranks with which this process communicates."""
 _failing: Final = threading.Lock()
+_script_ended: Final = threading.Event()
+"""Set when the main thread has failed or exits."""
 
 
 def _watch_process() -> None:
@@ -189,6 +217,8 @@ def _wait_for_turn(code: int) -> None:
     active = [monitor for monitor in _monitors if monitor.first is not None or not monitor.released.is_set()]
     if not active:
         return
+    if threading.current_thread() is threading.main_thread():
+        _script_ended.set()
     if _failing.acquire(blocking=False):
         for monitor in active:
             monitor.channel.send(claim=code)
@@ -196,6 +226,7 @@ def _wait_for_turn(code: int) -> None:
         if not oldest.decided.wait(_ANSWER_SECONDS) or oldest.first == (oldest.rank, code):
             return
     time.sleep(_ANSWER_SECONDS)
+    wait_for_handlers(_script_ended)
     exit_now(code)
 
 
@@ -215,6 +246,7 @@ def wait_first_at_exit() -> None:
 
 def _wait_at_exit() -> None:
     """Wait until all ranks exit. The others may still need this rank's messages, and rank 0's store."""
+    _script_ended.set()
     for monitor in _monitors:
         monitor.state.ended = True
         monitor.report()

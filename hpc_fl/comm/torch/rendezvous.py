@@ -14,6 +14,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 from itertools import product
 from typing import Any, Final, TypeAlias
@@ -34,6 +35,8 @@ from hpc_fl.errors import ConfigError, TransportError, TransportTimeout
 Message: TypeAlias = dict[str, Any]
 Answer: TypeAlias = Callable[[list[Message]], Message]
 """The function with which rank 0 answers the offers of all ranks."""
+Meeting: TypeAlias = Callable[[str, Message, Answer], Message]
+"""Gives a topic's offers of all ranks to an Answer on rank 0, and returns its result on every rank."""
 
 START_WITHIN: Final = timedelta(minutes=30)
 """The longest wait for a rank that has not started. It equals the default of ``init_process_group``."""
@@ -43,16 +46,52 @@ _LONGEST_SLEEP: Final = 0.1
 _CONNECT_SECONDS: Final = 5.0
 
 
-def meet(stores: Sequence[Store], rank: int, size: int, offer: Message, answer: Answer) -> Message:
+@dataclass(frozen=True)
+class Patience:
+    """The limits of a wait for the other ranks.
+
+    Attributes:
+        seconds: The longest wait. None stands for `START_WITHIN`.
+        check: Called during the wait. It raises if a rank is known to be gone.
+    """
+
+    seconds: float | None = None
+    check: Callable[[], object] = bool
+
+
+PATIENT: Final = Patience()
+
+
+def meeting_in(
+    stores: Sequence[Store], name: str, rank: int, size: int, patience: Patience = PATIENT
+) -> Meeting:
+    """Return a Meeting under the keys that begin with `name`. See :func:`meet`.
+
+    Rank 0 may repeat a topic only after it has heard from all ranks again.
+    """
+    return lambda topic, offer, answer: meet(
+        [PrefixStore(f"{name}/{topic}", store) for store in stores], rank, size, offer, answer, patience
+    )
+
+
+def meet(
+    stores: Sequence[Store],
+    rank: int,
+    size: int,
+    offer: Message,
+    answer: Answer,
+    patience: Patience = PATIENT,
+) -> Message:
     """Give every rank's offer to `answer` on rank 0, and return its result. Every rank must call this.
 
     Rank 0 may have several `stores`, and each other rank has one of them.
 
-    torchrun keeps its store when it restarts the ranks, so the keys of an earlier attempt may be there. Rank
-    0 therefore chooses a random prefix, and the others accept only an answer with their random ticket.
+    torchrun keeps its store when it restarts the ranks, so the keys of an earlier attempt may be there, and
+    its count of restarts differs between nodes. Rank 0 therefore chooses a random prefix, and the others
+    accept only an answer with their random ticket.
     """
     if rank == 0:
-        return _answer_offers(stores, size, offer, answer)
+        return _answer_offers(stores, size, offer, answer, patience)
     (store,) = stores
     ticket, calls = secrets.token_hex(8), set()
     results: list[Message] = []
@@ -66,40 +105,56 @@ def meet(stores: Sequence[Store], rank: int, size: int, offer: Message, answer: 
             results.extend([result] if ticket in tickets else [])
         return [] if results else [0]
 
-    _wait(missing, size, speaks=rank == 1, silenced=lambda: bool(calls))
+    _wait(missing, size, patience, speaks=rank == 1, silenced=lambda: bool(calls))
     return results[0]
 
 
-def _answer_offers(stores: Sequence[Store], size: int, offer: Message, answer: Answer) -> Message:
-    call, received = secrets.token_hex(8), {0: ("", offer)}
-
-    def missing() -> list[int]:
-        for store, rank in product(stores, range(size)):
-            if rank not in received and store.check([f"{call}/{rank}"]):
-                received[rank] = json.loads(store.get(f"{call}/{rank}"))
-        return [rank for rank in range(size) if rank not in received]
-
+def _answer_offers(
+    stores: Sequence[Store], size: int, offer: Message, answer: Answer, patience: Patience
+) -> Message:
+    # A rank that made its offer early may have been restarted since, so call until two replies agree.
+    earlier, received = None, _call_for_offers(stores, size, patience)
+    while received != earlier:
+        earlier, received = received, _call_for_offers(stores, size, patience)
+    result = answer([offer, *(theirs for _, theirs in received)])
     for store in stores:
-        store.set("call", call)
-    _wait(missing, size, speaks=True)
-    result = answer([received[rank][1] for rank in range(size)])
-    for store in stores:
-        store.set("answer", json.dumps([[ticket for ticket, _ in received.values()], result]))
+        store.set("answer", json.dumps([[ticket for ticket, _ in received], result]))
     return result
 
 
+def _call_for_offers(stores: Sequence[Store], size: int, patience: Patience) -> list[tuple[str, Message]]:
+    """Return the ticket and the offer of each rank from 1 on, as sent after this call began."""
+    call, others, received = secrets.token_hex(8), range(1, size), {}
+
+    def missing() -> list[int]:
+        for store, rank in product(stores, others):
+            if rank not in received and store.check([f"{call}/{rank}"]):
+                received[rank] = json.loads(store.get(f"{call}/{rank}"))
+        return [rank for rank in others if rank not in received]
+
+    for store in stores:
+        store.set("call", call)
+    _wait(missing, size, patience, speaks=True)
+    return [received[rank] for rank in others]
+
+
 def _wait(
-    missing: Callable[[], list[int]], size: int, *, speaks: bool, silenced: Callable[[], bool] = bool
+    missing: Callable[[], list[int]],
+    size: int,
+    patience: Patience,
+    *,
+    speaks: bool,
+    silenced: Callable[[], bool] = bool,
 ) -> None:
     """Poll until none of `size` ranks is `missing`. If this rank `speaks`, it says for whom it waits."""
     began, warn_after = time.monotonic(), stalls.WARN_AFTER
     while ranks := missing():
         waited = time.monotonic() - began
         text = f"{format_ranks(ranks)} not yet there"
-        if waited > START_WITHIN.total_seconds():
-            raise TransportTimeout(
-                f"start: {text} after {waited:.0f} s. Every rank must make the same calls."
-            )
+        if waited > (limit := patience.seconds or START_WITHIN.total_seconds()):
+            text = "another rank not yet there" if silenced() else text
+            raise TransportTimeout(f"start: {text} after {limit:g} s. Every rank must make the same calls.")
+        patience.check()
         # The ranks of a host look one after the other, so that torchrun stops the rest after the first error.
         if waited > stalls.REPORT_AFTER + 2 * int(os.environ.get("LOCAL_RANK", "0")) and _sibling_exited(
             size
@@ -140,7 +195,7 @@ def _sibling_exited(size: int) -> bool:
 
 def serve_store(address: str, port: int = 0) -> TCPStore:
     """Open a store that listens on `address` alone. By itself, a TCPStore listens on every address."""
-    listener = socket.create_server((address, port), backlog=socket.SOMAXCONN)
+    listener = addresses.listen(address, port)
     return TCPStore(
         address, listener.getsockname()[1], is_master=True, timeout=START_WITHIN, wait_for_workers=False,
         master_listen_fd=listener.detach(),
@@ -180,12 +235,12 @@ def _open_stores(launch: Launch, members: Sequence[int], interface: str | None) 
             ) from error
     # A TCPStore retries by itself, but prints a stack trace if the wait is long.
     address, speaks = candidates[0], launch.rank == members[1] or launch.by == TORCH_VARIABLES
-    _wait(lambda: [] if _accepts(address, port) else [members[0]], len(members), speaks=speaks)
+    _wait(lambda: [] if _accepts(address, port) else [members[0]], len(members), PATIENT, speaks=speaks)
     return [TCPStore(address, port, timeout=START_WITHIN)]
 
 
 def _accepts(address: str, port: int) -> bool:
-    with socket.socket() as probe:
+    with socket.socket(addresses.family_of(address)) as probe:
         probe.settimeout(_CONNECT_SECONDS)
         return probe.connect_ex((address, port)) == 0
 
@@ -198,7 +253,7 @@ def _master(launch: Launch) -> tuple[str, int]:
         port = port or str(_SLURM_PORTS[(crc32(job.encode()) + step) % len(_SLURM_PORTS)])
     if not (port.isdecimal() and 0 < int(port) < 1 << 16):
         raise ConfigError(f"MASTER_PORT: got {port!r}, expected a free port on the host of rank 0. Set it.")
-    return host or slurm_host(os.environ["SLURM_STEP_NODELIST"]), int(port)
+    return (host or slurm_host(os.environ["SLURM_STEP_NODELIST"])).strip("[]"), int(port)
 
 
 def slurm_host(nodes: str) -> str:
@@ -216,10 +271,11 @@ def _store_addresses(host: str, launch: Launch, interface: str | None) -> list[s
     local_size = os.environ.get("LOCAL_WORLD_SIZE")
     one_node = launch.by == SRUN and os.environ.get("SLURM_STEP_NUM_NODES") == "1"
     if host == "localhost" or local_size == str(launch.size) or one_node:
-        return [addresses.LOOPBACK]
-    address = addresses.resolve(host)
-    if host == address or not addresses.is_loopback(address):
-        return [address]
+        return [addresses.loopback()]
+    first, *others = addresses.resolve_all(host)
+    own = [address for _, address in addresses.own_addresses() if not addresses.is_loopback(address)]
+    if host == first or not addresses.is_loopback(first):
+        return [first, *(address for address in others if address in own)]
     # The name is this host's own. The other hosts resolve it to an address that is unknown here.
-    likely = addresses.chosen_address(interface), addresses.outward_address()
+    likely = addresses.chosen_address(interface), addresses.outward_address(), *own
     return list(dict.fromkeys(filter(None, likely)))

@@ -3,7 +3,7 @@
 import logging
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import reduce
 from operator import and_
@@ -13,18 +13,21 @@ import torch
 import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
-from torch._C._distributed_c10d import Store
+from torch._C._distributed_c10d import PrefixStore, Store
 
 from hpc_fl.comm import buffers
 from hpc_fl.comm.mirror import device_tensor
 from hpc_fl.comm.staging import Staged, StagedRequest, stages_device_buffers
+from hpc_fl.comm.torch import addresses
 from hpc_fl.comm.torch.backend_requests import BackendRequest
 from hpc_fl.comm.torch.device_messages import SHARED_GPU, DeviceMessage
 from hpc_fl.comm.torch.group import Group, as_bytes, cut
+from hpc_fl.comm.torch.introduction import host_of, introduce
 from hpc_fl.comm.torch.mailbox import Channel, Scope
 from hpc_fl.comm.torch.membership import gather_living
-from hpc_fl.comm.torch.mesh import Mesh
+from hpc_fl.comm.torch.mesh import Lease, Mesh, connection_errors
 from hpc_fl.comm.torch.nccl import CONTROL_BYTES, Nccl, PostedTensor, nccl_is_usable
+from hpc_fl.comm.torch.rendezvous import Patience, meeting_in
 from hpc_fl.comm.torch.sums import Sums
 from hpc_fl.comm.transport import Buffer, Counts, ReduceOp, Request, RequestGroup, Shorter, Transport
 from hpc_fl.comm.window import Window, no_windows_error
@@ -43,25 +46,30 @@ def connect(
     interface: str | None = None,
     nccl: bool = True,
     host: str | None = None,
+    check: Callable[[], object] = bool,
 ) -> "TorchTransport":
     """Connect the ranks that share a store. Every rank must call it, and `init_process_group` is not needed.
 
     Args:
-        store: The rendezvous store. It must stay reachable, because NCCL connects on first use.
+        store: The rendezvous store. It must stay reachable, because NCCL connects on first use. It may hold
+            the keys of earlier connections, also of failed ones.
         rank: This process's number, 0 to size - 1.
         size: The number of ranks.
         timeout: The limit in seconds of connecting and of each wait. None waits for ever, but for at most
             30 minutes to connect.
         address: The local address on which this rank listens.
         interface: The network interface on which it listens, if there is no `address`. With neither, it is
-            loopback if all ranks are on one host, else GLOO_SOCKET_IFNAME, else the route to MASTER_ADDR.
+            loopback if all ranks are on one host, else that of GLOO_SOCKET_IFNAME or NCCL_SOCKET_IFNAME,
+            else the one on which the other hosts reach the store.
         nccl: Whether GPU tensors may go through NCCL. Otherwise they are staged through host memory.
         host: The name that the ranks of one machine share, for `local_rank`. By default it is the host name.
+        check: Called while this rank waits for the others to arrive. Its exception ends the wait.
 
     Returns:
         A transport that the caller must close.
 
     Raises:
+        ConfigError: If the interface cannot be used.
         TransportError: If the ranks cannot connect in time.
 
     Example:
@@ -72,16 +80,13 @@ def connect(
         ```
     """
     buffers.check_rank(rank, size, "rank")
-    mesh = Mesh(
-        store,
-        rank,
-        size,
-        timeout,
-        address=address,
-        interface=interface,
-        nccl=nccl and nccl_is_usable(),
-        host=host,
-    )
+    if interface and size > 1:
+        address = address or addresses.chosen_address(interface)
+    with connection_errors(rank, size):
+        meeting = meeting_in([store], "hpc_fl/connect", rank, size, Patience(timeout, check))
+        name, address = introduce(meeting, rank, interface, host_of(store), address)
+    unused = PrefixStore(f"hpc_fl/{name}", store)
+    mesh = Mesh(unused, rank, size, timeout, address=address, nccl=nccl and nccl_is_usable(), host=host)
     if size > 1 and rank == 0 and not mesh.nccl and torch.cuda.is_available():
         reason = "a rank has no GPU or no NCCL" if nccl else "the process group does not use NCCL"
         reason = reason if dist.is_nccl_available() else "this build of torch has no NCCL"
@@ -114,6 +119,21 @@ class TorchTransport(Transport):
         self.node = scope.members.index(local[0])
         self.name = f"torch.distributed ({'TCP and NCCL' if mesh.nccl else 'TCP'})"
         self.nccl = mesh.nccl
+        self._lease: Lease | None = None
+
+    def limit_waits(self, timeout: float | None) -> None:
+        """Set the limit in seconds of each later wait. Later duplicates and subgroups inherit it."""
+        self.timeout = self._group.timeout = timeout
+
+    def close_when_unreferenced(self) -> None:
+        """Free the connections once this transport and all that derive from it are closed or collected."""
+        self._lease = Lease(self._mesh)
+
+    def _derive(self, scope: Scope, nccl: Nccl | None) -> "TorchTransport":
+        derived = type(self)(self._mesh, scope, nccl)
+        derived.limit_waits(self.timeout)
+        derived._lease = self._lease
+        return derived
 
     def send(self, buf: Buffer, dest: int, tag: int = 0) -> None:
         self.isend(buf, dest, tag).wait()
@@ -235,7 +255,7 @@ class TorchTransport(Transport):
         table, scope = self._group.allgather("split", color, key, self._mesh.allot()), self._group.scope
         ranks = sorted((rank for rank, row in enumerate(table) if row[0] == color), key=lambda r: table[r][1])
         child = Scope(table[ranks[0]][2], self._in_mesh(ranks), (*scope.ancestors, scope.context))
-        return type(self)(self._mesh, child, self._nccl)
+        return self._derive(child, self._nccl)
 
     def dup(self) -> "TorchTransport":
         return self.split(0)
@@ -252,7 +272,7 @@ class TorchTransport(Transport):
 
     def shrink(self) -> "TorchTransport":
         living = gather_living(self._group, "shrink", self._mesh.allot())
-        return type(self)(self._mesh, Scope(living[min(living)], self._in_mesh(list(living))))
+        return self._derive(Scope(living[min(living)], self._in_mesh(list(living))), None)
 
     def _in_mesh(self, ranks: Sequence[int]) -> list[int]:
         return [self._group.scope.members[rank] for rank in ranks]
@@ -269,11 +289,7 @@ class TorchTransport(Transport):
         self._mesh.mailbox.close(self._group.scope.context)
         self._sums.close()
         self._mesh.close_if_unused()
-
-    def close_from_finalizer(self) -> None:
-        """Close, unless the garbage collector has interrupted the mesh's own code. It then closes at exit."""
-        if not (self._mesh.links.is_interrupted() or self._mesh.mailbox.is_stuck()):
-            self.close()
+        self._lease = None
 
 
 def _flat(buf: Buffer, *, written: bool = False) -> NDArray[Any]:

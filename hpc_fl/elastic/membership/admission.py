@@ -26,6 +26,7 @@ from itertools import count
 from typing import Any, Final
 
 from hpc_fl.comm.membership_protocol import Contact, Ticket, encode_line, take_lines
+from hpc_fl.comm.torch.addresses import listen
 from hpc_fl.errors import escape_controls
 
 _GREETING_SECONDS: Final = 30.0
@@ -79,7 +80,7 @@ class Admission:
     def __init__(
         self, address: str, welcome: Mapping[str, object], first_free_slot: int, say: Callable[[str], None]
     ) -> None:
-        self._listener = socket.create_server((address, 0), backlog=socket.SOMAXCONN)
+        self._listener = listen(address)
         self._listener.setblocking(False)
         self.ticket = Ticket(address, self._listener.getsockname()[1], secrets.token_hex(32))
         self._welcome, self._say, self._free_slot = welcome, say, first_free_slot

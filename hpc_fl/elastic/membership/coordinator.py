@@ -18,6 +18,7 @@ from typing import Final, Self
 from torch._C._distributed_c10d import TCPStore
 
 from hpc_fl.comm.membership_protocol import ANNOUNCEMENT_KEY, BEAT, VERSION_KEY, Rules, Status, status_key
+from hpc_fl.comm.torch.addresses import family_of
 from hpc_fl.comm.torch.rendezvous import serve_store
 from hpc_fl.elastic.membership.admission import Admission, Connection
 from hpc_fl.elastic.membership.group import Group, Peer
@@ -32,7 +33,7 @@ class Coordinator:
     """Coordinates the workers of one run, in a thread of its own, until it is closed.
 
     Args:
-        address: The IPv4 address on which the workers reach this process.
+        address: The address on which the workers reach this process.
         ranks: The number of workers that found the run. They have the slots 0 to ``ranks`` - 1.
         rules: The limits of the run.
         say: Receives a line for the user about each change of the group.
@@ -77,7 +78,7 @@ class Coordinator:
             self._store = serve_store(address)
             welcome = {"rules": asdict(self._rules), "store": self._store.port}
             self._admission = Admission(address, welcome, ranks, say)
-            self._pings = Pings(None, socket.socket(type=socket.SOCK_DGRAM))
+            self._pings = Pings(None, socket.socket(family_of(address), socket.SOCK_DGRAM))
             self._pings.socket.bind((address, 0))
         except OSError as error:
             raise ConfigError(

@@ -43,7 +43,8 @@ class Lifeline:
         self.end: RunEndedError | None = None
         self.closed, self._received = False, bytearray()
         self._messages: list[dict[str, Any]] = []
-        self.socket, self.ping_socket = socket.socket(), socket.socket(type=socket.SOCK_DGRAM)
+        family = addresses.family_of(ticket.address)
+        self.socket, self.ping_socket = socket.socket(family), socket.socket(family, socket.SOCK_DGRAM)
         try:
             answer = self._introduce(ticket, facts, interface)
             if "refused" in answer:
@@ -79,7 +80,7 @@ class Lifeline:
             "slot": ticket.slot,
             "spare": ticket.spare,
             "device": int(given) if (given := os.environ.get("LOCAL_RANK", "")).isdecimal() else None,
-            "ping": self.ping_socket.getsockname(),
+            "ping": self.ping_socket.getsockname()[:2],
             "facts": dict(facts),
         }
         self.socket.sendall(encode_line(greeting))

@@ -131,7 +131,7 @@ class Pings:
         """Take note of the answers that have arrived."""
         with suppress(OSError):
             while True:
-                if (id_ := self._ids.get(self.socket.recvfrom(1)[1])) is not None:
+                if (id_ := self._ids.get(self.socket.recvfrom(1)[1][:2])) is not None:
                     self.answered[id_] = now
                     self._owed.pop(id_, None)
 

@@ -82,7 +82,8 @@ class StoreMembership(Membership):
         self.idle, self._saved = False, saved
         if ticket.slot is None:
             assign_device_rank(line.device_rank)
-        self._responder, udp = Responder(line.ping_socket), socket.socket(type=socket.SOCK_DGRAM)
+        self._responder = Responder(line.ping_socket)
+        udp = socket.socket(line.ping_socket.family, socket.SOCK_DGRAM)
         udp.bind((line.contact.address, 0))
         self._pings = Pings(line.contact, udp)
         self._changed = threading.Condition()
@@ -175,7 +176,6 @@ class StoreMembership(Membership):
             len(entered.members),
             self._timeout,
             address=own.address,
-            interface=None,
             nccl=nccl_is_usable(),
             host=own.host,
             connect_within=limit,
