@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 import threading
+from contextlib import nullcontext
 from functools import cache
 
 import pytest
@@ -95,6 +96,15 @@ def _devices(request, need):
     if marker := request.node.get_closest_marker("gpus"):
         need(torch.cuda.device_count() >= marker.args[0], f"{marker.args[0]} GPUs")
     torch.cuda.set_device(0)
+
+
+@pytest.fixture
+def sanitized():
+    """On the stand-in, fail a test whose streams have a race, a stall or a cycle of collectives."""
+    with standin.sanitize() if standin.installed() else nullcontext() as found:
+        yield
+    if found:
+        pytest.fail(repr(found), pytrace=False)
 
 
 @pytest.fixture

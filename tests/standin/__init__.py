@@ -7,6 +7,7 @@ from standin.activity import Activity, record
 from standin.build import UnavailableError
 from standin.loader import environment, install, installed, without_cupy
 from standin.runtime import capacity, pinned_bytes
+from standin.sanitizer import overlapping, sanitize
 
 __all__ = [
     "Activity",
@@ -15,7 +16,9 @@ __all__ = [
     "environment",
     "install",
     "installed",
+    "overlapping",
     "pinned_bytes",
     "record",
+    "sanitize",
     "without_cupy",
 ]

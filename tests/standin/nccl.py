@@ -4,6 +4,7 @@ As in torch, a call is queued on the communicator's own stream after the current
 An operation ends only when all its ranks run it. The ranks first compare their descriptions of it.
 """
 
+import itertools
 import json
 import math
 import os
@@ -13,11 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from functools import cache
+from uuid import uuid4
 
 import torch
 import torch.distributed as dist
 
-from standin import streams
+from standin import streams, trace
 from standin.activity import report
 from standin.nccl_work import InFlight, Operation, Work
 
@@ -126,8 +128,8 @@ class _Communicator:
 
     def _set_up(self, store, rank, size):
         self._store, self._rank, self._size = store, rank, size
-        self._stream = self._wire = None
-        self._open, self._in_flight = True, InFlight()
+        self._stream = self._wire = self._name = self._owner = None
+        self._open, self._in_flight, self._collectives = True, InFlight(), itertools.count()
 
     def allreduce(self, tensors, opts=None):
         tensor, name = _single(tensors), _reduction(opts)
@@ -244,12 +246,25 @@ class _Communicator:
         current = torch.cuda.current_stream(first.device)
         stream, operation = self._stream if asynchronous else current, Operation(inputs, outputs)
         stream.wait_stream(current)
+        self._trace(name, operation, stream)
         work = Work(self._in_flight, operation, stream, results or outputs, blocks_host=name == "barrier")
         self._in_flight.submit(engine, operation, execute)
         if asynchronous:
             return work
         work.wait()
         return None
+
+    def _trace(self, name, operation, stream):
+        number = None if name in ("send", "recv") else next(self._collectives)
+        if trace.is_on():
+            self._name = self._name or self._store.compare_set("name", "", uuid4().hex)
+            reads, writes = (
+                [(at, at + n) for at, n in spans] for spans in (operation.inputs, operation.outputs)
+            )
+            label = trace.kernel(f"NCCL's {name}", stream._queue, reads, writes)
+            gpu, asynchronous = physical_gpu(stream.device), stream is self._stream
+            launch = trace.Launch(self._name, number, self._rank, gpu, self._owner, asynchronous)
+            trace.note(trace.COLLECTIVE, stream._queue, trace.number_of(launch), label)
 
     def _checked(self, tensors):
         """Return the first of a call's tensors, after checking all of them."""
@@ -327,7 +342,7 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
     def __init__(self, store, rank, size, options=GROUP_TIMEOUT):
         dist.ProcessGroup.__init__(self, rank, size)
         self._set_up(store, rank, size)
-        self.options, self._splits = self.Options(), Counter()
+        self.options, self._splits, self._owner = self.Options(), Counter(), threading.get_ident()
         self._wire = _connect(dist.PrefixStore("user", store), rank, size, GROUP_TIMEOUT)
         self.set_timeout(options if isinstance(options, timedelta) else options._timeout)
         self._engine = ThreadPoolExecutor(1, "stand-in NCCL")
@@ -348,7 +363,9 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
             return None
         self._splits[ranks] += 1
         store = dist.PrefixStore(f"split {group_name} {ranks} {self._splits[ranks]}", self._store)
-        return UserProcessGroup(store, ranks.index(self._rank), len(ranks), timeout or self.options._timeout)
+        group = UserProcessGroup(store, ranks.index(self._rank), len(ranks), timeout or self.options._timeout)
+        group._owner = self._owner
+        return group
 
     def set_timeout(self, timeout):
         self.options._timeout = timeout
@@ -385,10 +402,27 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
         _require(False, f"{name} {late if 'Timed out' in str(error) else 'failed: a remote process exited'}")
 
 
+def _marking_buckets(hook):
+    """Wrap a DDP hook, so that the sanitizer knows the compute stream and the last bucket."""
+
+    def marking(state, bucket):
+        if trace.is_on() and bucket.buffer().is_cuda:
+            stream = torch.cuda.current_stream(bucket.buffer().device)._queue
+            if bucket.index():
+                trace.note(trace.END_OVERLAP, stream)
+            if not bucket.is_last():
+                trace.note(trace.BEGIN_OVERLAP, stream)
+        return hook(state, bucket)
+
+    return marking
+
+
 def patch_distributed():
     """Make torch.distributed report NCCL as available, and construct the stand-ins."""
     vars(dist).update(ProcessGroupNCCL=ProcessGroupNCCL, is_nccl_available=lambda: True)
     vars(dist.distributed_c10d).update(ProcessGroupNCCL=UserProcessGroup, _NCCL_AVAILABLE=True)
+    register = dist._register_comm_hook
+    dist._register_comm_hook = lambda reducer, state, hook: register(reducer, state, _marking_buckets(hook))
     dist.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's statistics need CUDA's timer.
     dist.distributed_c10d.default_pg_nccl_timeout = timedelta(minutes=10)
 

@@ -126,8 +126,9 @@ class Work(dist.Work):
     def get_future(self):
         """Return a completed future, whose `wait` and callbacks are ordered after the operation."""
         self._finish(None)
-        future = torch.futures.Future()
-        future.set_result(self._outputs)
+        future = torch.futures.Future(devices=[self._stream.device])
+        with torch.cuda.stream(self._stream):
+            future.set_result(self._outputs)
         return future
 
     def _finish(self, seconds):

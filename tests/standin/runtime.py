@@ -35,6 +35,12 @@ _SIGNATURES = {  # The result's type comes first.
     "charge": (c_bool, c_int64, c_int64),
     "is_pinned": (c_bool, c_void_p),
     "pinned_bytes": (c_int64,),
+    "set_labeller": (None, c_void_p),
+    "trace": (None, *[c_int64] * 4),
+    "trace_memory": (None, *[c_int64] * 5),
+    "add_cupy_block": (None, *[c_int64] * 3),
+    "remove_block": (None, c_int64),
+    "copy_steps": (c_int64, c_void_p, c_int64),
 }
 
 

@@ -6,11 +6,14 @@ import weakref
 
 import torch
 
+from standin import trace
 from standin.activity import report
-from standin.runtime import MAX_DEVICES, device_index, library
+from standin.runtime import DEVICE_COUNT, MAX_DEVICES, device_index, library
 
-_ids = itertools.count(MAX_DEVICES)
-_device_of_stream = {}
+_POOL = range(MAX_DEVICES, 5 * MAX_DEVICES)
+"""The streams on which torch runs the callbacks of futures. csrc/device.cpp hands them out."""
+_ids = itertools.count(_POOL.stop)
+_device_of_stream = {stream: stream % MAX_DEVICES for stream in _POOL if stream % MAX_DEVICES < DEVICE_COUNT}
 _communicators = weakref.WeakKeyDictionary()
 
 
@@ -107,6 +110,16 @@ def set_stream(stream):
     if stream is not None:
         library().set_device(stream.device_index)
         library().set_stream(stream.device_index, stream.cuda_stream)
+
+
+def record_stream(tensor, stream):
+    if not tensor.is_cuda:
+        raise NotImplementedError(f"Could not run 'aten::record_stream' on a tensor on {tensor.device}")
+    storage = tensor.untyped_storage()
+    if storage.resizable():  # torch's allocator ignores memory that came through DLPack.
+        library().trace_memory(
+            trace.RECORD_STREAM, stream._queue, storage.data_ptr(), storage.data_ptr() + 1, 0
+        )
 
 
 def wait_for_at_synchronize(in_flight):

@@ -54,7 +54,7 @@ def patch_torch():
         mem_get_info=_free_and_total,
         empty_cache=lambda: None,
     )
-    torch.Tensor.record_stream = _record_stream
+    torch.Tensor.record_stream = streams.record_stream
     torch.cuda.random.device_count = torch.cuda.device_count
     torch.cuda.default_generators = tuple(torch.Generator(f"cuda:{i}") for i in range(DEVICE_COUNT))
 
@@ -95,11 +95,6 @@ def _gru_cell(inputs, hidden, state, input_bias=None, hidden_bias=None):
     reset, update = (inputs[0] + hidden[0]).sigmoid(), (inputs[1] + hidden[1]).sigmoid()
     candidate = (inputs[2] + reset * hidden[2]).tanh()
     return candidate + update * (state - candidate), candidate
-
-
-def _record_stream(tensor, _stream):
-    if not tensor.is_cuda:
-        raise NotImplementedError(f"Could not run 'aten::record_stream' on a tensor on {tensor.device}")
 
 
 def _new_storage(cls, *args, **kwargs):

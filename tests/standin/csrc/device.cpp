@@ -9,6 +9,12 @@ namespace standin {
 
 static DeviceIndex or_current(DeviceIndex index) { return index < 0 ? current_device : index; }
 
+static int64_t queue_of(const Stream& stream) { return stream.id() ? stream.id() : stream.device_index(); }
+
+// The ids of torch's own streams and events, which streams.py does not use.
+constexpr int64_t POOL_STREAMS = 4;
+static std::atomic<int64_t> pool_turn = 0, next_event = int64_t(1) << 40;
+
 struct Guard final : impl::DeviceGuardImplInterface {
     DeviceType type() const override { return kCUDA; }
     DeviceIndex deviceCount() const noexcept override { return device_count; }
@@ -35,12 +41,35 @@ struct Guard final : impl::DeviceGuardImplInterface {
         current_streams[stream.device_index()] = stream.id();
         return previous;
     }
-    // Autograd orders kernels with these, and kernels have always finished here.
-    void record(void**, const Stream&, const DeviceIndex, const EventFlag) const override {}
-    void block(void*, const Stream&) const override {}
-    bool queryEvent(void*) const override { return true; }
-    bool queryStream(const Stream&) const override { return true; }
-    void synchronizeStream(const Stream&) const override {}
+    // Autograd and futures order their streams with the rest.
+    Stream getStreamFromGlobalPool(Device device, bool) const override {
+        const DeviceIndex index = or_current(device.index());
+        return Stream(Stream::UNSAFE, {kCUDA, index}, (1 + pool_turn++ % POOL_STREAMS) * MAX_DEVICES + index);
+    }
+    void record(void** event, const Stream& stream, const DeviceIndex, const EventFlag) const override {
+        if (*event) discard(int64_t(*event));
+        else *event = reinterpret_cast<void*>(next_event++);
+        order_after(int64_t(*event), queue_of(stream));
+    }
+    void block(void* event, const Stream& stream) const override {
+        if (event) order_after(queue_of(stream), int64_t(event));
+    }
+    void destroyEvent(void* event, const DeviceIndex) const noexcept override {
+        if (event) discard(int64_t(event));
+    }
+    bool queryEvent(void* event) const override {
+        TORCH_CHECK(!event || host_wait(int64_t(event)), OVERWRITTEN);
+        return true;
+    }
+    bool queryStream(const Stream& stream) const override {
+        synchronizeStream(stream);
+        return true;
+    }
+    void synchronizeStream(const Stream& stream) const override { TORCH_CHECK(host_wait(queue_of(stream)), OVERWRITTEN); }
+    void recordDataPtrOnStream(const DataPtr& memory, const Stream& stream) const override {
+        const auto start = int64_t(memory.get());
+        if (memory.get_deleter() == release_device_memory) trace_memory(RECORD_STREAM, queue_of(stream), start, start + 1, 0);
+    }
 };
 
 struct Hooks : at::CUDAHooksInterface {
@@ -88,13 +117,21 @@ int64_t standin_get_device() { return current_device; }
 void standin_set_device(int64_t device) { current_device = device; }
 int64_t standin_get_stream(int64_t device) { return current_streams[device]; }
 void standin_set_stream(int64_t device, int64_t id) { current_streams[device] = id; }
-bool standin_complete(int64_t id) { return complete(id); }
-void standin_order_after(int64_t later, int64_t earlier) { order_after(later, earlier); }
+bool standin_complete(int64_t id) { return host_wait(id); }
+void standin_order_after(int64_t later, int64_t earlier) { order_after(later, earlier, label_of("a wait")); }
 void standin_discard(int64_t id) { discard(id); }
 Usage* standin_usage() { return usage; }
 bool standin_charge(int64_t device, int64_t bytes) { return charge(device, bytes); }
 bool standin_is_pinned(const void* pointer) { return is_pinned(pointer); }
 int64_t standin_pinned_bytes() { return pinned_bytes; }
+void standin_set_labeller(Labeller call) { set_labeller(call); }
+void standin_trace(int64_t kind, int64_t stream, int64_t subject, int64_t label) { trace(kind, stream, subject, label); }
+void standin_trace_memory(int64_t kind, int64_t stream, int64_t start, int64_t stop, int64_t label) {
+    trace_memory(kind, stream, start, stop, label);
+}
+void standin_add_cupy_block(int64_t address, int64_t bytes, int64_t stream) { add_block(address, {bytes, stream, true}); }
+void standin_remove_block(int64_t address) { remove_block(address); }
+int64_t standin_copy_steps(Step* to, int64_t room) { return copy_steps(to, room); }
 }
 
 }  // namespace standin

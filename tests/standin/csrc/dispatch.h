@@ -19,7 +19,7 @@ static std::atomic<Listener> listener = nullptr;
 
 static void report(const char* kind, const char* name, int device, int64_t bytes, bool blocking, bool pinned = false) {
     if (const Listener call = listener) call(kind, name, device, bytes, blocking, pinned);
-    if (blocking) TORCH_CHECK(complete(current_queue(device)), OVERWRITTEN);
+    if (blocking) TORCH_CHECK(host_wait(current_queue(device)), OVERWRITTEN);
 }
 
 struct DeviceGenerator final : GeneratorImpl {
@@ -59,8 +59,9 @@ static Tensor with_storage(const Tensor& like, Storage storage) {
 // One operator call. Device arguments are replaced by host aliases, and results are turned into device tensors.
 class Call {
 public:
-    Call(const OperatorHandle& op, Stack& stack)
-        : op_(op), stack_(stack), name_(std::string_view(op.schema().name()).substr(std::strlen("aten::"))),
+    // The kernel runs on `queue`, or by default on the current stream of its device.
+    Call(const OperatorHandle& op, Stack& stack, std::optional<int64_t> queue = {})
+        : op_(op), stack_(stack), queue_(queue), name_(std::string_view(op.schema().name()).substr(std::strlen("aten::"))),
           first_(stack.size() - op.schema().arguments().size()) {}
 
     void run(bool launches) {
@@ -68,18 +69,31 @@ public:
         if (FLOATING_POINT_ONLY.count(name_))
             TORCH_CHECK(!isIntegralType(stack_[first_].toTensor().scalar_type(), true), name_,
                         " is not implemented for integers on CUDA");
-        if (SYNCHRONIZING.count(name_)) report("sync", name_.data(), device().index(), 0, true);
-        if (launches && !WITHOUT_KERNEL.count(name_)) report("operation", name_.data(), device().index(), 0, false);
+        const bool synchronizes = SYNCHRONIZING.count(name_), has_kernel = !WITHOUT_KERNEL.count(name_);
+        if (has_kernel || synchronizes) label_ = label_of(name_.data());
+        for (const auto& [tensor, host] : aliases_) trace_use(READ, tensor);
+        if (synchronizes) report("sync", name_.data(), device().index(), 0, true);
+        if (launches && has_kernel) report("operation", name_.data(), device().index(), 0, false);
         {
             impl::ExcludeDispatchKeyGuard guard(autograd_dispatch_keyset_with_ADInplaceOrView | autocast_dispatch_keyset);
             op_.redispatchBoxed(DispatchKeySet(DispatchKey::CPU), &stack_);
         }
         apply_resizes();
+        for (const auto& [tensor, host] : written_) trace_use(WRITE, tensor);
         for (size_t i = first_; i < stack_.size(); ++i) map_tensors(stack_[i], [&](const Tensor& t) { return lift(t); });
     }
 
 private:
     Device device() const { return device_.value_or(Device(kCUDA, current_device)); }
+
+    void trace_use(Kind kind, const Tensor& tensor) const {
+        if (!label_ || !tensor.is_cuda() || !tensor.numel()) return;
+        int64_t extent = 1;
+        for (int64_t i = 0; i < tensor.dim(); ++i) extent += (tensor.size(i) - 1) * tensor.stride(i);
+        const auto start = int64_t(tensor.const_data_ptr());
+        trace_memory(kind, queue_.value_or(current_queue(tensor.get_device())), start,
+                     start + extent * tensor.element_size(), label_);
+    }
 
     template <class F>
     static void map_tensors(IValue& value, F convert) {
@@ -156,15 +170,19 @@ private:
             if (result.is_same(host)) return tensor;
         for (const auto& [tensor, host] : aliases_)
             if (result.storage().is_alias_of(host.storage())) return with_storage(result, tensor.storage());
-        return with_storage(result, Storage(Storage::use_byte_size_t(), result.storage().nbytes(),
-                                            as_device_memory(result.storage(), device()), &device_allocator, true));
+        Tensor made = with_storage(result, Storage(Storage::use_byte_size_t(), result.storage().nbytes(),
+                                                   as_device_memory(result.storage(), device()), &device_allocator, true));
+        trace_use(WRITE, made);
+        return made;
     }
 
     const OperatorHandle& op_;
     Stack& stack_;
+    const std::optional<int64_t> queue_;
     const std::string_view name_;
     const size_t first_;
     std::optional<Device> device_;
+    int64_t label_ = 0;  // 0 if the call is not traced
     std::vector<std::pair<Tensor, Tensor>> aliases_, written_;  // (argument, host alias)
 };
 
@@ -180,7 +198,11 @@ static void run_copy(const OperatorHandle& op, Stack* stack) {
     if (to.device() == from.device() || !to.numel()) return Call(op, *stack).run(to.numel() > 0);
     if (to.is_cuda() && from.is_cuda()) {
         report("p2p", "copy", to.get_device(), to.nbytes(), false);
-        return Call(op, *stack).run(false);
+        // torch copies on the source's current stream, between two waits that tie it to the target's.
+        const int64_t source = current_queue(from.get_device()), target = current_queue(to.get_device());
+        order_after(source, target);
+        Call(op, *stack, source).run(false);
+        return order_after(target, source);
     }
     const bool download = to.is_cpu();
     const Tensor &host = download ? to : from, &gpu = download ? from : to;
@@ -191,9 +213,9 @@ static void run_copy(const OperatorHandle& op, Stack* stack) {
     // torch converts the dtype on the host for a blocking copy, and on the device for a non-blocking one.
     const int64_t bytes = to.numel() * (non_blocking ? host : gpu).element_size();
     const int64_t queue = current_queue(gpu.get_device());
-    report(download ? "d2h" : "h2d", "copy", gpu.get_device(), bytes, blocking, pinned);
-    TORCH_CHECK(complete(queue, address, host.nbytes()), OVERWRITTEN);  // A stream's copies run in order.
+    TORCH_CHECK(complete(queue, blocking ? nullptr : address, host.nbytes()), OVERWRITTEN);  // Copies run in order.
     Call(op, *stack).run(false);
+    report(download ? "d2h" : "h2d", "copy", gpu.get_device(), bytes, blocking, pinned);
     if (pinned && !blocking) start_copy(queue, host.storage(), address, host.nbytes(), download);
 }
 

@@ -7,12 +7,18 @@
 #include <map>
 #include <mutex>
 
+#include "trace.h"
+
 namespace standin {
 using namespace c10;
 
 constexpr int MAX_DEVICES = 8;
 static int device_count = 0;
 static thread_local DeviceIndex current_device = 0;
+static thread_local int64_t current_streams[MAX_DEVICES];  // 0 is the default stream
+
+// Streams and events share one space of ids, in which the default stream of device d is d.
+static int64_t current_queue(int device) { return current_streams[device] ? current_streams[device] : device; }
 
 // Mirrored by Usage in runtime.py.
 struct Usage {
@@ -33,24 +39,28 @@ static bool charge(int device, int64_t bytes) {
 
 static Storage host_storage(size_t bytes) { return Storage(Storage::use_byte_size_t(), bytes, GetCPUAllocator()); }
 
+struct Allocation {
+    Storage host;
+    int device;
+    int64_t bytes;
+};
+
+static void release_device_memory(void* context) {
+    auto* allocation = static_cast<Allocation*>(context);
+    charge(allocation->device, -allocation->bytes);
+    remove_block(int64_t(allocation->host.data()));
+    delete allocation;
+}
+
 // Presents host storage as device memory, which is charged to the device until the pointer is freed.
 static DataPtr as_device_memory(const Storage& host, Device device) {
-    struct Allocation {
-        Storage host;
-        int device;
-        int64_t bytes;
-    };
     const int index = device.index();
     const int64_t bytes = host.nbytes();
     TORCH_CHECK_WITH(OutOfMemoryError, charge(index, bytes), "CUDA out of memory. Tried to allocate ", bytes,
                      " bytes. GPU ", index, " has a total capacity of ", usage[index].capacity, " bytes, of which ",
                      usage[index].allocated, " are allocated.");
-    const auto release = [](void* context) {
-        auto* allocation = static_cast<Allocation*>(context);
-        charge(allocation->device, -allocation->bytes);
-        delete allocation;
-    };
-    return {host.mutable_data(), new Allocation{host, index, bytes}, release, device};
+    add_block(int64_t(host.data()), {bytes, current_queue(index), false});
+    return {host.mutable_data(), new Allocation{host, index, bytes}, release_device_memory, device};
 }
 
 struct DeviceAllocator final : Allocator {

@@ -23,14 +23,10 @@ struct PendingCopy {
     bool done = false;
 };
 
-// The copies that are complete once the host has waited for a stream or an event. Streams and events share one
-// space of ids, in which the default stream of device d is d.
+// The copies that are complete once the host has waited for a stream or an event.
 using Queue = std::vector<std::shared_ptr<PendingCopy>>;
 static auto& queues = *new std::map<int64_t, Queue>;
 static std::mutex queue_mutex;
-static thread_local int64_t current_streams[MAX_DEVICES];  // 0 is the default stream
-
-static int64_t current_queue(int device) { return current_streams[device] ? current_streams[device] : device; }
 
 static void start_copy(int64_t id, const Storage& owner, char* host, size_t bytes, bool download) {
     auto copy = std::make_shared<PendingCopy>(PendingCopy{owner, host, std::string(host, bytes), download});
@@ -41,7 +37,8 @@ static void start_copy(int64_t id, const Storage& owner, char* host, size_t byte
 
 // Completes a queue's copies, or only those that overlap a host range. Returns false if an upload's source changed.
 static bool complete(int64_t id, const char* host = nullptr, size_t bytes = 0) {
-    Queue finished;  // Freed after the lock is released, because freeing a storage can take Python's lock.
+    Queue finished;
+    std::vector<Storage> owners;  // Freed after the lock is released, because that can take Python's lock.
     std::lock_guard lock(queue_mutex);
     const auto found = queues.find(id);
     if (found == queues.end()) return true;
@@ -57,22 +54,32 @@ static bool complete(int64_t id, const char* host = nullptr, size_t bytes = 0) {
         if (copy->download) std::memcpy(copy->host, copy->contents.data(), size);
         else intact &= !std::memcmp(copy->host, copy->contents.data(), size);
         copy->done = true;
+        copy->contents = std::string();  // Other queues may still list the copy.
+        owners.push_back(std::move(copy->owner));
     }
     if (found->second.empty()) queues.erase(found);
     return intact;
 }
 
+static bool host_wait(int64_t id) {
+    trace(HOST_WAIT, id);
+    return complete(id);
+}
+
 // Orders `later` after the work that is now in `earlier`.
-static void order_after(int64_t later, int64_t earlier) {
+static void order_after(int64_t later, int64_t earlier, int64_t label = 0) {
+    trace(ORDER, later, earlier, label);
     std::lock_guard lock(queue_mutex);
     const auto found = queues.find(earlier);
     if (later == earlier || found == queues.end()) return;
     Queue& queue = queues[later];
+    std::erase_if(queue, [](const auto& copy) { return copy->done; });
     for (const auto& copy : found->second)
         if (!copy->done && std::find(queue.begin(), queue.end(), copy) == queue.end()) queue.push_back(copy);
 }
 
 static void discard(int64_t id) {
+    trace(DISCARD, id);
     decltype(queues.extract(id)) discarded;
     std::lock_guard lock(queue_mutex);
     discarded = queues.extract(id);

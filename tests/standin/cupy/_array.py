@@ -6,14 +6,19 @@ import weakref
 from types import SimpleNamespace
 
 import numpy as np
+import torch
 from cupy import cuda
+from numpy.lib.array_utils import byte_bounds
 
+from standin import trace
 from standin.activity import report
 from standin.runtime import device_index, library
 
 SYNCHRONIZING = {"flatnonzero", "nonzero", "argwhere", "bincount", "unique"}
 VIEWS = {"view", "reshape", "ravel", "squeeze", "transpose"}
 WITHOUT_KERNEL = {"empty", "empty_like"}
+IN_PLACE = {"fill", "sort", "partition", "put", "putmask", "place", "copyto", "fill_diagonal", "at"}
+"""Methods and functions that write their first argument, if they return nothing."""
 DLPACK_CUDA = 2
 
 _capsule_pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
@@ -53,12 +58,42 @@ def _charge(owner, device):
     if not library().charge(device, owner.nbytes):
         raise cuda.OutOfMemoryError(f"Out of memory allocating {owner.nbytes:,} bytes on device {device}")
     _charged.add(id(owner))
-    weakref.finalize(owner, _release, id(owner), device, owner.nbytes)
+    address = owner.ctypes.data if owner.nbytes else 0
+    library().add_cupy_block(address, owner.nbytes, _current_queue(device))
+    weakref.finalize(owner, _release, id(owner), device, address, owner.nbytes)
 
 
-def _release(key, device, nbytes):
+def _release(key, device, address, nbytes):
     _charged.remove(key)
+    library().remove_block(address)
     library().charge(device, -nbytes)
+
+
+def _current_queue(device):
+    return cuda.get_current_stream(device).ptr or device
+
+
+def _arrays(x):
+    if isinstance(x, list | tuple):
+        return [array for item in x for array in _arrays(item)]
+    x = x._values if isinstance(x, ndarray) else x
+    return [x] if isinstance(x, np.ndarray) and x.size else []
+
+
+def trace_kernel(name, reads, writes=()):
+    """Tell the sanitizer of a kernel on CuPy's current stream. Arguments that are not arrays are ignored."""
+    if trace.is_on():
+        spans = (map(byte_bounds, _arrays(arguments)) for arguments in (reads, writes))
+        trace.kernel(name, _current_queue(device_index()), *spans)
+
+
+def _written(function, args, kwargs, result):
+    """Return the arrays that a call of a NumPy function has written."""
+    if result is None and function.__name__ in IN_PLACE:
+        return args[0]
+    given = {id(_owner(array)) for array in _arrays([args, *kwargs.values()])}
+    new = [array for array in _arrays(result) if id(_owner(array)) not in given]
+    return [new, kwargs.get("out"), args[getattr(function, "nin", len(args)) :]]
 
 
 def _wait(kind, name, nbytes=0):
@@ -106,12 +141,17 @@ def device_function(function, name=None):
         args, kwargs = operand(args), {key: operand(value) for key, value in kwargs.items()}
         if name == "bincount" and not args[0].size:  # CuPy accepts this only from 14.2 on.
             raise ValueError("zero-size array to reduction operation cupy_max which has no identity")
+        if name in WITHOUT_KERNEL:
+            return _wrap(function(*args, **kwargs))
+        trace_kernel(name, [args, *kwargs.values()])
         if name in SYNCHRONIZING:
             _wait("sync", name)
-        if name not in WITHOUT_KERNEL:
-            report("operation", name, device_index())
+        report("operation", name, device_index())
         with np.errstate(all="ignore"):
-            return _wrap(function(*args, **kwargs))
+            result = _wrap(function(*args, **kwargs))
+        if trace.is_on():
+            trace_kernel(name, (), _written(function, args, kwargs, result))
+        return result
 
     return call
 
@@ -131,6 +171,7 @@ class ndarray(np.lib.mixins.NDArrayOperatorsMixin):  # noqa: N801 - CuPy's name
     def data(self):
         def memset_async(value, nbytes):
             report("operation", "memset", self._device)
+            trace_kernel("memset", (), self)
             ctypes.memset(operand(self).ctypes.data, value, nbytes)
 
         memory = _owner(self._values)
@@ -161,16 +202,22 @@ class ndarray(np.lib.mixins.NDArrayOperatorsMixin):  # noqa: N801 - CuPy's name
     def __getitem__(self, key):
         keys = _index(key if isinstance(key, tuple) else (key,))
         if any(isinstance(one, np.ndarray) for one in keys):
+            trace_kernel("take", keys)
             return device_function(lambda values: values[keys], "take")(self)
         # With an ellipsis NumPy returns a view even of a single element, as CuPy does.
         return ndarray(self._values[keys if ... in keys else (*keys, ...)], self._device)
 
     def __setitem__(self, key, value):
         report("operation", "setitem", self._device)
-        operand(self)[_index(key)] = operand(value)
+        values, keys = operand(self), _index(key if isinstance(key, tuple) else (key,))
+        values[keys] = operand(value)
+        if trace.is_on():
+            scattered = any(isinstance(one, np.ndarray) for one in keys)
+            trace_kernel("setitem", [value, keys], values if scattered else self[key])
 
     def get(self):
         with self.device:
+            trace_kernel("get", self)
             if self.size:
                 _wait("d2h", "get", self.nbytes)
             return operand(self).copy()
@@ -199,7 +246,10 @@ class ndarray(np.lib.mixins.NDArrayOperatorsMixin):  # noqa: N801 - CuPy's name
     def __dlpack_device__(self):
         return DLPACK_CUDA, self._device
 
-    def __dlpack__(self, **options):
+    def __dlpack__(self, stream=None, **options):
+        if stream != -1:  # The consumer's stream waits for CuPy's. None and 1 mean the default stream.
+            consumer = self._device if stream in (None, 1) else stream
+            library().order_after(consumer, _current_queue(self._device))
         capsule = self._values.__dlpack__()
         device_field = _capsule_pointer(capsule, b"dltensor") + ctypes.sizeof(ctypes.c_void_p)
         (ctypes.c_int * 2).from_address(device_field)[:] = self.__dlpack_device__()
@@ -215,6 +265,7 @@ def from_dlpack(tensor):
         return ndarray(np.empty(tensor.shape, _numpy_dtype(tensor)))
     if not tensor.data_ptr():
         raise BufferError(f"Can't export a {type(tensor).__name__} that has no storage")
+    cuda.get_current_stream()._as_torch().wait_stream(torch.cuda.current_stream())  # as in Tensor.__dlpack__
     return ndarray(np.asarray(DLPackMemory(tensor)))
 
 
@@ -226,10 +277,12 @@ def array(x, dtype=None, copy=True):
         uploaded = ndarray(np.array(x, dtype))
         if uploaded.size:  # CuPy uploads through pinned memory of its own.
             report("h2d", "asarray", device_index(), uploaded.nbytes, pinned=True)
+        trace_kernel("asarray", (), uploaded)
         return uploaded
     if x._device != device_index():
         report("p2p", "asarray", device_index(), x.nbytes)
-        return ndarray(np.array(x._values, dtype))
+        trace_kernel("asarray", x, copied := ndarray(np.array(x._values, dtype)))
+        return copied
     dtype = x.dtype if dtype is None else dtype
     return x.astype(dtype) if copy or x.dtype != dtype else x
 
