@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.collectives.collective import Handle
+from hpc_fl.comm.phases import Phases, complete
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.multidevice import DeviceLayout, place_like
 from hpc_fl.core.state import PartyStates, State
@@ -206,6 +207,21 @@ class Exchange(ABC):
         with self.spans("communicate"):
             return PendingExchange(self._start(stop), self._finish)
 
+    def phases(
+        self, updates: Iterable[Updates], round_: int = 0, *, total: float, stop: bool = False
+    ) -> Phases[ExchangeResult]:
+        """Consume the updates now, and return the communication as phases, which need no thread.
+
+        The arguments are those of :meth:`__call__`. Nothing is sent before the first phase runs.
+        """
+        self._gather(updates, round_, total)
+
+        def communicate() -> Phases[ExchangeResult]:
+            yield from self._phases(stop)
+            return self._finish()
+
+        return communicate()
+
     def _gather(self, updates: Iterable[Updates], round_: int, total: float) -> None:
         self.left_out = []
         self._open(round_, total)
@@ -289,7 +305,13 @@ class Exchange(ABC):
 
     def _communicate(self, stop: bool) -> None:
         """Communicate and wait."""
-        for handle in self._start(stop):
+        complete(self._phases(stop))
+
+    def _phases(self, stop: bool) -> Phases[None]:
+        """Communicate, and yield while messages are in flight."""
+        handles = self._start(stop)
+        yield None
+        for handle in handles:
             handle.wait()
 
     @abstractmethod

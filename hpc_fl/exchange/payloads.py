@@ -18,6 +18,7 @@ from torch import Tensor
 
 from hpc_fl.collectives import Allgather, Gathering, Handle, dense_bytes
 from hpc_fl.collectives.messages import sent_by
+from hpc_fl.comm.phases import Phases
 from hpc_fl.compression import Codec, ErrorFeedback, Payload
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.state import (
@@ -129,12 +130,20 @@ class PayloadExchange(Exchange):
             raise
         return tuple(payloads)
 
+    def _phases(self, stop: bool) -> Phases[None]:
+        messages = yield from self.collective.phases(*self._pack(stop))
+        self._gathering = Gathering(messages, ())
+
     def _start(self, stop: bool) -> Sequence[Handle]:
+        self._gathering = self.collective.start(*self._pack(stop))
+        return [self._gathering]
+
+    def _pack(self, stop: bool) -> tuple[bytes | bytearray, int]:
+        """Return this rank's message, and the number of its bytes that are payloads."""
         self._outgoing.left_out = self.left_out
         message, nbytes = self._outgoing.pack(stop), self._outgoing.payload_bytes
         self._open(self._round, 1.0)  # This frees the payloads while the message is in flight.
-        self._gathering = self.collective.start(message, nbytes)
-        return [self._gathering]
+        return message, nbytes
 
     def _result(self) -> ExchangeResult:
         messages = [self._unpack(rank, data) for rank, data in enumerate(self._gathering.messages)]

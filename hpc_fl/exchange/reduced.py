@@ -12,9 +12,10 @@ from dataclasses import KW_ONLY, dataclass, field
 
 from torch import Tensor
 
-from hpc_fl.collectives import Handle, Reduced, Reduction, dense_bytes
+from hpc_fl.collectives import Compressed, Handle, Reduced, Reduction, dense_bytes
 from hpc_fl.collectives.collective import Running
 from hpc_fl.collectives.residual import RESIDUAL
+from hpc_fl.comm.phases import Phases
 from hpc_fl.core.multidevice import place_like
 from hpc_fl.core.state import PartyStates, flatten_state, party_substates
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -75,6 +76,14 @@ class ReducedExchange(Exchange):
             reduction.allreduce(buffers[name], entering, self._round)
             for name, reduction in self._active().items()
         ]
+
+    def _phases(self, stop: bool) -> Phases[None]:
+        entering, buffers = self._share(stop), self._outbox.buffers
+        self._reduced = []
+        for name, reduction in self._active().items():
+            assert isinstance(reduction, Compressed), "only the built-in reductions have phases"
+            reduced = yield from reduction.allreduce_phases(buffers[name], entering, self._round)
+            self._reduced.append(reduced)
 
     def _start(self, stop: bool) -> Sequence[Handle]:
         entering, buffers = self._share(stop), self._outbox.buffers

@@ -10,10 +10,13 @@ from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
+from torch import distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from hpc_fl.collectives.reduction import Ranks, Route, transport_of
 from hpc_fl.comm import runtime
+from hpc_fl.comm.group import GroupTransport, transport_on
+from hpc_fl.comm.launchers import is_subprocess_of_rank, launched
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.compression.specs import Spec
@@ -34,6 +37,7 @@ from hpc_fl.optimizers.diloco_state import (
 )
 from hpc_fl.optimizers.island import island_of
 from hpc_fl.optimizers.island_exchange import close_exchange, fit_codec, open_exchange
+from hpc_fl.optimizers.island_phases import PhasedStreams
 from hpc_fl.optimizers.island_streams import IslandStreams
 from hpc_fl.optimizers.island_training import TrainingWatch, Use
 from hpc_fl.optimizers.island_votes import Roll, call_roll, vote_on_parameters
@@ -61,11 +65,15 @@ class DiLoCo:
     they take 3n floats for the n elements of a shard, plus the codec's state, on the first replica of that
     shard only. Every rank of every island must construct the optimiser.
 
+    On a process group, DiLoCo calls only collectives of torch.distributed, from the caller's thread. Timeouts
+    and restarts are then torch's, and :meth:`step` advances a delayed exchange. On any other ``comm``,
+    threads of hpc_fl do that, and a rank that fails ends the job.
+
     Attributes:
         model: The model, with this rank's parameters on one device. Pass the DDP wrapper if there is one.
         comm: The ranks across the islands: a ProcessGroup, a one-dimensional DeviceMesh, an mpi4py
             communicator or a transport. It may hold one rank of each island, or whole islands. None means all
-            ranks of the job.
+            ranks of the job, on the default process group if that is initialised and holds them all.
         every: The number of inner steps per outer step.
         lr: The outer learning rate.
         momentum: The outer momentum.
@@ -147,7 +155,7 @@ class DiLoCo:
     def _connect_islands(self, ranks: Transport, *, resumed: bool) -> None:
         """Connect the islands of ``ranks``, and make this rank's model the global model."""
         self._across = AcrossIslands(ranks, self._island, self._describe(resumed=resumed), self.ledger)
-        self._transport = self._across.transport
+        self._transport, self._on_group = self._across.transport, isinstance(ranks, GroupTransport)
         self._build_streams()
 
     def _build_streams(self) -> None:
@@ -171,19 +179,28 @@ class DiLoCo:
         )
 
     def _make_streams(self, *arguments: Any, **options: Any) -> IslandStreams:
-        return IslandStreams(*arguments, **options)
+        return (PhasedStreams if self._on_group else IslandStreams)(*arguments, **options)
 
     def _connect(self) -> Transport:
-        if self.comm is None:
-            return runtime.start()
+        ranks = dist.group.WORLD if self.comm is None and _default_group_is_the_job() else self._ranks()
+        if runtime.is_process_group(ranks):
+            return transport_on(ranks, device=self._shard.model_device)
+        return self._own_transport()
+
+    def _own_transport(self) -> Transport:
+        """Return a transport of hpc_fl's over ``comm``, which has its own connections and threads."""
+        ranks = self._ranks()
+        return runtime.start() if ranks is None else transport_of(ranks)
+
+    def _ranks(self) -> Ranks | None:
         if not isinstance(self.comm, DeviceMesh):
-            return transport_of(self.comm)
+            return self.comm
         if self.comm.ndim != 1:
             raise ConfigError(
                 f"DiLoCo: comm: got a mesh of {self.comm.ndim} dimensions. Pass the one that runs across the "
                 'islands, as in mesh["across"], or leave comm out.'
             )
-        return transport_of(self.comm.get_group())
+        return self.comm.get_group()
 
     def _describe(self, *, resumed: bool) -> Description:
         shard = self._shard
@@ -240,6 +257,7 @@ class DiLoCo:
         Raises:
             ModelError: If the model has gained a trainable parameter, or an unfrozen one is on another device
                 or is not distributed like the others.
+            TransportError: On a process group, if a peer has died or the group's timeout has passed.
         """
         self._watch.before_step()
         applied = self._advance()
@@ -264,11 +282,15 @@ class DiLoCo:
             self._shard.require_no_new_parameters()
         uses = self._watch.uses()
         own = Roll(step=step, changes=self._streams.sends(step) and self._differ(uses))
-        while (roll := call_roll(self._across, own)).finishing:
+        while (roll := self._call_roll(own)).finishing:
             pass  # Those islands have learnt the step, and answer the next call from it.
         averaged = self._follow(uses, idle=self._ended_at is not None) if roll.changes else []
         self._watch.known.update(averaged)
         return bool(averaged)
+
+    def _call_roll(self, own: Roll) -> Roll:
+        self._streams.make_way()
+        return call_roll(self._across, own)
 
     def _differ(self, uses: Mapping[str, Use]) -> bool:
         """Return whether ``uses`` asks for more than outer steps on the synchronised parameters."""
@@ -321,7 +343,7 @@ class DiLoCo:
             it holds only this rank's shard of each parameter.
         """
         if self._shard.statistics:
-            call_roll(self._across, Roll(consensus=True))
+            self._call_roll(Roll(consensus=True))
         return torch.cat([self._global_parameters(), self._mean_statistics()])
 
     def _mean_statistics(self) -> Tensor:
@@ -371,7 +393,7 @@ class DiLoCo:
         self._wait_for_fragments()
         uses = self._watch.uses(final=True)
         own = Roll(finishing=True, last=steps, own_model=own_model, changes=self._differ(uses))
-        while (roll := call_roll(self._across, own)).consensus:
+        while (roll := self._call_roll(own)).consensus:
             self._mean_statistics()
         if roll.step:
             return roll.step
@@ -408,7 +430,8 @@ class DiLoCo:
     def state_dict(self) -> dict[str, Tensor]:
         """Wait for fragments in flight, and return copies of the state without model and inner optimiser.
 
-        The state belongs to this rank, so every rank saves its own.
+        The state belongs to this rank, so every rank saves its own. On a process group with a ``delay``, all
+        ranks must call this after the same step, because completing a fragment's exchange needs them.
         """
         shared, kept = self._streams.state()
         own = {f"{KEPT}.{name}": tensor for name, tensor in kept.get(self._transport.rank, {}).items()}
@@ -432,6 +455,7 @@ class DiLoCo:
                 division into fragments, if it has a missing, misshapen or non-finite entry, or if the states
                 are of different steps. Nothing is changed then.
         """
+        self._streams.make_way()
         state, names = check_state(state, self._shard, self._across, self.fragments)
         if names != self._shard.parameters:
             self._select(names)
@@ -447,3 +471,12 @@ class DiLoCo:
         for fragment in self._streams.fragments:
             fragment.wait()
             close_exchange(fragment.exchange)
+
+
+def _default_group_is_the_job() -> bool:
+    """Return whether torch's default group is initialised, and not just for a part of an MPI job."""
+    if not dist.is_initialized():
+        return False
+    if (launch := launched()) is None:  # A rank's subprocess runs alone, even with the rank's group.
+        return not is_subprocess_of_rank()
+    return launch.size == dist.get_world_size()

@@ -104,7 +104,7 @@ class ElasticDiLoCo(DiLoCo):
 
     def _enter(self) -> Membership:
         if (ticket := Ticket.from_environment()) is None:
-            ranks = self._connect()
+            ranks = self._own_transport()
             if ranks.size > 1 and runtime.launched() is not None and not runtime.ulfm():
                 raise ConfigError(
                     "ElasticDiLoCo: this launcher ends all ranks when one dies. Start the script with hpc-fl "

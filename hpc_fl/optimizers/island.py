@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import prod
 from typing import TYPE_CHECKING, TypeGuard
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from hpc_fl.comm.group.transport import translated
 from hpc_fl.errors import ModelError
 
 if TYPE_CHECKING:
@@ -24,7 +26,8 @@ if TYPE_CHECKING:
 class Island:
     """The process groups of one island. Without groups, this rank is an island of its own.
 
-    Every rank of the island must call the methods, which communicate inside the island only.
+    Every rank of the island must call the methods, which communicate inside the island only. They raise
+    TransportError if a rank has died or a group's timeout has passed.
 
     Attributes:
         replica_groups: The groups whose ranks hold the same values: DDP's, or HSDP's replicate dimension.
@@ -105,15 +108,25 @@ class Island:
     ) -> Tensor:
         for group in groups:
             values = values.to(self.device)
-            dist.all_reduce(values, op, group)
+            with _transport_errors("allreduce"):
+                dist.all_reduce(values, op, group)
         return values
 
     def _broadcast(self, values: Tensor, groups: Sequence[dist.ProcessGroup]) -> Tensor:
         home = values.device
         for group in groups if values.numel() else ():
             values = values.to(self.device)
-            dist.broadcast(values, group=group, group_src=0)
+            with _transport_errors("broadcast"):
+                dist.broadcast(values, group=group, group_src=0)
         return values.to(home)
+
+
+@contextmanager
+def _transport_errors(collective: str) -> Iterator[None]:
+    try:
+        yield
+    except RuntimeError as error:
+        raise translated(f"DiLoCo: {collective} inside the island", error) from error
 
 
 def is_dtensor(tensor: Tensor) -> TypeGuard[DTensor]:

@@ -62,6 +62,12 @@ class IslandStreams(Streams):
         """Return the first step after ``steps`` at which a fragment is sent."""
         return next(step for step in range(steps + 1, steps + 1 + self.every) if self.sends(step))
 
+    def make_way(self) -> None:
+        """Launch what must precede any other collective across the islands.
+
+        There is nothing to launch here, because each exchange has a duplicate of the transport to itself.
+        """
+
     def wait_before(self, step: int) -> None:
         """Wait for the fragments that are due before ``step``, in the order in which steps apply them."""
         for fragment in sorted(self.fragments, key=lambda fragment: fragment.due):

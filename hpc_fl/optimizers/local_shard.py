@@ -37,6 +37,7 @@ class LocalShard:
         names: The names of all parameters, frozen or not. A tied parameter appears once.
         parameters: The names of the parameters that are synchronised, at first the trainable ones.
         statistics: The names of the running statistics, or of a FlatModel's averaged buffers.
+        model_device: The device of the parameters.
         device: The device of the vectors.
 
     Raises:
@@ -68,9 +69,9 @@ class LocalShard:
         self._slots = {name: Slot(module, name) for name in (*named, *self.statistics, *others)}
         used = (*self.parameters, *self.statistics, *others)
         tensors = {name: local_part(self._slots[name].tensor) for name in used}
-        self._model_device = _device_of({name: tensors[name] for name in self.parameters})
-        self.device = torch.device("cpu") if offload else self._model_device
-        self._block = CHUNK if self._model_device.type == "cpu" else _GPU_BLOCK
+        self.model_device = _device_of({name: tensors[name] for name in self.parameters})
+        self.device = torch.device("cpu") if offload else self.model_device
+        self._block = CHUNK if self.model_device.type == "cpu" else _GPU_BLOCK
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
         self._checksums = {name: checksum(tensors[name]) for name in others}
 
@@ -113,7 +114,7 @@ class LocalShard:
         self._reshard()
         if names:
             device = _device_of({name: local_part(self._slots[name].tensor) for name in names})
-            require_one_device(dict.fromkeys((self._model_device, device)), "DiLoCo")
+            require_one_device(dict.fromkeys((self.model_device, device)), "DiLoCo")
         self.parameters = list(names)
 
     def numel(self, names: Sequence[str]) -> int:

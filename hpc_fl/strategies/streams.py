@@ -10,9 +10,10 @@ steps per round, 2 fragments and a delay of 1:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from itertools import pairwise
+from typing import Protocol
 
 import numpy as np
 import torch
@@ -24,7 +25,6 @@ from hpc_fl.core.multidevice import layout_of, place_like
 from hpc_fl.core.state import PartyStates, flatten_party_states, party_substates
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.exchange import Exchange, ExchangeResult, Updates
-from hpc_fl.exchange.exchange import PendingExchange
 from hpc_fl.strategies.diloco import DiLoCo
 
 
@@ -48,6 +48,14 @@ def split_into_fragments(segments: Sequence[Segment], fragments: int) -> list[Se
     return [segments[start:stop] for start, stop in pairwise([*places, len(ends)])]
 
 
+class InFlight(Protocol):
+    """An exchange that has begun."""
+
+    def wait(self) -> ExchangeResult:
+        """Block until the exchange has finished, and return its result."""
+        ...
+
+
 @dataclass(eq=False)
 class Fragment:
     """A part of the model that is exchanged on its own schedule.
@@ -66,7 +74,7 @@ class Fragment:
     exchange: Exchange
     due: int = 0
     weight: float = 0.0
-    under_way: PendingExchange | None = None
+    under_way: InFlight | None = None
     update: Tensor = field(init=False)
     indices: Tensor | None = field(default=None, init=False)
 
@@ -177,7 +185,10 @@ class Streams:
         if wait:
             fragment.arrived(exchange(updates, round_, total=total))
         else:
-            fragment.under_way = exchange.start(updates, round_, total=total)
+            fragment.under_way = self._start(fragment, updates, round_, total)
+
+    def _start(self, fragment: Fragment, updates: Iterable[Updates], round_: int, total: float) -> InFlight:
+        return fragment.exchange.start(updates, round_, total=total)
 
     def _updates(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> Iterator[Updates]:
         for party, own in parties.items():

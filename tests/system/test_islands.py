@@ -24,3 +24,14 @@ def test_example_trains_fsdp2_islands_under_torchrun():
     assert len(accuracies) == 4, output
     assert len(set(accuracies)) == 1, "ranks disagree"
     assert float(accuracies[0].rstrip(",")) > 0.85
+
+
+def test_diloco_adds_nothing_to_the_process_raises_for_faults_and_restarts(tmp_path):
+    job = Path(__file__).with_name("diloco_group_job.py")
+    code, output = torchrun(
+        2, "--max-restarts=1", job, folder=tmp_path, seconds=200, PYTHONPATH=str(ROOT / "tests")
+    )
+    assert code == 0, output
+    assert "outlived its peer" in output, output
+    first, second = (line for line in output.splitlines() if line.startswith("finished with"))
+    assert first == second

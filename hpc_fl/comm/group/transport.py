@@ -186,7 +186,7 @@ class GroupTransport(Transport):
         try:
             return GroupTransport(*self.members.subgroup(self.group, parts), self.device, self.traffic)
         except RuntimeError as error:
-            raise _translated("creating a subgroup", error) from error
+            raise translated("creating a subgroup", error) from error
 
     def dup(self) -> GroupTransport:
         return GroupTransport(self.group, self.members, self.device, self.traffic)
@@ -213,7 +213,7 @@ class _Launched:
         try:
             self._work = call(*arguments)
         except RuntimeError as error:
-            raise _translated(what, error) from error
+            raise translated(what, error) from error
 
     def wait(self, timeout: float | None = None) -> None:
         """Wait within the group's timeout, and drop torch's work object, which holds the tensors."""
@@ -222,7 +222,7 @@ class _Launched:
             if work is not None:
                 work.wait()
         except RuntimeError as error:
-            raise _translated(self._what, error) from error
+            raise translated(self._what, error) from error
         if copy is not None:
             copy[0].copy_(copy[1])
 
@@ -232,7 +232,7 @@ class _Launched:
         return self._work is None
 
 
-def _translated(what: str, error: RuntimeError) -> TransportError:
+def translated(what: str, error: RuntimeError) -> TransportError:
     """Return the error for one of torch's, whose types do not tell a timeout from a lost rank."""
     text = f"{what} on the script's process group: {error}"
     if "timed out" in text.lower() or "timeout" in text.lower():

@@ -6,9 +6,11 @@ from copy import deepcopy
 import pytest
 import torch
 from dying_ranks import Death, on_dying_ranks
+from gloo_ranks import run_process_groups
 from grids import full_only
 from torch import nn
 
+from hpc_fl.comm.group import transport_on
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import QSGD, Chunks, LowRank, OneBit, TopK
 from hpc_fl.core.flat import FlatModel
@@ -162,6 +164,10 @@ def test_random_runs_agree_keep_frozen_layers_and_resume_exactly(seed):
                 assert_equal(history[step][number], history[step - 1][number])
     assert_equal(run(resume_at=rng.randint(1, 12)), found)
     assert_equal(run(kind=ElasticDiLoCo), found)
+    on_groups = run_process_groups(
+        len(ends), lambda group: train(transport_on(group), frozen_at, ends[group.rank()], **options)
+    )
+    torch.testing.assert_close(on_groups, found)
 
 
 @pytest.mark.sampled

@@ -1,0 +1,130 @@
+"""Streaming DiLoCo on a torch process group, where the inner steps advance an exchange instead of a thread.
+
+A group has one order of collectives, which it shares with the script. Two rules keep the ranks in that order:
+
+- The step at which a phase runs depends only on the schedule, never on what has arrived. Ranks that take the
+  same steps therefore launch at the same places among the script's own collectives.
+- The exchange in flight is completed before DiLoCo launches anything else on the group. A rank that completes
+  it early, in ``finish()`` or ``state_dict()``, therefore launches the same sequence as the others.
+
+For example, with a delay of 4 and a reduction of two collectives::
+
+    step    8                      9    10                             11    12
+            roll call, launch      .    wait, sum the shard, launch    .     wait, decode,
+            the reduce-scatter          the allgather                        take the outer step
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+
+from hpc_fl.comm.phases import SOON, Phases
+from hpc_fl.errors import TransportError
+from hpc_fl.exchange import ExchangeResult, Updates
+from hpc_fl.optimizers.island_streams import IslandStreams
+from hpc_fl.optimizers.side_streams import SideStreams
+from hpc_fl.strategies.streams import Fragment, PartyModel
+
+
+class PhasedExchange:
+    """An exchange in flight that its caller advances. Creating it launches the first transfer.
+
+    On a GPU the phases run on a side stream, for which the current stream waits only after the last phase.
+
+    Attributes:
+        transfers: The number of transfers that it has launched.
+    """
+
+    def __init__(self, phases: Phases[ExchangeResult], side: SideStreams, device: torch.device) -> None:
+        self._phases: Phases[ExchangeResult] | None = phases
+        self._side, self._device = side, device
+        self._outcome: ExchangeResult | Exception = TransportError(
+            "DiLoCo: the exchange of a fragment was interrupted. Resume from a checkpoint."
+        )
+        self.transfers = 0
+        self._run_phase()
+
+    def advance_to(self, transfers: float) -> None:
+        """Run phases until so many transfers are launched, or the exchange has ended or failed."""
+        while self._phases is not None and self.transfers < transfers:
+            self._run_phase()
+
+    def _run_phase(self) -> None:
+        phases, self._phases = self._phases, None  # A generator that has raised cannot continue.
+        assert phases is not None
+        # A trainer may ask for the state, and so run a phase, inside its evaluation's modes.
+        modes = torch.inference_mode(False), torch.autocast(self._device.type, enabled=False)
+        try:
+            with modes[0], modes[1], self._side.after_current(self._device):
+                while next(phases) is SOON:
+                    pass
+            self._phases, self.transfers = phases, self.transfers + 1
+        except StopIteration as end:
+            self._outcome = end.value
+            self._side.join()
+        except Exception as error:
+            self._outcome = error
+            self._side.join()
+            raise
+
+    def wait(self) -> ExchangeResult:
+        """Run the remaining phases and return the result. Every call raises the error of a failed phase."""
+        self.advance_to(torch.inf)
+        if isinstance(self._outcome, Exception):
+            raise self._outcome
+        return self._outcome
+
+
+class _Flight(NamedTuple):
+    """The ``exchange`` of a ``fragment``, which was sent after step number ``step``."""
+
+    fragment: Fragment
+    exchange: PhasedExchange
+    step: int
+
+
+@dataclass(eq=False, kw_only=True)
+class PhasedStreams(IslandStreams):
+    """Streams that spread the transfers of a fragment evenly over its delay, and use no thread."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._side, self._step = SideStreams(), 0
+        self._flight: _Flight | None = None
+        self._transfers = dict.fromkeys(self.fragments, 1)
+        """The transfers of each fragment's last exchange, which are equal on all ranks and predict the next.
+
+        Expecting one at first means that nothing is waited for early.
+        """
+
+    def meet(
+        self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
+    ) -> bool:
+        self._step = steps
+        applied = super().meet(steps, parties, round_, total)
+        if self._flight is not None:
+            fragment, exchange, sent = self._flight
+            window = min(self.strategy.delay, self.next_send(sent) - sent)
+            # Of k transfers, number i (from 0) is launched i * window // k steps after the first. This rounds
+            # down, because a launch costs no wait under NCCL.
+            expected = self._transfers[fragment]
+            exchange.advance_to(sum(sent + i * window // expected <= steps for i in range(expected)))
+        return applied
+
+    def make_way(self) -> None:
+        if self._flight is not None:
+            (fragment, exchange, _), self._flight = self._flight, None
+            exchange.advance_to(torch.inf)
+            self._transfers[fragment] = max(1, exchange.transfers)
+
+    def _start(
+        self, fragment: Fragment, updates: Iterable[Updates], round_: int, total: float
+    ) -> PhasedExchange:
+        phases = fragment.exchange.phases(updates, round_, total=total)
+        exchange = PhasedExchange(phases, self._side, self.shard.device)
+        self._flight = _Flight(fragment, exchange, self._step)
+        return exchange

@@ -1,0 +1,109 @@
+"""DiLoCo on the default group of two ranks, of which one dies once: `torchrun --max-restarts=1 THIS_FILE`.
+
+Every group meets in a file of its own in the current folder, because torchrun's store keeps old addresses.
+"""
+
+import gc
+import os
+import signal
+import sys
+import threading
+import time
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+from jobs import wait_until
+from torch import distributed as dist
+from torch import nn
+
+from hpc_fl.compression import OneBit
+from hpc_fl.errors import DeadRanksError, TransportTimeout
+from hpc_fl.optimizers import DiLoCo
+
+RANK, ATTEMPT = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+
+
+def init(name):
+    store = dist.FileStore(f"{name}-{ATTEMPT}", 2)
+    dist.init_process_group("gloo", store=store, rank=RANK, world_size=2, timeout=timedelta(seconds=60))
+
+
+def make():
+    torch.manual_seed(0)
+    return nn.Linear(33, 5)
+
+
+def train(steps, comm=None):
+    """Return an outer optimiser, which has a fragment in flight after an even number of steps."""
+    model = make()
+    outer = DiLoCo(model, comm, every=4, fragments=2, delay=1, codec=OneBit())
+    for _ in range(steps):
+        model.weight.data += torch.full((5, 33), RANK + 1.0).tril()
+        outer.step()
+    return outer
+
+
+def threads_and_sockets():
+    links = []
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):
+            links.append(str(descriptor.readlink()))
+    threads = {task.name for task in Path("/proc/self/task").iterdir()}
+    return threads | {link for link in links if link.startswith("socket:")}
+
+
+def handlers():
+    return [*map(signal.getsignal, signal.valid_signals()), sys.excepthook, threading.excepthook]
+
+
+def adds_and_leaks_nothing(name):
+    without_group = threads_and_sockets()
+    init(name)
+    dist.barrier()
+    before = threads_and_sockets(), handlers()
+    outer = train(6)
+    assert (threads_and_sockets(), handlers()) == before
+    dist.barrier()
+    dist.destroy_process_group()
+    del outer
+    gc.collect()
+    wait_until(lambda: threads_and_sockets() == without_group, threads_and_sockets, 10)
+
+
+def obeys_the_timeout():
+    outer = train(1, group := dist.new_group())
+    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=0.2), group)
+    if RANK == 0:
+        with pytest.raises(TransportTimeout):
+            outer.step()
+    dist.barrier()
+
+
+def outlives_its_peer():
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # torchrun sends it when the peer has died.
+    replica = DiLoCo(nn.parallel.DistributedDataParallel(make()), dist.new_subgroups(1)[0], every=1)
+    outer = train(6)
+    if RANK == 1:
+        os._exit(1)
+    for call in (outer.step, outer.state_dict, replica.step):
+        with pytest.raises(DeadRanksError):
+            call()
+    time.sleep(0.5)  # A checkpoint takes a while.
+    print("outlived its peer", flush=True)
+
+
+if ATTEMPT == 0:
+    adds_and_leaks_nothing("first")
+    adds_and_leaks_nothing("second")
+    init("faults")
+    obeys_the_timeout()
+    outlives_its_peer()
+else:
+    init("restarted")
+    outer = train(6)
+    outer.finish()
+    print(f"finished with {outer.model.weight.sum().item()}\n", end="", flush=True)
+    dist.destroy_process_group()
