@@ -85,7 +85,8 @@ def obeys_the_timeout():
 def outlives_its_peer():
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # torchrun sends it when the peer has died.
     replica = DiLoCo(nn.parallel.DistributedDataParallel(make()), dist.new_subgroups(1)[0], every=1)
-    outer = train(6)
+    outer = train(4)  # The fragment's second collective is not launched yet.
+    dist.barrier()
     if RANK == 1:
         os._exit(1)
     for call in (outer.step, outer.state_dict, replica.step):

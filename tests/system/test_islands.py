@@ -28,9 +28,12 @@ def test_example_trains_fsdp2_islands_under_torchrun():
 
 def test_diloco_adds_nothing_to_the_process_raises_for_faults_and_restarts(tmp_path):
     job = Path(__file__).with_name("diloco_group_job.py")
-    code, output = torchrun(
-        2, "--max-restarts=1", job, folder=tmp_path, seconds=200, PYTHONPATH=str(ROOT / "tests")
-    )
+    options = (
+        "--max-restarts=1",
+        "--no-python",
+        sys.executable,
+    )  # With torchrun's python -u, no rank is forked.
+    code, output = torchrun(2, *options, job, folder=tmp_path, seconds=200, PYTHONPATH=str(ROOT / "tests"))
     assert code == 0, output
     assert "outlived its peer" in output, output
     first, second = (line for line in output.splitlines() if line.startswith("finished with"))
