@@ -18,6 +18,7 @@ from hpc_fl.core.multidevice import DeviceLayout
 from hpc_fl.errors import CodecError, NotFiniteError
 
 cupy = pytest.importorskip("cupy", exc_type=ImportError)
+pytestmark = pytest.mark.usefixtures("sanitized")
 
 
 @pytest.fixture
@@ -77,6 +78,7 @@ def test_callers_own_cupy_stream_waits_for_the_enclosed_work():
 def test_only_a_callers_cupy_array_ties_a_side_stream_to_the_default_stream(kind):
     x, before, inside = torch.ones(1, device="cuda"), *torch.zeros(2, 1, pin_memory=True)
     given = {"tensor": x, "view": as_array(x), "device": x.device, "cupy": cupy.ones(1)}[kind]
+    torch.cuda.synchronize()
     before.copy_(x, non_blocking=True)  # A download reads as NaN until something has waited for it.
     with torch.cuda.stream(side := torch.cuda.Stream()), on_device(given):
         side.synchronize()
@@ -87,15 +89,17 @@ def test_only_a_callers_cupy_array_ties_a_side_stream_to_the_default_stream(kind
     side.synchronize()
 
 
-def test_a_nested_on_device_makes_three_calls():
-    x, files = torch.ones(1, device="cuda"), []
+def test_a_nested_on_device_makes_at_most_three_calls():
+    x, modules = torch.ones(1, device="cuda"), []
     with torch.cuda.stream(torch.cuda.Stream()), on_device(x):
         previous = sys.getprofile()
-        sys.setprofile(lambda frame, event, _: event == "call" and files.append(frame.f_globals["__name__"]))
+        sys.setprofile(
+            lambda frame, event, _: event == "call" and modules.append(frame.f_globals["__name__"])
+        )
         with on_device(x):
             pass
         sys.setprofile(previous)
-    assert sum(name.startswith("hpc_fl") for name in files) == 3
+    assert sum(name.startswith("hpc_fl") for name in modules) <= 3
 
 
 @pytest.mark.gpus(2)

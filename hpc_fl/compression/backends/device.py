@@ -45,10 +45,11 @@ def on_device(x: Any) -> AbstractContextManager[None]:
     Args:
         x: A tensor, an array or a ``torch.device``. For host memory, or without CuPy, nothing is done.
     """
-    index = gpu_index(x)
-    if index is None or why_no_cupy():
+    # A bucket's exchange comes here dozens of times, so the usual case calls no other function of ours.
+    index = x.get_device() if type(x) is torch.Tensor and x.is_cuda else gpu_index(x)
+    if index is None or ((sys.modules.get("cupy") is None or torch.version.hip) and why_no_cupy()):
         return _UNCHANGED
-    cupy = sys.modules["cupy"]
+    cupy = __import__("cupy")  # Unlike sys.modules, this waits if another thread is still importing it.
     outer, pointer = cupy.cuda.get_current_stream(index), torch.cuda.current_stream(index).cuda_stream
     if outer.ptr == pointer:
         return _UNCHANGED if torch.cuda.current_device() == index else torch.cuda.device(index)
