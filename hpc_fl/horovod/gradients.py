@@ -35,6 +35,7 @@ from hpc_fl.optimizers.buckets import (
     pack_buckets,
 )
 from hpc_fl.optimizers.delay_compensation import DelayCompensation
+from hpc_fl.optimizers.side_streams import SideStreams
 
 Groups: TypeAlias = int | Sequence[Sequence[nn.Parameter]] | None
 
@@ -79,6 +80,7 @@ class GradientReducer:
     ) -> None:
         self._options, self._groups = options, groups
         self._overlap, self._sparse_as_dense = overlap, sparse_as_dense
+        self._streams = SideStreams()
         self._use(compression)
         self.weight: float | None = None
         self.sees_steps = self._synchronized = False
@@ -397,10 +399,15 @@ class GradientReducer:
             engine.run,
         )
         if engine.transport.concurrent:
-            request, wait = engine.start(request), engine.wait
+            # On the stream of the backward pass, the remaining layers would wait for this collective.
+            with self._streams.after_current(bucket.flat.device):
+                request, wait = engine.start(request), engine.wait
 
         def kinds() -> Sequence[str]:
-            wait(request)
+            try:
+                wait(request)
+            finally:
+                self._streams.join()
             return request.everyone
 
         return kinds

@@ -9,6 +9,7 @@ from typing import Self
 
 import torch
 
+from hpc_fl.collectives.collective import with_thread_context
 from hpc_fl.errors import ConfigError
 from hpc_fl.parallel.links import AbandonedError
 
@@ -75,11 +76,16 @@ class Workers:
         return found
 
     def run(self, work: Callable[[int], None]) -> None:
-        """Call ``work(index)`` for all groups concurrently and wait; on failure, raise the root cause."""
+        """Call ``work(index)`` for all groups concurrently and wait; on failure, raise the root cause.
+
+        On a GPU, the threads use the caller's current stream.
+        """
         if len(self.devices) == 1:
             self._run_on_device(0, work)
             return
-        futures = [self._pool.submit(self._run_pinned, number, work) for number in range(len(self.devices))]
+        on_gpu = any(device.type == "cuda" for group in self.groups for device in group)
+        run = with_thread_context(self._run_pinned) if on_gpu else self._run_pinned
+        futures = [self._pool.submit(run, number, work) for number in range(len(self.devices))]
         errors = [error for one in futures if (error := one.exception()) is not None]
         for error in sorted(errors, key=lambda error: isinstance(error, AbandonedError)):
             raise error

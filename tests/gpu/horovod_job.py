@@ -1,6 +1,8 @@
 """A Horovod script that compares GPU with CPU results. test_per_step_optimizers.py runs it on two ranks."""
 
 import io
+import sys
+from contextlib import nullcontext
 
 import torch
 from torch import nn
@@ -125,4 +127,7 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    standin = sys.modules.get("standin")  # On real GPUs it is not loaded.
+    with standin.sanitize() if standin else nullcontext() as found:
+        main()
+    assert not found, found

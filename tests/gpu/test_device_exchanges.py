@@ -22,7 +22,11 @@ from hpc_fl.errors import TransportError
 from hpc_fl.gossip import ChocoMixer, DirectMixer, neighbor_allreduce
 from hpc_fl.gossip.topology import MixingMatrix
 
-pytestmark = [pytest.mark.standin, pytest.mark.gpus(2), pytest.mark.usefixtures("gpus_of_their_own")]
+pytestmark = [
+    pytest.mark.standin,
+    pytest.mark.gpus(2),
+    pytest.mark.usefixtures("gpus_of_their_own", "sanitized"),
+]
 
 N = 20_003
 FLAGS = 32

@@ -12,6 +12,7 @@ from hpc_fl.parallel import split
 
 pytestmark = [
     pytest.mark.gpus(2),
+    pytest.mark.usefixtures("sanitized"),
     pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning"),
 ]
 

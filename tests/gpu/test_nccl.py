@@ -32,7 +32,7 @@ from hpc_fl.gossip import DenseMixer, neighbor_allreduce
 from hpc_fl.gossip.topology import MixingMatrix
 from hpc_fl.parallel import split
 
-pytestmark = [pytest.mark.standin, pytest.mark.gpus(2)]
+pytestmark = [pytest.mark.standin, pytest.mark.gpus(2), pytest.mark.usefixtures("sanitized")]
 
 N = 50_001
 SCALARS = 256
@@ -195,6 +195,7 @@ def test_rings_and_sums_from_threads_in_any_order_do_not_deadlock():
 def test_nccl_runs_after_the_work_on_the_callers_stream():
     def rank(t):
         x, witness = torch.ones(N, device="cuda"), torch.zeros(N, pin_memory=True)
+        torch.cuda.synchronize()
         for start in (t.iallreduce, lambda x: t.irecv(x, 0) if t.rank else t.isend(x, 1)):
             with torch.cuda.stream(torch.cuda.Stream()):
                 witness.copy_(x, non_blocking=True)  # It reads as NaN until something has waited for it.

@@ -19,6 +19,8 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import Chunks, TopK
 from hpc_fl.errors import ModelError
 
+pytestmark = pytest.mark.usefixtures("sanitized")
+
 
 def train(kind, options, devices, transport):
     """Train on each device in turn, with new objects loaded from a checkpoint, and return the weights."""

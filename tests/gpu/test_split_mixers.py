@@ -28,7 +28,7 @@ from hpc_fl.gossip.routes import HostedWeights
 from hpc_fl.gossip.topology import MixingMatrix, Schedule, ring
 from hpc_fl.gossip.training import TrainingMixers
 
-pytestmark = MARKS
+pytestmark = [*MARKS, pytest.mark.usefixtures("sanitized")]
 
 PAIRS = [(method, name) for name in CODECS for method in codec_named(name, N).mixed_by]
 

@@ -55,7 +55,7 @@ class _Replay:
             dict
         )  # pool: the last use by each stream of any memory that went back to it
         self._collectives = defaultdict(list)  # NCCL's stream: [(time, label)]
-        self._overlaps = defaultdict(dict)  # compute stream: {thread: (start time, stalls)}
+        self._overlaps = defaultdict(dict)  # compute stream: {thread: stalls}
         self._launches, self._ranks, self._found = [], set(), {}
 
     def run(self, steps):
@@ -78,7 +78,7 @@ class _Replay:
                 case trace.COLLECTIVE:
                     self._launch(stream, self._values[subject], label)
                 case trace.BEGIN_OVERLAP:
-                    self._overlaps[stream][thread] = self._time, []
+                    self._overlaps[stream][thread] = []
                 case trace.END_OVERLAP:
                     self._end_overlap(thread, stream)
         if cycle := _cycle(self._launches):
@@ -134,26 +134,25 @@ class _Replay:
     def _order(self, thread, stream, clock, label):
         if overlaps := self._overlaps.get(stream):
             # Ranks that are threads may share a stream, and one rank's wait does not stall another.
-            concerned = [overlaps.get(thread)] if thread in self._ranks else overlaps.values()
-            for begun, stalls in filter(None, concerned):
+            concerned = [overlaps.get(thread, [])] if thread in self._ranks else overlaps.values()
+            for stalls in concerned:
                 stalls += [
                     f"{_name(stream)} waits for {self._values[collective]} while it should compute, "
                     f"because of {self._values[label]}"
-                    for collective in self._newly_awaited(stream, clock, begun)
+                    for collective in self._newly_awaited(stream, clock)
                 ]
         _advance(self._clocks[stream], clock)
 
-    def _newly_awaited(self, stream, clock, begun):
-        """Yield the collectives that `clock` adds to a stream's, except those that had ended before `begun`."""
+    def _newly_awaited(self, stream, clock):
+        """Yield the collectives that `clock` adds to a stream's, unless the host has seen them end."""
         for nccl, collectives in self._collectives.items():
-            known = max(self._clocks[stream].get(nccl, 0), min(self._host.get(nccl, 0), begun))
+            known = self._known(stream, nccl)
             if clock.get(nccl, 0) > known:
                 yield from (label for time, label in collectives if known < time <= clock[nccl])
 
     def _end_overlap(self, thread, stream):
         """Report stalls only now, because a backward pass that fails never reaches its next bucket."""
-        _, stalls = self._overlaps[stream].pop(thread, (0, ()))
-        for stall in stalls:
+        for stall in self._overlaps[stream].pop(thread, ()):
             self._report("stall", stall)
 
     def _launch(self, stream, launch, label):
