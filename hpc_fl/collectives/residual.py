@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.compression import Codec, Kept, Payload
+from hpc_fl.compression.arrays import as_array
 from hpc_fl.compression.backends import Array
 from hpc_fl.compression.codec import Inputs, apply_decay, inputs_of, require_decay
 from hpc_fl.core.multidevice import DeviceLayout, layout_of, place_like
@@ -68,6 +69,8 @@ class Residual:
         self._layout: DeviceLayout | None = None
         self._omitted = Piece(0, 0)
         self._buffers: tuple[Tensor, Tensor] | None = None
+        self._input: Tensor | None = None
+        """The input buffer that becomes the second one, until the first is allocated."""
         self._over = self._committed = False
         self._restored: Tensor | None = None
         """A restored residual, until the next commit. It waits on the host to save device memory."""
@@ -92,7 +95,10 @@ class Residual:
             self._layout = layout_of(x)
         require_length(x, self._layout.n)
         if (over or self.in_place) and not self.single:
-            self._buffers = _zeros(self._layout) if self._buffers is None else self._buffers[0], x
+            if self._buffers is None:
+                self._input = x
+            else:
+                self._buffers = self._buffers[0], x
         self._new, self._over, self._committed = {}, over, False
 
     def omit(self, piece: Piece) -> None:
@@ -118,6 +124,11 @@ class Residual:
             others = {name: tensor.numpy() for name, tensor in (kept or {}).items()}
             return Inputs(x.numpy()[piece.start : piece.stop], e, c, others)
         part, kept, spare = self._terms(x, piece)
+        if type(x) is Tensor and {one.device for one in (spare, *(kept or {}).values())} == {x.device}:
+            # On one device, this object's own tensors need none of the checks of inputs_of.
+            arrays = dict(zip(kept, map(as_array, kept.values()), strict=True)) if kept else {}
+            c = arrays[RESIDUAL] if kept and self.single else as_array(spare)
+            return Inputs(as_array(part), arrays.get(RESIDUAL), c, arrays)
         if self.single:
             inputs = inputs_of(part, None, spare, ())
             return replace(inputs, e=inputs.c) if kept else inputs
@@ -130,7 +141,7 @@ class Residual:
         if self._over and self._restored is not None:
             part.add_(place_like(piece.of(self._restored), part))
         before = {RESIDUAL: stored.of(now), **self._kept[piece][1]} if piece in self._kept else None
-        return part, before, stored.of(after)
+        return part, before, self._next(piece).of(after)
 
     @property
     def is_restored(self) -> bool:
@@ -143,14 +154,14 @@ class Residual:
         This is a faster :meth:`inputs` for host memory, which neither validates nor adds a restored residual.
         The first two results are None before the piece's first commit.
         """
-        stored, kept = self._stored(piece), self._kept.get(piece)
-        now, after = (buffer.numpy()[stored.start : stored.stop] for buffer in self.both())
+        kept, places = self._kept.get(piece), (self._stored(piece), self._next(piece))
+        now, after = (one.numpy()[at.start : at.stop] for one, at in zip(self.both(), places, strict=True))
         return (None, None, after) if kept is None else (now, kept[1], after)
 
     def keep(self, codec: Encoder, piece: Piece, others: Kept) -> None:
         """Record that the next residual of a piece has been written, with the codec's ``others`` state."""
         if self.decay != 1:
-            self._stored(piece).of(self.both()[1]).mul_(self.decay)
+            self._next(piece).of(self.both()[1]).mul_(self.decay)
         self._new[piece] = codec, apply_decay(others, self.decay)
 
     def both(self) -> tuple[Tensor, Tensor]:
@@ -164,7 +175,8 @@ class Residual:
             if len(omitted):
                 layout = layout[: omitted.start] + layout[omitted.stop :]
             first = _zeros(layout)
-            self._buffers = first, first if self.single else _zeros(layout)
+            second, self._input = first if self.single else self._input, None
+            self._buffers = first, _zeros(layout) if second is None else second
         return self._buffers
 
     def commit(self) -> None:
@@ -180,7 +192,7 @@ class Residual:
         now, x = self.both()
         if self._committed:
             for piece in self._new:
-                piece.of(now).copy_(piece.of(x))
+                self._stored(piece).of(now).copy_(piece.of(x))
             self._kept, self._restored, self._committed = self._new, None, False
         self._buffers = now, now
 
@@ -218,7 +230,7 @@ class Residual:
     def restore(self, residuals: Sequence[Tensor]) -> None:
         """Replace the residual by the sum of ``residuals``, which may be on any devices."""
         self._layout, self._buffers, self._kept, self._new = None, None, {}, {}
-        self._omitted, self._restored = Piece(0, 0), None
+        self._omitted, self._restored, self._input = Piece(0, 0), None, None
         for residual in residuals:
             if self._restored is None:
                 self._restored = torch.empty(residual.shape, dtype=residual.dtype).copy_(residual)
@@ -228,6 +240,10 @@ class Residual:
     def _stored(self, piece: Piece) -> Piece:
         """Return the position of a piece in the two buffers, which lack the omitted elements."""
         return piece.shifted(-len(self._omitted)) if piece.start >= self._omitted.stop else piece
+
+    def _next(self, piece: Piece) -> Piece:
+        """Return the position of a piece in the second buffer, which omits nothing if it is the input."""
+        return piece if self.in_place else self._stored(piece)
 
 
 def _zeros(layout: DeviceLayout) -> Tensor:

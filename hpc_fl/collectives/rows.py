@@ -10,6 +10,7 @@ compares the ranks' flags once for all its buffers.
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import numpy as np
@@ -75,12 +76,17 @@ class RowLink:
         Raises:
             WireError: If a row that came through host memory is corrupt. The error names the sender.
         """
-        columns, failed = [part.view(torch.uint8) for part in rows.parts], rows.failed
-        body, sends_flags = sum([one.shape[1] for one in columns]), self._call.checks is None
+        columns, widths, parts, targets = [], [], [], []
+        for part in rows.parts:
+            columns.append(part.view(torch.uint8))
+            widths.append(columns[-1].shape[1])
+            parts.append(part.new_empty(self.size, part.shape[1]))
+            targets.append(parts[-1].view(torch.uint8))
+        failed, sends_flags = rows.failed, self._call.checks is None
         if sends_flags:
             columns.append(failed.view(torch.uint8).expand(len(columns[0]), 1))
         packed = torch.cat(columns, 1)
-        self._ledger.add("allreduce", (self.size - 1) * body)
+        self._ledger.add("allreduce", (self.size - 1) * sum(widths))
         self._ledger.add(
             "headers", (self.size - 1) * (sends_flags + (0 if self._direct else _CHECKSUM_BYTES))
         )
@@ -91,8 +97,9 @@ class RowLink:
             host = yield from self._through_host(kind, np.asarray(Staged(packed).read()))
             received = as_tensor(upload([host], packed)[0])
             failed = torch.from_numpy(host[:, -1] != 0) if sends_flags else failed
-        copies = torch.split_with_sizes_copy(received, [one.shape[1] for one in columns], 1)
-        return Rows([copy.view(part.dtype) for part, copy in zip(rows.parts, copies, strict=False)], failed)
+        # With ``out``, CUDA copies all parts in one kernel.
+        torch.split_with_sizes_copy(received[:, : sum(widths)], widths, 1, out=targets)
+        return Rows(parts, failed)
 
     def move(self, kind: Kind, rows: Tensor) -> Phases[Tensor]:
         """Exchange the contiguous ``rows`` as they are. Under NCCL only the current stream waits for them."""
@@ -176,11 +183,11 @@ class RowLink:
     def _move_floats(
         self, kind: Kind, x: Tensor, rows: int, width: int, dtype: torch.dtype
     ) -> Phases[Tensor]:
-        """Send ``x`` as rows of ``dtype``, padded with zeros."""
+        """Send ``x`` as rows of ``dtype``, the last of which are padded."""
         if dtype is not torch.float32:
             x = x.to(dtype).clamp_(torch.finfo(dtype).min, torch.finfo(dtype).max)
-        if len(x) < rows * width:
-            x = torch.constant_pad_nd(x, (0, rows * width - len(x)))
+        if missing := rows * width - len(x):  # Nothing reads the padding, and one kernel is cheaper than two.
+            x = torch.cat([x, x[:missing] if missing <= len(x) else x.new_zeros(missing)])
         self._ledger.add("allreduce", (self.size - 1) * width * dtype.itemsize)
         return (yield from self.move(kind, x.view(rows, width).view(torch.uint8))).view(dtype)
 
@@ -209,7 +216,8 @@ def for_kernel(tensor: Tensor) -> Any:
 
 def attempt(x: Tensor, kernels: Callable[[], object]) -> Tensor:
     """Run ``kernels`` on the devices of ``x``. Return a flag (1,) beside its rows that is set for a NaN."""
-    return as_tensor(backend_of(as_array(x)).attempt(kernels)).to(rows_device(x))
+    backend = backend_of(x if type(x) is Tensor else as_array(x))
+    return as_tensor(backend.attempt(kernels)).to(rows_device(x))
 
 
 def not_finite(x: Tensor) -> Tensor:
@@ -226,11 +234,17 @@ class Contributions:
     _key: object = None
 
     def of(self, rows: Rows, shares: Sequence[float], skipped: int = -1) -> tuple[list[Tensor], Tensor]:
-        """Return the parts of the ranks with a positive share except ``skipped``, and their shares (m, 1)."""
+        """Return the parts of the ranks with a positive share except ``skipped``, and their shares (m, 1).
+
+        The row ``skipped`` must be blank. If it lies between the others it stays, which saves a copy, with
+        the share -0.0: adding -0.0 changes no bit of any sum.
+        """
         first = rows.parts[0]
         if self._key != (key := (tuple(shares), skipped, first.device)):
-            factors = np.array(shares)
+            factors = np.array(shares, np.float64)
             senders = np.flatnonzero((factors > 0) & (np.arange(len(factors)) != skipped))
+            if len(senders) and senders[0] < skipped < senders[-1]:
+                senders, factors[skipped] = np.union1d(senders, [skipped]), -0.0
             chosen, weights = map(as_tensor, upload([senders, factors[senders].astype(np.float32)], first))
             start = int(senders[0]) if len(senders) else 0
             consecutive = not len(senders) or senders[-1] - start == len(senders) - 1
@@ -264,9 +278,16 @@ def add_entries(x: Tensor, indices: Tensor, values: Tensor) -> None:
             part.index_add_(0, inside.to(part.device), values.where(local == inside, 0.0).to(part.device))
 
 
+@lru_cache(1024)
+def _row_starts(rows: int, entries: int, device: torch.device, _stream: int) -> Tensor:
+    """Return the bounds of equal rows. Each stream has its own copy, for which it need not wait."""
+    return torch.arange(rows + 1, device=device) * entries
+
+
 def sum_sparse_rows(indices: Tensor, values: Tensor, out: Tensor) -> None:
     """Overwrite ``out`` with the sum of sparse rows, added in order. Each row's int32 ``indices`` ascend."""
     array, (rows, entries) = as_array(out), indices.shape
-    starts = torch.arange(0, (rows + 1) * entries, entries, device=indices.device)
+    stream = torch.cuda.current_stream(indices.device).cuda_stream if indices.is_cuda else 0
+    starts = _row_starts(rows, entries, indices.device, stream)
     joined = for_kernel(indices.view(-1)), for_kernel(values.view(-1))
     backend_of(array).write_sparse(*joined, for_kernel(starts), array)

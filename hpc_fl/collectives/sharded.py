@@ -136,7 +136,8 @@ class Sharded(ShardedState):
         """Prepare the residuals, and return the exchange that suits the call."""
         self._shards = self._cut(x.numel())
         split = isinstance(x, MultiDeviceTensor)
-        if (split or self.disposable) and self._residual is not None and not self.encodes_own:
+        is_lean = split or self.disposable or isinstance(self._transport, GroupTransport)
+        if is_lean and self._residual is not None and not self.encodes_own:
             # The devices of the own shard hold its sums and their residual instead. Every element then costs
             # two floats on its own device, wherever the shard lies.
             self._residual.omit(self._shards.shard(self._transport.rank))
@@ -169,7 +170,8 @@ class Sharded(ShardedState):
         link, n, device = RowLink(self._transport, self.ledger, call), x.numel(), rows_device(x)
         own = Piece(min(link.rank * coder.width, n), min((link.rank + 1) * coder.width, n))
         runs = [Piece(0, n)] if self.encodes_own else [Piece(0, own.start), Piece(own.stop, n)]
-        takes_part, parts = call.weights[link.rank] > 0, coder.blank(link.size, device)
+        takes_part, blank = call.weights[link.rank] > 0, coder.blank(link.size + 1, device)
+        parts, spare_rows = [part[:-1] for part in blank], [[part[-1:] for part in blank]]
         failed = attempt(x, partial(coder.encode, x, runs if takes_part else [], self._residual, parts))
         # An optimistic call sees a NaN of the own shard in its sum.
         if takes_part and not self.encodes_own and call.checks is None:
@@ -178,7 +180,7 @@ class Sharded(ShardedState):
         sums = own.of(x) if self.encodes_own else self._allocate_sums(x)
 
         def spread(shares: list[float]) -> Phases[Rows]:
-            row = coder.blank(1, device)
+            row = spare_rows.pop() if spare_rows else coder.blank(1, device)
             if self._server is not None:
                 self._server.begin(sums, over=True)
             others = self._contributions.of(received, shares, -1 if self.encodes_own else link.rank)

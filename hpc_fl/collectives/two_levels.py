@@ -12,6 +12,7 @@ buffer, for R ranks per node.
 
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, replace
+from functools import lru_cache, partial
 from typing import Final
 
 import numpy as np
@@ -46,6 +47,13 @@ _PAUSES: Final = 2
 """The usual number between the nodes. It is fixed, because a slice may be empty or choose another scheme."""
 
 
+@lru_cache(1024)
+def _slice_width(places: int, grain: int, n: int) -> int:
+    """Return the length of a slice. The last slices are shorter or empty."""
+    grain = int(np.lcm(grain, _ALIGNMENT)) if n >= grain * places else _ALIGNMENT
+    return max(1, -(-n // (grain * places))) * grain
+
+
 @dataclass(eq=False)
 class TwoLevels(Compressed):
     """An exact sum inside each node, and a compressed reduction between the nodes.
@@ -71,6 +79,7 @@ class TwoLevels(Compressed):
         super().__post_init__()
         self._residual = None
         self._n: int | None = None
+        self._width = partial(_slice_width, self.nodes.inside.size, self.codec.grain)
         self._elsewhere: Tensor | None = None
         """The part of a restored residual outside this rank's slice, until it has joined the node's sum."""
 
@@ -86,12 +95,6 @@ class TwoLevels(Compressed):
     def _gather_flags(self, flag: NDArray[np.uint8], flags: NDArray[np.uint8]) -> None:
         self.nodes.allgather(flag, flags)
         self.ledger.add("headers", self.nodes.across.size - 1)
-
-    def _width(self, n: int) -> int:
-        """Return the length of a slice. The last slices are shorter or empty."""
-        places, grain = self.nodes.inside.size, self.codec.grain
-        grain = int(np.lcm(grain, _ALIGNMENT)) if n >= grain * places else _ALIGNMENT
-        return max(1, -(-n // (grain * places))) * grain
 
     def _slice(self, n: int, place: int) -> Piece:
         width = self._width(n)

@@ -9,6 +9,7 @@ buffer's GPU and torch's current stream.
 """
 
 import math
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -179,7 +180,7 @@ def _tensor_as_array(x: Tensor, what: str) -> Array:
     if why_no_cupy():
         return TensorArray(x)
     with on_device(x):
-        return import_cupy().from_dlpack(x)
+        return sys.modules["cupy"].from_dlpack(x)
 
 
 def _invalid_buffer(what: str, dtype: str, shape: tuple[int, ...], contiguous: bool) -> CodecError:

@@ -1,5 +1,6 @@
 """The block sizes of nearest rounding. Specifications and kernels both need them, so this imports neither."""
 
+from functools import lru_cache
 from typing import Final
 
 ROTATED_WIDTH: Final = 2
@@ -12,6 +13,7 @@ def nearest_block(width: int) -> int:
     return ROTATED_BLOCK if width == ROTATED_WIDTH else 64
 
 
+@lru_cache(1024)
 def nearest_sizes(n: int, width: int) -> tuple[int, int]:
     """Return the number of scales and the bytes of the codes for n elements. The last block is padded."""
     blocks = -(-n // nearest_block(width))

@@ -48,6 +48,8 @@ _DEVIATIONS: Final = 4
 """A row has room for its expected entries plus so many standard deviations. Others stay in the residual."""
 _CHEAP_SHARE: Final = 1 / 12
 """An exact sum is cheap while it puts at most this share of a dense ring's bytes on a node's link."""
+_SAFE_SHARES: Final = 0.99
+"""Finite values whose shares total at most this cannot overflow, even with rounding, as in two levels."""
 _WRITTEN_AT_ONCE: Final = 1 << 22
 _GOLDEN: Final = 2654435761
 """Knuth's multiplicative hash."""
@@ -86,6 +88,8 @@ def padded_gather(link: RowLink, mine: Selection, contributions: Contributions) 
         (indices, values), factors = contributions.of(received, shares)
         values = values * factors
         # No sum of an element can exceed the sum of the ranks' largest magnitudes.
+        if sum(shares) <= _SAFE_SHARES:
+            return (indices, values), torch.zeros(1, dtype=torch.bool)
         return (indices, values), ~(
             torch.linalg.vector_norm(values, math.inf, 1).sum(0, keepdim=True) < math.inf
         )

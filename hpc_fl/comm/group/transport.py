@@ -250,5 +250,5 @@ def _tensor_of(buf: Buffer) -> Tensor:
 
 
 def _bytes_of(buf: Buffer) -> Tensor:
-    tensor = _tensor_of(buf)
+    tensor = buf.view(-1) if type(buf) is Tensor else _tensor_of(buf)
     return tensor.view(torch.uint8) if len(tensor) else tensor.new_empty(0, dtype=torch.uint8)

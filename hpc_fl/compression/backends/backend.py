@@ -49,7 +49,7 @@ class Backend(SparseKernels, BitKernels, RoundingKernels, ChunkKernels, DenseKer
         """
 
     def attempt(self, kernels: Callable[[], object]) -> Array:
-        """Run ``kernels``, and return whether one of them met a NaN or an infinity, as a bool array (1,).
+        """Run ``kernels``, and return one byte (1,) that is 0 unless one of them met a NaN or an infinity.
 
         On a GPU the array stays on the device, and nothing waits for it, not even a :meth:`check` inside.
         """

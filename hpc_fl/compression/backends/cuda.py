@@ -34,6 +34,8 @@ SMALL_BLOCK: Final = 1024
 """The largest quantisation block that a warp holds in registers."""
 MERGED: Final = 8 * THREADS
 """The (index, value) pairs that one block merges."""
+_STATUSES: Final = 16
+"""The statuses that are zeroed together. They fill the smallest block of CuPy's memory pool."""
 
 
 class Cuda:
@@ -56,11 +58,13 @@ class Cuda:
         self._read()
 
     def take_error(self) -> Array:
-        """Clear the stream's recorded error, and return whether there was one as a device array (1,)."""
+        """Return the stream's recorded error as a device array (1,) of uint8, which is 0 if there is none.
+
+        Later kernels record theirs in the next status, so that nothing needs to be launched.
+        """
         status = self._status()
-        failed = status[:1] != 0
-        self._launcher.zero(status)
-        return failed
+        del self._local.statuses[self._launcher.place()][-1]
+        return status.view("uint8")[:1]
 
     def add_topk(self, g: Array, e: Array, c: Array, indices: Array, values: Array, hint: Array) -> Array:
         n, k = np.int64(g.size), np.uint32(indices.size)
@@ -308,12 +312,13 @@ class Cuda:
 
     def _status(self) -> Array:
         """Return the stream's four status words: the first error, its two numbers, and the int result."""
-        kept: dict[Hashable, Array] = self._local.__dict__.setdefault("statuses", {})
-        place = self._launcher.place()
-        if place not in kept:
-            kept[place] = self._launcher.empty(4, "uint64")
-            self._launcher.zero(kept[place])
-        return kept[place]
+        kept: dict[Hashable, list[Array]] = self._local.__dict__.setdefault("statuses", {})
+        unused = kept.setdefault(self._launcher.place(), [])
+        if not unused:
+            words = self._launcher.empty(4 * _STATUSES, "uint64")
+            self._launcher.zero(words)
+            unused += [words[start : start + 4] for start in range(0, len(words), 4)]
+        return unused[-1]
 
     def _read(self) -> int:
         """Synchronise, raise and clear any recorded error, and return the last kernel's int result."""

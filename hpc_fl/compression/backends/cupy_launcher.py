@@ -36,6 +36,8 @@ _warn_once: Final = cache(logging.getLogger(__name__).warning)
 
 def import_cupy() -> Any:
     """Return the ``cupy`` module, or raise a :class:`ConfigError` that says how to install it."""
+    if (cupy := sys.modules.get("cupy")) is not None and not torch.version.hip:
+        return cupy  # Every launch comes here.
     if reason := why_no_cupy():
         raise ConfigError(reason)
     return import_module("cupy")
@@ -112,7 +114,7 @@ class CupyLauncher:
                 module.load(self._compiled(source(file)))
                 self._modules[device, file] = module
             function = self._kernels[device, kernel] = self._modules[device, file].get_function(kernel)
-        function((grid,), (block,), tuple(NULL if x is None else x for x in args))
+        function((grid,), (block,), tuple([NULL if x is None else x for x in args]))
 
     def _architecture(self) -> str:
         """Return the current GPU's compute capability, such as "90". Raise ConfigError below 7.0."""

@@ -84,21 +84,23 @@ class GpuBackend(Backend):
 
     def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
         firsts: dict[int, Any] = {}
+        cupy = import_cupy()  # Its arrays skip the general functions, to save host time.
         for argument in (*given, *named.values()):
-            if (index := gpu_index(argument)) is not None:
+            if type(argument) is cupy.ndarray:
+                firsts.setdefault(argument.device.id, argument)
+            elif not isinstance(argument, int | float | None) and (index := gpu_index(argument)) is not None:
                 firsts.setdefault(index, argument)
         if len(firsts) > 1:
             raise CodecError(f"{name}: the arguments are on GPUs {sorted(firsts)}. Move them to one GPU.")
         with on_device(next(iter(firsts.values()), self._device)):
-            arguments = SIGNATURES[name].check(_device_array, given, named)
+            arguments = SIGNATURES[name].check(partial(_device_array, cupy), given, named, cupy.ndarray)
             stream = torch.cuda.current_stream()
             _unchecked.streams[self._kernels, stream.device, stream.cuda_stream] = stream
             return getattr(self._kernels, name)(*arguments)
 
 
-def _device_array(x: Any) -> Array | None:
+def _device_array(cupy: Any, x: Any) -> Array | None:
     """Return a CuPy view of an array or tensor on the current GPU, and None for anything else."""
-    cupy = import_cupy()
     if isinstance(x, cupy.ndarray):
         return x
     return cupy.from_dlpack(x) if getattr(x, "is_cuda", False) else None

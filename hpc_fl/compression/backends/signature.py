@@ -88,8 +88,12 @@ class Signature:
             given = bound.args[1:]
         return dict(zip(self._names, given, strict=True))
 
-    def check(self, take: AsBackendArray, given: Sequence[Any], named: Mapping[str, Any]) -> Iterable[Any]:
+    def check(
+        self, take: AsBackendArray, given: Sequence[Any], named: Mapping[str, Any], own: type | None = None
+    ) -> Iterable[Any]:
         """Validate a call and return its arguments in order, as Python numbers and backend arrays.
+
+        Arrays of the backend's ``own`` type need not pass through ``take``.
 
         Raises:
             CodecError: If an argument has the wrong type, shape or value.
@@ -99,8 +103,8 @@ class Signature:
         for name, kind, rule in self._numbers:
             arguments[name] = sizes[name] = _number(name, arguments[name], kind, rule)
         for name, kind, rule in self._arrays:
-            if arguments[name] is not None or type(None) not in get_args(kind):
-                arguments[name] = _array(name, arguments[name], take, rule, sizes)
+            if (x := arguments[name]) is not None or type(None) not in get_args(kind):
+                arguments[name] = _array(name, x, x if type(x) is own else take(x), rule, sizes)
         if "g" in arguments:
             _check_update(arguments, sizes)
         return arguments.values()
@@ -116,8 +120,8 @@ def _number(name: str, x: Any, kind: type, rule: Number | None) -> Any:
     return number
 
 
-def _array(name: str, x: Any, take: AsBackendArray, rule: In, sizes: dict[str, Any]) -> Array:
-    array = take(x)
+def _array(name: str, x: Any, array: Array | None, rule: In, sizes: dict[str, Any]) -> Array:
+    """Return ``array``, the backend's view of the argument ``x``, if it satisfies the rule."""
     if array is None:
         raise CodecError(f"{name}: {type(x).__name__} given, which is no array of this backend's device")
     size = array.shape[-1] if array.ndim else 0

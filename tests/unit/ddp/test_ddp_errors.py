@@ -2,17 +2,20 @@
 
 import gc
 import pickle
+import threading
 import weakref
+from datetime import timedelta
 
 import pytest
 import torch
+from laws import ddp_ranks
 from laws.ddp_ranks import MAIN, Net, Rank, on_ranks
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 
 import hpc_fl
 from hpc_fl.compression import OneBit, TopK
-from hpc_fl.errors import CodecError, ModelError, TransportError, WireError
+from hpc_fl.errors import CodecError, ModelError, TransportError, TransportTimeout, WireError
 from hpc_fl.optimizers.bucket_reductions import BucketReductions
 
 
@@ -70,22 +73,54 @@ def test_ranks_with_different_codecs_all_get_an_error(other):
     on_ranks(3, work)
 
 
-def test_a_failure_on_one_rank_is_raised_by_backward_on_all(monkeypatch):
-    module, reduce = Net(), BucketReductions.reduce
+def on_impatient_ranks(size, work):
+    """Return ``work(group)`` of every rank, on new groups whose timeout the work may shorten."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ddp_ranks, "_GROUPS", {})
+        return on_ranks(size, work)
+
+
+def test_a_failure_on_one_rank_is_raised_there_and_by_the_others_at_the_groups_timeout(monkeypatch):
+    module, exchange, all_raised = Net(), BucketReductions.exchange, threading.Barrier(3, timeout=30)
 
     def failing(self, bucket):
         if (self._transport.rank, bucket.number, self._call.number) == (1, 1, 2):
             raise WireError("a corrupt message")
-        return reduce(self, bucket)
+        return exchange(self, bucket)
 
     def work(group):
         rank = Rank(group, module, MAIN["onebit"]).train(range(2))
-        with pytest.raises(WireError if rank.rank == 1 else TransportError):
+        all_raised.wait()
+        group._get_backend(torch.device("cpu"))._set_default_timeout(timedelta(seconds=1))
+        with pytest.raises(WireError if rank.rank == 1 else TransportError) as raised:
             rank.backward(2)
-        group.barrier().wait()  # Rank 1 stays alive, so the others cannot have seen its sockets close.
+        all_raised.wait()  # Rank 1 stays alive, so the others cannot have seen its sockets close.
+        return raised.type
 
-    monkeypatch.setattr(BucketReductions, "reduce", failing)
-    on_ranks(3, work)
+    monkeypatch.setattr(BucketReductions, "exchange", failing)
+    assert TransportTimeout in on_impatient_ranks(3, work)
+
+
+@pytest.mark.parametrize("reset", [False, True])
+@pytest.mark.parametrize("codec", [None, "onebit"])
+def test_the_backward_pass_after_an_interrupted_one_raises_and_a_new_wrapper_trains(codec, reset):
+    module = Net()
+
+    def work(group):
+        rank = Rank(group, module, codec).train(range(2))
+        hook = rank.module.conv.weight.register_hook(lambda _: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            rank.backward(2)
+        hook.remove()
+        if reset:
+            rank.ddp.reducer._reset_state()
+        with pytest.raises(
+            (RuntimeError, TransportError), match="interrupted" if reset else "finished reduction"
+        ):
+            rank.backward(2)
+        return Rank(group, module, codec).train(range(2)).weights
+
+    assert torch.equal(*on_ranks(2, work))
 
 
 def test_a_closed_state_refuses_another_step_and_lets_the_module_be_freed():

@@ -1,6 +1,5 @@
 """The gradients that ``ddp.compress`` gives a DDP module, under DDP's options."""
 
-import threading
 from functools import partial
 
 import pytest
@@ -10,10 +9,10 @@ from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from hpc_fl.collectives.dense.algorithm import dense_bytes
-from hpc_fl.compression import BF16, FP16, QSGD, Identity, LowRank, SignSGD, TopK
+from hpc_fl.comm.group import GroupTransport
+from hpc_fl.compression import BF16, FP16, QSGD, Identity, LowRank, OneBit, SignSGD, TopK
 from hpc_fl.compression.specs import ChainSpec, TopKSpec
 from hpc_fl.ddp.compressed_hook import CompressedHook
-from hpc_fl.optimizers.bucket_reductions import BucketReductions
 
 OPTIONS = {
     "rebuilt buckets": {},
@@ -240,23 +239,29 @@ def test_joined_ranks_do_not_vote():
     assert torch.equal(last.applied["body.weight"], last.true["body.weight"].sign())
 
 
-def test_a_bucket_is_reduced_while_the_backward_pass_is_still_running(monkeypatch):
-    module, reduced, reduce = Net(), threading.Semaphore(0), BucketReductions.reduce
+@pytest.mark.parametrize(
+    "codec", [OneBit(), MAIN["topk"], WITH_FEEDBACK["ternary"]], ids=lambda one: one.name
+)
+def test_buckets_are_in_flight_while_the_backward_pass_is_still_running(codec, monkeypatch):
+    module, launch, launched = Net(), GroupTransport.launch, ([], [])
 
-    def counted(*args):
-        result = reduce(*args)
-        reduced.release()
-        return result
+    def recorded(self, kind, send, *rest):
+        request = launch(self, kind, send, *rest)
+        launched[self.rank].append((request, isinstance(send, torch.Tensor)))
+        return request
 
     def work(group):
-        rank, waited = Rank(group, module, MAIN["topk"]).train(range(2)), []
-        group.barrier().wait()
-        monkeypatch.setattr(BucketReductions, "reduce", counted)
-        rank.module.conv.weight.register_hook(lambda _: waited.append(reduced.acquire(timeout=20)))
+        rank, in_flight = Rank(group, module, codec).train(range(2)), []
+        mine = launched[rank.rank]
+        rank.module.conv.weight.register_hook(
+            lambda _: in_flight.extend(is_data for request, is_data in mine if request._work is not None)
+        )
         rank.train([2])
-        return waited
+        assert all(request._work is None for request, _ in mine), "a work object keeps its tensors alive"
+        return in_flight
 
-    assert on_ranks(2, work) == [[True]] * 2
+    monkeypatch.setattr(GroupTransport, "launch", recorded)
+    assert all(in_flight and all(in_flight) for in_flight in on_ranks(2, work))
 
 
 def test_later_steps_do_not_overwrite_a_gradient_that_the_script_keeps():

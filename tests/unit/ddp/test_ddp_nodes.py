@@ -3,10 +3,12 @@
 import pytest
 import torch
 from laws.ddp_ranks import WITH_FEEDBACK, Net, Rank, assert_conserved, on_ranks, owed, with_optimizer
+from torch import nn
 from torch.amp import GradScaler
 
-from hpc_fl.collectives import agreement, nodes
-from hpc_fl.compression import SignSGD, TopK
+from hpc_fl.collectives import agreement
+from hpc_fl.compression import OneBit, SignSGD, TopK
+from hpc_fl.ddp import step_reductions
 from hpc_fl.errors import CodecError
 
 pytestmark = pytest.mark.filterwarnings("error:ddp.compress")
@@ -68,7 +70,7 @@ def test_a_state_of_the_other_number_of_levels_keeps_what_is_owed(before, after)
 def test_adamw_trains_with_two_levels_and_agrees_twice_a_step(ratio, monkeypatch):
     module, handshakes = Net(), []
     monkeypatch.setattr(
-        nodes,
+        step_reductions,
         "handshake",
         lambda *all_, **named: (handshakes.append(all_[0].rank), agreement.handshake(*all_, **named))[1],
     )
@@ -86,6 +88,28 @@ def test_adamw_trains_with_two_levels_and_agrees_twice_a_step(ratio, monkeypatch
 
     first, *others = on_nodes(work)
     assert all(torch.equal(first, other) for other in others)
+
+
+@pytest.mark.parametrize(
+    ("codec", "levels", "saving"),
+    [
+        # A node's link carries 2 (3/4) of the buffer in DDP's ring, and 2 (1/2) between two nodes' sums.
+        (OneBit(), 2, 32 * 1.5),
+        # Its two ranks send 2 (2/4) in the all-to-all, and the allgather's ring passes it with 3/4.
+        (OneBit(), 1, 32 * 1.5 / 1.75),
+        (None, None, 1),
+    ],
+)
+def test_the_reported_saving_is_that_of_a_nodes_link(codec, levels, saving):
+    module = nn.Linear(400, 500)
+
+    def work(group):
+        rank = Rank(group, module, codec, {"levels": levels})
+        for _ in range(8):
+            rank.ddp(torch.ones(400)).sum().backward()
+        return rank.state.dense_bytes / rank.state.bytes_sent
+
+    assert on_nodes(work) == pytest.approx([saving] * 4, rel=0.04)
 
 
 @pytest.mark.parametrize(
