@@ -1,7 +1,7 @@
 """The threads of a rank that compute on its devices."""
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -9,7 +9,6 @@ from typing import Self
 
 import torch
 
-from hpc_fl.collectives.collective import with_thread_context
 from hpc_fl.errors import ConfigError
 from hpc_fl.parallel.links import AbandonedError
 
@@ -83,14 +82,18 @@ class Workers:
         if len(self.devices) == 1:
             self._run_on_device(0, work)
             return
-        on_gpu = any(device.type == "cuda" for group in self.groups for device in group)
-        run = with_thread_context(self._run_pinned) if on_gpu else self._run_pinned
-        futures = [self._pool.submit(run, number, work) for number in range(len(self.devices))]
+        streams = [torch.cuda.current_stream(d) for group in self.groups for d in group if d.type == "cuda"]
+        numbers = range(len(self.devices))
+        futures = [self._pool.submit(self._run_pinned, number, work, streams) for number in numbers]
         errors = [error for one in futures if (error := one.exception()) is not None]
         for error in sorted(errors, key=lambda error: isinstance(error, AbandonedError)):
             raise error
 
-    def _run_pinned(self, number: int, work: Callable[[int], None]) -> None:
+    def _run_pinned(
+        self, number: int, work: Callable[[int], None], streams: Sequence[torch.cuda.Stream]
+    ) -> None:
+        for stream in streams:
+            torch.cuda.set_stream(stream)
         os.sched_setaffinity(0, self._cores[number])
         torch.set_num_threads(max(1, min(len(self._cores[number]), self.threads // len(self.groups))))
         self._run_on_device(number, work)

@@ -79,7 +79,7 @@ class _OnStream(AbstractContextManager[None]):
         self._device, self._stream, self._callers = torch.cuda.device(index), stream, callers
 
     def __enter__(self) -> None:
-        self._device.__enter__()
+        self._device.__enter__()  # type: ignore[no-untyped-call]
         if self._callers is not None:
             self._stream.wait_event(self._callers.record())
         self._stream.__enter__()
