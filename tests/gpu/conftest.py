@@ -123,4 +123,4 @@ def gpus_of_their_own(monkeypatch):
 
     monkeypatch.setattr(our_nccl.Nccl, "launcher", with_rank)
     monkeypatch.setattr(our_nccl.Nccl, "gpu_id", lambda self, gpu: 1 + gpu.index + 8 * self._mesh.rank)
-    monkeypatch.setattr(nccl, "physical_gpu", lambda gpu: f"{rank_of.rank} {gpu}")
+    monkeypatch.setattr(nccl, "physical_gpu", lambda gpu: f"{getattr(rank_of, 'rank', None)} {gpu}")
