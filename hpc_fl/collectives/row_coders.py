@@ -74,7 +74,8 @@ class RowCoder(ABC):
         for run in filter(len, runs):
             rows = [part[run.start // self.width : -(-run.stop // self.width)] for part in parts]
             # The rows of a split buffer are on the host, but a run of it may lie on one GPU.
-            beside = rows if type(x) is Tensor else [one.to(rows_device(run.of(x))) for one in rows]
+            is_beside = type(x) is Tensor and x.device == rows[0].device
+            beside = rows if is_beside else [one.to(rows_device(run.of(x))) for one in rows]
             if residual is None:
                 self._encode(Inputs(as_array(run.of(x))), beside)
             else:
