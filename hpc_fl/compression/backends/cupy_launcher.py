@@ -36,11 +36,10 @@ _warn_once: Final = cache(logging.getLogger(__name__).warning)
 
 def import_cupy() -> Any:
     """Return the ``cupy`` module, or raise a :class:`ConfigError` that says how to install it."""
-    if (cupy := sys.modules.get("cupy")) is not None and not torch.version.hip:
-        return cupy  # Every launch comes here.
-    if reason := why_no_cupy():
+    # Every launch comes here, so the usual case makes no Python call.
+    if (sys.modules.get("cupy") is None or torch.version.hip) and (reason := why_no_cupy()):
         raise ConfigError(reason)
-    return import_module("cupy")
+    return __import__("cupy")  # Unlike sys.modules, this waits if another thread is still importing it.
 
 
 def why_no_cupy() -> str:
