@@ -5,15 +5,18 @@ from collections import defaultdict
 
 import pytest
 import torch
-from gloo_ranks import run_process_groups
+from gloo_ranks import gloo_group, run_process_groups
 from laws.diloco_laws import noise
+from torch import distributed as dist
 from torch import nn
 
+from hpc_fl.comm import runtime
 from hpc_fl.comm.group import GroupTransport, transport_on
-from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.comm.launchers import Launch
+from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import BF16, QSGD, Chunks, LowRank, OneBit, RandomK, SignSGD, Threshold, TopK
 from hpc_fl.errors import NotFiniteError
-from hpc_fl.optimizers import DiLoCo
+from hpc_fl.optimizers import DiLoCo, diloco
 
 LOCAL = {"codec": Chunks(32, 8), "local": True, "lr": 1.0, "momentum": 0.0}
 OPTIONS = {
@@ -224,3 +227,13 @@ def test_a_failed_exchange_raises_again_until_a_state_is_loaded():
         raise NotFiniteError("the sum is not finite")
 
     run_process_groups(2, island)
+
+
+@pytest.mark.parametrize(("ranks_of_job", "starts"), [(1, 0), (4, 1)])
+def test_a_default_group_of_only_some_ranks_of_an_mpi_job_is_not_used(ranks_of_job, starts, monkeypatch):
+    started = []
+    monkeypatch.setattr(dist.distributed_c10d._world, "default_pg", gloo_group(dist.HashStore(), 0, 1))
+    monkeypatch.setattr(diloco, "launched", lambda: Launch("mpirun", 0, ranks_of_job))
+    monkeypatch.setattr(runtime, "start", lambda: started.append(True) or solo())
+    DiLoCo(make())
+    assert len(started) == starts
