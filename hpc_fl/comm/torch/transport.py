@@ -125,9 +125,10 @@ class TorchTransport(Transport):
         """Set the limit in seconds of each later wait. Later duplicates and subgroups inherit it."""
         self.timeout = self._group.timeout = timeout
 
-    def close_when_unreferenced(self) -> None:
+    def close_when_unreferenced(self) -> Lease:
         """Free the connections once this transport and all that derive from it are closed or collected."""
         self._lease = Lease(self._mesh)
+        return self._lease
 
     def _derive(self, scope: Scope, nccl: Nccl | None) -> "TorchTransport":
         derived = type(self)(self._mesh, scope, nccl)
