@@ -168,7 +168,6 @@ def _compensated(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Abstra
 @contextmanager
 def _diloco(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Iterator[Trainer]:
     codec, period = Chunks(keep=knobs["keep"]), knobs["period"]
-    outer = DiLoCo(model, every=period, lr=1.0, momentum=knobs["momentum"], codec=codec, local=True)
 
     @contextmanager
     def global_model() -> Iterator[None]:
@@ -181,10 +180,12 @@ def _diloco(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Iterator[Tr
             one.data = data
 
     sent, seconds = codec.nbytes(_size(model)) / period, _OUTER_STEP_SECONDS * _size(model) / period
-    yield Trainer(
-        model, optimizer, sent, codec_seconds=seconds, after_step=outer.step, synchronised=global_model
-    )
-    outer.close()
+    with _group() as group:
+        outer = DiLoCo(model, group, every=period, lr=1, momentum=knobs["momentum"], codec=codec, local=True)
+        yield Trainer(
+            model, optimizer, sent, codec_seconds=seconds, after_step=outer.step, synchronised=global_model
+        )
+        outer.close()
 
 
 class Method(NamedTuple):
