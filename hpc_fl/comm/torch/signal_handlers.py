@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from typing import Final
 
 from hpc_fl.comm.guard import StopSignals
@@ -37,7 +38,7 @@ def _is_of_script(handler: object) -> bool:
     return callable(handler) and handler is not signal.default_int_handler and not is_ours
 
 
-def _is_running(handlers: list[object]) -> bool:
+def _is_running(handlers: Sequence[object]) -> bool:
     """Return whether the main thread is inside one of these functions, methods, partials or objects."""
     functions = [getattr(handler, "func", handler) for handler in handlers]
     functions += [type(function).__call__ for function in functions]
