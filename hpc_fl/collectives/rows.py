@@ -259,7 +259,7 @@ def blank_rows(rows: int, device: torch.device, *parts: tuple[int, torch.dtype])
     """Return zeros (rows, elements) for each part's (elements, dtype), from one allocation."""
     lengths = [rows * elements * dtype.itemsize for elements, dtype in parts]
     rooms = [length + -length % _ALIGNMENT for length in lengths]
-    memory = torch.zeros(sum(rooms), dtype=torch.uint8, device=device).split(rooms)
+    memory = torch.split(torch.zeros(sum(rooms), dtype=torch.uint8, device=device), rooms)
     return [
         room[:length].view(dtype).view(rows, elements)
         for room, length, (elements, dtype) in zip(memory, lengths, parts, strict=True)

@@ -10,7 +10,7 @@ import safetensors.torch
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.group import GroupTransport
-from hpc_fl.comm.torch.process_groups import store_of
+from hpc_fl.comm.process_group import store_of
 from hpc_fl.comm.transport import wait_until
 from hpc_fl.core.state import flatten_state
 from hpc_fl.ddp.checkpoint import Checkpoint
@@ -52,7 +52,7 @@ def _wait_for_all(transport: GroupTransport, timeout: float) -> None:
         return
 
     def has_arrived(key: str) -> bool:
-        return store.add(key, 0) > 0
+        return bool(store.add(key, 0))
 
     for rank, key in keys.items():
         try:

@@ -83,7 +83,9 @@ class Hook(ABC):
         self._missing -= len(parameters)
         self._arrived.add(parameters[0])
         self._dense_bytes += received.dense_bytes(self.transport.size)
-        return self._average(received, last=not self._missing)
+        # A script may call backward() inside autocast, which would round a codec's matrix products.
+        with torch.autocast(received.buffer.device.type, enabled=False):
+            return self._average(received, last=not self._missing)
 
     @abstractmethod
     def _begin(self) -> None:
@@ -135,6 +137,6 @@ class DenseHook(Hook):
     def _average(self, bucket: DDPBucket, *, last: bool) -> Future[Tensor]:
         self.steps += last
         self.ledger.add("allreduce", bucket.dense_bytes(self.transport.size))
-        work = self.replica.group.allreduce([bucket.buffer.mul_(1 / self._ranks)])
+        work = self.transport.group.allreduce([bucket.buffer.mul_(1 / self._ranks)])
         mean: Future[Tensor] = work.get_future().then(lambda done: done.value()[0])
         return mean

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from typing import Any, TypeAlias
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch._C._distributed_c10d import _DEFAULT_FIRST_BUCKET_BYTES
 from torch.nn.parallel import DistributedDataParallel
@@ -58,7 +57,6 @@ class Replica:
 
     def __init__(self, ddp: DistributedDataParallel) -> None:
         self._ddp: Any = weakref.proxy(ddp)
-        self.group: dist.ProcessGroup = ddp.process_group
         buckets: list[Any] = ddp.reducer._get_zeros_like_grad_buckets()
         self._layout: Layout = [bucket.parameters() for bucket in buckets]
         self._rebuilds = (ddp.static_graph or not ddp.find_unused_parameters) and not ddp._has_rebuilt_buckets

@@ -222,7 +222,7 @@ def compress(
         raise CodecError(
             "ddp.compress: levels=2 needs a codec or optimizer=. Leave it out for DDP's own sum."
         )
-    transport = transport_on(replica.group, device=next(iter(replica.names)).device)
+    transport = transport_on(ddp.process_group, device=next(iter(replica.names)).device)
     parameters = blake2b(repr(replica.shapes()).encode(), digest_size=4).hexdigest()
     facts = {"ddp.compress codec": method or chosen, "digest of the parameters": parameters}
     handshake(transport, facts | vars(route))

@@ -1,21 +1,20 @@
 """``ddp.compress`` on the stand-in GPUs, with the stand-in for NCCL."""
 
 from copy import deepcopy
-from functools import partial
+from functools import cache, partial
 
 import pytest
 import standin
 import torch
 import torch.distributed as dist
+from ddp_costs import BUCKETS, costs_of
 from gloo_ranks import in_threads
-from laws.ddp_ranks import MAIN, Net, Rank, assert_conserved, with_optimizer
+from laws.ddp_ranks import MAIN, WITH_FEEDBACK, Net, Rank, assert_conserved, with_optimizer
 from standin.nccl import UserProcessGroup
 from torch import nn
 from torch.amp import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 
-from hpc_fl.collectives.rows import RowLink
-from hpc_fl.comm.group import transport_on
 from hpc_fl.compression import BF16, OneBit, TopK
 from hpc_fl.ddp import compress
 
@@ -25,6 +24,12 @@ pytestmark = [pytest.mark.standin, pytest.mark.gpus(2)]
 @pytest.fixture(autouse=True)
 def _ddp_in_threads(monkeypatch):
     monkeypatch.setattr(DistributedDataParallel, "_active_ddp_module", None)  # Threads leave it set.
+
+
+@pytest.fixture(autouse=True)
+def _without_races(request):
+    if "sync_batch_norm" not in request.node.name:
+        request.getfixturevalue("sanitized")
 
 
 def on_gpus(work):
@@ -134,59 +139,87 @@ def test_telling_accumulation_from_a_discard_reads_no_gradient(view, monkeypatch
     on_gpus(work)
 
 
-TWELVE_BUCKETS = {
-    "onebit": {"codec": OneBit()},
-    "topk": {"codec": TopK(ratio=0.01)},
+BUDGETS = {
+    # The options, and the most GPU operations per bucket. 1 bit has two more kernels than 4 bits.
+    "default": ({}, 20),
+    "onebit": ({"codec": OneBit()}, 22),
+    "topk": ({"codec": TopK(ratio=0.01)}, 20),
+}
+FIXED_ROWS = {
     "bounded": {"codec": TopK(ratio=0.01), "scheme": "bounded"},
     "bf16": {"codec": BF16()},
-    "adamw": {},
-    "adamw at 1/20": {"ratio": 0.05},
-    "adamw at 1/50": {"ratio": 0.02},
+    "default": {},
+    "1/20": {"ratio": 0.05},
+    "1/50": {"ratio": 0.02},
 }
+
+
+@cache
+def plain_ddp_on_nodes():
+    return costs_of("aabb", None)[0]
+
+
+@pytest.mark.wide
+@pytest.mark.usefixtures("gpus_of_their_own")
+@pytest.mark.parametrize("case", BUDGETS)
+def test_a_bucket_in_two_levels_stays_within_its_budget_of_calls_operations_waits_and_memory(case):
+    options, operations = BUDGETS[case]
+    plain, (costs, *others) = plain_ddp_on_nodes(), costs_of("aabb", options)
+    ours = [entry for entry in costs.activity if entry.caller.startswith("hpc_fl")]
+    assert costs.algorithm.startswith("two levels")
+    assert costs.calls.total() <= 500 * BUCKETS, costs.calls.most_common(20)
+    assert len(ours) // BUCKETS <= operations, costs.activity
+    assert len(costs.activity.syncs) == 2, costs.activity.syncs
+    assert costs.peak_bytes - plain.peak_bytes <= 1.7 * costs.weights.nbytes
+    assert all(torch.equal(other.weights, costs.weights) for other in others)
 
 
 @pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.usefixtures("gpus_of_their_own")
 @pytest.mark.parametrize("hosts", ["aa", "aabb"])
-@pytest.mark.parametrize("case", TWELVE_BUCKETS)
-def test_a_step_of_12_buckets_waits_twice_and_exchanges_on_a_side_stream(case, hosts, monkeypatch):
-    store, options, streams, move = dist.HashStore(), TWELVE_BUCKETS[case], set(), RowLink.move
-    monkeypatch.setattr(
-        RowLink, "move", lambda *all_: (streams.add(torch.cuda.current_stream()), move(*all_))[1]
-    )
-    model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(12)))
+@pytest.mark.parametrize("case", FIXED_ROWS)
+def test_a_scaled_step_waits_twice_and_reads_no_payload(case, hosts):
+    costs, *others = costs_of(hosts, FIXED_ROWS[case], scaled=True)
+    assert len(costs.activity.syncs) == 2, costs.activity.syncs
+    assert costs.activity.d2h.nbytes <= (36 + 8 * BUCKETS) * len(hosts), "two records, a flag and the norms"
+    assert all(torch.equal(other.weights, costs.weights) for other in others)
 
-    def prepare(rank):
-        torch.cuda.set_device(rank % 2)
-        group, module = UserProcessGroup(store, rank, len(hosts)), deepcopy(model).cuda()
-        transport_on(group, hosts[rank])
-        ddp = DistributedDataParallel(module, process_group=group, bucket_cap_mb=0.01)
-        optimizer = torch.optim.AdamW(module.parameters())
-        state = compress(ddp, **options, optimizer=None if "codec" in options else optimizer)
-        return ddp, optimizer, state, torch.full((2, 64), rank + 1.0, device="cuda")
 
-    def step(rank):
-        ddp, optimizer, _, x = ranks[rank]
-        torch.cuda.set_device(rank % 2)
-        with torch.autograd.set_multithreading_enabled(False):  # Two ranks would share a GPU's thread.
-            ddp(x).square().sum().backward()
-        optimizer.step()
-        optimizer.zero_grad()
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", sorted(WITH_FEEDBACK.keys() - MAIN.keys()))
+def test_every_other_codec_needs_only_nccl_and_conserves_gradients(name):
+    def work(group, module):
+        rank = Rank(group, module, WITH_FEEDBACK[name], find_unused_parameters=True, bucket_cap_mb=0.005)
+        return rank.train(range(2)), rank.state.state_dict(gather=True)
 
-    ranks = in_threads(len(hosts), prepare)
-    in_threads(len(hosts), lambda rank: (step(rank), step(rank)))
-    with standin.record() as activity:
-        in_threads(len(hosts), step)
-    assert len(ranks[0][2].state_dict()["buckets"]) == 12
-    assert ("two levels" in ranks[0][2].algorithm) == (hosts == "aabb" and case != "bf16")
-    in_threads(len(hosts), lambda rank: ranks[rank][2].close())
-    assert 0 < len(activity.syncs) <= (2 if options else 1) * len(hosts), activity.syncs
-    assert activity.d2h.nbytes <= (1 + 8 * 12) * len(hosts), "only a flag and two norms a bucket are read"
-    assert streams.isdisjoint(map(torch.cuda.default_stream, range(2)))
-    assert len(activity.nccl) >= 12 * len(hosts)
-    weights = [torch.cat([one.detach().cpu().flatten() for one in ddp.parameters()]) for ddp, *_ in ranks]
-    assert all(torch.equal(one, weights[0]) for one in weights)
+    assert_conserved(on_gpus(work))
+
+
+def test_sync_batch_norm_shares_the_group_with_the_exchange_in_one_order(monkeypatch):
+    monkeypatch.setattr(dist, "is_initialized", lambda: True)  # The ranks' groups are not registered.
+    monkeypatch.setattr(dist, "get_world_size", lambda group: group.size())
+    layers = [one for _ in range(3) for one in (nn.Linear(24, 24), nn.SyncBatchNorm(24))]
+
+    def work(group, _):
+        module = deepcopy(nn.Sequential(*layers)).cuda()
+        for layer in module[1::2]:
+            layer.process_group = group
+        ddp = DistributedDataParallel(module, process_group=group, bucket_cap_mb=0.002)
+        optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
+        state = compress(ddp, optimizer=optimizer)
+        x = torch.randn(5, 24, generator=torch.Generator().manual_seed(group.rank())).cuda()
+        for _ in range(3):
+            (ddp(x) - 1).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        assert len(state.state_dict()["buckets"]) >= 3
+        return torch.cat([one.flatten().cpu() for one in module.state_dict().values()])
+
+    with standin.sanitize() as found:
+        first, second = on_gpus(work)
+    assert torch.equal(first, second)
+    assert found.kinds <= {"stall"}, found  # SyncBatchNorm waits for its own collectives.
 
 
 @pytest.mark.parametrize("ratio", [0.05, 0.02])

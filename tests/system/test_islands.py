@@ -26,8 +26,8 @@ def test_example_trains_fsdp2_islands_under_torchrun():
     assert float(accuracies[0].rstrip(",")) > 0.85
 
 
-def test_diloco_adds_nothing_to_the_process_raises_for_faults_and_restarts(tmp_path):
-    job = Path(__file__).with_name("diloco_group_job.py")
+def test_diloco_and_ddp_add_nothing_to_the_process_raise_for_faults_and_restart(tmp_path):
+    job = Path(__file__).with_name("process_group_job.py")
     options = (
         "--max-restarts=1",
         "--no-python",

@@ -10,8 +10,9 @@ move their queues together::
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 import torch
@@ -19,11 +20,8 @@ from torch import Tensor
 
 from hpc_fl.comm.buffers import check_length
 from hpc_fl.comm.phases import SOON, Phases
-from hpc_fl.comm.transport import Shorter
+from hpc_fl.comm.transport import Request, Shorter
 from hpc_fl.errors import TransportError
-
-if TYPE_CHECKING:
-    from hpc_fl.comm.group.transport import GroupTransport
 
 _ENTRY_BYTES: Final = 16
 """Two int64: a row's number of messages and its length, or a message's tag and its length."""
@@ -76,20 +74,23 @@ class Mailbox:
         while posted and delivered:
             posted.popleft().fill(delivered.popleft())
 
-    def deliver(self, transport: GroupTransport) -> Phases[int]:
-        """Move all ranks' queued messages, and return the bytes of framing sent. Every rank must run this."""
-        rows, sent = self._pack(transport.size, transport.device)
+    def deliver(self, alltoall: Callable[..., Request], ranks: int, device: torch.device) -> Phases[int]:
+        """Move all ranks' queued messages, and return the bytes of framing sent. Every rank must run this.
+
+        ``alltoall`` launches that collective, as :meth:`GroupTransport.launch` does, from ``device``.
+        """
+        rows, sent = self._pack(ranks, device)
         coming = np.empty_like(sent)
-        request = transport.launch("alltoall", sent, coming)
+        request = alltoall(sent, coming)
         yield SOON
         request.wait()
         counts, lengths = coming.T.tolist()
         received = rows.new_empty(sum(lengths))
-        request = transport.launch("alltoall", rows, received, sent[:, 1].tolist(), lengths)
+        request = alltoall(rows, received, sent[:, 1].tolist(), lengths)
         yield None
         request.wait()
-        self._unpack(received.split(lengths), counts)
-        return _ENTRY_BYTES * (transport.size - 1 + int(sent[:, 0].sum()))
+        self._unpack(torch.split(received, lengths), counts)
+        return _ENTRY_BYTES * (ranks - 1 + int(sent[:, 0].sum()))
 
     def _pack(self, ranks: int, device: torch.device) -> tuple[Tensor, np.typing.NDArray[np.int64]]:
         """Empty the queues. Return the joined rows, and each row's number of messages and of bytes."""

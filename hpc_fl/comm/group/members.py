@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, cast
+from typing import Any, Final, cast
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore
 
-from hpc_fl.comm.torch.process_groups import store_of
+from hpc_fl.comm.process_group import backends_of, store_of, timeout_of
 from hpc_fl.errors import ConfigError
 
+_SUBGROUPS: Final[WeakKeyDictionary[dist.ProcessGroup, dict[object, tuple[dist.ProcessGroup, Members]]]] = (
+    WeakKeyDictionary()
+)
+"""The subgroups of each group, by their ranks. They live as long as their parent."""
 
-@dataclass
+
+@dataclass(frozen=True)
 class Members:
-    """The ranks of one process group. It must not refer to the group, whose life it would prolong.
+    """The ranks of one process group.
 
     Attributes:
         hosts: A number for each rank, which is equal for the ranks of one machine.
@@ -25,19 +32,20 @@ class Members:
 
     hosts: list[int]
     name: str
-    _subgroups: dict[object, tuple[dist.ProcessGroup, Members]] = field(default_factory=dict)
 
     def subgroup(
         self, group: dist.ProcessGroup, parts: Sequence[Sequence[int]]
     ) -> tuple[dist.ProcessGroup, Members]:
         """Return this rank's part of ``group``. Every rank must call this, with ascending ranks in a part."""
-        key = tuple(map(tuple, parts))
-        if key not in self._subgroups:
+        known, key = _SUBGROUPS.setdefault(group, {}), tuple(map(tuple, parts))
+        if key not in known:
             number, mine = next((i, part) for i, part in enumerate(parts) if group.rank() in part)
-            name = f"{self.name}.{len(self._subgroups)}.{number}"
-            members = Members([self.hosts[rank] for rank in mine], name)
-            self._subgroups[key] = _create(group, parts, number, name), members
-        return self._subgroups[key]
+            name = f"{self.name}.{len(known)}.{number}"
+            known[key] = (
+                _create(group, parts, number, name),
+                Members([self.hosts[rank] for rank in mine], name),
+            )
+        return known[key]
 
 
 def _create(
@@ -48,14 +56,14 @@ def _create(
         return _construct(group, parts[mine], name)
     in_world, backend = dist.get_process_group_ranks(group), dist.get_backend(group)
     made: list[dist.ProcessGroup] = [
-        dist.new_group([in_world[rank] for rank in part], timeout_of(group), backend) for part in parts
+        dist.new_group([in_world[rank] for rank in part], _timeout(group), backend) for part in parts
     ]
     return made[mine]
 
 
 def _construct(group: dist.ProcessGroup, ranks: Sequence[int], name: str) -> dist.ProcessGroup:
     """Construct a subgroup from new backends, because ``new_group`` needs the ranks outside ``group`` too."""
-    store, rank = dist.PrefixStore(name, store_of(group)), ranks.index(group.rank())
+    store, rank = PrefixStore(name, store_of(group)), ranks.index(group.rank())
     made: Any = dist.ProcessGroup(store, rank, len(ranks))
     for device_type, backend in backends_of(group).items():
         kind = backend.name().upper()
@@ -65,10 +73,10 @@ def _construct(group: dist.ProcessGroup, ranks: Sequence[int], name: str) -> dis
                 f"backend is {backend.name()}. Pass levels=1."
             )
         options = backend._Options() if kind == "GLOO" else backend.Options()
-        options._timeout = timeout_of(group) or dist.default_pg_timeout
+        options._timeout = _timeout(group)
         if kind == "GLOO":  # They are the network interfaces.
             options._devices = backend.options._devices
-        new = type(backend)(dist.PrefixStore(device_type, store), rank, len(ranks), options)
+        new = type(backend)(PrefixStore(device_type, store), rank, len(ranks), options)
         if backend is group:
             return cast("dist.ProcessGroup", new)
         backend_type = getattr(dist.ProcessGroup.BackendType, kind)
@@ -77,13 +85,5 @@ def _construct(group: dist.ProcessGroup, ranks: Sequence[int], name: str) -> dis
     return cast("dist.ProcessGroup", made)
 
 
-def backends_of(group: dist.ProcessGroup) -> dict[str, Any]:
-    """Return the group's backend for each type of device. A group written in Python is its own backend."""
-    backends = {device.type: group._get_backend(device) for device in group._device_types}
-    return backends or {"cuda" if "nccl" in group.name().lower() else "cpu": group}
-
-
-def timeout_of(group: dist.ProcessGroup) -> timedelta | None:
-    """Return the longest timeout of the group's backends, if they reveal one."""
-    options = [getattr(backend, "options", None) for backend in backends_of(group).values()]
-    return max((one._timeout for one in options if one is not None), default=None)
+def _timeout(group: dist.ProcessGroup) -> timedelta:
+    return timedelta(seconds=seconds) if (seconds := timeout_of(group)) else dist.default_pg_timeout

@@ -5,10 +5,11 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from hashlib import blake2b
 from secrets import randbits
 from typing import Any, Final, Literal, NoReturn
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import numpy as np
 import torch
@@ -18,9 +19,10 @@ from torch import Tensor
 from hpc_fl.comm import buffers
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.group.mailbox import Mailbox
-from hpc_fl.comm.group.members import Members, backends_of
+from hpc_fl.comm.group.members import Members
 from hpc_fl.comm.mirror import device_tensor
 from hpc_fl.comm.phases import Phases
+from hpc_fl.comm.process_group import backends_of, uses_nccl
 from hpc_fl.comm.transport import Buffer, Counts, ReduceOp, Request, RequestGroup, Shorter, Transport
 from hpc_fl.comm.window import Window, no_windows_error
 from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
@@ -78,21 +80,28 @@ class GroupTransport(Transport):
         device: torch.device | None,
         traffic: Traffic | None = None,
     ) -> None:
-        self.group, self.members, self.traffic = group, members, traffic or Traffic()
+        self._group, self.members, self.traffic = ref(group), members, traffic or Traffic()
         self.rank, self.size = group.rank(), group.size()
         self._local = [rank for rank, host in enumerate(members.hosts) if host == members.hosts[self.rank]]
         self.node, self.local_size = self._local[0], len(self._local)
         self.local_rank = self._local.index(self.rank)
-        backends = backends_of(group)
-        self._takes_host_memory = "cpu" in backends
-        has_nccl = "cuda" in backends and "nccl" in backends["cuda"].name().lower()
+        self._takes_host_memory = "cpu" in backends_of(group)
         on_gpu = torch.cuda.is_available() if device is None else device.type == "cuda"
-        self.nccl = has_nccl and (on_gpu or not self._takes_host_memory)
+        self.nccl = uses_nccl(group) and (on_gpu or not self._takes_host_memory)
         self.device = _HOST
         if self.nccl:
             self.device = device if device and on_gpu else torch.device("cuda", torch.cuda.current_device())
         self.name = f"the script's process group ({'NCCL' if self.nccl else group.name()})"
         self._mailbox = Mailbox()
+
+    @property
+    def group(self) -> dist.ProcessGroup:
+        """The group. The reference is weak, so that a forgotten transport keeps no connection open."""
+        if (group := self._group()) is None:
+            raise TransportError(
+                "the process group has been destroyed. Set the training up again on a new one."
+            )
+        return group
 
     def launch(
         self,
@@ -175,7 +184,7 @@ class GroupTransport(Transport):
 
     def deliver(self) -> Phases[int]:
         """Move the messages of all :meth:`isend` calls, and return the bytes of framing sent (collective)."""
-        return self._mailbox.deliver(self)
+        return self._mailbox.deliver(partial(self.launch, "alltoall"), self.size, self.device)
 
     def split(self, color: int, key: int = 0) -> GroupTransport:
         """See Transport. The ranks keep their order, as in torch's subgroups, which are created only once."""

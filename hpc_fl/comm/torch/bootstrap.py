@@ -29,11 +29,12 @@ from hpc_fl.comm.launchers import (
     claim_launch,
     launched,
 )
+from hpc_fl.comm.process_group import store_of, timeout_of, uses_nccl
 from hpc_fl.comm.torch import addresses
 from hpc_fl.comm.torch.introduction import host_of, introduce
 from hpc_fl.comm.torch.mesh import connection_errors
 from hpc_fl.comm.torch.monitor import Channel, Coordinator, Monitor, wait_first_at_exit
-from hpc_fl.comm.torch.process_groups import store_of, timeout_of, uses_nccl, watching
+from hpc_fl.comm.torch.process_groups import watching
 from hpc_fl.comm.torch.rendezvous import (
     START_WITHIN,
     Answer,

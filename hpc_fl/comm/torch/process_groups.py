@@ -1,5 +1,6 @@
 """Transports over the ranks of a user's ProcessGroup."""
 
+import gc
 import time
 import weakref
 from collections.abc import Iterator
@@ -8,14 +9,16 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store
 
-from hpc_fl.comm.torch.mesh import first_line
+from hpc_fl.comm.process_group import backends_of, store_of, timeout_of, uses_nccl
+from hpc_fl.comm.torch.mesh import Lease, first_line
 from hpc_fl.comm.torch.rendezvous import Patience
 from hpc_fl.comm.torch.transport import TorchTransport, connect
-from hpc_fl.errors import ConfigError, DeadRanksError
+from hpc_fl.errors import DeadRanksError
 
 _CONNECTED: Final = weakref.WeakKeyDictionary[dist.ProcessGroup, TorchTransport]()
+_LEASES: Final = weakref.WeakKeyDictionary[Lease, weakref.ref[dist.ProcessGroup]]()
+"""The connections that are still referenced, with their groups, if torch.distributed has created those."""
 
 
 def over_process_group(group: dist.ProcessGroup, host: str | None = None) -> TorchTransport:
@@ -27,10 +30,16 @@ def over_process_group(group: dist.ProcessGroup, host: str | None = None) -> Tor
     In the first call, `host` replaces the host name, so that the ranks of one machine can play several nodes.
     """
     if group not in _CONNECTED:
+        existing = dist.distributed_c10d._world.pg_map
+        if any(earlier() not in existing for earlier in list(_LEASES.values())):
+            # A destroyed group's reductions have reference cycles, and Python seldom collects old objects.
+            gc.collect()
         with watching(group) as patience:
             place = store_of(group), group.rank(), group.size()
             root = connect(*place, patience.seconds, nccl=uses_nccl(group), host=host, check=patience.check)
-            root.close_when_unreferenced()
+            lease = root.close_when_unreferenced()
+        if group in existing:
+            _LEASES[lease] = weakref.ref(group)
         _CONNECTED[group] = root
     _CONNECTED[group].limit_waits(timeout_of(group))
     return _CONNECTED[group].dup()
@@ -44,7 +53,9 @@ def watching(group: dist.ProcessGroup) -> Iterator[Patience]:
     therefore sends a byte to every other, and the check raises DeadRanksError if that has failed.
     """
     timeout, began = timeout_of(group), time.monotonic()
-    gloo = next((one for one in _backends(group) if isinstance(one, dist.ProcessGroupGloo)), None)
+    gloo: Any = next(
+        (one for one in backends_of(group).values() if isinstance(one, dist.ProcessGroupGloo)), None
+    )
     if gloo is None or group.size() == 1:
         yield Patience(timeout)
         return
@@ -68,33 +79,3 @@ def watching(group: dist.ProcessGroup) -> Iterator[Patience]:
 
     yield Patience(timeout, check)
     finish()
-
-
-def timeout_of(group: dist.ProcessGroup) -> float | None:
-    """Return the timeout of a process group in seconds, or None if none of its backends reveals one."""
-    limits = [getattr(getattr(backend, "options", None), "_timeout", None) for backend in _backends(group)]
-    return max((limit.total_seconds() for limit in limits if limit), default=None)
-
-
-def _backends(group: dist.ProcessGroup) -> list[Any]:
-    """Return the group's backends, without the wrappers that TORCH_DISTRIBUTED_DEBUG adds."""
-    backends = map(group._get_backend, group._device_types)
-    return [getattr(backend, "wrapped_pg", backend) for backend in backends]
-
-
-def store_of(group: dist.ProcessGroup) -> Store:
-    """Return the store of a process group. Raises ConfigError if this torch does not reveal it."""
-    if hasattr(group, "get_group_store"):
-        return group.get_group_store()
-    if (known := dist.distributed_c10d._world.pg_map.get(group)) is None:
-        raise ConfigError(
-            f"a ProcessGroup that was constructed directly needs torch 2.9, and this is {torch.__version__}. "
-            "Create the group with init_process_group or new_group, or upgrade torch."
-        )
-    return known[1]
-
-
-def uses_nccl(group: dist.ProcessGroup) -> bool:
-    """Return whether one of the group's backends is NCCL."""
-    backends = [group._get_backend(device).name() for device in group._device_types] or [group.name()]
-    return any("nccl" in name.lower() for name in backends)

@@ -264,6 +264,24 @@ def test_buckets_are_in_flight_while_the_backward_pass_is_still_running(codec, m
     assert all(in_flight and all(in_flight) for in_flight in on_ranks(2, work))
 
 
+def test_a_codec_runs_without_autocast_although_the_backward_pass_has_it():
+    module, under_autocast = Net(), []
+
+    class Watched(OneBit):
+        def at(self, *position):
+            under_autocast.append(torch.is_autocast_enabled("cpu"))
+            return super().at(*position)
+
+    def work(group):
+        rank = Rank(group, module, Watched())
+        loss = rank.ddp(0, rank.rank)
+        with torch.autocast("cpu"):
+            loss.backward()
+
+    on_ranks(2, work)
+    assert set(under_autocast) == {False}
+
+
 def test_later_steps_do_not_overwrite_a_gradient_that_the_script_keeps():
     module = Net()
 

@@ -1,5 +1,6 @@
-"""DiLoCo on the default group of two ranks, of which one dies once: `torchrun --max-restarts=1 THIS_FILE`.
+"""DiLoCo and ``ddp.compress`` on the default group of two ranks, of which one dies once.
 
+Run it with `torchrun --max-restarts=1 THIS_FILE`.
 Every group meets in a file of its own in the current folder, because torchrun's store keeps old addresses.
 """
 
@@ -20,7 +21,8 @@ from torch import distributed as dist
 from torch import nn
 
 from hpc_fl.compression import OneBit
-from hpc_fl.errors import DeadRanksError, TransportTimeout
+from hpc_fl.ddp import compress
+from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
 from hpc_fl.optimizers import DiLoCo
 
 RANK, ATTEMPT = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUNT"])
@@ -46,6 +48,17 @@ def train(steps, comm=None):
     return outer
 
 
+def train_ddp(steps):
+    """Return a compressed DDP module that has taken some steps, and its state."""
+    ddp = nn.parallel.DistributedDataParallel(make())
+    optimizer = torch.optim.SGD(ddp.parameters(), lr=0.01)
+    state = compress(ddp, optimizer=optimizer)
+    for _ in range(steps):
+        ddp(torch.arange(33.0) + RANK).sum().backward()
+        optimizer.step()
+    return ddp, state
+
+
 def threads_and_sockets():
     links = []
     for descriptor in Path("/proc/self/fd").iterdir():
@@ -64,13 +77,15 @@ def adds_and_leaks_nothing(name):
     init(name)
     dist.barrier()
     before = threads_and_sockets(), handlers()
-    outer = train(6)
+    outer, (ddp, state) = train(6), train_ddp(3)
     assert (threads_and_sockets(), handlers()) == before
     dist.barrier()
-    dist.destroy_process_group()
-    del outer
+    del ddp, outer  # torch can deadlock if a DDP module is the last to release a gloo group.
     gc.collect()
+    dist.destroy_process_group()
     wait_until(lambda: threads_and_sockets() == without_group, threads_and_sockets, 10)
+    with pytest.raises(TransportError, match="has been destroyed"):  # The state was never closed.
+        state.state_dict(gather=True)
 
 
 def obeys_the_timeout():
@@ -85,11 +100,13 @@ def obeys_the_timeout():
 def outlives_its_peer():
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # torchrun sends it when the peer has died.
     replica = DiLoCo(nn.parallel.DistributedDataParallel(make()), dist.new_subgroups(1)[0], every=1)
+    (ddp, _), late = train_ddp(2), nn.parallel.DistributedDataParallel(make(), process_group=dist.new_group())
+    loss = ddp(torch.ones(33)).sum()
     outer = train(4)  # The fragment's second collective is not launched yet.
     dist.barrier()
     if RANK == 1:
         os._exit(1)
-    for call in (outer.step, outer.state_dict, replica.step):
+    for call in (outer.step, outer.state_dict, replica.step, loss.backward, lambda: compress(late, "onebit")):
         with pytest.raises(DeadRanksError):
             call()
     time.sleep(0.5)  # A checkpoint takes a while.
@@ -106,5 +123,6 @@ else:
     init("restarted")
     outer = train(6)
     outer.finish()
-    print(f"finished with {outer.model.weight.sum().item()}\n", end="", flush=True)
+    weights = outer.model.weight.sum().item(), train_ddp(3)[0].module.weight.sum().item()
+    print(f"finished with {weights}\n", end="", flush=True)
     dist.destroy_process_group()
