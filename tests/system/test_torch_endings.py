@@ -69,7 +69,9 @@ def test_waiting_ranks_say_for_whom_they_wait(ending, job, text):
     assert text in output
 
 
-@pytest.mark.parametrize("job", ["early exit", "own init first", "own group destroyed", "regrouped", "spawn"])
+@pytest.mark.parametrize(
+    "job", ["early exit", "own init first", "own group destroyed", "regrouped", "unclosed", "spawn"]
+)
 def test_a_normal_end_is_silent(ending, job):
     assert ending(job) == ([0, 0, 0], "")
 

@@ -18,6 +18,7 @@ import numpy as np
 import torch.distributed as dist
 import torch.multiprocessing
 
+from hpc_fl.collectives import reduction
 from hpc_fl.comm import runtime, stalls
 from hpc_fl.comm.torch import addresses, bootstrap, mesh, signal_handlers  # noqa: F401 - imported once
 from hpc_fl.comm.torch.rendezvous import serve_store
@@ -127,10 +128,24 @@ def regrouped():
     assert counts[0] == counts[1]
 
 
+def unclosed_reductions():
+    """Create the default group again and again, in a process that collects no garbage by itself."""
+    gc.disable()
+    counts = []
+    for turn in range(4):
+        place = {"rank": int(os.environ["RANK"]), "world_size": RANKS}
+        dist.init_process_group("gloo", f"file://{Path.cwd()}/unclosed-{turn}", **place)
+        reduction(dist.group.WORLD).allreduce(torch.ones(5))
+        counts.append(threading.active_count())
+        dist.destroy_process_group()
+    assert max(counts) == 2, counts
+
+
 def emergency_save(saver, how):
     """Return a job in which one rank reacts to a signal for longer than the others take to die of it."""
 
     def save(*_):
+        Path(f"saving-{how}").touch()
         time.sleep(3)
         print("saved", flush=True)
         sys.exit(0)
@@ -149,7 +164,8 @@ def emergency_save(saver, how):
             save()
         if flag:
             save()
-        time.sleep(1)
+        while not Path(f"saving-{how}").exists():
+            time.sleep(0.05)
         signal.raise_signal(signal.SIGTERM)
 
     return job
@@ -192,6 +208,7 @@ JOBS = {
     "flag": emergency_save(2, "flag"),
     "interrupt": emergency_save(0, "interrupt"),
     "regrouped": regrouped,
+    "unclosed": unclosed_reductions,
     "slow": slow_rank,
     "late": late_rank,
     "early exit": harmless_early_exit,
