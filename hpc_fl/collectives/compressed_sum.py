@@ -18,6 +18,7 @@ from hpc_fl.collectives.dense.halves import Halves
 from hpc_fl.collectives.dense.shared_mean import SharedMean
 from hpc_fl.collectives.dense.short_mean import SHORT, ShortMean
 from hpc_fl.collectives.dense.twolevel import TwoLevel
+from hpc_fl.collectives.half_rows import sum_halves
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.rows import RowLink, not_finite
 from hpc_fl.comm.buffers import is_split
@@ -117,14 +118,11 @@ class Summed(Compressed):
         return left_out
 
     def _reduce_halves_in_rows(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
-        """Sum each shard on one rank in float32, so that a value is rounded twice for any number of ranks."""
-        link, dtype = RowLink(self._transport, self.ledger, call), _HALVES[type(self.codec)]
-        takes_part, width = call.weights[link.rank] > 0, max(1, -(-len(x) // link.size))
+        link, takes_part = RowLink(self._transport, self.ledger, call), call.weights[self._transport.rank] > 0
         left_out = self._not_finite(not takes_part or all_finite(x)) if call.checks is None else ()
         if takes_part and call.checks is not None:
             call.checks.flags.append(not_finite(x))
-        yield from link.reduce_scatter(scale_by_share(x, call.shares(left_out)[link.rank]), width, dtype)
-        yield from link.allgather(x, width, dtype)
+        yield from sum_halves(link, x, call.shares(left_out)[link.rank], _HALVES[type(self.codec)])
         if call.checks is None:
             link.checks.wait()
         return left_out

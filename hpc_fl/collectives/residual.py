@@ -162,7 +162,8 @@ class Residual:
         """Record that the next residual of a piece has been written, with the codec's ``others`` state."""
         if self.decay != 1:
             self._next(piece).of(self.both()[1]).mul_(self.decay)
-        self._new[piece] = codec, apply_decay(others, self.decay)
+            others = apply_decay(others, self.decay)
+        self._new[piece] = codec, others
 
     def both(self) -> tuple[Tensor, Tensor]:
         """Return the current residual and the buffer for the next one.
@@ -239,7 +240,10 @@ class Residual:
 
     def _stored(self, piece: Piece) -> Piece:
         """Return the position of a piece in the two buffers, which lack the omitted elements."""
-        return piece.shifted(-len(self._omitted)) if piece.start >= self._omitted.stop else piece
+        gap = self._omitted.stop - self._omitted.start
+        return (
+            Piece(piece.start - gap, piece.stop - gap) if gap and piece.start >= self._omitted.stop else piece
+        )
 
     def _next(self, piece: Piece) -> Piece:
         """Return the position of a piece in the second buffer, which omits nothing if it is the input."""

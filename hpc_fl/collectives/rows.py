@@ -5,12 +5,12 @@ of ranks. Under NCCL and a CUDA-aware MPI, the rows never leave the GPU::
 
     row   | part 0 | part 1 | ... | not finite | CRC-32 |
 
-Only a row that passes the host has the checksum. An optimistic call sends no flag either, because its caller
-compares the ranks' flags once for all its buffers.
+The checksum is for rows that pass the host, except on a process group, whose own traffic has none either. An
+optimistic call sends no flag, because its caller compares the ranks' flags once for all its buffers.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import numpy as np
@@ -39,7 +39,7 @@ FEW_RANKS: Final = 8
 _CHECKSUM_BYTES: Final = 4
 _ALIGNMENT: Final = 16
 """The kernels use vector loads on parts that start at a multiple of this many bytes."""
-_AT_ONCE: Final = 1 << 24
+AT_ONCE: Final = 1 << 24
 """The most elements of an uncompressed exchange in flight, which bounds its temporary memory."""
 
 
@@ -65,7 +65,7 @@ class RowLink:
     def __init__(self, transport: Transport, ledger: Ledger, call: CollectiveCall) -> None:
         self.rank, self.size = transport.rank, transport.size
         self._transport, self._ledger, self._call = transport, ledger, call
-        self._direct = call.stays_on_gpus(transport)
+        self._direct = isinstance(transport, GroupTransport) or call.stays_on_gpus(transport)
         self.checks = call.checks or Checks()
 
     def exchange(self, kind: Kind, rows: Rows) -> Phases[Rows]:
@@ -83,10 +83,17 @@ class RowLink:
             parts.append(part.new_empty(self.size, part.shape[1]))
             targets.append(parts[-1].view(torch.uint8))
         failed, sends_flags = rows.failed, self._call.checks is None
+        self._ledger.add("allreduce", (self.size - 1) * sum(widths))
+        if isinstance(self._transport, GroupTransport) and not sends_flags:
+            # The parts are in flight together, which saves joining and separating them.
+            requests = list(map(partial(self._transport.launch, kind), columns, targets))
+            yield None
+            for request in requests:
+                request.wait()
+            return Rows(parts, failed)
         if sends_flags:
             columns.append(failed.view(torch.uint8).expand(len(columns[0]), 1))
         packed = torch.cat(columns, 1)
-        self._ledger.add("allreduce", (self.size - 1) * sum(widths))
         self._ledger.add(
             "headers", (self.size - 1) * (sends_flags + (0 if self._direct else _CHECKSUM_BYTES))
         )
@@ -97,8 +104,8 @@ class RowLink:
             host = yield from self._through_host(kind, np.asarray(Staged(packed).read()))
             received = as_tensor(upload([host], packed)[0])
             failed = torch.from_numpy(host[:, -1] != 0) if sends_flags else failed
-        # With ``out``, CUDA copies all parts in one kernel.
-        torch.split_with_sizes_copy(received[:, : sum(widths)], widths, 1, out=targets)
+        for target, column in zip(targets, torch.split(received[:, : sum(widths)], widths, 1), strict=True):
+            target.copy_(column)
         return Rows(parts, failed)
 
     def move(self, kind: Kind, rows: Tensor) -> Phases[Tensor]:
@@ -162,38 +169,38 @@ class RowLink:
             raise sum_overflow_error()
         return result, left_out
 
-    def reduce_scatter(self, x: Tensor, width: int, dtype: torch.dtype = torch.float32) -> Phases[None]:
-        """Sum slice r of ``x``, of ``width`` elements, on rank r in place. Terms are sent as ``dtype``."""
+    def reduce_scatter(self, x: Tensor, width: int) -> Phases[None]:
+        """Sum slice r of ``x``, of ``width`` elements, on rank r in place."""
         for whole, rest, mine in self._columns(x, width):
             # The columns of a short buffer are the buffer itself.
             terms = x if whole.shape[1] == width else torch.cat([whole.reshape(-1), rest])
-            rows = yield from self._move_floats("alltoall", terms, self.size, whole.shape[1], dtype)
-            torch.sum(rows[:, : len(mine)], 0, dtype=torch.float32, out=mine)
+            rows = yield from self._move_floats("alltoall", terms, self.size, whole.shape[1])
+            torch.sum(rows[:, : len(mine)], 0, out=mine)
 
-    def allgather(self, x: Tensor, width: int, dtype: torch.dtype = torch.float32) -> Phases[None]:
-        """Copy slice r of ``x`` from rank r to all ranks in place, rounded to ``dtype`` on all of them."""
+    def allgather(self, x: Tensor, width: int) -> Phases[None]:
+        """Copy slice r of ``x`` from rank r to all ranks in place."""
         for whole, rest, mine in self._columns(x, width):
-            rows = yield from self._move_floats("allgather", mine, 1, whole.shape[1], dtype)
+            rows = yield from self._move_floats("allgather", mine, 1, whole.shape[1])
             if whole.shape[1] == width:
                 x.copy_(rows.view(-1)[: len(x)])
             else:
                 whole.copy_(rows[: len(whole)])
                 rest.copy_(rows[len(whole) :].view(-1)[: len(rest)])
 
-    def _move_floats(
-        self, kind: Kind, x: Tensor, rows: int, width: int, dtype: torch.dtype
-    ) -> Phases[Tensor]:
-        """Send ``x`` as rows of ``dtype``, the last of which are padded."""
-        if dtype is not torch.float32:
-            x = x.to(dtype).clamp_(torch.finfo(dtype).min, torch.finfo(dtype).max)
+    def _move_floats(self, kind: Kind, x: Tensor, rows: int, width: int) -> Phases[Tensor]:
+        """Send ``x`` as rows, the last of which are padded."""
         if missing := rows * width - len(x):  # Nothing reads the padding, and one kernel is cheaper than two.
             x = torch.cat([x, x[:missing] if missing <= len(x) else x.new_zeros(missing)])
-        self._ledger.add("allreduce", (self.size - 1) * width * dtype.itemsize)
-        return (yield from self.move(kind, x.view(rows, width).view(torch.uint8))).view(dtype)
+        return self.move_values(kind, x.view(rows, width))
+
+    def move_values(self, kind: Kind, rows: Tensor) -> Phases[Tensor]:
+        """:meth:`move` rows of any dtype, and count their bytes."""
+        self._ledger.add("allreduce", (self.size - 1) * rows.shape[1] * rows.itemsize)
+        return (yield from self.move(kind, rows.view(torch.uint8))).view(rows.dtype)
 
     def _columns(self, x: Tensor, width: int) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """Yield views of the next elements of all whole slices, of the last short one, and of the own one."""
-        count, step = len(x) // width, max(1, _AT_ONCE // self.size)
+        count, step = len(x) // width, max(1, AT_ONCE // self.size)
         whole, rest = x[: count * width].view(count, width), x[count * width :]
         mine = x[self.rank * width : (self.rank + 1) * width]
         for start in range(0, width, step):

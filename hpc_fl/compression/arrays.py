@@ -39,18 +39,27 @@ def as_array(x: Any, what: str = "buffer") -> Array:
     Raises:
         CodecError: If ``x`` has another type, dtype, shape, layout or device.
     """
-    if isinstance(x, Tensor):
-        return _tensor_as_array(x.detach() if x.requires_grad else x, what)
-    if isinstance(x, (np.ndarray, TensorArray)):
-        array = x
-    elif hasattr(x, "__cuda_array_interface__"):
-        with on_device(x):
-            array = import_cupy().asarray(x)
-    else:
-        raise CodecError(f"{what}: {type(x).__name__} given; a torch tensor, NumPy or CuPy array expected")
-    if array.dtype != np.float32 or array.ndim != 1 or not array.flags.c_contiguous:
-        raise _invalid_buffer(what, str(array.dtype), array.shape, array.flags.c_contiguous)
-    return array
+    if not isinstance(x, Tensor):
+        return _checked_array(x, what)
+    x = x.detach() if x.requires_grad else x
+    if type(x) is MultiDeviceTensor:
+        contiguous = all(part.is_contiguous() for part in x.parts)
+        if x.dtype != torch.float32 or x.dim() != 1 or not contiguous:
+            raise _invalid_buffer(what, str(x.dtype), tuple(x.shape), contiguous)
+        return TensorArray(x)
+    strided = x.layout is torch.strided
+    if strided and x.is_cpu and x.dtype is torch.float32 and x.dim() == 1 and x.is_contiguous():
+        return x.numpy()  # The checks below would be a noticeable cost for short messages.
+    if not strided or x.device.type not in ("cpu", "cuda"):
+        raise CodecError(
+            f"{what}: a {x.layout} tensor on {x.device} given; a dense one on cpu or cuda expected"
+        )
+    if x.dtype != torch.float32 or x.dim() != 1 or not x.is_contiguous():
+        raise _invalid_buffer(what, str(x.dtype), tuple(x.shape), x.is_contiguous())
+    if (sys.modules.get("cupy") is None or torch.version.hip) and why_no_cupy():
+        return TensorArray(x)
+    with on_device(x):
+        return sys.modules["cupy"].from_dlpack(x)
 
 
 def as_output(x: Any, n: int, what: str = "output") -> Array:
@@ -162,25 +171,17 @@ def chunks(n: int, size: int = CHUNK) -> Iterator[slice]:
     return (slice(start, min(start + size, n)) for start in range(0, n, size))
 
 
-def _tensor_as_array(x: Tensor, what: str) -> Array:
-    if type(x) is MultiDeviceTensor:
-        contiguous = all(part.is_contiguous() for part in x.parts)
-        if x.dtype != torch.float32 or x.dim() != 1 or not contiguous:
-            raise _invalid_buffer(what, str(x.dtype), tuple(x.shape), contiguous)
-        return TensorArray(x)
-    strided = x.layout is torch.strided
-    if strided and x.is_cpu and x.dtype is torch.float32 and x.dim() == 1 and x.is_contiguous():
-        return x.numpy()  # The checks below would be a noticeable cost for short messages.
-    if not strided or x.device.type not in ("cpu", "cuda"):
-        raise CodecError(
-            f"{what}: a {x.layout} tensor on {x.device} given; a dense one on cpu or cuda expected"
-        )
-    if x.dtype != torch.float32 or x.dim() != 1 or not x.is_contiguous():
-        raise _invalid_buffer(what, str(x.dtype), tuple(x.shape), x.is_contiguous())
-    if why_no_cupy():
-        return TensorArray(x)
-    with on_device(x):
-        return sys.modules["cupy"].from_dlpack(x)
+def _checked_array(x: Any, what: str) -> Array:
+    if isinstance(x, (np.ndarray, TensorArray)):
+        array = x
+    elif hasattr(x, "__cuda_array_interface__"):
+        with on_device(x):
+            array = import_cupy().asarray(x)
+    else:
+        raise CodecError(f"{what}: {type(x).__name__} given; a torch tensor, NumPy or CuPy array expected")
+    if array.dtype != np.float32 or array.ndim != 1 or not array.flags.c_contiguous:
+        raise _invalid_buffer(what, str(array.dtype), array.shape, array.flags.c_contiguous)
+    return array
 
 
 def _invalid_buffer(what: str, dtype: str, shape: tuple[int, ...], contiguous: bool) -> CodecError:

@@ -140,10 +140,9 @@ def test_telling_accumulation_from_a_discard_reads_no_gradient(view, monkeypatch
 
 
 BUDGETS = {
-    # The options, and the most GPU operations per bucket. 1 bit has two more kernels than 4 bits.
-    "default": ({}, 20),
-    "onebit": ({"codec": OneBit()}, 22),
-    "topk": ({"codec": TopK(ratio=0.01)}, 20),
+    "default": {},
+    "onebit": {"codec": OneBit()},
+    "topk": {"codec": TopK(ratio=0.01)},
 }
 FIXED_ROWS = {
     "bounded": {"codec": TopK(ratio=0.01), "scheme": "bounded"},
@@ -163,12 +162,11 @@ def plain_ddp_on_nodes():
 @pytest.mark.usefixtures("gpus_of_their_own")
 @pytest.mark.parametrize("case", BUDGETS)
 def test_a_bucket_in_two_levels_stays_within_its_budget_of_calls_operations_waits_and_memory(case):
-    options, operations = BUDGETS[case]
-    plain, (costs, *others) = plain_ddp_on_nodes(), costs_of("aabb", options)
+    plain, (costs, *others) = plain_ddp_on_nodes(), costs_of("aabb", BUDGETS[case])
     ours = [entry for entry in costs.activity if entry.caller.startswith("hpc_fl")]
     assert costs.algorithm.startswith("two levels")
     assert costs.calls.total() <= 500 * BUCKETS, costs.calls.most_common(20)
-    assert len(ours) // BUCKETS <= operations, costs.activity
+    assert len(ours) <= 20 * BUCKETS, costs.activity
     assert len(costs.activity.syncs) == 2, costs.activity.syncs
     assert costs.peak_bytes - plain.peak_bytes <= 1.7 * costs.weights.nbytes
     assert all(torch.equal(other.weights, costs.weights) for other in others)

@@ -15,7 +15,7 @@ from torch import Tensor, distributed
 from hpc_fl.bench.collectives.floors import floor_of
 from hpc_fl.bench.collectives.torch_powersgd import open_torch_powersgd
 from hpc_fl.collectives import AutoDense, Compressed, Ring, reduction
-from hpc_fl.comm.torch.process_groups import over_process_group
+from hpc_fl.comm.group import transport_on
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, QSGD, Codec, Identity, LowRank, OneBit, RandomK, SignSGD, Ternary, TopK
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -212,9 +212,7 @@ def gloo_nodes(transport: Transport, nodes: int) -> Iterator[None]:
     """Open :func:`gloo_group`, whose ranks ``ddp.compress`` takes for those of ``nodes`` machines."""
     with gloo_group(transport):
         assert distributed.group.WORLD is not None
-        over_process_group(
-            distributed.group.WORLD, f"node {transport.rank * nodes // transport.size}"
-        ).close()
+        transport_on(distributed.group.WORLD, f"node {transport.rank * nodes // transport.size}")
         yield
 
 

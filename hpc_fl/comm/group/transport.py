@@ -115,7 +115,11 @@ class GroupTransport(Transport):
 
         An all-to-all has equal parts, unless the bytes to and from each rank are given.
         """
-        source, target = self._for_backend(_bytes_of(send)), _bytes_of(recv)
+        if type(send) is Tensor and type(recv) is Tensor and send.dtype is recv.dtype is torch.uint8:
+            source, target = send.view(-1), recv.view(-1)
+        else:
+            source, target = _bytes_of(send), _bytes_of(recv)
+        source = source if self.nccl and source.is_cuda else self._for_backend(source)
         landing = target if target.device == source.device else source.new_empty(len(target))
         if kind == "allgather":
             self._count_ring((self.size - 1) * len(source))
@@ -259,5 +263,5 @@ def _tensor_of(buf: Buffer) -> Tensor:
 
 
 def _bytes_of(buf: Buffer) -> Tensor:
-    tensor = buf.view(-1) if type(buf) is Tensor else _tensor_of(buf)
+    tensor = _tensor_of(buf)
     return tensor.view(torch.uint8) if len(tensor) else tensor.new_empty(0, dtype=torch.uint8)

@@ -62,9 +62,7 @@ class Cuda:
 
         Later kernels record theirs in the next status, so that nothing needs to be launched.
         """
-        status = self._status()
-        del self._local.statuses[self._launcher.place()][-1]
-        return status.view("uint8")[:1]
+        return self._status(take=True).view("uint8")[:1]
 
     def add_topk(self, g: Array, e: Array, c: Array, indices: Array, values: Array, hint: Array) -> Array:
         n, k = np.int64(g.size), np.uint32(indices.size)
@@ -310,15 +308,18 @@ class Cuda:
         self._launcher.zero(zeros)
         return zeros
 
-    def _status(self) -> Array:
-        """Return the stream's four status words: the first error, its two numbers, and the int result."""
+    def _status(self, *, take: bool = False) -> Array:
+        """Return the stream's four status words: the first error, its two numbers, and the int result.
+
+        With ``take``, the caller keeps them, and the stream continues with new ones.
+        """
         kept: dict[Hashable, list[Array]] = self._local.__dict__.setdefault("statuses", {})
         unused = kept.setdefault(self._launcher.place(), [])
         if not unused:
             words = self._launcher.empty(4 * _STATUSES, "uint64")
             self._launcher.zero(words)
             unused += [words[start : start + 4] for start in range(0, len(words), 4)]
-        return unused[-1]
+        return unused.pop() if take else unused[-1]
 
     def _read(self) -> int:
         """Synchronise, raise and clear any recorded error, and return the last kernel's int result."""

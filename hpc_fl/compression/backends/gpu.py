@@ -84,10 +84,12 @@ class GpuBackend(Backend):
 
     def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
         firsts: dict[int, Any] = {}
-        cupy = import_cupy()  # Its arrays skip the general functions, to save host time.
+        cupy = import_cupy()  # Its arrays and tensors skip the general functions, for speed.
         for argument in (*given, *named.values()):
             if type(argument) is cupy.ndarray:
                 firsts.setdefault(argument.device.id, argument)
+            elif type(argument) is torch.Tensor and argument.is_cuda:
+                firsts.setdefault(argument.get_device(), argument)
             elif not isinstance(argument, int | float | None) and (index := gpu_index(argument)) is not None:
                 firsts.setdefault(index, argument)
         if len(firsts) > 1:

@@ -98,7 +98,8 @@ class Signature:
         Raises:
             CodecError: If an argument has the wrong type, shape or value.
         """
-        arguments = self.bind(given, named)
+        is_positional = len(given) == len(self._names) and not named
+        arguments = dict(zip(self._names, given, strict=True)) if is_positional else self.bind(given, named)
         sizes: dict[str, Any] = {}
         for name, kind, rule in self._numbers:
             arguments[name] = sizes[name] = _number(name, arguments[name], kind, rule)
