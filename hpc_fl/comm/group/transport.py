@@ -29,6 +29,8 @@ from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
 
 _MEMBERS: Final[WeakKeyDictionary[dist.ProcessGroup, Members]] = WeakKeyDictionary()
 _OPERATIONS: Final = buffers.Operations(sum="SUM", min="MIN", max="MAX", prod="PRODUCT")
+_SHORT_BYTES: Final = 1024
+"""An allgather of up to so many bytes in all is a control message, whose time is that of its hops."""
 _HOST: Final = torch.device("cpu")
 
 
@@ -121,7 +123,9 @@ class GroupTransport(Transport):
             source, target = _bytes_of(send), _bytes_of(recv)
         source = source if self.nccl and source.is_cuda else self._for_backend(source)
         landing = target if target.device == source.device else source.new_empty(len(target))
-        if kind == "allgather":
+        if kind == "allgather" and source.is_cpu and len(target) <= _SHORT_BYTES:
+            source = source.repeat(self.size)  # gloo's ring takes a hop per rank, and an all-to-all one.
+        elif kind == "allgather":
             self._count_ring((self.size - 1) * len(source))
             return _Launched(kind, self.group._allgather_base, (landing, source), landing, target)
         sizes = send_bytes or [len(source) // self.size] * self.size
