@@ -110,7 +110,7 @@ class Compressed(Reduction):
         number = self._number(round_)
         agreement = self._handshake(self._facts_of(buffer), weight, note, number, Placement.of(buffer))
         call = CollectiveCall.agreed(agreement, number, mean=self.mean)
-        left_out = yield from self.run(buffer, call)
+        left_out = yield from self.run_phases(buffer, call)
         return Reduced(sum(call.weights_without(left_out)), left_out, agreement.notes)
 
     def _handshake(
@@ -120,12 +120,16 @@ class Compressed(Reduction):
         self._charge_headers(agreement.nbytes)
         return agreement
 
-    def run(self, buffer: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
+    def run(self, buffer: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         """Reduce ``buffer`` without a handshake, in a call that the ranks have agreed on for many buffers.
 
         Returns:
             The excluded ranks. In an optimistic call, these count as a failure of its checks.
         """
+        return complete(self.run_phases(buffer, call))
+
+    def run_phases(self, buffer: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
+        """Return :meth:`run` in phases."""
         array = as_array(buffer)
         x = buffer if type(buffer) is Tensor and not buffer.requires_grad else as_tensor(array)
         return within(partial(on_device, x), self._run(x, call))

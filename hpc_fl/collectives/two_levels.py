@@ -155,7 +155,7 @@ class TwoLevels(Compressed):
         assert call.checks is not None
         mine = self._slice(x.numel(), self.nodes.inside.rank)
         try:
-            if len(mine) and (yield from self.between.run(mine.of(x), call)):
+            if len(mine) and (yield from self.between.run_phases(mine.of(x), call)):
                 call.checks.fail()
         except NotFiniteError:
             call.checks.fail()

@@ -240,6 +240,6 @@ def state_of(bucket: Bucket, reduction: Compressed, *, zeroed: bool = False) -> 
 def _fails(reduction: Compressed, x: Tensor, call: CollectiveCall) -> Phases[bool]:
     """Reduce ``x``, and return whether the host has seen a buffer or a sum that is not finite."""
     try:
-        return bool((yield from reduction.run(x, call)))
+        return bool((yield from reduction.run_phases(x, call)))
     except NotFiniteError:
         return True

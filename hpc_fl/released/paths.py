@@ -96,6 +96,7 @@ PATHS: Final[dict[str, str]] = {
     "data.files": "tables.datasets",
     "data.preprocessing": "tables.preprocessing.preprocessor",
     "data.tables": "tables.readers",
+    "ddp.side_streams": "optimizers.side_streams",
     "gossip.neighbor_allreduce": "gossip.neighbors",
     "policy.keys": "config.scopes",
     "report.sites": "sites.report.audit_summary",

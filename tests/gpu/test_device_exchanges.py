@@ -13,7 +13,6 @@ from standin import mpi
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.call import Checks, CollectiveCall, Placement
-from hpc_fl.comm.phases import complete
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import BF16, FP16, QSGD, Chunks, OneBit, RandomK, SignSGD, Ternary, Threshold, TopK
 from hpc_fl.core.multidevice import DeviceLayout
@@ -186,7 +185,7 @@ def test_an_optimistic_call_with_residuals_in_place_never_waits_and_flags_a_nan(
                 x[5] = torch.nan if (number, transport.rank) == (2, 1) else 0.0
                 x, call = x.to(device), CollectiveCall(number, (1.0,) * len(hosts), True, placement, checks)
                 with standin.record(this_thread=True) as activity:
-                    complete(reducer.run(x, call))
+                    reducer.run(x, call)
                 assert not activity.syncs, activity.syncs
                 assert not activity.d2h, activity.d2h
                 assert len(activity.launches) <= 5, "two runs of shards, the sum, its encoding and the result"
