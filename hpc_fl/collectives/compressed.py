@@ -81,8 +81,8 @@ class Compressed(Reduction):
         return codec.collectives[0] == cls.name
 
     @abstractmethod
-    def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
-        """Overwrite ``x`` with the result and return the excluded ranks."""
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]] | tuple[int, ...]:
+        """Overwrite ``x`` with the result and return the excluded ranks, in phases or at once."""
 
     def allreduce(
         self, buffer: Tensor, weight: float = 1.0, round_: int | None = None, note: bytes = b""
@@ -138,7 +138,8 @@ class Compressed(Reduction):
         if self._residual is not None:
             self._residual.begin(x)
             self._writes = [self._residual.store] if self._in_place else []
-        return (yield from self._reduce(x, call)) if self._transport.size > 1 else self._alone(x, call)
+        outcome = self._reduce(x, call) if self._transport.size > 1 else self._alone(x, call)
+        return outcome if isinstance(outcome, tuple) else (yield from outcome)
 
     def describe(self) -> str:
         """Return the name of the algorithm, with the choices that it made in the last call."""

@@ -100,7 +100,7 @@ class StepReductions(BucketReductions):
             self._result_norms = _ResultNorms(on_host, copied)
 
     def settle(self) -> None:
-        """Damp the residuals of the last step. Call this before their next use; it saves a wait."""
+        """Damp the last step's residuals, before their next use. Their norms have reached the host by then."""
         norms, self._result_norms = self._result_norms, None
         if norms is None:
             return

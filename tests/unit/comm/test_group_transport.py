@@ -5,7 +5,7 @@ import pytest
 import torch
 from gloo_ranks import run_process_groups
 
-from hpc_fl.collectives import reduction
+from hpc_fl.collectives import Summed, reduction
 from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
 from hpc_fl.comm.group import transport_on
 from hpc_fl.comm.phases import SOON, Pipeline, complete, with_pauses
@@ -112,6 +112,20 @@ def test_subgroups_are_created_once_and_know_their_hosts():
         return int(total[0]), first.rank, first.local_size
 
     assert run_process_groups(4, work) == [(2, 0, 1), (4, 0, 1), (2, 1, 1), (4, 1, 1)]
+
+
+def test_a_users_reduction_without_phases_still_works():
+    class Largest(Summed):
+        def _reduce(self, x, call):
+            self.transport.allreduce(x, "max")
+            return ()
+
+    def work(group):
+        x = torch.full((3,), float(group.rank()))
+        assert reduction(transport_on(group), collective=Largest).allreduce(x).left_out == ()
+        return x.tolist()
+
+    assert run_process_groups(2, work) == [[1.0] * 3] * 2
 
 
 @pytest.mark.parametrize("hints", [[], [None], [SOON, None, SOON, None, None, SOON]], ids=len)
