@@ -100,7 +100,7 @@ class StepReductions(BucketReductions):
             self._result_norms = _ResultNorms(on_host, copied)
 
     def settle(self) -> None:
-        """Damp the last step's residuals, before their next use. Their norms have reached the host by then."""
+        """Damp the last step's residuals before their next use, when the norms have reached the host."""
         norms, self._result_norms = self._result_norms, None
         if norms is None:
             return
