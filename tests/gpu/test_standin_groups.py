@@ -70,6 +70,17 @@ def test_collectives_give_their_results():
     on_ranks(3, work)
 
 
+def test_the_collectives_of_fsdp2_and_its_checkpoints_give_their_results():
+    def work(group, rank):
+        dist.reduce_scatter_single(part := gpu(0), gpu(4, 8, 12), dist.ReduceOp.PREMUL_SUM(0.25), group)
+        gathered = [gpu(0) for _ in range(3)] if rank == 1 else None
+        dist.gather(gpu(rank), gathered, group=group, group_dst=1)
+        dist.scatter(back := gpu(0), gathered and gathered[::-1], group=group, group_src=1)
+        return part.item(), back.item()
+
+    assert on_ranks(3, work) == [(3, 2), (6, 1), (9, 0)]
+
+
 def test_a_later_wait_a_future_or_a_synchronize_delivers_chained_results():
     def work(group, _):
         x, y, z = gpu(1), gpu(1), gpu(1)

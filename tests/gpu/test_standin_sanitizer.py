@@ -300,3 +300,35 @@ def test_a_deadlock_that_ends_in_a_timeout_is_explained():
     with standin.sanitize() as found:
         on_ranks(work, groups=2)
     assert found.kinds == {"cycle"}
+
+
+def test_a_mark_tells_the_awaited_collectives_from_those_that_may_still_run():
+    def work(rank, group, other):
+        with torch.cuda.stream(after_current()):
+            dist.all_reduce(ones(), group=group)
+        for name, used in (("another communicator", other), ("the same communicator", group)):
+            dist.broadcast(ones(), group=used, group_src=0)
+            if rank == 0:
+                standin.mark(name)
+
+    with standin.sanitize() as found:
+        on_ranks(work, groups=2)
+    awaited = [(mark.name, sum("allreduce" in label for label in mark.awaited)) for mark in found.marks]
+    assert awaited == [("another communicator", 0), ("the same communicator", 1)]
+    assert any("allreduce" in label for label in found.marks[0].unordered)
+
+
+@pytest.mark.parametrize("repaired", [False, True])
+def test_a_resized_storage_keeps_its_values_and_frees_its_old_block(repaired):
+    with standin.sanitize() as found:
+        x = ones()
+        before = torch.cuda.memory_allocated()
+        with torch.cuda.stream(side := after_current()):
+            x.neg_()
+        if repaired:
+            torch.cuda.current_stream().wait_stream(side)
+        assert x.untyped_storage().resize_(40).nbytes() == 40
+        assert x.tolist() == [-1] * 5
+        x.untyped_storage().resize_(0)
+        assert torch.cuda.memory_allocated() == before - 20
+    assert bool(found) != repaired, found

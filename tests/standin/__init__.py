@@ -7,7 +7,7 @@ from standin.activity import Activity, record
 from standin.build import UnavailableError
 from standin.loader import environment, install, installed, without_cupy
 from standin.runtime import capacity, pinned_bytes
-from standin.sanitizer import overlapping, sanitize
+from standin.sanitizer import mark, overlapping, sanitize
 
 __all__ = [
     "Activity",
@@ -16,6 +16,7 @@ __all__ = [
     "environment",
     "install",
     "installed",
+    "mark",
     "overlapping",
     "pinned_bytes",
     "record",

@@ -13,7 +13,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from uuid import uuid4
 
 import torch
@@ -31,7 +31,7 @@ DTYPES = {
     *(torch.bool, torch.int8, torch.uint8, torch.int32, torch.int64),
     *(torch.float16, torch.bfloat16, torch.float32, torch.float64),
 }
-REDUCTIONS = ("SUM", "AVG", "PRODUCT", "MIN", "MAX")
+REDUCTIONS = ("SUM", "AVG", "PRODUCT", "MIN", "MAX", "PREMUL_SUM")
 _DESCRIPTION_BYTES = 1024
 _PREFIX = "NCCL stand-in"
 _thread = threading.local()
@@ -71,18 +71,23 @@ def _single(tensors):
     return tensor
 
 
-def _reduction(opts):
-    """Return the name of the reduction in options or a ReduceOp."""
+def _reduction(opts, dtype):
+    """Return the name of the reduction in options or a ReduceOp, and the factor of this rank's input."""
     operation = getattr(opts, "reduceOp", dist.ReduceOp.SUM if opts is None else opts)
     names = [name for name in REDUCTIONS if operation == getattr(dist.ReduceOp, name)]
     _require(names, "this reduction is not supported")
-    return names[0]
+    if names[0] != "PREMUL_SUM":
+        return names[0], 1
+    _require(dtype.is_floating_point, "PREMUL_SUM needs a floating-point dtype")
+    return names[0], float(operation.factor)
 
 
-def _reduce(wire, data, dtype, name):
+def _reduce(wire, data, dtype, name, factor):
     if data.numel():
         options, values = dist.AllreduceOptions(), data.view(dtype)
-        options.reduceOp = getattr(dist.ReduceOp, "SUM" if name == "AVG" else name)
+        options.reduceOp = getattr(dist.ReduceOp, "SUM" if name in ("AVG", "PREMUL_SUM") else name)
+        if factor != 1:
+            values.mul_(factor)
         wire.allreduce([values], options).wait()
         if name == "AVG":
             values.copy_(values / wire.size())
@@ -130,13 +135,13 @@ class _Communicator:
         self._store, self._rank, self._size = store, rank, size
         self._stream = self._wire = self._name = self._owner = None
         self._open, self._in_flight, self._collectives = True, InFlight(), itertools.count()
+        self._last = torch.cuda.Event()
 
     def allreduce(self, tensors, opts=None):
-        tensor, name = _single(tensors), _reduction(opts)
-        dtype = tensor.dtype
-        return self._collective(
-            f"allreduce {name}", [tensor], [tensor], opts, lambda wire, data: _reduce(wire, data, dtype, name)
-        )
+        tensor = _single(tensors)
+        name, factor = _reduction(opts, tensor.dtype)
+        run = partial(_reduce, dtype=tensor.dtype, name=name, factor=factor)
+        return self._collective(f"allreduce {name}", [tensor], [tensor], opts, run)
 
     def broadcast(self, tensors, opts=None):
         tensor, options = _single(tensors), dist.BroadcastOptions()
@@ -166,13 +171,38 @@ class _Communicator:
         _require(apart or offset == self._rank * input.nbytes, "in place, the input must be the rank's part")
         return self._collective("allgather", [input], [output], opts, _gather)
 
+    def gather(self, output_tensors, input_tensors, opts):
+        tensor, root = _single(input_tensors), opts.rootRank
+        outputs = self._one_for_each_rank(output_tensors, tensor, root)
+        return self._collective(f"gather to {root}", [tensor], outputs, opts, _gather)
+
+    def scatter(self, output_tensors, input_tensors, opts):
+        tensor, root = _single(output_tensors), opts.rootRank
+        inputs, nbytes = self._one_for_each_rank(input_tensors, tensor, root), tensor.nbytes
+        sent = [nbytes * bool(inputs)] * self._size
+        received = [nbytes * (rank == root) for rank in range(self._size)]
+
+        def run(wire, data):
+            wire.alltoall_base(result := _bytes(nbytes), data, received, sent).wait()
+            return result
+
+        return self._collective(f"scatter from {root}", inputs, [tensor], opts, run)
+
+    def _one_for_each_rank(self, lists, tensor, root):
+        """Return the root's list of a gather or a scatter. The other ranks must have none."""
+        _require(0 <= root < self._size, f"invalid root {root}")
+        tensors = [one for inner in lists for one in inner]
+        expected = [tensor.shape] * self._size * (root == self._rank)
+        _require([one.shape for one in tensors] == expected, "only the root has a tensor for each rank")
+        return tensors
+
     def _reduce_scatter_base(self, output, input, opts=None):
         _require(input.numel() == self._size * output.numel(), "the input must hold one output of each rank")
-        name, dtype = _reduction(opts), input.dtype
+        (name, factor), dtype = _reduction(opts, input.dtype), input.dtype
         part = slice(self._rank * output.nbytes, (self._rank + 1) * output.nbytes)
 
         def run(wire, data):
-            return _reduce(wire, data, dtype, name)[part]
+            return _reduce(wire, data, dtype, name, factor)[part]
 
         return self._collective(f"reduce_scatter {name}", [input], [output], opts, run)
 
@@ -246,7 +276,9 @@ class _Communicator:
         current = torch.cuda.current_stream(first.device)
         stream, operation = self._stream if asynchronous else current, Operation(inputs, outputs)
         stream.wait_stream(current)
+        stream.wait_event(self._last)  # NCCL runs a communicator's calls in order, whatever their streams.
         self._trace(name, operation, stream)
+        self._last.record(stream)
         work = Work(self._in_flight, operation, stream, results or outputs, blocks_host=name == "barrier")
         self._in_flight.submit(engine, operation, execute)
         if asynchronous:
@@ -338,6 +370,7 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
 
     supports_splitting = False  # This makes `new_group` construct a group, without help from other ranks.
     _device_types = (torch.device("cuda"),)
+    _group_name = ""
 
     def __init__(self, store, rank, size, options=GROUP_TIMEOUT):
         dist.ProcessGroup.__init__(self, rank, size)
@@ -351,6 +384,10 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
     all_gather_single = _Communicator._allgather_base
     reduce_scatter_single = _Communicator._reduce_scatter_base
     all_to_all_single = _Communicator.alltoall_base
+
+    def all_gather_single_coalesced(self, outputs, inputs, opts=None):
+        """Gather one tensor, as DTensor's collectives do."""
+        return self._allgather_base(_single(outputs), _single(inputs), opts)
 
     def split_group(
         self, ranks, timeout=None, opts=None, group_name=None, group_desc=None, device_types=None
@@ -382,6 +419,12 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
 
     def getBackendName(self):  # noqa: N802 - torch's name
         return "nccl"
+
+    def getGroupName(self):  # noqa: N802 - torch keeps the name in a group's backends, and this one has none
+        return self._group_name
+
+    def setGroupName(self, name):  # noqa: N802
+        self._group_name = name
 
     def get_group_store(self):
         return self._store

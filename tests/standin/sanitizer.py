@@ -20,9 +20,23 @@ class Finding(NamedTuple):
     message: str
 
 
-class Findings(list):
-    """The distinct findings in the order of their discovery. Its repr has one on each line."""
+class Mark(NamedTuple):
+    """A point on a stream, with the labels of the collectives that were launched before it."""
 
+    name: object
+    awaited: list  # These have ended when the stream gets here.
+    unordered: list  # These may still run beside the stream's next kernels.
+
+
+class Findings(list):
+    """The distinct findings in the order of their discovery. Its repr has one on each line.
+
+    Attributes:
+        marks: A Mark for each call of `mark`.
+        launches: The collectives of this process, for `cycle_in`.
+    """
+
+    marks = launches = ()
     kinds = property(lambda self: {finding.kind for finding in self})
 
     def __repr__(self):
@@ -57,6 +71,7 @@ class _Replay:
         self._collectives = defaultdict(list)  # NCCL's stream: [(time, label)]
         self._overlaps = defaultdict(dict)  # compute stream: {thread: stalls}
         self._launches, self._ranks, self._found = [], set(), {}
+        self._launched, self._marks = [], []  # [(stream, time, label)], [Mark]
 
     def run(self, steps):
         for self._time, (kind, thread, stream, subject, start, stop, label) in enumerate(steps, 1):
@@ -81,9 +96,14 @@ class _Replay:
                     self._overlaps[stream][thread] = []
                 case trace.END_OVERLAP:
                     self._end_overlap(thread, stream)
-        if cycle := _cycle(self._launches):
+                case trace.MARK if self._time > self._first:
+                    self._mark(stream, self._values[subject])
+        return self._results()
+
+    def _results(self):
+        if cycle := cycle_in(self._launches):
             self._report("cycle", cycle)
-        return list(self._found.values())
+        return self._found.values(), self._marks, self._launches
 
     def _report(self, kind, message, subject=None):
         if self._time > self._first:
@@ -162,6 +182,12 @@ class _Replay:
             self._collectives[stream].append((self._time, label))
         if launch.number is not None and self._time > self._first:
             self._launches.append((launch, self._values[label]))
+            self._launched.append((stream, self._time, self._values[label]))
+
+    def _mark(self, stream, name):
+        self._marks.append(point := Mark(name, [], []))
+        for other, time, label in self._launched:
+            (point.unordered if time > self._known(stream, other) else point.awaited).append(label)
 
 
 def _advance(clock, other):
@@ -170,8 +196,11 @@ def _advance(clock, other):
             clock[stream] = time
 
 
-def _cycle(launches):
-    """Describe a cycle of collectives, if a GPU runs them one at a time in the order of their launch."""
+def cycle_in(launches):
+    """Describe a cycle of collectives, if a GPU runs them one at a time in the order of their launch.
+
+    The `launches` of several processes' Findings may be concatenated.
+    """
     ranks_on = defaultdict(set)
     for launch, _ in launches:
         ranks_on[launch.gpu, launch.communicator].add(launch.rank)
@@ -202,13 +231,22 @@ def sanitize():
             yield found
         finally:
             steps, values = trace.read()
-            found += _Replay(values, first).run(steps)
+            found[:], found.marks, found.launches = _Replay(values, first).run(steps)
+
+
+def _current_stream():
+    return library().get_stream(device_index()) or device_index()
+
+
+def mark(name):
+    """Under `sanitize`, add a Mark with the collectives that the current stream has waited for."""
+    trace.note(trace.MARK, _current_stream(), trace.number_of(name))
 
 
 @contextmanager
 def overlapping():
     """Under `sanitize`, report a stall if the current stream waits for an NCCL operation during the block."""
-    stream = library().get_stream(device_index()) or device_index()
+    stream = _current_stream()
     trace.note(trace.BEGIN_OVERLAP, stream)
     yield
     trace.note(trace.END_OVERLAP, stream)

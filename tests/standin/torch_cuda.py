@@ -30,6 +30,7 @@ def patch_torch():
     torch._C._cuda_getDevice = device_index
     torch._C._cuda_setDevice = _exchange_device
     torch.UntypedStorage.__new__ = _new_storage
+    torch.UntypedStorage.resize_ = _resize_storage
     vars(torch.cuda).update(
         _initialized=True,
         _exchange_device=_exchange_device,
@@ -103,6 +104,20 @@ def _new_storage(cls, *args, **kwargs):
     if device.type != "cuda":
         return torch._C.StorageBase.__new__(cls, *args, **kwargs)
     return torch.empty(args or 0, dtype=torch.uint8, device=device).untyped_storage()
+
+
+def _resize_storage(storage, nbytes):
+    """As on CUDA, move to a new block of the current stream. FSDP2 frees and restores parameters this way."""
+    if storage.device.type != "cuda":
+        return torch._C.StorageBase.resize_(storage, nbytes)
+    if not storage.resizable():
+        raise RuntimeError("Trying to resize storage that is not resizable")
+    old, new = (torch.empty(n, dtype=torch.uint8, device=storage.device) for n in (0, nbytes))
+    old.untyped_storage()._swap_data_ptr_(storage)
+    if kept := min(nbytes, old.untyped_storage().nbytes()):
+        new[:kept] = old.as_strided([kept], [1])
+    storage._swap_data_ptr_(new.untyped_storage())
+    return storage
 
 
 def _exchange_device(index):

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from standin.runtime import library
 
 READ, WRITE, ALLOCATE, FREE, RECORD_STREAM, ORDER, DISCARD, HOST_WAIT = range(8)
-COLLECTIVE, BEGIN_OVERLAP, END_OVERLAP = range(8, 11)
+COLLECTIVE, BEGIN_OVERLAP, END_OVERLAP, MARK = range(8, 12)
 _STEP = struct.Struct("7q")
 """A step's kind, thread, stream, subject (a block, another stream or a Launch), start, stop and label."""
 _LIBRARIES = ("torch.", "standin.", "cupy.", "numpy.", "contextlib.", "hpc_fl.compression.backends.")
