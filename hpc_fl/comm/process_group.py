@@ -1,4 +1,4 @@
-"""What a torch ProcessGroup does not reveal through public functions: its backends, timeout and store."""
+"""The backends, timeout and store of a torch ProcessGroup, which no public function reveals."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ buffer holds the new residual until all buckets are known to be finite, so a rol
 quantisers of :class:`Method` skip even that: their residuals are updated in place, and zeroed by a rollback.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from operator import is_
@@ -25,12 +25,13 @@ from hpc_fl.compression import Codec
 from hpc_fl.ddp.checkpoint import Checkpoint, warn_of_lone_save
 from hpc_fl.ddp.codecs import for_bucket
 from hpc_fl.ddp.discards import DiscardDetector
-from hpc_fl.ddp.hook import DDPBucket, Hook
+from hpc_fl.ddp.hook import DDPBucket, Hook, Replicated
 from hpc_fl.ddp.optimizers import Corrections
-from hpc_fl.ddp.replica import Layout, Replica
+from hpc_fl.ddp.replica import Layout
 from hpc_fl.ddp.step_reductions import StepReductions
 from hpc_fl.optimizers.bucket import NONE, Bucket, views_of
 from hpc_fl.optimizers.buckets import BucketQueue, BucketWait, agree_on_order
+from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import Method
 from hpc_fl.optimizers.side_streams import SideStreams
 
@@ -46,16 +47,18 @@ class CompressedHook(Hook):
     GPU work goes to a side stream, for which the backward pass waits only after its last bucket.
 
     Args:
-        replica: The DDP module.
+        replica: The model.
         transport: Its ranks.
         codec: The codec, which is adapted to each bucket.
         scale: Returns the loss scale of the current backward pass, for use on a device.
         route: The levels, and the scheme of a sparse sum.
     """
 
+    buffer_dtype = torch.float32
+
     def __init__(
         self,
-        replica: Replica,
+        replica: Replicated,
         transport: GroupTransport,
         codec: Codec,
         scale: Callable[[torch.device], float | Tensor],
@@ -81,11 +84,9 @@ class CompressedHook(Hook):
         used: dict[nn.Parameter, None] = {}
         self._used = used
         """The parameters that autograd has reached since the last step, in order."""
-        self._handles = [
-            one.register_post_accumulate_grad_hook(used.setdefault)
-            for one in replica.names
-            if one.requires_grad
-        ]
+        self._handles = replica.on_gradient(used.setdefault)
+        self._kinds: list[tuple[str, ...]] = []
+        """The ranks' kinds of gradients in the last exchange, for each bucket."""
 
     def use(self, method: Method, optimizers: Sequence[Optimizer]) -> None:
         """Use ``method`` from the next layout on, and correct the steps of ``optimizers`` for it."""
@@ -96,6 +97,15 @@ class CompressedHook(Hook):
         self._corrections = None
         if optimizers and self.transport.size > 1:  # A single rank's gradients are exact.
             self._corrections = Corrections(optimizers, method, self.replica.names)
+
+    def before_gradients(self) -> None:
+        self._discards.before_gradient()
+
+    def restart(self) -> None:
+        self._reductions.settle()
+        self._discards.forget()
+        self._queue.lay_out(())
+        self._pending = None
 
     def _begin(self) -> None:
         self._joined, self._scales = self.replica.has_joined, dict[torch.device, float | Tensor]()
@@ -226,7 +236,7 @@ class CompressedHook(Hook):
     @torch.no_grad()
     def _finish(self, *, is_first: bool) -> None:
         """Wait for all buckets, and either write the means to DDP's buffers or undo an overflowed step."""
-        kinds = self._conclude()
+        self._kinds = self._conclude()
         has_residuals = self._codec.needs_feedback and not self._reductions.overflowed
         self._discards.end(self._used if has_residuals else ())
         if self._reductions.overflowed:
@@ -238,7 +248,7 @@ class CompressedHook(Hook):
                 received.buffer.fill_(torch.nan)
         else:
             self._reductions.deliver()
-            for bucket, everyone in zip(self._queue.laid_out, kinds, strict=True):
+            for bucket, everyone in zip(self._queue.laid_out, self._kinds, strict=True):
                 self._deliver(bucket, everyone)
                 if is_first and bucket not in self._borrowing:
                     bucket.release()  # DDP is about to rebuild its buckets, which this one may then borrow.
@@ -267,7 +277,15 @@ class CompressedHook(Hook):
                 target.copy_(mean)
             # DDP does not update the existing gradient of a parameter that no rank has used.
             if parameter not in self._used and parameter.grad is not None and not self._joined:
-                parameter.grad.copy_(target)
+                local_part(parameter.grad).copy_(target)
+
+    def unused(self) -> Collection[nn.Parameter]:
+        return {
+            parameter
+            for bucket, everyone in zip(self._queue.laid_out, self._kinds, strict=True)
+            for parameter, *kinds in zip(bucket.parameters, *everyone, strict=True)
+            if min(kinds) == NONE
+        }
 
     def _share_on_link(self) -> float:
         traffic = self.transport.traffic

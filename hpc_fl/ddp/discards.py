@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from hpc_fl.ddp.steps import observe_steps, parameters_of
 from hpc_fl.optimizers.buckets import is_nonzero
+from hpc_fl.optimizers.dtensors import local_part
 
 _WARN_AT: Final = 5
 _WARN_SHARE: Final = 0.2
@@ -52,12 +53,12 @@ class DiscardDetector:
         self._samples: list[Tensor] = []
         self._versions_show_steps = self._exchanging = self._warned = False
         self._task = self._exchanges = self._discards = 0
-        self._handles = [one.register_hook(self._before_gradient) for one in parameters if one.requires_grad]  # type: ignore[no-untyped-call]
+        self._handles = [one.register_hook(self.before_gradient) for one in parameters if one.requires_grad]  # type: ignore[no-untyped-call]
         observe_steps(self)
 
     def begin(self) -> set[nn.Parameter]:
         """Start an exchange, and return the parameters whose gradients were discarded since the last one."""
-        self._before_gradient()
+        self.before_gradient()
         discarded, self._discarded, self._exchanging = self._discarded, set(), True
         return discarded
 
@@ -104,7 +105,7 @@ class DiscardDetector:
         self.parameters = ()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _before_gradient(self, _: Tensor | None = None) -> None:
+    def before_gradient(self, _: Tensor | None = None) -> None:
         """Check the gradients once per backward pass, before autograd adds to the first one."""
         if (
             self._unapplied
@@ -132,7 +133,7 @@ class DiscardDetector:
             if (gradient := parameter.grad) is None:
                 continue
             untouched = self._gradients.get(parameter) == (id(gradient), gradient._version)
-            if untouched or not (wait or gradient.is_cpu) or is_nonzero(gradient):
+            if untouched or not (wait or gradient.is_cpu) or is_nonzero(local_part(gradient)):
                 return True
         return False
 
@@ -169,6 +170,6 @@ class DiscardDetector:
         """Return a few values of each parameter, by device. They reveal updates through ``.data``."""
         parts = defaultdict(list)
         for one in self.parameters:
-            flat = one.detach().reshape(-1)
+            flat = local_part(one).reshape(-1)
             parts[one.device].append(flat[:: max(1, len(flat) // _SAMPLE)].float())
         return [torch.cat(values) for values in parts.values()]

@@ -1,5 +1,6 @@
 """The collection of all ranks' saved residuals on rank 0, by the process group's own collectives."""
 
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -22,11 +23,21 @@ _AT_ONCE: Final = 64 << 20
 
 def gathered(checkpoint: Checkpoint, transport: GroupTransport, timeout: float) -> Checkpoint:
     """Return the checkpoint with all ranks' residuals on rank 0, and unchanged elsewhere (collective)."""
+    parts = flatten_state({str(rank): own for rank, own in checkpoint.ranks.items()})
+    ranks = dict(checkpoint.ranks)
+    for theirs in gather_bytes(transport, safetensors.torch.save(parts) if transport.rank else b"", timeout):
+        for key, tensor in safetensors.torch.load(theirs).items():
+            rank, _, name = key.partition(".")
+            ranks.setdefault(int(rank), {})[name] = tensor
+    return replace(checkpoint, ranks=ranks)
+
+
+def gather_bytes(transport: GroupTransport, own: bytes | memoryview, timeout: float) -> Iterator[bytes]:
+    """Yield the other ranks' messages on rank 0, and nothing elsewhere. Every rank must iterate over this."""
     _wait_for_all(transport, timeout)
     handshake(transport, {"ddp.compress call": "state_dict(gather=True)"})
-    parts = flatten_state({str(rank): own for rank, own in checkpoint.ranks.items()})
     is_root, size = transport.rank == 0, transport.size
-    message = np.frombuffer(b"" if is_root else safetensors.torch.save(parts), np.uint8)
+    message = np.frombuffer(b"" if is_root else own, np.uint8)
     lengths, step = allgather_integers(transport, len(message))[:, 0], max(1, _AT_ONCE // size)
     messages = [bytearray() for _ in range(size)]
     for start in range(0, lengths.max(), step):
@@ -35,12 +46,9 @@ def gathered(checkpoint: Checkpoint, transport: GroupTransport, timeout: float) 
         transport.alltoallv(piece, [len(piece), *[0] * (size - 1)], received, counts.tolist())
         for whole, part in zip(messages, np.split(received, np.cumsum(counts)[:-1]), strict=True):
             whole.extend(part.data)
-    ranks = dict(checkpoint.ranks)
     while messages:
-        for key, tensor in (safetensors.torch.load(bytes(one)) if (one := messages.pop(0)) else {}).items():
-            rank, _, name = key.partition(".")
-            ranks.setdefault(int(rank), {})[name] = tensor
-    return replace(checkpoint, ranks=ranks)
+        if theirs := messages.pop(0):
+            yield bytes(theirs)
 
 
 def _wait_for_all(transport: GroupTransport, timeout: float) -> None:

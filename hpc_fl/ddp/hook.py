@@ -1,46 +1,72 @@
-"""DDP's communication hook: the bookkeeping of a step, and the uncompressed allreduce."""
+"""The communication hook: the bookkeeping of a step, and the uncompressed allreduce.
+
+DDP's reducer hands it the buckets. For a sharded model, :mod:`hpc_fl.ddp.hsdp.reducer` does.
+"""
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch._C._distributed_c10d import GradBucket
 from torch.futures import Future
+from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.ddp.checkpoint import Checkpoint
-from hpc_fl.ddp.replica import Replica
+from hpc_fl.ddp.replica import Layout
 from hpc_fl.errors import TransportError
 from hpc_fl.optimizers.method import Method
 
 
 class DDPBucket(NamedTuple):
-    """One of DDP's buckets: the gradients of ``parameters``, one after the other in ``buffer``."""
+    """One of the reducer's buckets: the gradients of ``parameters``, one after the other in ``buffer``."""
 
     parameters: Sequence[nn.Parameter]
     buffer: Tensor
 
-    def dense_bytes(self, ranks: int) -> int:
-        """Return the bytes that a rank sends in an uncompressed allreduce of the bucket."""
-        return dense_bytes(self.buffer.numel(), ranks, self.buffer.element_size())
+
+class Replicated(Protocol):
+    """This rank's part of a replicated model: a DDP module's ``Replica``, or a ``ShardedReplica``.
+
+    Attributes:
+        names: The name of each parameter whose gradient is exchanged.
+        remedy: A sentence that says how to continue after a failed exchange.
+    """
+
+    names: dict[nn.Parameter, str]
+    remedy: str
+
+    @property
+    def has_joined(self) -> bool: ...
+
+    @property
+    def counts_joined_ranks(self) -> bool: ...
+
+    def on_gradient(self, callback: Callable[[nn.Parameter], object]) -> list[RemovableHandle]: ...
+
+    def shapes(self) -> dict[str, list[object]]: ...
+
+    def final_layout(self, order: Sequence[nn.Parameter]) -> Layout: ...
 
 
 class Hook(ABC):
-    """Averages the buckets that DDP hands over. All ranks get the same buckets in the same order.
+    """Averages the buckets that a reducer hands over. All ranks get the same buckets in the same order.
 
     Attributes:
         steps: The number of completed exchanges.
         method: The method that has chosen the codec, if any.
+        buffer_dtype: The dtype of buckets that need no copy, or None for that of the gradients.
     """
 
     method: Method | None = None
+    buffer_dtype: torch.dtype | None = None
 
-    def __init__(self, replica: Replica, transport: GroupTransport) -> None:
+    def __init__(self, replica: Replicated, transport: GroupTransport) -> None:
         self.replica, self.transport, self.ledger = replica, transport, Ledger()
         self.steps = self._dense_bytes = self._missing = 0
         self._arrived: set[nn.Parameter] = set()
@@ -64,17 +90,23 @@ class Hook(ABC):
         """Pickle and copy as None, because a copy of a DDP module has no active hook."""
         return type(None), ()
 
-    def run(self, bucket: GradBucket) -> Future[Tensor]:
-        """Start to average a bucket."""
-        parameters: Any = bucket.parameters()
+    def require_usable(self) -> None:
+        """Raise TransportError if the hook was closed, or the ranks may no longer be in step."""
+        if self._refusal:
+            raise TransportError(f"ddp.compress: backward() {self._refusal}. {self.replica.remedy}")
+
+    def count_dense(self, gradients: Tensor) -> None:
+        """Count the bytes of the uncompressed allreduce that torch would have run on ``gradients``."""
+        self._dense_bytes += dense_bytes(gradients.numel(), self.transport.size, gradients.element_size())
+
+    def run(self, received: DDPBucket) -> Future[Tensor]:
+        """Start to average a bucket in place."""
+        parameters = received.parameters
         if self._missing and parameters[0] in self._arrived:
             # The ranks may have stopped at different buckets, so any further collective could hang.
             self._refusal = self._refusal or "after an interrupted backward pass"
         if self._refusal:
-            raise TransportError(
-                f"ddp.compress: backward() {self._refusal}. Wrap the model in a new DDP module."
-            )
-        received = DDPBucket(parameters, bucket.buffer())
+            self.require_usable()
         # bucket.index() and is_last() are wrong in the first step of a static graph, so count parameters.
         if not self._missing:
             self._missing = len(self.replica.names)
@@ -82,7 +114,6 @@ class Hook(ABC):
             self._begin()
         self._missing -= len(parameters)
         self._arrived.add(parameters[0])
-        self._dense_bytes += received.dense_bytes(self.transport.size)
         # A script may call backward() inside autocast, which would round a codec's matrix products.
         with torch.autocast(received.buffer.device.type, enabled=False):
             return self._average(received, last=not self._missing)
@@ -93,7 +124,17 @@ class Hook(ABC):
 
     @abstractmethod
     def _average(self, bucket: DDPBucket, *, last: bool) -> Future[Tensor]:
-        """Return a future of the bucket's mean. DDP reads the futures after the ``last`` call of a step."""
+        """Return a future of the bucket's mean. It is read after the ``last`` call of a step."""
+
+    @abstractmethod
+    def unused(self) -> Collection[nn.Parameter]:
+        """Return the parameters that had no gradient on any rank in the last exchange (collective)."""
+
+    def before_gradients(self) -> None:  # noqa: B027 - only residuals need it
+        """Look at the gradients before new ones are added, where autograd does not write them itself."""
+
+    def restart(self) -> None:  # noqa: B027 - only residuals need it
+        """Drop the buckets and their residuals between steps, because the replica has gained parameters."""
 
     def describe(self) -> str:
         """Return the algorithms of the last exchange."""
@@ -118,7 +159,9 @@ class Hook(ABC):
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def run_hook(hook: Hook, bucket: GradBucket) -> Future[Tensor]:
     """Run ``hook`` on a bucket, also inside a compiled training step. DDP calls this function."""
-    return hook.run(bucket)
+    parameters: Any = bucket.parameters()
+    hook.count_dense(buffer := bucket.buffer())
+    return hook.run(DDPBucket(parameters, buffer))
 
 
 class DenseHook(Hook):
@@ -136,7 +179,13 @@ class DenseHook(Hook):
 
     def _average(self, bucket: DDPBucket, *, last: bool) -> Future[Tensor]:
         self.steps += last
-        self.ledger.add("allreduce", bucket.dense_bytes(self.transport.size))
-        work = self.transport.group.allreduce([bucket.buffer.mul_(1 / self._ranks)])
+        buffer = bucket.buffer
+        self.ledger.add("allreduce", dense_bytes(buffer.numel(), self.transport.size, buffer.element_size()))
+        work = self.transport.group.allreduce([buffer.mul_(1 / self._ranks)])
         mean: Future[Tensor] = work.get_future().then(lambda done: done.value()[0])
         return mean
+
+    def unused(self) -> Collection[nn.Parameter]:
+        users = np.array([one.grad is not None for one in self.replica.names], np.int32)
+        self.transport.allreduce(users)
+        return {one for one, count in zip(self.replica.names, users, strict=True) if not count}

@@ -40,7 +40,7 @@ def resolve_optimizers(given: OptimizerLike, names: Mapping[nn.Parameter, str]) 
             f"ddp.compress: the optimiser does not update {few(missing)}. If another one does, pass both as "
             "a list, or compression will slow the training of those parameters.",
             RuntimeWarning,
-            stacklevel=3,
+            stacklevel=4,
         )
     return optimizers
 

@@ -1,13 +1,14 @@
 """A view of a DistributedDataParallel module. Every use of DDP's private attributes is in this file."""
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
 import torch
 from torch import nn
 from torch._C._distributed_c10d import _DEFAULT_FIRST_BUCKET_BYTES
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.errors import ModelError, few
 from hpc_fl.optimizers.bucket import layout_of
@@ -22,9 +23,9 @@ def unwrap(model: nn.Module) -> DistributedDataParallel:
     ddp = getattr(model, "_orig_mod", model)
     if not isinstance(ddp, DistributedDataParallel):
         raise ModelError(
-            f"ddp.compress needs a DistributedDataParallel module, but got {type(ddp).__name__}. Wrap the "
-            "model first, and pass the wrapper (Trainer.model_wrapped in transformers, "
-            "trainer.strategy.model in Lightning)."
+            "ddp.compress needs a DistributedDataParallel module or one that fully_shard has sharded, but "
+            f"got {type(ddp).__name__}. Wrap the model first, and pass the wrapper. Under Trainer, Lightning "
+            "or Accelerate, use hpc_fl.integrations."
         )
     unsupported = {
         "skip_all_reduce_unused_params=True": getattr(ddp, "skip_all_reduce_unused_params", False),
@@ -55,6 +56,8 @@ class Replica:
         names: The name of each parameter whose gradient DDP reduces, in the module's order.
     """
 
+    remedy = "Wrap the model in a new DDP module."
+
     def __init__(self, ddp: DistributedDataParallel) -> None:
         self._ddp: Any = weakref.proxy(ddp)
         buckets: list[Any] = ddp.reducer._get_zeros_like_grad_buckets()
@@ -75,6 +78,10 @@ class Replica:
                 "ddp.compress: DDP reduces tensors that are not among the module's parameters. Do not "
                 "replace parameters after wrapping the model, and do not use tensor parallelism inside DDP."
             )
+
+    def on_gradient(self, callback: Callable[[nn.Parameter], object]) -> list[RemovableHandle]:
+        """Call ``callback`` whenever autograd has accumulated a parameter's gradient."""
+        return [one.register_post_accumulate_grad_hook(callback) for one in self.names if one.requires_grad]  # type: ignore[no-untyped-call]
 
     def shapes(self) -> dict[str, list[object]]:
         """Return each parameter's shape by name, followed by its strides if it is not contiguous."""

@@ -7,6 +7,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer, SparseAdam
 
+from hpc_fl.optimizers.dtensors import local_part
+
 SPARSE, DENSE, NONE = "012"
 """The kinds of gradient. If ranks differ for a parameter, all of them get the smallest kind."""
 
@@ -14,8 +16,11 @@ SPARSE, DENSE, NONE = "012"
 class Bucket:
     """A flat buffer for the gradients of ``parameters``, which share one device and dtype.
 
+    Of a parameter that FSDP2 has sharded, it holds this rank's part.
+
     Attributes:
-        n: The number of elements.
+        sizes: The number of elements of each parameter.
+        n: Their sum.
         flat: The buffer (n,) into which local gradients are copied.
         result: The buffer (n,) of reduced gradients. It is ``flat`` unless :meth:`collect_in` was called.
         factor: Multiplies gradients during the copy, which saves a pass over memory. It starts as 1 for
@@ -34,7 +39,8 @@ class Bucket:
         self, number: int, parameters: Sequence[nn.Parameter], dtype: torch.dtype | None, factor: float
     ) -> None:
         self.number, self.parameters = number, tuple(parameters)
-        self.n, first = sum(parameter.numel() for parameter in parameters), parameters[0]
+        self.sizes = [local_part(parameter).numel() for parameter in parameters]
+        self.n, first = sum(self.sizes), local_part(parameters[0])
         self.work_in(torch.zeros(self.n, dtype=dtype or first.dtype, device=first.device))
         self._storage_uses = _storage_uses(self.result)
         self.factor = 1.0 if self.flat.itemsize < 4 else factor
@@ -64,7 +70,7 @@ class Bucket:
     def shapes(self) -> tuple[tuple[int, ...], ...]:
         """The shape of each parameter, with its dimensions in memory order."""
         found = []
-        for parameter in self.parameters:
+        for parameter in map(local_part, self.parameters):
             order = np.argsort([-stride for stride in strides_of(parameter)], kind="stable")
             found.append(tuple(parameter.shape[place] for place in order))
         return tuple(found)
@@ -182,10 +188,11 @@ class Bucket:
 
 def views_of(flat: Tensor, parameters: Sequence[nn.Parameter]) -> dict[nn.Parameter, Tensor]:
     """Return each parameter's view of ``flat``, with the parameter's strides as fused optimisers need."""
-    parts = torch.split(flat, [parameter.numel() for parameter in parameters])
+    shards = list(map(local_part, parameters))
+    parts = torch.split(flat, [shard.numel() for shard in shards])
     return {
-        parameter: part.as_strided(parameter.shape, strides_of(parameter), part.storage_offset())
-        for part, parameter in zip(parts, parameters, strict=True)
+        parameter: part.as_strided(shard.shape, strides_of(shard), part.storage_offset())
+        for part, shard, parameter in zip(parts, shards, parameters, strict=True)
     }
 
 

@@ -97,10 +97,10 @@ class BucketReductions:
         smallest = self.method.smallest(parameters) if self.method else set()
         for bucket in buckets:
             ranges, start = [], 0
-            for one in bucket.parameters:
-                if one in smallest:
-                    ranges.append(torch.arange(start, start + one.numel()))
-                start += one.numel()
+            for one, size in zip(bucket.parameters, bucket.sizes, strict=True):
+                if size and one in smallest:
+                    ranges.append(torch.arange(start, start + size))
+                start += size
             if ranges:
                 self._small[bucket.number] = torch.cat(ranges).to(bucket.flat.device)
 

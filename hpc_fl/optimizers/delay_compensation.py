@@ -25,6 +25,7 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.errors import ModelError
+from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import DEFAULT_RATIO, LEAST_RATIO, Method
 
 __all__ = [
@@ -166,9 +167,10 @@ def _gradient_seen(weights: Tensor, gradient: Tensor, decay: float, *, maximize:
 def _slices(parameter: Tensor, *state: Tensor) -> Iterator[tuple[Tensor, ...]]:
     """Yield the same rows of a parameter, its gradient and its state, so that temporaries stay small."""
     assert parameter.grad is not None
-    tensors, most = (parameter, parameter.grad, *state), _SLICE.get(parameter.device.type, _SLICE["cuda"])
-    if parameter.numel() <= most:
+    tensors = tuple(map(local_part, (parameter, parameter.grad, *state)))
+    weights, most = tensors[0], _SLICE.get(parameter.device.type, _SLICE["cuda"])
+    if weights.numel() <= most:
         yield tensors
     else:
-        rows = max(1, most * len(parameter) // parameter.numel())
+        rows = max(1, most * len(weights) // weights.numel())
         yield from zip(*(one.split(rows) for one in tensors), strict=True)  # type: ignore[no-untyped-call]

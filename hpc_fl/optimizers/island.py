@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import prod
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
@@ -16,9 +15,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpc_fl.comm.group.transport import translated
 from hpc_fl.errors import ModelError
+from hpc_fl.optimizers.dtensors import is_dtensor
 
 if TYPE_CHECKING:
-    from torch.distributed.fsdp import FSDPModule
     from torch.distributed.tensor import DTensor
 
 
@@ -127,28 +126,6 @@ def _transport_errors(collective: str) -> Iterator[None]:
         yield
     except RuntimeError as error:
         raise translated(f"DiLoCo: {collective} inside the island", error) from error
-
-
-def is_dtensor(tensor: Tensor) -> TypeGuard[DTensor]:
-    """Return whether ``tensor`` is a DTensor, without the second that importing the class takes."""
-    package = sys.modules.get("torch.distributed.tensor")
-    return package is not None and isinstance(tensor, package.DTensor)
-
-
-def fsdp_units(module: nn.Module) -> list[FSDPModule]:
-    """Return the submodules to which ``fully_shard`` was applied.
-
-    Raises:
-        ModelError: If the module uses FSDP1, whose flat parameters do not say which shard they are.
-    """
-    package = sys.modules.get("torch.distributed.fsdp")
-    if package is None:
-        return []
-    if any(isinstance(layer, package.FullyShardedDataParallel) for layer in module.modules()):
-        raise ModelError(
-            "DiLoCo: FullyShardedDataParallel (FSDP1) is not supported. Use fully_shard (FSDP2)."
-        )
-    return [layer for layer in module.modules() if isinstance(layer, package.FSDPModule)]
 
 
 def island_of(module: nn.Module, names: Collection[str]) -> Island:

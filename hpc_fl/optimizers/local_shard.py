@@ -16,7 +16,7 @@ from hpc_fl.core.flat import FlatModel, Segment
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.slots import Slot, as_bytes, running_statistics
 from hpc_fl.errors import ModelError
-from hpc_fl.optimizers.island import fsdp_units, is_dtensor
+from hpc_fl.optimizers.dtensors import fsdp_units, is_dtensor, local_part
 from hpc_fl.optimizers.local import require_one_device
 from hpc_fl.strategies.streams import split_into_fragments
 
@@ -238,11 +238,6 @@ class LocalShard:
 def checksum(tensor: Tensor) -> int:
     """Return the CRC-32 of a tensor's bytes."""
     return crc32(as_bytes(tensor).cpu().numpy().data)
-
-
-def local_part(tensor: Tensor) -> Tensor:
-    """Return this rank's part of a tensor, detached."""
-    return (tensor.to_local() if is_dtensor(tensor) else tensor).detach()
 
 
 def _splits(tensor: Tensor) -> list[tuple[str, int]]:

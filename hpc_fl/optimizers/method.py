@@ -37,8 +37,8 @@ class Method:
         decay: The factor by which the error-feedback residual shrinks in each step.
         lookahead: The steps by which the weights are extrapolated, or 0.
         small_share: The share of all elements that may bypass the codec, in whole tensors of bf16.
-        as_released: Whether to continue a state of an earlier release to the same values. Each rank then
-            damps by its own gradient's norm, and Nesterov's momentum is not corrected.
+        as_released: Whether to continue a state of an earlier release with that release's arithmetic. Each
+            rank then damps by its own gradient's norm, and Nesterov's momentum is not corrected.
     """
 
     codec: Codec

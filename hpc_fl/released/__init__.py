@@ -69,6 +69,8 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
             "VerticalTable files fit_preprocessing npz together=fit_preprocessing unlabelled"
         ),
     },
+    "hpc_fl.ddp.state": {"ddp.entry": "compress"},
+    "hpc_fl.optimizers.island": {"optimizers.dtensors": "fsdp_units"},
     "hpc_fl.engine.assemble.data.resume": {"engine.assemble.data.resume_info": "NEW_RUN"},
     "hpc_fl.engine.assemble.vertical": {"sites.data.alignment": "SCORES"},
     "hpc_fl.sites.policy.agreement": {"released.agreement": "agree_on_run"},
