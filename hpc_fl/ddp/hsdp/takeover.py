@@ -118,6 +118,8 @@ def _parameter_groups(unit: Any, replica: ShardedReplica) -> list[Any]:
         if replica.mesh.ndim == 2:
             used = group._all_reduce_process_group
             is_replaceable = used is group.mesh_info.replicate_process_group
-            if not is_replaceable or not (used is replica.group or isinstance(used, _Alone)):
+            # A parameter may report an earlier, equal mesh from DTensor's cache, which has other groups.
+            place = replica.group.rank(), replica.group.size()
+            if not is_replaceable or not (isinstance(used, _Alone) or (used.rank(), used.size()) == place):
                 raise AttributeError("its allreduce does not use the group of the mesh's first dimension")
     return groups
