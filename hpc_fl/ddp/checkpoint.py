@@ -34,7 +34,8 @@ _PER_RANK: Final = (RESIDUAL, SERVER, PLACE, SLICE)
 _LISTED: Final = 8
 """The most ranks that a warning names."""
 _GATHER: Final = (
-    "Call state.state_dict(gather=True) on every rank and save rank 0's result, or save one file per rank."
+    "Call state.state_dict(gather=True) on every rank and save rank 0's result, or save one file per rank. "
+    "With Accelerate, use hpc_fl.integrations.accelerate.compress instead of register_for_checkpointing."
 )
 
 

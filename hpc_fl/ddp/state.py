@@ -70,6 +70,17 @@ class CompressionState:
         """The codec in use, which a loaded state may have changed. None means uncompressed gradients."""
         return self._codec
 
+    def use_optimizer(self, optimizer: OptimizerLike) -> None:
+        """Replace the ``optimizer`` that :func:`compress` got. Only ratios below 1/15 need this call.
+
+        Raises:
+            ModelError: If the method corrects steps, and cannot correct those of ``optimizer``.
+        """
+        hook = self._hook
+        if isinstance(hook, CompressedHook) and hook.method is not None and hook.method.corrects:
+            hook.use(hook.method, resolve_optimizers(optimizer, hook.replica.names))
+        self._optimizer = optimizer
+
     def state_dict(self, *, gather: bool = False, timeout: float = 60.0) -> dict[str, Any]:
         """Return a copy of the state on the host, which ``torch.load`` can read with ``weights_only=True``.
 
