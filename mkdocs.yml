@@ -47,6 +47,8 @@ nav:
   - Speed up a script:
       - scripts/README.md
       - scripts/ddp.md
+      - scripts/hsdp.md
+      - scripts/frameworks.md
       - scripts/horovod.md
       - scripts/diloco.md
       - scripts/collectives.md
@@ -124,6 +126,10 @@ nav:
           - hpc_fl.optimizers: reference/api/hpc_fl.optimizers.md
           - hpc_fl.parallel: reference/api/hpc_fl.parallel.md
           - hpc_fl.ddp: reference/api/hpc_fl.ddp.md
+          - hpc_fl.integrations: reference/api/hpc_fl.integrations.md
+          - hpc_fl.integrations.transformers: reference/api/hpc_fl.integrations.transformers.md
+          - hpc_fl.integrations.lightning: reference/api/hpc_fl.integrations.lightning.md
+          - hpc_fl.integrations.accelerate: reference/api/hpc_fl.integrations.accelerate.md
           - hpc_fl.horovod: reference/api/hpc_fl.horovod.md
           - hpc_fl.exchange: reference/api/hpc_fl.exchange.md
           - hpc_fl.privacy: reference/api/hpc_fl.privacy.md

@@ -1,6 +1,7 @@
-"""Run the DDP tutorial's commands, the framework examples and compiled modules in one torchrun job.
+"""Run the DDP tutorial, the examples, compiled modules and the integrations' cases in one torchrun job.
 
-Rank 0 writes what each run printed, and the results of the other checks, to `results.json`.
+Rank 0 writes what each run printed, and the results of the other checks, to `results.json`. A case of
+`frameworks/` that fails ends the job with its traceback.
 """
 
 import contextlib
@@ -16,6 +17,8 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+from frameworks import accelerate_cases, lightning_cases, trainer_cases
+from frameworks.common import run_cases
 from torch import nn
 
 import hpc_fl
@@ -23,6 +26,7 @@ import hpc_fl
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs" / "examples" / "ddp"
 RELEASED = ROOT / "tests" / "released"
+LAST_RELEASE = "0d6498c9"
 
 
 def run(script, *arguments):
@@ -65,6 +69,11 @@ def released():
     return printed
 
 
+def resumed_from_released(name, checkpoint):
+    """Resume today's example from a checkpoint of the class that the last release had users copy."""
+    return run(EXAMPLES / f"{name}.py", f"{name}/from_released", f"{LAST_RELEASE}/{name}/{checkpoint}")
+
+
 def train(wrap):
     """Return the weights after three steps of a module that `wrap` returns in DDP, and the state's names."""
     torch.manual_seed(0)
@@ -99,7 +108,11 @@ if __name__ == "__main__":
             "released": released(),
             "transformers": with_and_without_residuals(EXAMPLES / "with_transformers.py", "checkpoint-10"),
             "lightning": with_and_without_residuals(EXAMPLES / "with_lightning.py", "epoch=0.ckpt"),
+            "accelerate": with_and_without_residuals(EXAMPLES / "with_accelerate.py", "epoch-0"),
         }
+        resumed_from_released("with_transformers", "checkpoint-10")
+        resumed_from_released("with_lightning", "epoch=0.ckpt")
+        results["cases"] = run_cases(trainer_cases, lightning_cases, accelerate_cases)
     if dist.get_rank() == 0:
         Path("results.json").write_text(json.dumps(results))
     dist.destroy_process_group()

@@ -1,21 +1,23 @@
-"""The DDP tutorial and examples under torchrun. One job runs them all."""
+"""The DDP tutorial, the examples and the integrations under torchrun. One job runs them all."""
 
 import json
 import re
+import sys
 from pathlib import Path
 
 import pytest
 import torch
-from jobs import ROOT, torchrun
+from jobs import ROOT, run, torchrun
 from safetensors.torch import load_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
+OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("ddp")
-    code, output = torchrun(2, Path(__file__).with_name("ddp_examples_job.py"), folder=folder)
+    code, output = torchrun(2, Path(__file__).with_name("ddp_examples_job.py"), folder=folder, **OFFLINE)
     assert code == 0, output
     assert "RuntimeWarning: ddp.compress" not in output
     return folder
@@ -60,18 +62,52 @@ def test_compiled_modules_train_like_uncompiled_ones_and_have_the_same_state(res
     assert compiled == [plain, plain]
 
 
-@pytest.mark.parametrize(
-    ("framework", "load"),
-    [
-        ("transformers", lambda run: load_file(run / "checkpoint-20" / "model.safetensors")),
-        ("lightning", lambda run: torch.load(run / "epoch=1.ckpt")["state_dict"]),
-    ],
-)
-def test_a_framework_compresses_and_needs_the_residuals_to_resume_exactly(framework, load, folder, results):
-    (sent, uncompressed), (_, after_resume) = map(byte_counts, results[framework])
+WEIGHTS = {
+    "transformers": lambda run: load_file(run / "checkpoint-20" / "model.safetensors"),
+    "lightning": lambda run: torch.load(run / "epoch=1.ckpt")["state_dict"],
+    "accelerate": lambda run: load_file(run / "epoch-1" / "model.safetensors"),
+}
+"""Each loads the last weights from an example's output folder."""
+
+
+@pytest.mark.parametrize("framework", WEIGHTS)
+def test_a_framework_compresses_and_needs_the_residuals_to_resume_exactly(framework, folder, results):
+    (sent, uncompressed), after_resume = map(byte_counts, results[framework])
     assert 0 < sent < 0.15 * uncompressed
-    assert after_resume == uncompressed / 2
+    assert after_resume == (pytest.approx(sent, abs=64), uncompressed)
     runs = (folder / f"with_{framework}" / name for name in ("whole", "resumed", "forgetful"))
-    whole, resumed, forgetful = map(load, runs)
+    whole, resumed, forgetful = map(WEIGHTS[framework], runs)
     torch.testing.assert_close(resumed, whole, atol=0, rtol=0)
     assert not all(torch.equal(forgetful[name], tensor) for name, tensor in whole.items())
+
+
+@pytest.mark.parametrize("framework", ["transformers", "lightning"])
+def test_a_checkpoint_of_the_released_example_class_resumes_exactly(framework, folder):
+    runs = (folder / "0d6498c9" / f"with_{framework}", folder / f"with_{framework}" / "from_released")
+    whole, resumed = map(WEIGHTS[framework], runs)
+    torch.testing.assert_close(resumed, whole, atol=0, rtol=0)
+
+
+def cases_in(*names):
+    files = (Path(__file__).with_name("frameworks") / f"{name}_cases.py" for name in names)
+    return [name for file in files for name in re.findall(r"^def (case_\w+)", file.read_text(), re.MULTILINE)]
+
+
+def test_the_integrations_pass_their_cases_under_ddp(results):
+    assert results["cases"] == cases_in("trainer", "lightning", "accelerate")
+
+
+def test_the_integrations_pass_their_cases_under_hsdp_and_on_other_numbers_of_ranks(tmp_path):
+    job = Path(__file__).with_name("frameworks_job.py")
+    code, output = run([sys.executable, job], tmp_path, GLOO_SOCKET_IFNAME="lo", **OFFLINE)
+    assert code == 0, output
+    assert json.loads((tmp_path / "results.json").read_text()) == cases_in("hsdp", "single", "resized")
+
+
+def test_the_page_of_the_frameworks_quotes_their_examples():
+    page = (ROOT / "docs" / "scripts" / "frameworks.md").read_text()
+    blocks = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+    for block, framework in zip(blocks[:3], WEIGHTS, strict=True):
+        script = (ROOT / "docs" / "examples" / "ddp" / f"with_{framework}.py").read_text()
+        assert f"from hpc_fl.integrations.{framework} import" in block
+        assert all(line in script for line in block.splitlines() if "..." not in line)

@@ -5,7 +5,6 @@ torchrun --nproc-per-node 2 docs/examples/ddp/with_lightning.py OUTPUT [OUTPUT/e
 
 import os
 import sys
-from typing import Any
 
 import lightning
 import torch
@@ -13,28 +12,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-import hpc_fl
-
-
-class Compression(lightning.Callback):
-    """Compresses gradients, and keeps all ranks' residuals in Lightning's checkpoints.
-
-    A callback works on every device, whereas ``DDPStrategy(ddp_comm_hook=...)`` is ignored on the CPU.
-    """
-
-    saved: dict[str, Any] | None = None
-
-    def on_fit_start(self, trainer: lightning.Trainer, module: lightning.LightningModule) -> None:
-        self.state = hpc_fl.ddp.compress(trainer.strategy.model, optimizer=trainer.optimizers)
-        if self.saved is not None:
-            self.state.load_state_dict(self.saved)
-            self.saved = None
-
-    def state_dict(self) -> dict[str, Any]:
-        return self.state.state_dict(gather=True)  # Lightning calls this on every rank, and rank 0 saves.
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self.saved = state_dict  # Lightning has not created the DDP module yet.
+from hpc_fl.integrations.lightning import Compression
 
 
 class Classifier(lightning.LightningModule):
@@ -64,4 +42,4 @@ trainer = lightning.Trainer(
     enable_progress_bar=False,
 )
 trainer.fit(Classifier(), loader, ckpt_path=checkpoint[0] if checkpoint else None)
-print(f"sent {compression.state.bytes_sent} of {compression.state.dense_bytes} bytes")
+print(f"sent {compression.bytes_sent} of {compression.dense_bytes} bytes")

@@ -23,7 +23,7 @@ LAYERS: Final = (
     ("strategies",),
     ("config", "optimizers"),
     ("ddp", "horovod"),
-    ("engine",),
+    ("engine", "integrations"),
     ("cluster", "sites"),
     ("bench",),
     ("released",),

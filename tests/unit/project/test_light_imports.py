@@ -1,4 +1,4 @@
-"""The packages that speed up a training script load nothing of federated training."""
+"""The packages that speed up a training script load nothing of federated training, and no framework."""
 
 import subprocess
 import sys
@@ -19,13 +19,16 @@ import importlib, sys
 package = importlib.import_module(sys.argv[1])
 for name in package.__all__:
     getattr(package, name)
+assert not {"transformers", "lightning", "pytorch_lightning", "accelerate"} & sys.modules.keys()
 own = [module for name, module in sys.modules.items() if name.startswith("hpc_fl")]
 print(*(module.__name__ for module in own if "__file__" in vars(module)))
 """
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("package", ["hpc_fl.ddp", "hpc_fl.horovod", "hpc_fl.collectives"])
+@pytest.mark.parametrize(
+    "package", ["hpc_fl.ddp", "hpc_fl.horovod", "hpc_fl.collectives", "hpc_fl.integrations"]
+)
 def test_public_names_load_no_federated_training_code(package: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, package], capture_output=True, text=True, check=False, timeout=120

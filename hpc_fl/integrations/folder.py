@@ -1,0 +1,98 @@
+"""The residuals and byte counts in a checkpoint that is a folder, as Trainer and Accelerate write it.
+
+Under DDP each rank writes ``compression_RANK.pt`` without communicating, so a rank that saves alone waits for
+nobody. A sharded model's residuals are a distributed checkpoint in ``compression_sharded``.
+"""
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+
+from hpc_fl.errors import CheckpointError
+from hpc_fl.integrations.model import CompressedModel, warn_of_other_kind
+
+_COUNTS: Final = "compression_bytes.json"
+_KEY: Final = "compression"
+
+
+def save_folder(folder: Path, models: Sequence[CompressedModel], counts: Sequence[int]) -> None:
+    """Write this rank's residuals of ``models``, and rank 0's byte ``counts``."""
+    if not models:
+        return
+    folder.mkdir(parents=True, exist_ok=True)
+    for number, model in enumerate(models):
+        if model.state.sharded:
+            dcp.save({_KEY: model.state}, checkpoint_id=_sharded(folder, number))
+        else:
+            torch.save(model.state.state_dict(), folder / f"{_stem(number)}_{dist.get_rank()}.pt")
+    if dist.get_rank() == 0:
+        (folder / _COUNTS).write_text(json.dumps(list(counts)))
+        for number in range(len(models)):
+            for rank, file in _rank_files(folder, number).items():
+                if rank >= dist.get_world_size():  # A larger job has used the folder before.
+                    file.unlink()
+
+
+def load_folder(folder: Path, models: Sequence[CompressedModel]) -> list[int]:
+    """Load the residuals of ``models`` on every rank, and return the byte counts. What is absent is zero.
+
+    Raises:
+        CheckpointError: If a file is damaged, or is of another model.
+    """
+    for number, model in enumerate(models):
+        files, sharded = _rank_files(folder, number), _sharded(folder, number)
+        if model.state.sharded:
+            model.restart()
+            if sharded.is_dir():
+                dcp.load({_KEY: model.state}, checkpoint_id=sharded)
+            elif files:
+                warn_of_other_kind(model.state)
+        else:
+            model.restart(*map(_read, _files_to_load(files)))
+            if not files and sharded.is_dir():
+                warn_of_other_kind(model.state)
+    return _read_counts(folder / _COUNTS)
+
+
+def _stem(number: int) -> str:
+    return f"{_KEY}{number or ''}"
+
+
+def _sharded(folder: Path, number: int) -> Path:
+    return folder / f"{_stem(number)}_sharded"
+
+
+def _rank_files(folder: Path, number: int) -> dict[int, Path]:
+    files = {file.stem.rpartition("_")[2]: file for file in folder.glob(f"{_stem(number)}_*.pt")}
+    return {int(rank): file for rank, file in files.items() if rank.isdecimal()}
+
+
+def _files_to_load(files: dict[int, Path]) -> list[Path]:
+    """Return the files whose residuals go to this rank, or else any one for what all ranks share."""
+    own = [file for rank, file in sorted(files.items()) if rank % dist.get_world_size() == dist.get_rank()]
+    return own or [files[rank] for rank in sorted(files)[:1]]
+
+
+def _read(file: Path) -> Any:
+    try:
+        return torch.load(file, map_location="cpu", weights_only=True)
+    except Exception as error:  # torch.load raises whatever its unpickler meets.
+        raise CheckpointError(
+            f"{file} cannot be read ({type(error).__name__}). Resume from another checkpoint, or delete the "
+            "file to restart its residuals from zero."
+        ) from error
+
+
+def _read_counts(file: Path) -> list[int]:
+    try:
+        sent, dense = map(int, json.loads(file.read_text()))
+    except FileNotFoundError:
+        return [0, 0]
+    except (ValueError, TypeError) as error:
+        raise CheckpointError(f"{file} holds no byte counts. Delete it to count from zero.") from error
+    return [sent, dense]

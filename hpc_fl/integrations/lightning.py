@@ -1,0 +1,127 @@
+"""Gradient compression for Lightning's ``Trainer``, of ``lightning`` or of ``pytorch_lightning``.
+
+```python
+from hpc_fl.integrations.lightning import Compression
+
+trainer = lightning.Trainer(strategy="ddp", callbacks=[Compression()])
+```
+"""
+
+import traceback
+import warnings
+from typing import Any, Final
+
+from torch.optim import Optimizer
+
+from hpc_fl.ddp import CompressionState
+from hpc_fl.errors import TransportTimeout
+from hpc_fl.integrations.model import warn_of_other_kind
+from hpc_fl.integrations.packages import import_framework
+from hpc_fl.integrations.training import TrainingCompression, require_exchange
+
+__all__ = ["Compression"]
+
+_LIGHTNING: Final = import_framework("lightning", "pytorch_lightning")
+_COUNTS: Final = "compression_bytes"
+
+
+class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[misc,name-defined]
+    """A callback that compresses gradients under ``DDPStrategy``, or HSDP under ``ModelParallelStrategy``.
+
+    It takes the arguments of :class:`hpc_fl.integrations.TrainingCompression`, and by default sends 4 bits
+    per element. Checkpoints hold all ranks' residuals, and the byte counts are logged like a metric of each
+    step. Every ``fit()`` starts from zero residuals and counts, or from those of its checkpoint.
+
+    ``fit()`` raises ``ModelError`` if a step would run without compression, and warns in a single process.
+    """
+
+    state_key = "Compression"
+    """The entry in a checkpoint's ``callbacks``, also for a subclass."""
+    _is_due = False
+    """Whether a ``fit()`` has begun whose model is not compressed yet."""
+    _loaded: dict[str, Any] | None = None
+    """A checkpoint's entry that waits for the wrapper. It is empty if that run did not compress."""
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Forget the last ``fit()`` when another begins."""
+        self._is_due, self._loaded = stage == "fit", None
+        if self._is_due:
+            self._release()
+            self._count_from()
+
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        """Compress the model, which the strategy has wrapped by now."""
+        self._update(trainer)
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        """Follow a wrapper or an optimiser that was replaced during the training."""
+        self._update(trainer)
+
+    def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Optimizer) -> None:
+        """Refuse a step whose gradients were not compressed."""
+        if self._models:
+            require_exchange(optimizer, self._models)
+
+    def on_train_batch_end(
+        self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
+        """Log the byte counts, which the trainer passes on every ``log_every_n_steps``."""
+        metrics = {name: float(count) for name, count in self.metrics().items()}
+        pl_module.log_dict(metrics, on_step=True, on_epoch=False, batch_size=1)
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        """Add all ranks' residuals to the checkpoint, which only rank 0 writes."""
+        if self._is_due and trainer.optimizers and not trainer.interrupted:
+            # lr_find saves before on_fit_start reaches this callback, and then trains without callbacks.
+            self._update(trainer)
+        if self.state is not None:
+            saved = _state_to_save(self.state, trainer) | {_COUNTS: self._counts()}
+            checkpoint["callbacks"][self.state_key] = saved
+
+    def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        """Continue from the checkpoint's residuals, as soon as the model is wrapped."""
+        if trainer.state.fn != "fit":  # The residuals of the last fit() belong to other weights.
+            self._release()
+            return
+        self._loaded = dict(checkpoint.get("callbacks", {}).get(self.state_key, {}))
+        if not self._is_due:
+            self._update(trainer)
+
+    def _update(self, trainer: Any) -> None:
+        self._is_due = False
+        self._follow(trainer.strategy.model, trainer.optimizers, trainer.world_size)
+        if self._loaded is not None:
+            saved, self._loaded = self._loaded, None
+            counts = saved.pop(_COUNTS, (0, 0))
+            for model in self._models:
+                fits = bool(saved) and ("mesh" in saved) == model.state.sharded
+                model.restart(*([saved] if fits else []))
+                if saved and not fits:
+                    warn_of_other_kind(model.state)
+            self._count_from(counts)
+
+
+def _state_to_save(state: CompressionState, trainer: Any) -> dict[str, Any]:
+    """Return all ranks' residuals, or only this rank's if the other ranks may not be saving now."""
+    if state.sharded:  # Lightning needs every rank for the weights too.
+        return state.state_dict(gather=True)
+    if trainer.interrupted or _in_signal_handler():
+        reason = "after an exception or a signal"
+    else:
+        try:
+            return state.state_dict(gather=True)
+        except TransportTimeout:
+            reason = "without the other ranks"
+    warnings.warn(
+        f"This checkpoint is saved {reason}, so it holds the compression residuals of rank 0 only. It "
+        "resumes with zeros for the others. For an exact resume, use a checkpoint that all ranks saved.",
+        RuntimeWarning,
+        stacklevel=2,
+    )
+    return state.state_dict()
+
+
+def _in_signal_handler() -> bool:
+    """Return whether Lightning handles a signal, as Slurm's, which finds each rank at another place."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
+    return any(name.endswith(".connectors.signal_connector") for name in modules)
