@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import fields, is_dataclass
+from collections import Counter
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
@@ -26,6 +26,7 @@ from torch.optim import Optimizer
 
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.ddp.hook import DDPBucket, Hook
+from hpc_fl.ddp.hsdp.passes import BackwardPasses
 from hpc_fl.ddp.hsdp.replica import ShardedReplica
 from hpc_fl.ddp.hsdp.takeover import Takeover
 from hpc_fl.ddp.steps import observe_steps
@@ -36,9 +37,11 @@ from hpc_fl.optimizers.dtensors import local_part
 if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
 
+_MUON: Final = getattr(torch.optim, "Muon", ())
 _TOO_EARLY: Final = (
-    "ddp.compress: gradients were used before their exchange, which ends with backward(). Step the optimiser "
-    "after backward() has returned, and not in a parameter's hook."
+    "ddp.compress: gradients were used before their exchange, which ends with the backward() that reaches "
+    "the model's outputs. Step the optimiser after that call, and not in a parameter's hook. Run a forward "
+    "pass whose outputs get no gradient under torch.no_grad()."
 )
 
 
@@ -58,19 +61,22 @@ class Reducer:
         self.parameters = replica.names
         self._buckets: list[DDPBucket] = []
         self._views: dict[nn.Parameter, Tensor] = {}
-        self._is_first, self._repeats = True, False
-        """Until a pass has shown that no module is reduced twice in it, nothing is sent before its end."""
-        self._end: Callable[[], object] = type(None)
-        """Returns the callback that ends the running pass, for as long as autograd holds it."""
+        self._usual: Counter[FSDPModule] | None = None
+        """How often the first pass has reduced each module. That pass sends nothing before its end."""
+        self._overlaps = True
+        """Whether buckets may be sent early. That ends when a gradient grows after it seemed complete."""
+        self._from_autograd = self._warned = False
         self._stream: torch.cuda.Stream | None = None
         self._reset()
-        self._handles = replica.on_gradient(self._on_gradient)
-        self._handles += [root.register_forward_hook(self._watch_outputs) for root in replica.roots]
+        self._passes = BackwardPasses(replica.roots, self._reset, self._on_end)
+        # Python cannot collect a cycle through a parameter's hook. The modules keep the reducer alive.
+        self._handles = replica.on_gradient(_weakly(self._on_gradient), _weakly(self._before_autograd))
         takeover.install(self._on_reduce_scatter)
         observe_steps(self)
 
     def _reset(self) -> None:
-        self._reduced: list[FSDPModule] = []
+        self._reduced: Counter[FSDPModule] = Counter()
+        self._last: FSDPModule | None = None
         self._arrived: set[nn.Parameter] = set()
         self._ready: set[nn.Parameter] = set()
         """The parameters whose gradient has arrived, or whose module has been reduced without one."""
@@ -80,53 +86,44 @@ class Reducer:
     def follow(self, also: Collection[str] = ()) -> None:
         """Restart the buckets and the residuals if parameters were unfrozen or ``also`` has new ones."""
         if self._replica.follow(also):
-            self._buckets, self._is_first = [], True
+            self._buckets, self._usual = [], None
             self._hook.restart()
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _watch_outputs(self, module: nn.Module, inputs: object, outputs: object) -> None:
-        """Learn of the outermost backward pass. A reentrant checkpoint reduces a module in a nested one."""
-        for tensor in _tensors_in(outputs):
-            if tensor.grad_fn is not None:
-                tensor.register_hook(self._await_end)  # type: ignore[no-untyped-call]
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _await_end(self, _: Tensor | None = None) -> None:
-        """Have :meth:`_on_end` called after the running backward pass, once."""
-        if self._end() is not None:
-            return
-        if torch._C._current_graph_task_id() < 0:
-            raise ModelError(
-                "ddp.compress: FSDP2 has reduced gradients outside backward(), as a pipeline schedule makes "
-                "it do. That is not supported. Call set_requires_gradient_sync(True) before a step's last "
-                "backward()."
-            )
-        self._reset()  # An exception may have interrupted the last pass.
-        queue = torch.autograd.Variable._execution_engine.queue_callback
-
-        def after_fsdp() -> None:  # FSDP2 reduces its root module in a callback of its own.
-            queue(self._on_end)
-
-        self._end = weakref.ref(after_fsdp)
-        queue(after_fsdp)
 
     def _on_reduce_scatter(self, unit: FSDPModule, gradients: Tensor) -> None:
         """Note that FSDP2 is about to add ``gradients`` to the ``.grad`` of a module's parameters."""
         self._hook.require_usable()
-        self._await_end()
-        if unit in self._reduced:
-            self._repeats = True
-            if self._means:  # The first gradients may be in flight.
-                self._finish()
-        if not self._reduced:
+        self._passes.enter()
+        if gradients.is_cuda:
+            self._continue_on(torch.cuda.current_stream(gradients.device))
+        if self._usual is not None and self._reduced[unit] >= max(1, self._usual[unit]):
+            self._stop_overlap()
+        if self._last is None:
             self.follow()
             self._hook.before_gradients()
             self._buckets = self._buckets or self._allocate(self._hook.buffer_dtype or gradients.dtype)
-            self._stream = torch.cuda.current_stream(gradients.device) if gradients.is_cuda else None
         else:
-            self._ready.update(self._replica.units[self._reduced[-1]])
-        self._reduced.append(unit)
+            self._ready.update(self._replica.units[self._last])
+        self._reduced[unit] += 1
+        self._last, self._from_autograd = unit, False
         self._hook.count_dense(gradients)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _before_autograd(self, gradient: Tensor) -> None:
+        """Note a gradient that does not pass through FSDP2, such as that of a penalty on the shards."""
+        self._stop_overlap()
+        self._from_autograd = True
+
+    def _stop_overlap(self) -> None:
+        """Complete the exchange if buckets are in flight, because their gradients are about to grow."""
+        self._overlaps = False
+        if self._means:
+            self._finish()
+
+    def _continue_on(self, stream: torch.cuda.Stream) -> None:
+        """Order ``stream`` after the pass's earlier gradients. Each root module has a stream of its own."""
+        if self._stream is not None and self._stream != stream:
+            stream.wait_stream(self._stream)
+        self._stream = stream
 
     def _allocate(self, dtype: torch.dtype) -> list[DDPBucket]:
         buckets, self._views = [], {}
@@ -138,14 +135,18 @@ class Reducer:
         return buckets
 
     def _on_gradient(self, parameter: nn.Parameter) -> None:
-        if not self._reduced or parameter in self._sent:
+        if self._from_autograd:
+            self._from_autograd = False
+            return
+        if self._last is None or parameter in self._sent:
             raise ModelError(
                 f"ddp.compress: the gradient of {self.parameters.get(parameter, 'a parameter')} has bypassed "
                 "the exchange. Do not call set_all_reduce_hook, and put tied parameters in one FSDP module."
             )
+        self._overlaps &= parameter not in self._ready
         self._arrived.add(parameter)
         self._ready.add(parameter)
-        if self._is_first or self._repeats:
+        if self._usual is None or not self._overlaps:
             return
         # The last bucket waits for the end of the pass, because the hook then waits for all buckets.
         for bucket in self._buckets[len(self._means) : -1]:
@@ -166,9 +167,7 @@ class Reducer:
         self._sent.update(bucket.parameters)
         self._means.append(self._hook.run(bucket))
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _on_end(self) -> None:
-        self._end = type(None)
         if self._reduced:  # Otherwise FSDP2 is accumulating.
             self._finish()
 
@@ -180,9 +179,10 @@ class Reducer:
                 "ddp.compress: the model's parameters were replaced after compress, for example by "
                 "load_state_dict(assign=True). Call compress after that."
             )
-        if self._stream is not None:  # FSDP2 waits for its stream only in the last backward pass of a step.
-            torch.cuda.current_stream(self._stream.device).wait_stream(self._stream)
-        if self._is_first:
+        if self._stream is not None:  # FSDP2 waits for its streams only in the last backward pass of a step.
+            self._continue_on(torch.cuda.current_stream(self._stream.device))
+        if self._usual is None:
+            self._usual = self._reduced
             self._compare_weights()
         for bucket in self._buckets[len(self._means) :]:
             self._send(bucket)
@@ -194,7 +194,6 @@ class Reducer:
                 if parameter.grad is None:  # Only another replica has used it.
                     parameter.grad = torch.empty_like(parameter)
                 local_part(parameter.grad).copy_(view)
-        self._is_first = False
         self._reset()
 
     def _compare_weights(self) -> None:
@@ -215,23 +214,33 @@ class Reducer:
             raise ModelError(_TOO_EARLY)
 
     def after_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
-        """Do nothing."""
+        """Warn, once, of an optimiser whose own traffic between the replicas outweighs the gradients'."""
+        if not self._warned and self._replica.mesh.ndim == 2 and isinstance(optimizer, _MUON):
+            self._warned = True
+            warnings.warn(
+                "ddp.compress: on a 2-D mesh, DTensor spreads the matrix products of torch.optim.Muon over "
+                "the replicas, and that traffic is not compressed. Shard the model on the 1-D mesh inside "
+                "each node, and pass the group across the nodes as replicas=.",
+                RuntimeWarning,
+                stacklevel=2,
+            )
 
     def close(self) -> None:
         """Free the buckets, and remove the hooks from the parameters and the root modules."""
         for handle in self._handles:
             handle.remove()
+        self._passes.close()
         self._takeover.release()
         self._buckets, self._views = [], {}
         self._reset()
 
 
-def _tensors_in(value: Any) -> Iterator[Tensor]:
-    """Yield the tensors of a module's output, which may nest lists, tuples, mappings and dataclasses."""
-    if isinstance(value, Tensor):
-        yield value
-    elif isinstance(value, Mapping | list | tuple):
-        for part in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors_in(part)
-    elif is_dataclass(value):
-        yield from _tensors_in([getattr(value, field.name, None) for field in fields(value)])
+def _weakly(method: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Return a hook that calls a bound method for as long as something else keeps its object alive."""
+    reference = weakref.WeakMethod(method)
+
+    def hook(argument: Any) -> None:
+        if (alive := reference()) is not None:
+            alive(argument)
+
+    return hook

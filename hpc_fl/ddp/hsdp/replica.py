@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.ddp.replica import Layout
@@ -95,15 +96,20 @@ class ShardedReplica:
             }
         return len(self.names) > before
 
-    def on_gradient(self, callback: Callable[[nn.Parameter], object]) -> list[RemovableHandle]:
-        """Call ``callback`` whenever FSDP2 has written a parameter's gradient, also once it is unfrozen."""
+    def on_gradient(
+        self, callback: Callable[[nn.Parameter], object], before: Callable[[Tensor], None] | None = None
+    ) -> list[RemovableHandle]:
+        """Call ``callback`` after each write to a parameter's gradient, also once the parameter is unfrozen.
+
+        ``before`` precedes those writes that autograd makes itself, instead of FSDP2.
+        """
         handles = []
-        for parameter in self._sharded:
-            if parameter.is_floating_point():
-                trainable = parameter.requires_grad
-                hooked = parameter.requires_grad_()  # torch refuses to hook a frozen tensor.
-                handles.append(hooked.register_post_accumulate_grad_hook(callback))  # type: ignore[no-untyped-call]
-                parameter.requires_grad_(trainable)
+        for parameter in filter(torch.is_floating_point, self._sharded):
+            trainable = parameter.requires_grad
+            hooked: Any = parameter.requires_grad_()  # torch refuses to hook a frozen tensor.
+            handles.append(hooked.register_post_accumulate_grad_hook(callback))
+            handles += [hooked.register_hook(before)] if before else []
+            parameter.requires_grad_(trainable)
         return handles
 
     def shapes(self) -> dict[str, list[object]]:
