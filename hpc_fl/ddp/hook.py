@@ -181,8 +181,13 @@ class DenseHook(Hook):
         self.steps += last
         buffer = bucket.buffer
         self.ledger.add("allreduce", dense_bytes(buffer.numel(), self.transport.size, buffer.element_size()))
-        work = self.transport.group.allreduce([buffer.mul_(1 / self._ranks)])
-        mean: Future[Tensor] = work.get_future().then(lambda done: done.value()[0])
+        buffer.mul_(1 / self._ranks)
+        mean: Future[Tensor] = Future()
+        if buffer.is_cpu and self.transport.nccl:  # The transport sends offloaded gradients from the GPU.
+            self.transport.allreduce(buffer)
+            mean.set_result(buffer)
+        else:
+            mean = self.transport.group.allreduce([buffer]).get_future().then(lambda done: done.value()[0])
         return mean
 
     def unused(self) -> Collection[nn.Parameter]:

@@ -157,6 +157,8 @@ class Reducer:
     @torch.no_grad()
     def _send(self, bucket: DDPBucket) -> None:
         """Copy the bucket's gradients, which may include earlier means, and hand it to the hook."""
+        if self._stream is not None and bucket.buffer.is_cpu:
+            self._stream.synchronize()  # Under CPU offload, earlier torch is still downloading the gradients.
         for parameter in bucket.parameters:
             if parameter.grad is not None:
                 self._views[parameter].copy_(local_part(parameter.grad))
