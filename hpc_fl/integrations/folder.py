@@ -11,7 +11,8 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict_loader import load
+from torch.distributed.checkpoint.state_dict_saver import save
 
 from hpc_fl.errors import CheckpointError
 from hpc_fl.integrations.model import CompressedModel, warn_of_other_kind
@@ -27,7 +28,7 @@ def save_folder(folder: Path, models: Sequence[CompressedModel], counts: Sequenc
     folder.mkdir(parents=True, exist_ok=True)
     for number, model in enumerate(models):
         if model.state.sharded:
-            dcp.save({_KEY: model.state}, checkpoint_id=_sharded(folder, number))
+            save({_KEY: model.state}, checkpoint_id=_sharded(folder, number))
         else:
             torch.save(model.state.state_dict(), folder / f"{_stem(number)}_{dist.get_rank()}.pt")
     if dist.get_rank() == 0:
@@ -49,7 +50,7 @@ def load_folder(folder: Path, models: Sequence[CompressedModel]) -> list[int]:
         if model.state.sharded:
             model.restart()
             if sharded.is_dir():
-                dcp.load({_KEY: model.state}, checkpoint_id=sharded)
+                load({_KEY: model.state}, checkpoint_id=sharded)
             elif files:
                 warn_of_other_kind(model.state)
         else:

@@ -3,6 +3,7 @@
 import contextlib
 import csv
 import signal
+from functools import partial
 
 import lightning
 import pytest
@@ -163,6 +164,19 @@ def case_lightning_saves_without_a_gather_after_an_exception_or_a_signal(folder)
         with lost if dist.get_rank() else contextlib.nullcontext():
             fitted(folder, compression := Compression(), checkpoint=folder / f"{name}.ckpt", max_epochs=2)
         assert_compressed(compression, 12)
+
+
+def case_lightning_writes_a_checkpoint_that_only_rank_0_asks_for(folder):
+    trainer = trainer_in(folder, compression := Compression())
+    trainer.fit(Module(), loader())
+    compression.state.state_dict = partial(compression.state.state_dict, timeout=0.05)
+    trainer.strategy.barrier = lambda _: (
+        None
+    )  # Lightning itself waits for all ranks, once the file is written.
+    if trainer.is_global_zero:
+        with pytest.warns(RuntimeWarning, match="without the other ranks"):
+            trainer.save_checkpoint(folder / "alone.ckpt")
+        assert list(torch.load(folder / "alone.ckpt")["callbacks"]["Compression"]["ranks"]) == [0]
 
 
 def case_lightning_refuses_a_step_without_an_exchange(folder):

@@ -73,7 +73,8 @@ def case_trainer_starts_from_zero_after_running_out_of_memory(folder):
 
     calls, model = [], Net()
     model.layers[0].weight.register_hook(run_out)
-    options = {"ratio": ONE_BIT, "lr_scheduler_type": "constant"}
+    # With small buckets, the later layers are in flight when the backward pass fails.
+    options = {"ratio": ONE_BIT, "lr_scheduler_type": "constant", "ddp_bucket_cap_mb": 0.001}
     trainer, compression = trained(folder, model, auto_find_batch_size=True, callbacks=[Rewind()], **options)
     size = trainer.state.train_batch_size
     direct, expected = trained(folder, per_device_train_batch_size=size, **options)
