@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from hpc_fl.ddp.steps import observe_steps, parameters_of
 from hpc_fl.optimizers.buckets import is_nonzero
-from hpc_fl.optimizers.dtensors import local_part
+from hpc_fl.optimizers.dtensors import is_dtensor, local_part
 
 _WARN_AT: Final = 5
 _WARN_SHARE: Final = 0.2
@@ -163,7 +163,8 @@ class DiscardDetector:
             del self._unapplied[parameter]
 
     def _note_gradients(self) -> None:
-        gradients = ((one, one.grad) for one in self._unapplied if not one.is_cpu)
+        # A DTensor's version misses the foreach operations with which optimisers zero their gradients.
+        gradients = ((one, one.grad) for one in self._unapplied if not (one.is_cpu or is_dtensor(one)))
         self._gradients = {one: (id(grad), grad._version) for one, grad in gradients if grad is not None}
 
     def _sample(self) -> list[Tensor]:
