@@ -464,6 +464,7 @@ def patch_distributed():
     """Make torch.distributed report NCCL as available, and construct the stand-ins."""
     vars(dist).update(ProcessGroupNCCL=ProcessGroupNCCL, is_nccl_available=lambda: True)
     vars(dist.distributed_c10d).update(ProcessGroupNCCL=UserProcessGroup, _NCCL_AVAILABLE=True)
+    torch.cuda.nccl.version = lambda: (2, 29, 0)  # torch's checkpoints log it.
     register = dist._register_comm_hook
     dist._register_comm_hook = lambda reducer, state, hook: register(reducer, state, _marking_buckets(hook))
     dist.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's statistics need CUDA's timer.
