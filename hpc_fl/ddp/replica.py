@@ -23,9 +23,9 @@ def unwrap(model: nn.Module) -> DistributedDataParallel:
     ddp = getattr(model, "_orig_mod", model)
     if not isinstance(ddp, DistributedDataParallel):
         raise ModelError(
-            "ddp.compress needs a DistributedDataParallel module or one that fully_shard has sharded, but "
-            f"got {type(ddp).__name__}. Wrap the model first, and pass the wrapper. Under Trainer, Lightning "
-            "or Accelerate, use hpc_fl.integrations."
+            f"ddp.compress needs a DistributedDataParallel module, but got {type(ddp).__name__}. Wrap the "
+            "model first and pass the wrapper, or shard it with fully_shard. Under Trainer, Lightning or "
+            "Accelerate, use hpc_fl.integrations."
         )
     unsupported = {
         "skip_all_reduce_unused_params=True": getattr(ddp, "skip_all_reduce_unused_params", False),
@@ -81,7 +81,7 @@ class Replica:
 
     def on_gradient(self, callback: Callable[[nn.Parameter], object]) -> list[RemovableHandle]:
         """Call ``callback`` whenever autograd has accumulated a parameter's gradient."""
-        return [one.register_post_accumulate_grad_hook(callback) for one in self.names if one.requires_grad]  # type: ignore[no-untyped-call]
+        return [one.register_post_accumulate_grad_hook(callback) for one in self.names if one.requires_grad]
 
     def shapes(self) -> dict[str, list[object]]:
         """Return each parameter's shape by name, followed by its strides if it is not contiguous."""

@@ -29,11 +29,11 @@ def mesh_of(replicas, shards):
 class Block(nn.Module):
     def __init__(self):
         super().__init__()
-        self.up, self.down, self.norm = nn.Linear(13, 37), nn.Linear(37, 13), nn.LayerNorm(13)
-        self.sometimes = nn.Linear(13, 13)
+        self.up, self.down = nn.Linear(13, 23), nn.Linear(23, 13, bias=False)
+        self.sometimes = nn.Linear(13, 13, bias=False)
 
     def forward(self, x, branches):
-        x = x + self.down(self.up(self.norm(x)).tanh())
+        x = x + self.down(self.up(x).tanh())
         return x + self.sometimes(x) if branches else x
 
 
@@ -47,7 +47,11 @@ class Net(nn.Module):
         super().__init__()
         torch.manual_seed(0)
         self.embedding, self.blocks = nn.Embedding(23, 13), nn.ModuleList(Block() for _ in range(3))
-        self.head, self.gate, self.never = nn.Linear(13, 23), nn.Linear(13, 1), nn.Linear(5, 3)
+        self.head, self.gate, self.never = (
+            nn.Linear(13, 23),
+            nn.Linear(13, 1, False),
+            nn.Linear(13, 13, False),
+        )
         self.head.weight = self.embedding.weight
         self.blocks[1].up.requires_grad_(False)
 

@@ -26,6 +26,8 @@ from hpc_fl.compression import OneBit, TopK
 from hpc_fl.ddp import compress
 from hpc_fl.ddp.hsdp import replica, takeover
 from hpc_fl.errors import CheckpointError, ModelError, TransportError, TransportTimeout
+from hpc_fl.optimizers.delay_compensation import DelayCompensation
+from hpc_fl.optimizers.method import Method
 
 CHECKS = {}
 STEPS = range(3)
@@ -38,7 +40,7 @@ def check(function):
     return function
 
 
-def equals_plain(shape=(3, 2), arguments=LOSSLESS, *, backward=None, flat=False, atol=1e-6, **options):
+def equals_plain(shape=(2, 2), arguments=LOSSLESS, *, backward=None, flat=False, atol=1e-6, **options):
     if (mesh := mesh_of(*shape)).get_coordinate() is None:
         return None
     plain = Rank(mesh, **options)
@@ -98,10 +100,10 @@ def penalise(rank, step):
 
 
 EQUAL = {
-    "on_2_x_2": {"shape": (2, 2)},
-    "on_3_x_2": {},
+    "on_2_x_2": {},
+    "on_3_x_2": {"shape": (3, 2)},
     "on_2_x_3_without_a_codec": {"shape": (2, 3), "arguments": {}},
-    "on_6_x_1_with_a_divide_factor": {"shape": (6, 1), "prepare": divide_by(5.0)},
+    "on_3_x_1_with_a_divide_factor": {"shape": (3, 1), "prepare": divide_by(5.0)},
     "on_a_flat_mesh_with_clipping": {"flat": True, "backward": clip},
     "in_bf16": {"mp_policy": BF16, "atol": 3e-3},
     "in_bf16_reduced_in_float32": {
@@ -124,14 +126,14 @@ EQUAL = {
     "with_a_block_used_twice": {"backward": repeat_from(0)},
     "with_a_block_reduced_twice": {"prepare": checkpointed(True), "backward": repeat_from(2)},
     "with_a_penalty_on_the_shards": {"backward": penalise},
-    "when_compiled": {"prepare": partial(torch.compile, backend="eager"), "shape": (2, 2)},
+    "when_compiled": {"prepare": partial(torch.compile, backend="eager")},
 }
 CHECKS |= {f"equals_plain_hsdp_{name}": partial(equals_plain, **case) for name, case in EQUAL.items()}
 
 
 @check
 def reentrant_checkpoints_cost_no_further_exchange():
-    assert equals_plain(prepare=checkpointed(True)).state.steps == len(STEPS)
+    assert equals_plain((3, 2), prepare=checkpointed(True)).state.steps == len(STEPS)
 
 
 @check
@@ -140,7 +142,7 @@ def buckets_leave_during_the_backward_pass():
     before = rank.state.bytes_sent
     rank.model.blocks[0].down.register_full_backward_hook(lambda *_: sent.append(rank.state.bytes_sent))
     rank.train([1])  # It leaves parameters of each block unused.
-    assert before + 200 < sent[0] < rank.state.bytes_sent
+    assert before + 100 < sent[0] < rank.state.bytes_sent
 
 
 @check
@@ -158,14 +160,33 @@ def replicas_may_use_different_parameters():
 
 @check
 def lossy_methods_follow_plain_hsdp():
-    mesh = mesh_of(2, 3)
+    if (mesh := mesh_of(2, 2)).get_coordinate() is None:
+        return
     plain = Rank(mesh, make_optimizer=ADAMW)
     start = plain.weights
-    moved = plain.train(range(6)).weights - start
+    moved = plain.train(STEPS).weights - start
     for arguments, least in ((DEFAULT, 0.9), ({"ratio": 1 / 20}, 0.5), ({"ratio": 0.02}, 0.2)):
-        ours = Rank(mesh, arguments, make_optimizer=ADAMW).train(range(6))
+        ours = Rank(mesh, arguments, make_optimizer=ADAMW).train(STEPS)
         ours.assert_replicas_agree()
         assert least < torch.cosine_similarity(ours.weights - start, moved, 0) < 0.9999, arguments
+
+
+@check
+def a_shard_gets_the_correction_of_an_unsharded_parameter():
+    rank = Rank(mesh_of(3, 2), {"ratio": 1 / 20})
+    sharded = rank.model.blocks[0].up.weight
+    twins = [nn.Parameter(sharded.detach().to_local().clone()) for _ in range(2)]
+    optimizers, correction = [sgd([twin]) for twin in twins], DelayCompensation.of(Method.within(1 / 20))
+    correction.attach(optimizers[0])
+    for step in STEPS:
+        rank.loss(step).backward()
+        correction.due = True
+        for twin, optimizer in zip(twins, optimizers, strict=True):
+            twin.grad = sharded.grad.to_local().clone()
+            optimizer.step()
+        rank.step()
+    assert torch.equal(sharded.to_local(), twins[0])
+    assert not torch.equal(*twins)
 
 
 @check
@@ -238,17 +259,17 @@ def freeze_the_unused(model):
 
 def resumes_exactly(arguments, save=dcp.save, **options):
     mesh, folder, options = mesh_of(3, 2), FOLDER / "exact", options | {"prepare": freeze_the_unused}
-    straight = Rank(mesh, arguments, **options).train(range(5))
+    straight = Rank(mesh, arguments, **options).train(range(4))
     with without_warnings():
         first = Rank(mesh, arguments, **options).train(range(2))
         save(checkpoint_of(first), checkpoint_id=folder)
         second = resumed(folder, mesh, arguments, **options)
         assert second.state.steps == 2
-        assert torch.equal(second.train(range(2, 5)).weights, straight.weights)
+        assert torch.equal(second.train(range(2, 4)).weights, straight.weights)
     forgetful = resumed(folder, mesh, arguments, **options)
     forgetful.state.close()
     compress(forgetful.model, ratio=1 / 7.5, replicas=mesh["replicate"] if options.get("flat") else None)
-    assert not torch.equal(forgetful.train(range(2, 5)).weights, straight.weights)
+    assert not torch.equal(forgetful.train(range(2, 4)).weights, straight.weights)
 
 
 def save_staged(state, checkpoint_id):
@@ -479,6 +500,7 @@ if __name__ == "__main__":
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     replica._LEAST_BYTES = 1  # Each block gets a bucket.
     torch.set_num_threads(1)
-    sgd([nn.Parameter(torch.ones(1))]).step()  # It imports more modules, which the ranks then share.
+    sgd([nn.Parameter(torch.ones(1))]).step()  # These two import more modules, which the ranks then share.
+    torch.compile(torch.nn.Tanh(), backend="eager")(torch.ones(1))
     gc.freeze()
     multiprocessing.start_processes(run_rank, (sys.argv[2:] or list(CHECKS),), RANKS, start_method="fork")

@@ -52,12 +52,14 @@ class ShardedReplica:
         self.units: dict[FSDPModule, list[nn.Parameter]] = {unit: [] for unit in fsdp_units(model)}
         for unit in self.units:
             unit.reshard()  # After a forward pass without a backward pass, a root holds whole parameters.
-        self._sharded = {
+        self._sharded: dict[Any, str] = {
             parameter: name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")
             for name, parameter in model.named_parameters()
             if is_dtensor(parameter)  # FSDP2 leaves the other parameters to the script.
         }
-        self.names = {one: name for one, name in self._sharded.items() if one.requires_grad}
+        self.names: dict[nn.Parameter, str] = {
+            one: name for one, name in self._sharded.items() if one.requires_grad
+        }
         self.mesh = _common_mesh(self._sharded)
         self.group, self.shards = _replica_group(self.mesh, replicas), self.mesh.get_group(self.mesh.ndim - 1)
         self.roots: list[nn.Module] = []

@@ -9,6 +9,7 @@ from weakref import WeakSet
 
 import torch
 from torch import Tensor
+from torch.futures import Future
 
 from hpc_fl.ddp.hsdp.replica import ShardedReplica
 from hpc_fl.errors import ModelError
@@ -29,8 +30,10 @@ class _Alone:
     def size(self) -> int:
         return 1
 
-    def allreduce(self, *_: object) -> None:
-        return None
+    def allreduce(self, *_: object) -> Future[None]:
+        done: Future[None] = Future()
+        done.set_result(None)
+        return done
 
 
 class Takeover:
