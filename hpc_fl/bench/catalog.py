@@ -339,6 +339,24 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "model": _ENCODER,
         "data": _WORDNET,
     }),
+    "hsdp": Benchmark(
+        "Loss, bytes and step time of ddp.compress on a sharded Llama, against plain HSDP.",
+        15, "case=loss optimizer=adamw steps=5 seeds=0 lr=", {
+        "case": ("loss,link", "loss (4 ranks), link (2 virtual hosts of 2 ranks; needs root)."),
+        "optimizer": (
+            "",
+            "adamw, muon (on matrices that are gathered inside a host), muon_dtensor (on FSDP2's own "
+            "parameters). By default, link runs all three and loss the first two.",
+        ),
+        "steps": ("200", "loss: steps of each run."),
+        "seeds": _SEEDS,
+        "lr": ("50,200", "loss: other learning rates for plain HSDP, in per cent of the tuned one."),
+        "width": ("256", "link: the Llama's hidden size, a multiple of 8."),
+        "rate": ("100mbit", _RATE[1]),
+        "times": ("5", "link: timed steps of each exchange."),
+        "text": _TEXT,
+        "data": _WORDNET,
+    }),
     "prox": Benchmark("FedProx on its paper's synthetic data, against FedAvg.", 12, "rounds=10 seeds=0", {
         "rounds": ("200", _ROUNDS),
         "seeds": _SEEDS,

@@ -6,15 +6,16 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from hpc_fl.bench.collectives.cases import gloo_nodes
-from hpc_fl.bench.final_loss.job import Result, Run
+from hpc_fl.bench.final_loss.job import Job, Result, Run
 from hpc_fl.bench.final_loss.stored import StoredRuns
 from hpc_fl.bench.final_loss.tasks import CODECS, TASKS
 from hpc_fl.bench.processes import worker
 from hpc_fl.comm.transport import Transport
-from hpc_fl.ddp import compress
+from hpc_fl.ddp import CompressionState, compress
 
 
 def train_each(runs: Sequence[Mapping[str, Any]], folder: str = "") -> list[Result]:
@@ -41,6 +42,11 @@ def _train(run: Run, transport: Transport) -> Result:
         state = compress(model, CODECS[run.codec], levels=run.levels)
     elif run.saving:
         state = compress(model, optimizer=list(job.optimizers), ratio=1 / run.saving, levels=run.levels)
+    return train_job(job, model, state, transport)
+
+
+def train_job(job: Job, model: nn.Module, state: CompressionState | None, transport: Transport) -> Result:
+    """Train the job through ``model``, evaluate it, and close ``state``. Every rank must call this."""
     for done, batch in enumerate(job.batches):
         model.zero_grad()
         model(*batch).backward()

@@ -1,0 +1,124 @@
+"""``hpc-fl bench hsdp``: the loss, bytes and step time of ``ddp.compress`` against plain HSDP."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, replace
+from importlib.util import find_spec
+from itertools import chain
+from statistics import fmean
+from typing import Any, Final
+
+import torch
+
+from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench.hsdp.llama import BF16, DEFAULT, NO_EXCHANGE, ONE_D, PLAIN, TEXT, Run, unigram_loss
+from hpc_fl.bench.hsdp.ranks import HOSTS, PER_HOST, WARMUP, Cost, costs, losses
+from hpc_fl.bench.processes import TIME_LIMIT, run_worker
+from hpc_fl.bench.record import Record
+from hpc_fl.bench.time_to_loss.workloads import FromScratch
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.core.telemetry.track import track
+from hpc_fl.errors import ConfigError, HpcFlError
+
+LOSS_TARGET: Final = 1.01
+BYTES_TARGET: Final = 1 / 7
+TIME_TARGET: Final = 0.4
+_UNIGRAM_TARGET: Final = 0.8
+"""A run that ends above this share of a unigram model's loss is too short to show what compression costs."""
+_RATES: Final = {"adamw": 0.003, "muon": 0.024, "muon_dtensor": 0.024}
+"""The peak learning rates with which plain HSDP ends at the lowest loss, by optimiser."""
+_COMPARED: Final = {
+    **dict.fromkeys(("adamw", "muon"), ((DEFAULT, PLAIN), (DEFAULT, BF16), (NO_EXCHANGE, PLAIN))),
+    # On a 2-D mesh, DTensor spreads Muon's matrix products over the hosts, without compression.
+    "muon_dtensor": ((DEFAULT, PLAIN), (ONE_D, PLAIN)),
+}
+"""The pairs of an exchange and its baseline that the case ``link`` compares, by optimiser."""
+_LOSS_WIDTH: Final = 64
+_RANKS: Final = HOSTS * PER_HOST
+
+
+def run(options: dict[str, str]) -> Iterator[list[Record]]:
+    """Yield the records of each case and optimiser."""
+    opts = BenchmarkOptions("hsdp", options)
+    cases = {"loss": _loss, "link": _link}
+    chosen, optimizers = opts.names("case", cases), opts.names("optimizer", _RATES)
+    if not opts.numbers("seeds", 0):
+        raise ConfigError("seeds: got none, expected numbers such as 0,1,2")
+    if opts.number("width") % 8:
+        raise ConfigError(f"width: got {opts['width']}, expected a multiple of 8")
+    if {*optimizers} - {"adamw"} and not hasattr(torch.optim, "Muon"):
+        raise ConfigError(f"optimizer: torch {torch.__version__} has no Muon. Pass optimizer=adamw.")
+    if "link" in chosen and (reason := netns.unavailable_reason(opts["rate"])):
+        raise ConfigError(f"{reason} Leave out the case link.")
+    if find_spec("transformers") is None:
+        raise HpcFlError('bench hsdp needs the package transformers: pip install "transformers>=5"')
+    [source] = FromScratch.locate(TEXT, opts)
+    for name in track({name: name for name in chosen}):
+        # On DTensors, Muon takes the steps of muon in several times the time.
+        names = optimizers or [one for one in _RATES if name == "link" or one != "muon_dtensor"]
+        steps = opts.number("steps")
+        yield from cases[name](opts, [Run(source, one, _RATES[one], _LOSS_WIDTH, steps) for one in names])
+
+
+def _loss(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]]:
+    """Train with and without compression for each seed, and without it at other rates for the first seed."""
+    seeds, percents = opts.numbers("seeds", 0), opts.numbers("lr")
+    plans = {
+        one.optimizer: (
+            [replace(one, seed=seed) for seed in seeds],
+            [replace(one, seed=seed, exchange=DEFAULT) for seed in seeds],
+            [replace(one, seed=seeds[0], lr=one.lr * percent / 100) for percent in percents],
+        )
+        for one in tuned
+    }
+    runs = [one for plan in plans.values() for some in plan for one in some]
+    found = run_worker(losses, [asdict(one) for one in runs], where=_RANKS, timeout=TIME_LIMIT * len(runs))
+    loss, unigram = dict(zip(runs, found, strict=True)), unigram_loss(runs[0].source)
+    for plain, ours, other_rates in plans.values():
+        yield _loss_records(loss, plain, ours, other_rates, unigram)
+
+
+def _loss_records(
+    loss: Mapping[Run, float], plain: list[Run], ours: list[Run], other_rates: list[Run], unigram: float
+) -> list[Record]:
+    def record(title: str, value: float, baseline: str, base: float, bar: float, **more: Any) -> Record:
+        return Record.of(f"{plain[0].optimizer}, {title}", value, baseline, base, bar, **fields, **more)
+
+    fields: dict[str, Any] = {"unit": "nats", "ranks": _RANKS}
+    least, mean = loss[plain[0]], fmean(loss[one] for one in plain)
+    records = [record(PLAIN, mean, "a unigram model", unigram, _UNIGRAM_TARGET)]
+    for one in other_rates:
+        verdict = {"better": "higher", "holds": not loss[one] < least}  # A run that diverges is no better.
+        records.append(
+            record(f"{PLAIN} at {one.lr:g}", loss[one], f"at {plain[0].lr:g}", least, 1.0, **verdict)
+        )
+    for one, dense in zip(ours, plain, strict=True):
+        records.append(record(f"{DEFAULT}: seed {one.seed}", loss[one], PLAIN, loss[dense], LOSS_TARGET))
+    return [*records, record(f"{DEFAULT}: mean", fmean(loss[one] for one in ours), PLAIN, mean, LOSS_TARGET)]
+
+
+def _link(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]]:
+    """Time every exchange in turns on the virtual cluster, and read the interfaces' counters."""
+    width, steps = opts.number("width"), WARMUP + opts.number("times")
+    runs = [
+        replace(one, width=width, steps=steps, exchange=name)
+        for one in tuned
+        for name in dict.fromkeys(chain(*_COMPARED[one.optimizer]))
+    ]
+    with NetLab(HOSTS, opts["rate"]) as lab:
+        found = run_worker(costs, [asdict(one) for one in runs], where=lab, per_host=PER_HOST)
+    cost = {(one.optimizer, one.exchange): Cost(*fields) for one, fields in zip(runs, found, strict=True)}
+    for optimizer in (one.optimizer for one in tuned):
+        records = []
+        for name, baseline in _COMPARED[optimizer]:
+            ours, base, title = cost[optimizer, name], cost[optimizer, baseline], f"{optimizer}, {name}"
+            has_targets = baseline == PLAIN and name != NO_EXCHANGE
+            few, fast = (BYTES_TARGET, TIME_TARGET) if has_targets else (None, None)
+            fields = {"n": ours.n, "ranks": _RANKS, "wire": ours.wire}
+            records += [
+                Record.of(
+                    f"{title}: a host's bytes", ours.wire, baseline, base.wire, few, unit="B", **fields
+                ),
+                Record.of(f"{title}: a step", ours.seconds, baseline, base.seconds, fast, **fields),
+            ]
+        yield records
