@@ -144,6 +144,7 @@ nav:
       - benchmarks/README.md
       - benchmarks/final-loss.md
       - benchmarks/nodes.md
+      - benchmarks/hsdp.md
       - benchmarks/time-to-loss.md
       - benchmarks/collectives.md
       - benchmarks/gossip.md

@@ -353,7 +353,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "lr": ("50,200", "loss: other learning rates for plain HSDP, in per cent of the tuned one."),
         "width": ("256", "link: the Llama's hidden size, a multiple of 8."),
         "rate": ("100mbit", _RATE[1]),
-        "times": ("5", "link: timed steps of each exchange."),
+        "times": ("3", "link: timed steps of each exchange."),
         "text": _TEXT,
         "data": _WORDNET,
     }),
