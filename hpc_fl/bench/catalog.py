@@ -352,6 +352,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "seeds": _SEEDS,
         "lr": ("50,200", "loss: other learning rates for plain HSDP, in per cent of the tuned one."),
         "width": ("256", "link: the Llama's hidden size, a multiple of 8."),
+        "layers": ("2", "link: the Llama's layers."),
         "rate": ("100mbit", _RATE[1]),
         "times": ("3", "link: timed steps of each exchange."),
         "text": _TEXT,

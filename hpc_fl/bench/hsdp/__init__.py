@@ -101,7 +101,7 @@ def _link(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]
     """Time every exchange in turns on the virtual cluster, and read the interfaces' counters."""
     width, steps = opts.number("width"), WARMUP + opts.number("times")
     runs = [
-        replace(one, width=width, steps=steps, exchange=name)
+        replace(one, width=width, layers=opts.number("layers"), steps=steps, exchange=name)
         for one in tuned
         for name in dict.fromkeys(chain(*_COMPARED[one.optimizer]))
     ]

@@ -34,6 +34,7 @@ class Run:
         steps: The number of steps.
         seed: The seed of the weights and the batches.
         exchange: How the replicas average their gradients, such as ``PLAIN`` or ``DEFAULT``.
+        layers: The number of decoder layers.
     """
 
     source: str
@@ -43,6 +44,7 @@ class Run:
     steps: int
     seed: int = 0
     exchange: str = PLAIN
+    layers: int = 2
 
 
 @cache
@@ -66,7 +68,7 @@ def build(run: Run, mesh: DeviceMesh) -> tuple[Job, CompressionState | None]:
         vocab_size=text.symbols,
         hidden_size=run.width,
         intermediate_size=3 * run.width,
-        num_hidden_layers=2,
+        num_hidden_layers=run.layers,
         num_attention_heads=4,
         use_cache=False,
     )
