@@ -6,6 +6,7 @@ As in docs/algorithms/collectives.md, each of P ranks selects k of n elements, a
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from hpc_fl.collectives.cluster_model import ClusterModel, Kernel, Work
@@ -13,9 +14,9 @@ from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.lowrank import lowrank_bytes
 from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.rows import FEW_RANKS
-from hpc_fl.collectives.sparse.fixed import KEPT, Bounded, gather_is_cheap
+from hpc_fl.collectives.sparse.choice import AUTO, BOUNDED, TopKSizes, expected_union_size, resolve_scheme
+from hpc_fl.collectives.sparse.fixed import KEPT
 from hpc_fl.compression import Chunks, Codec, OneBit, SignSGD, TopK
-from hpc_fl.compression.indices import expected_index_bytes
 from hpc_fl.compression.sections import codec_for
 
 
@@ -66,50 +67,31 @@ def _sharded(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
     return Work(2, nbytes, computing, handled=messages)
 
 
-def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
-    """Return the work of the cheapest exact sparse scheme, for uniformly random indices."""
+def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int, slices: int = 1) -> Work:
+    """Return the work of the scheme that a reduction on CPUs chooses, for uniformly random indices."""
     ranks, k, steps = world.ranks, codec.most(n), _steps(world)
-    unions, whole = (
-        [expected_union_size(k, n, 1 << step) for step in range(steps)],
-        expected_union_size(k, n, ranks),
-    )
+    sizes = TopKSizes(n, k, ranks, min(world.per_node, ranks), slices=slices)
+    alone = replace(sizes, per_node=1)  # The link of a rank that is alone on its node has all its bytes.
+    own, others = kernel.encode * n + _pass_seconds(world, n), ranks - 1
+    # With one level, train always sums exactly.
+    if world.levels == 2 and type(codec) is TopK and resolve_scheme(sizes, AUTO) == BOUNDED:
+        return Work(1 + steps, alone.link_bytes(BOUNDED), own + (1 + KEPT) * kernel.decode * n)
 
-    def add_seconds(chosen: float) -> float:
+    def add_seconds(selections: int) -> float:
+        chosen = expected_union_size(k, n, selections)
         # A sum that has become dense is added without indices.
         per_element: float = min(kernel.decode * chosen / max(k, 1), world.kernels["identity"].decode)
         return per_element * n
 
-    split = (1 - 1 / ranks) * (_chosen_bytes(k, n) + _chosen_bytes(whole, n))
-    own, others = kernel.encode * n + _pass_seconds(world, n), ranks - 1
-    doubled = sum(_chosen_bytes(one, n) for one in unions)
-    works = (
-        Work(1, others * _chosen_bytes(k, n), own + others * add_seconds(k), handled=others),
-        Work(steps, doubled, own + sum(map(add_seconds, unions)), "pairs", handled=steps),
-        Work(2, split, own + add_seconds(k) + add_seconds(whole), handled=2 * others),
-    )
-    # As the reduction chooses: by its default link, on which every message costs a latency.
-    return min(works, key=lambda work: Link().seconds(work.handled, work.nbytes))
-
-
-def _sparse_between_nodes(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
-    """Return the work of the scheme ``auto`` of two levels, among one rank of each node."""
-    ranks, k = world.ranks, codec.most(n)
-    if type(codec) is not TopK or ranks <= FEW_RANKS or not k:
-        return _sparse(world, codec, kernel, n)
-    own = kernel.encode * n + _pass_seconds(world, n)
-    if gather_is_cheap(n, k, ranks, 1):
-        return Work(_steps(world), 8 * k * (ranks - 1), own + (ranks - 1) * kernel.decode * n)
-    nbytes = (ranks - 1) * Bounded(n, k, ranks).row_bytes
-    return Work(1 + _steps(world), nbytes, own + (1 + KEPT) * kernel.decode * n)
-
-
-def expected_union_size(k: float, n: int, ranks: int) -> float:
-    """Return the expected size of the union when each of ``ranks`` selects k of n elements at random."""
-    return n * -math.expm1(ranks * math.log1p(-k / n)) if k < n else n
-
-
-def _chosen_bytes(k: float, n: int) -> float:
-    return min(4 * n, 4 * k + expected_index_bytes(k, n))
+    scheme = sizes.host_scheme(worst=False)
+    if scheme == "doubling":
+        terms = [1 << step for step in range(steps)]
+        doubled = sum(sizes.sum_bytes(one, worst=False) for one in terms)
+        return Work(steps, doubled, own + sum(map(add_seconds, terms)), "pairs", handled=steps)
+    nbytes = alone.link_bytes(scheme, worst=False)
+    if scheme == "gather":
+        return Work(1, nbytes, own + others * add_seconds(1), handled=others)
+    return Work(2, nbytes, own + add_seconds(1) + add_seconds(ranks), handled=2 * others)
 
 
 def _linear(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
@@ -165,7 +147,7 @@ def work_of(world: ClusterModel, codec: Codec, n: int, collective: str = "") -> 
     places, width = world.per_node, -(-n // world.per_node)
     link = Link(world.link.latency, world.link.bandwidth / places)
     across, formula = replace(world, ranks=world.nodes, link=link, per_node=1), WORK[name]
-    formula = _sparse_between_nodes if formula is _sparse else formula
+    formula = partial(_sparse, slices=places) if formula is _sparse else formula
     work = formula(across, codec_for(codec, 0, width, n), world.kernels[codec.name], width)
     computing = work.computing + _pass_seconds(world, n)
     return replace(work, computing=computing, inside=_copy_seconds(world, n), sharing=places)

@@ -98,11 +98,17 @@ def find_nodes(transport: Transport, facts: Mapping[str, object], *, wanted: boo
         if len(sizes) == 1 and 1 < min(sizes) < transport.size:
             return Nodes(transport, np.argsort(names, kind="stable").reshape(-1, int(sizes.pop())))
     counts = ", ".join(str(int(size)) for size in sorted(sizes))
-    if transport.rank == 0 and counts not in _noticed:
-        _noticed.add(counts)
-        logger.warning(
-            "Compression uses one level, because the nodes have unequal numbers of ranks (%s). With as many "
-            "ranks on each node, only each node's sum would cross the network.",
-            counts,
+    if transport.rank == 0:
+        warn_once(
+            f"nodes of {counts}",
+            f"Compression uses one level, because the nodes have unequal numbers of ranks ({counts}). With "
+            "as many ranks on each node, only each node's sum would cross the network.",
         )
     return None
+
+
+def warn_once(topic: str, text: str) -> None:
+    """Log a warning, unless this process has warned of ``topic``. A model has a reduction for each bucket."""
+    if topic not in _noticed:
+        _noticed.add(topic)
+        logger.warning(text)

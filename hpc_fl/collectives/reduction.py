@@ -15,7 +15,8 @@ from hpc_fl.collectives.compressed_sum import Linear, Summed
 from hpc_fl.collectives.lowrank import LowRankMean
 from hpc_fl.collectives.nodes import Nodes, find_nodes, require_levels
 from hpc_fl.collectives.sharded import Sharded
-from hpc_fl.collectives.sparse import AUTO, SCHEMES, SparseSum
+from hpc_fl.collectives.sparse import SCHEMES, SparseSum
+from hpc_fl.collectives.sparse.choice import AUTO
 from hpc_fl.collectives.two_levels import TwoLevels
 from hpc_fl.collectives.vote import Vote
 from hpc_fl.comm import runtime

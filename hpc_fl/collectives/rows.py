@@ -207,6 +207,14 @@ class RowLink:
             yield whole[:, start : start + step], rest[start : start + step], mine[start : start + step]
 
 
+def bytes_leaving_node(ranks: int, per_node: int, to_each: float, gathered: float = 0.0) -> float:
+    """Return the bytes on a node's link if every rank sends ``to_each`` other one, and a row is ``gathered``.
+
+    The backend's allgather is taken to be a ring, which passes each row over a link once.
+    """
+    return per_node * (ranks - per_node) * to_each + (ranks - 1) * gathered if per_node < ranks else 0.0
+
+
 def _checksums(rows: Any) -> Any:
     return np.fromiter(map(crc32, rows), np.uint32, len(rows)).view(np.uint8).reshape(len(rows), -1)
 

@@ -29,11 +29,13 @@ from hpc_fl.collectives.nodes import Nodes
 from hpc_fl.collectives.residual import RESIDUAL, Piece, require_length
 from hpc_fl.collectives.rows import RowLink
 from hpc_fl.collectives.sharded_state import PLACE, SERVER, ShardedState, whole_residual
+from hpc_fl.collectives.sparse import SparseSum
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.phases import Phases, complete, with_pauses
 from hpc_fl.comm.staging import on_host
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.compression.sections import codec_for
+from hpc_fl.compression.sparse import Sparse
 from hpc_fl.core.multidevice import place_like
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -106,6 +108,9 @@ class TwoLevels(Compressed):
             require_length(x, self._n)
         mine = self._slice(n, self.nodes.inside.rank)
         self.between.codec = codec_for(self.codec, mine.start, mine.stop, n)
+        if isinstance(self.between, SparseSum) and isinstance(self.codec, Sparse):
+            first = len(self._slice(n, 0))
+            self.between.share_choice(codec_for(self.codec, 0, first, n), first, self.nodes.inside)
         self._n = n
         if self._elsewhere is not None:
             x.add_(place_like(self._elsewhere, x))

@@ -60,7 +60,7 @@ class SparseSection(Section):
 
     Attributes:
         scheme: The algorithm. ``auto`` takes the cheapest exact one, but with two levels ``bounded`` once
-            that is much cheaper. ``exact`` never does.
+            that could exceed a quarter of a dense ring's bytes. ``exact`` never does.
         global_k: Keep only as many elements of the sum as one rank selects.
         refresh: The number of rounds for which ``regions`` reuses its boundaries.
     """

@@ -62,7 +62,7 @@ class CompressionState:
 
     @property
     def algorithm(self) -> str:
-        """The last exchange's algorithm, such as "two levels of 16 nodes with 8 ranks, sparse by bounded"."""
+        """The last exchange's algorithm, such as "two levels of 64 nodes with 8 ranks, sparse by bounded"."""
         return self._hook.describe()
 
     @property

@@ -12,6 +12,7 @@ from hpc_fl.collectives.agreement import Agreement, CallSignature, handshake
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.call import Checks, CollectiveCall, Placement
 from hpc_fl.collectives.compressed import Compressed
+from hpc_fl.collectives.node_link import warn_of_small_saving
 from hpc_fl.collectives.nodes import Nodes, find_nodes
 from hpc_fl.collectives.reduction import REDUCTIONS, Route, open_reduction, wants_two_levels
 from hpc_fl.collectives.residual import RESIDUAL
@@ -116,6 +117,8 @@ class BucketReductions:
             memory = {"disposable": True} if self.disposable else {"deferred": self.deferred}
             options = self._route.scheme_for(codec) | {"decay": decay} | memory
             self._reductions[bucket.number] = self._open(nodes, codec, **options)
+            if bucket.n == max((one.n for one in self._buckets), default=0):  # A short one says little.
+                warn_of_small_saving(self._reductions[bucket.number], bucket.n, bucket.flat.device)
             if bucket.number in self._small and self._small_reduction is None:
                 self._small_reduction = self._open(nodes, BF16(), feedback=False)
         return self._reductions[bucket.number]

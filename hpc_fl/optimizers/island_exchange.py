@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from hpc_fl.collectives import Allgather, reduction
+from hpc_fl.collectives.node_link import warn_of_small_saving
 from hpc_fl.collectives.reduction import Route
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
@@ -35,6 +36,7 @@ def open_exchange(
         encoders, gather = {"update": Plain(codec)}, Allgather(transport, ledger)
         return SparseMeanExchange(transport, encoders, gather, lengths=lengths, device=device)
     reductions = {"update": reduction(transport, codec, mean=False, ledger=ledger, **route.arguments(codec))}
+    warn_of_small_saving(reductions["update"], n, device)
     hosted = [transport.rank]
     return ReducedExchange(transport, reductions, ledger, lengths=lengths, device=device, hosted=hosted)
 

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.collective import Reduced
+from hpc_fl.collectives.node_link import warn_of_small_saving
 from hpc_fl.collectives.reduction import Route
 from hpc_fl.compression import Codec
 from hpc_fl.core.state import flatten_state, substate
@@ -54,6 +55,7 @@ class SynchronousOptimizer(LocalOptimizer):
         self._reduction = reduction(self._transport, self.codec, ledger=self.ledger, **route)
         self._bucket = Bucket(0, self.model.parameters, torch.float32, 1.0)
         self._bucket.share = float(self._reduction.feedback)
+        warn_of_small_saving(self._reduction, self._bucket.n, self.model.device)
 
     @torch.no_grad()
     def step(self, weight: float = 1.0) -> Reduced:

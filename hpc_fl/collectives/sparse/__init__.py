@@ -10,7 +10,7 @@
 
 K is the size of the union. The first three are exact and give the same sum, up to the order of adding. They
 compress their indices, so they send fewer bytes than the formulas say. :mod:`.fixed` has ``bounded``, and the
-forms of ``gather`` and ``split`` that stay on a GPU.
+forms of ``gather`` and ``split`` that stay on a GPU. :mod:`.choice` decides between them.
 """
 
 import logging
@@ -29,15 +29,28 @@ from hpc_fl.collectives.agreement import handshake
 from hpc_fl.collectives.call import CollectiveCall, sum_overflow_error
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.messages import Link
+from hpc_fl.collectives.nodes import warn_once
 from hpc_fl.collectives.residual import Piece
-from hpc_fl.collectives.rows import FEW_RANKS, Contributions, RowLink, add_entries, attempt, rows_device
-from hpc_fl.collectives.sparse.fixed import Bounded, PaddedSplit, Selection, gather_is_cheap, padded_gather
+from hpc_fl.collectives.rows import Contributions, RowLink, add_entries, attempt, rows_device
+from hpc_fl.collectives.sparse.choice import (
+    ANY_EXACT,
+    AUTO,
+    BOUNDED,
+    EXACT,
+    PADDED_GATHER,
+    PADDED_SPLIT,
+    TopKSizes,
+    bounded_warning,
+    resolve_scheme,
+)
+from hpc_fl.collectives.sparse.fixed import Bounded, PaddedSplit, Selection, padded_gather
 from hpc_fl.collectives.sparse.output import output_for
 from hpc_fl.collectives.sparse.scheme import Peers, SparseCall, SparseScheme
 from hpc_fl.collectives.sparse.split import REFRESH, Regions, SplitScheme
 from hpc_fl.collectives.sparse.vector import SparseVector, growth_exponent
-from hpc_fl.collectives.sparse.whole import Gather, SparseDoubling
+from hpc_fl.collectives.sparse.whole import Gather
 from hpc_fl.comm.phases import Phases
+from hpc_fl.comm.transport import Transport
 from hpc_fl.compression.arrays import HOST, all_finite, as_array, as_tensor, move_all_like
 from hpc_fl.compression.backends import Array
 from hpc_fl.compression.codec import Inputs
@@ -47,17 +60,7 @@ from hpc_fl.errors import CodecError, NotFiniteError
 
 logger = logging.getLogger("hpc_fl")
 
-AUTO: Final = "auto"
-ANY_EXACT: Final = "exact"
-BOUNDED: Final = "bounded"
-EXACT: Final[dict[str, type[SparseScheme]]] = {one.name: one for one in (Gather, SparseDoubling, SplitScheme)}
-"""The schemes that compute the exact sum, among which ``exact`` chooses."""
 SCHEMES: Final = (AUTO, ANY_EXACT, *EXACT, Regions.name, BOUNDED)
-_PADDED_GATHER: Final = "padded gather"
-_PADDED_SPLIT: Final = "padded split"
-_IN_ROWS: Final = (AUTO, ANY_EXACT, Gather.name, SplitScheme.name, BOUNDED)
-_FULLEST_NODE: Final = 32
-"""The ranks of a single node have no link to save. More ranks than these simulate a node each."""
 _LARGEST: Final = float(np.finfo(np.float32).max)
 _NOT_FINITE: Final = -1
 _TOO_LARGE: Final = -2
@@ -73,8 +76,9 @@ class SparseSum(Compressed):
 
     Attributes:
         scheme: ``gather``, ``doubling``, ``split``, ``regions``, ``bounded``, or ``exact`` for the cheapest
-            of the first three. ``auto`` is ``exact`` while that is cheap on a node's link, and then
-            ``bounded`` for top-k with error feedback. :meth:`describe` returns the choice.
+            of the first three. ``auto`` is ``exact`` until its worst case exceeds a quarter of a dense ring's
+            bytes on a node's link. Top-k with error feedback then takes ``bounded`` if that sends less, and
+            warns once. :meth:`describe` returns the choice.
         global_k: Whether to keep only the k largest elements of the sum, where k is the largest number that
             any rank selected. Ties go to the lower index.
         refresh: The number of calls between updates of the shard bounds and of the ``regions`` threshold.
@@ -118,6 +122,16 @@ class SparseSum(Compressed):
         self._schemes = {name: makers[name](self._peers) for name in names}
         self._choice: dict[object, SparseScheme] = {}
         self._contributions = Contributions()
+        self._first_slice: TopKSizes | None = None
+        self._announces = self._transport.rank == 0
+
+    def share_choice(self, codec: Sparse, n: int, inside: Transport) -> None:
+        """Choose the scheme by the ``codec`` and length of the first slice, as all slices do."""
+        self._first_slice = replace(self._sizes(codec, n), slices=inside.size)
+        self._announces = self._transport.rank == inside.rank == 0
+
+    def _sizes(self, codec: Sparse, n: int) -> TopKSizes:
+        return TopKSizes(n, codec.most(n), self._transport.size, self._per_node, link=self.link)
 
     def describe(self) -> str:
         return f"{self.name} by {self._chosen}"
@@ -139,7 +153,7 @@ class SparseSum(Compressed):
     def _reduce_part(self, x: Tensor, part: Piece, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Reduce a part of the buffer, and write its next residual without committing that."""
         codec = codec_for(self.codec.at(call.number, self._transport.rank), part.start, part.stop, x.numel())
-        name = self._fixed_scheme(codec, len(part), call)
+        name = self._fixed_scheme(x.numel(), call) if codec.most(len(part)) else None
         if name is None:
             return (yield from self._reduce_on_host(codec, x, part, call))
         self._announce(name)
@@ -147,7 +161,7 @@ class SparseSum(Compressed):
         reduce = padded_gather
         if name == BOUNDED:
             reduce = Bounded(len(part), len(mine.values), link.size).reduce
-        elif name == _PADDED_SPLIT:
+        elif name == PADDED_SPLIT:
             reduce = PaddedSplit(len(part), link.size).reduce
         write, left_out, dropped = yield from reduce(link, mine, self._contributions)
         if self._residual is not None and dropped is not None:
@@ -155,32 +169,23 @@ class SparseSum(Compressed):
         self._write(partial(write, part.of(x)))
         return left_out
 
-    def _fixed_scheme(self, codec: Sparse, n: int, call: CollectiveCall) -> str | None:
-        """Return the scheme of :mod:`.fixed` for this call, or None for variable messages on the host."""
-        size, on_gpus = self._transport.size, call.stays_on_gpus(self._transport)
-        if not (on_gpus or size > FEW_RANKS or self.scheme == BOUNDED) or self.scheme not in _IN_ROWS:
+    def _fixed_scheme(self, n: int, call: CollectiveCall) -> str | None:
+        """Return the scheme of :mod:`.fixed` for a buffer (n,), or None for variable messages on the host."""
+        on_gpus = call.stays_on_gpus(self._transport)
+        if type(self.codec) not in (TopK, Threshold) or self.global_k:
             return None
-        if type(codec) not in (TopK, Threshold) or self.global_k or not (k := codec.most(n)):
-            return None
-        if self.scheme == BOUNDED:
-            return BOUNDED
-        if type(codec) is Threshold or self.scheme == SplitScheme.name:
-            return _PADDED_SPLIT if on_gpus else None
-        return self._top_k_scheme(n, k, on_gpus=on_gpus)
-
-    def _top_k_scheme(self, n: int, k: int, *, on_gpus: bool) -> str | None:
-        """Choose :meth:`_fixed_scheme` by the bytes on a node's link."""
-        size = self._transport.size
-        per_node = 1 if self._per_node == size > _FULLEST_NODE else self._per_node
-        gathers = self.scheme == Gather.name or size <= FEW_RANKS or gather_is_cheap(n, k, size, per_node)
-        if self.scheme == AUTO and self.feedback and not gathers:
-            return BOUNDED
-        if on_gpus:
-            return _PADDED_GATHER if gathers else _PADDED_SPLIT
-        return _PADDED_GATHER if self.scheme == AUTO and gathers and size > per_node else None
+        if type(self.codec) is Threshold:
+            has_rows = self.scheme in (AUTO, ANY_EXACT, Gather.name, SplitScheme.name)
+            return PADDED_SPLIT if on_gpus and has_rows else None
+        # These are the sizes after a warm-up of the ratio, so that the scheme never changes in a run.
+        sizes = replace(self._first_slice or self._sizes(self.codec, n), on_gpus=on_gpus)
+        name = resolve_scheme(sizes, self.scheme, feedback=self.feedback)
+        if name == BOUNDED != self._chosen and self.scheme == AUTO and self._announces:
+            warn_once(f"bounded sum of {sizes.ranks}", bounded_warning(sizes))
+        return name if name in (BOUNDED, PADDED_GATHER, PADDED_SPLIT) else None
 
     def _announce(self, name: str) -> None:
-        if name != self._chosen and self._transport.rank == 0:
+        if name != self._chosen and self._announces:
             logger.info("Top-k sums over %d ranks use the scheme %s.", self._transport.size, name)
         self._chosen = name
 

@@ -23,7 +23,6 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.rows import (
     Contributions,
     RowLink,
@@ -43,11 +42,9 @@ KEPT: Final = 6
 
 More train better, and these are the most with which top-k 1% stays below a twelfth of a dense ring.
 """
-_ENTRY_BYTES: Final = 8
+ENTRY_BYTES: Final = 8
 _DEVIATIONS: Final = 4
 """A row has room for its expected entries plus so many standard deviations. Others stay in the residual."""
-_CHEAP_SHARE: Final = 1 / 12
-"""An exact sum is cheap while it puts at most this share of a dense ring's bytes on a node's link."""
 _SAFE_SHARES: Final = 0.99
 """Finite values whose shares total at most this cannot overflow, even with rounding, as in two levels."""
 _WRITTEN_AT_ONCE: Final = 1 << 22
@@ -193,33 +190,26 @@ class PaddedSplit(_OwnersSum):
 
 
 class Bounded(_OwnersSum):
-    """The bounded sum of k of n elements from each of ``ranks`` ranks."""
+    """The bounded sum of k of n elements from each of ``ranks`` ranks.
+
+    Attributes:
+        entries: The length of a rank's row to an owner.
+        kept: The length of an owner's row of sums.
+    """
 
     def __init__(self, n: int, k: int, ranks: int) -> None:
         super().__init__(n, ranks)
         expected = k / ranks
-        self._entries = min(self._width, k, math.ceil(expected + _DEVIATIONS * math.sqrt(expected)))
-        self._kept = min(self._width, math.ceil(KEPT * expected))
-
-    @property
-    def row_bytes(self) -> int:
-        """The bytes that a rank sends to each other one."""
-        return _ENTRY_BYTES * (self._entries + self._kept)
+        self.entries = min(self._width, k, math.ceil(expected + _DEVIATIONS * math.sqrt(expected)))
+        self.kept = min(self._width, math.ceil(KEPT * expected))
 
     def _room(self, link: RowLink, counts: Tensor) -> int:
-        return self._entries
+        return self.entries
 
     def _sent_sums(self, link: RowLink, sums: Tensor) -> Rows:
-        return _largest(sums, self._kept)
+        return _largest(sums, self.kept)
 
     def _dropped(self, result: Sequence[Tensor], owners: Tensor, blocks: Tensor, fits: Tensor) -> Tensor:
         owner = torch.arange(self._ranks, device=owners.device)[:, None]
         keys, wanted = (owner * self._width + result[0]).view(-1), owners * self._width + blocks
         return ~(fits & (keys[torch.searchsorted(keys, wanted).clamp_(max=len(keys) - 1)] == wanted))
-
-
-def gather_is_cheap(n: int, k: int, ranks: int, per_node: int) -> bool:
-    """Return whether the exact sum puts few bytes on a node's link, or no more than :class:`Bounded` does."""
-    messages = per_node * (ranks - per_node)  # those of a node's ranks to the ranks of other nodes
-    allowed = max(messages * Bounded(n, k, ranks).row_bytes, _CHEAP_SHARE * dense_bytes(n, ranks))
-    return messages * _ENTRY_BYTES * k <= allowed

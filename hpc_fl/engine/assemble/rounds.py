@@ -17,6 +17,7 @@ from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
 from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange
+from hpc_fl.engine.assemble.exchanges.link_saving import warn_of_full_link
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties, warn_of_few_sites
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.parts import empty_batch, make_decentralised, make_strategy
@@ -73,6 +74,8 @@ def make_rounds(site: RunContext, metrics: Mapping[str, Metric] | None = None) -
         ConfigError: If the configuration does not fit the model, the data or the ranks.
     """
     rounds = _of_mode(site, make_metrics(site, metrics))
+    if site.config.mode is not Mode.VERTICAL:  # Its parties exchange activations instead of updates.
+        warn_of_full_link(site.exchange_context(), prints=site.world.rank == 0)
     site.parties.register_state(rounds.registry)
     exchange = site.config.exchange
     if site.config.keeps_optimizer:

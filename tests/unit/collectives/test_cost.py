@@ -58,8 +58,18 @@ def test_lossier_codec_is_chosen_only_if_it_saves_20_percent(gbit: float) -> Non
     names = [one.candidate.codec for one in choice.forecasts]
     chosen = choice.forecasts[names.index(choice.codec)]
     for milder in choice.forecasts[: names.index(choice.codec)]:
-        assert chosen.seconds < WORTH * milder.seconds
+        assert chosen.seconds < min(milder.seconds, WORTH * choice.forecasts[0].seconds)
+    for lossier in choice.forecasts[names.index(choice.codec) + 1 :]:
+        assert lossier.seconds >= WORTH * chosen.seconds
     assert choice.why.startswith("dense" if choice.codec == "identity" else choice.codec)
+
+
+@pytest.mark.parametrize(("share", "expected"), [(0.81, "bf16"), (0.79, "onebit")])
+def test_a_lossier_codec_must_beat_the_choice_so_far_by_20_percent(share: float, expected: str) -> None:
+    here = replace(world(), kernels=KERNELS | {"onebit": Kernel(0.0, 0.0), "topk": Kernel(1.0, 1.0)})
+    _, halves, signs, _ = forecasts(here, N)
+    slowed = Kernel((share * halves.seconds - signs.seconds) / N, 0.0)
+    assert choose_codec(replace(here, kernels={**here.kernels, "onebit": slowed}), N).codec == expected
 
 
 def test_slow_networks_compress_and_fast_ones_do_not() -> None:

@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 
 from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.residual import Piece
-from hpc_fl.collectives.sparse import EXACT as EXACT_SCHEMES
 from hpc_fl.collectives.sparse import SparseSum
 from hpc_fl.collectives.sparse import scheme as sparse_scheme
+from hpc_fl.collectives.sparse.choice import EXACT as EXACT_SCHEMES
 from hpc_fl.collectives.sparse.scheme import SparseCall
 from hpc_fl.collectives.sparse.vector import (
     SparseVector,

@@ -1,15 +1,20 @@
 """``ddp.compress`` on two nodes of two ranks each."""
 
+from copy import deepcopy
+
 import pytest
 import torch
 from laws.ddp_ranks import WITH_FEEDBACK, Net, Rank, assert_conserved, on_ranks, owed, with_optimizer
 from torch import nn
 from torch.amp import GradScaler
 
-from hpc_fl.collectives import agreement
+from hpc_fl.collectives import agreement, nodes
+from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit, SignSGD, TopK
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.ddp import step_reductions
 from hpc_fl.errors import CodecError
+from hpc_fl.optimizers import SynchronousOptimizer
 
 pytestmark = pytest.mark.filterwarnings("error:ddp.compress")
 
@@ -125,3 +130,24 @@ def test_the_reported_saving_is_that_of_a_nodes_link(codec, levels, saving):
 def test_a_route_that_does_not_fit_the_codec_is_an_error(codec, route, message):
     with pytest.raises(CodecError, match=message):
         on_ranks(1, lambda group: Rank(group, Net(), codec, route))
+
+
+@pytest.mark.parametrize(
+    ("ratio", "levels", "remedy"), [(0.3, 1, "levels=2"), (0.3, 2, ""), (0.01, 1, ""), (0.9, 2, "1-bit")]
+)
+@pytest.mark.parametrize("interface", ["ddp", "optimiser"])
+def test_a_small_saving_on_the_link_warns_once(interface, ratio, levels, remedy, caplog, monkeypatch):
+    monkeypatch.setattr(nodes, "_noticed", set())
+    module, codec = Net(), TopK(ratio=ratio)
+
+    def wrap(transport):
+        own = FlatModel(deepcopy(module))
+        SynchronousOptimizer(
+            own, torch.optim.SGD(own.parameters, 0.1), transport, codec=codec, levels=levels
+        ).close()
+
+    if interface == "ddp":
+        on_nodes(lambda group: Rank(group, module, codec, {"levels": levels}).train(range(2)))
+    else:
+        run_ranks(4, wrap, hosts="aabb")
+    assert [remedy in text for text in caplog.messages] == [True] * bool(remedy)

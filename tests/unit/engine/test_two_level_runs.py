@@ -1,7 +1,8 @@
-"""``exchange.levels`` in ``train``."""
+"""``exchange.levels`` in ``train``, and the warning of a codec that saves little between nodes."""
 
 import pytest
 import torch
+from laws.link_bytes import count_leaving
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks
@@ -67,3 +68,74 @@ def test_runs_that_need_each_ranks_own_message_reject_two_levels(exchange, keys,
     ) as caught:  # Several ranks log the error and exit.
         train(tmp_path, "aabb", exchange | {"levels": 2}, **keys)
     assert message in str(caught.value) + caplog.text
+
+
+def start(folder, hosts, settings, caplog):
+    """Train for a round, and return the warnings about the link."""
+    quiet = [
+        "rounds=1",
+        "parties=6",
+        "training.steps=1",
+        "training.executor=loop",
+        "telemetry.progress=false",
+        "telemetry.report=false",
+    ]
+    config = hpc_fl.load_config(overrides=[*quiet, *settings])
+    caplog.clear()
+    run_ranks(
+        len(hosts), lambda transport: hpc_fl.train(config, transport=transport, run_dir=folder), hosts=hosts
+    )
+    return [text for text in caplog.messages if "a node's link" in text]
+
+
+def topk(ratio):
+    return f"exchange.codec={{name: topk, ratio: {ratio}}}"
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("hosts", "settings", "remedy"),
+    [
+        ("aaabbb", [topk(0.2)], "exchange.levels=2"),
+        ("aabb", [topk(0.05), "exchange.collective=allgather", "parties=24"], "exchange.collective=auto"),
+        ("aabb", [topk(0.3), "strategy=scaffold"], "exchange.codec.ratio=0.1"),
+        ("aabb", [topk(0.4), "parties=3"], "exchange.codec.ratio=0.1"),
+        ("abb", [topk(0.5)], "exchange.codec.ratio=0.1"),
+        ("aabb", [topk(0.9), "exchange.levels=2"], "exchange.codec.ratio=0.1"),
+        ("ab", [topk(0.6), "exchange.topology=ring"], "exchange.codec.ratio=0.1"),
+        (
+            "aabbcc",
+            ["exchange.codec={name: qsgd, width: 8}", "exchange.collective=allgather"],
+            "exchange.collective=auto",
+        ),
+        ("aabb", ["exchange.codec=bf16", "strategy=scaffold"], "exchange.codec=onebit"),
+    ],
+    ids=str,
+)
+def test_a_small_saving_warns_once_with_a_remedy_that_works(
+    hosts, settings, remedy, tmp_path, caplog, monkeypatch
+):
+    leaving = count_leaving(monkeypatch, hosts)
+    (warning,) = start(tmp_path / "warned", hosts, settings, caplog)
+    assert f"starts with {remedy} sends" in warning
+    before = sum(leaving)
+    assert not start(tmp_path / "followed", hosts, [*settings, *remedy.split()], caplog)
+    assert sum(leaving) - before < 0.6 * before
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("hosts", "settings"),
+    [
+        ("aaaa", [topk(0.9)]),
+        ("aabb", []),
+        ("aabb", ["exchange.codec=bf16"]),
+        ("aabb", ["exchange.codec=lowrank"]),
+        ("aabb", ["exchange.codec={name: threshold, eps: 0.01}"]),
+        ("aabb", [topk(0.3), "exchange.aggregator=median"]),
+        ("aabb", [topk(0.3), "exchange.topology=complete"]),
+    ],
+    ids=str,
+)
+def test_one_node_and_a_real_saving_get_no_warning(hosts, settings, tmp_path, caplog):
+    assert not start(tmp_path, hosts, settings, caplog)

@@ -61,7 +61,7 @@ def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = Fals
         if streams:  # Streaming rounds hold the parties' models themselves.
             return exchange.Plain(codec)
         return PersonalSparsifier(codec) if section.codec.own_elements else LocalResidualSparsifier(codec)
-    if not _uses_feedback(section, codec):
+    if not uses_feedback(section, codec):
         return exchange.Plain(codec)
     options = section.error_feedback
     try:
@@ -70,9 +70,15 @@ def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = Fals
         raise ConfigError(f"exchange.error_feedback with exchange.codec: {codec.name}: {error}") from error
 
 
-def _uses_feedback(section: ExchangeSection, codec: Codec) -> bool:
+def uses_feedback(section: ExchangeSection, codec: Codec) -> bool:
+    """Return whether the codec gets error feedback."""
     # The configuration cannot tell whether a user's codec is unbiased.
     return not codec.unbiased if section.keeps is None else section.keeps
+
+
+def sparse_scheme(section: ExchangeSection) -> str:
+    """Return the sparse sum's scheme. With one level, no choice may depend on where the ranks run."""
+    return "exact" if section.sparse.scheme == "auto" and section.levels == 1 else section.sparse.scheme
 
 
 def make_exchange(
@@ -202,8 +208,8 @@ def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> colle
     """Build the configured reduction, with its float32 warm-up. A ``paired`` one records its whole error."""
     section, servers = context.config.exchange, context.config.comm.servers
     options = section.sparse.model_dump() if section.carrier == "sparse" else {}
-    if options.get("scheme") == "auto" and section.levels == 1:
-        options["scheme"] = "exact"  # The choice of bounded would depend on where the ranks run.
+    if options:
+        options["scheme"] = sparse_scheme(section)
     if servers:
         options = {"collective": collectives.Sharded, "servers": servers}
     elif section.carrier == "sharded" or (paired and section.carrier == "halves"):
@@ -211,7 +217,7 @@ def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> colle
         options = {"collective": collectives.Sharded}
     options["levels"] = section.levels
     options["decay"] = 1.0 if paired else section.error_feedback.decay
-    feedback = _uses_feedback(section, codec) or (paired and section.codec.name != "identity")
+    feedback = uses_feedback(section, codec) or (paired and section.codec.name != "identity")
     compressed = collectives.reduction(
         context.transport, codec, feedback=feedback, mean=False, ledger=context.ledger, **options
     )

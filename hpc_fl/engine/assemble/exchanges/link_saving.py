@@ -1,0 +1,133 @@
+"""Warns at the start of a run whose codec saves less than half of the bytes on a node's link."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from itertools import combinations
+from typing import Final
+
+import torch
+
+from hpc_fl.collectives.node_link import MOST_SHARE, NodeLink, has_known_saving
+from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.gate import gate_of
+from hpc_fl.compression import Codec
+from hpc_fl.config import Config
+from hpc_fl.config.load import apply_overrides
+from hpc_fl.core.telemetry.log import print_and_log
+from hpc_fl.engine.assemble.exchanges.codec import build_codec
+from hpc_fl.engine.assemble.exchanges.exchange import sparse_scheme, uses_feedback
+from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.exchanges.paired import paired_buffers
+from hpc_fl.engine.assemble.parts import make_strategy
+from hpc_fl.errors import ConfigError
+
+_TWO_LEVELS: Final = "exchange.levels=2"
+_ROUTES: Final = (_TWO_LEVELS, "exchange.collective=auto", "exchange.sparse.scheme=auto")
+"""Settings that keep the codec, and are therefore tried first."""
+_OTHER_CODECS: Final = (
+    "exchange.codec.ratio=0.1",
+    "exchange.codec.ratio=0.01",
+    "exchange.codec=onebit",
+    "exchange.codec.ratio=0.001",
+    "exchange.codec=bf16",  # On CPUs its ring saves half on nodes of any size.
+)
+
+
+def warn_of_full_link(context: ExchangeContext, *, prints: bool) -> None:
+    """Warn if the codec saves too little, and name settings that save enough. Every rank must call this.
+
+    Args:
+        context: The model and the ranks of an exchange that has been built.
+        prints: Whether this rank shows the warning.
+    """
+    config, model, transport = context.config, context.model, context.transport
+    if transport.local_size == transport.size or config.exchange.codec.name == "identity":
+        return
+    counts = {transport.local_size}
+    if gate_of(transport) is None:  # Sites do not describe their machines to each other.
+        counts = set(allgather_integers(transport, transport.local_size)[:, 0].tolist())
+    if not model.shared:
+        return
+    device = model.device if len(model.devices) == 1 else torch.device("cpu")
+    link = replace(NodeLink.of(transport, device), per_node=max(counts))
+    paired = config.exchange.topology is None and bool(paired_buffers(config, make_strategy(config)))
+    text = _Estimate(context, link, equal_nodes=len(counts) == 1, paired=paired).warning()
+    if text and prints:
+        print_and_log(__name__, logging.WARNING, f"warning: {text}")
+
+
+@dataclass(frozen=True)
+class _Estimate:
+    """The bytes on the fullest node's link, for the run's configuration and for variants of it.
+
+    Attributes:
+        paired: Whether the parties account for their rank's compression error, as under SCAFFOLD.
+    """
+
+    context: ExchangeContext
+    link: NodeLink
+    equal_nodes: bool
+    paired: bool
+
+    def warning(self) -> str:
+        """Return the warning, or "" if the codec saves enough or only the data decide what it saves."""
+        config = self.context.config
+        if not has_known_saving(self._codec(config)) or (share := self._share(config)) <= MOST_SHARE:
+            return ""
+        baseline = "a dense ring's" if self._replaces_ring(config) else "the uncompressed bytes"
+        return (
+            f"exchange.codec: {config.exchange.codec.name} saves less than half of the bytes on a node's "
+            f"link: with {self.link.per_node} of {self.link.ranks} ranks on a node, it sends up to about "
+            f"{share:.0%} of {baseline}. {self._remedy()}"
+        )
+
+    def _remedy(self) -> str:
+        for settings in self._candidates():
+            try:
+                share = self._share(apply_overrides(self.context.config.model_dump(mode="json"), settings))
+            except ConfigError:  # The run's other options rule these settings out.
+                continue
+            if share <= MOST_SHARE:
+                caveat = " Its result then depends on where the ranks run." if _TWO_LEVELS in settings else ""
+                return f"A run that starts with {' '.join(settings)} sends about {share:.0%}.{caveat}"
+        return "Use a codec with smaller payloads, or none."
+
+    def _candidates(self) -> Iterator[tuple[str, ...]]:
+        """Yield settings that may help, from the smallest change to the largest."""
+        allows_two = self.equal_nodes and not self.paired and all(self.context.placement)
+        routes = [one for one in _ROUTES if allows_two or one != _TWO_LEVELS]
+        for codec in ((), *zip(_OTHER_CODECS)):
+            for count in range(len(routes) + 1):
+                yield from (codec + chosen for chosen in combinations(routes, count))
+
+    def _codec(self, config: Config) -> Codec:
+        return build_codec(config.exchange.codec, self.context.model.shared_segments, config.seed)
+
+    def _share(self, config: Config) -> float:
+        """Return the link's bytes as a share of those that the run would send without a codec."""
+        section, codec, n = config.exchange, self._codec(config), self.context.model.shared
+        if not self._replaces_ring(config):
+            return codec.nbytes(n) / (4 * n)
+        if section.carrier == "allgather":  # Each party has a payload of its own.
+            return self.link.share(codec, n, "allgather") * config.expected_updates / self.link.ranks
+        link = self.link.in_two_levels() if section.levels == 2 and self.equal_nodes else self.link
+        return link.share(
+            codec,
+            n,
+            "sharded" if self.paired and section.carrier == "halves" else section.carrier,
+            sparse_scheme(section),
+            feedback=self.paired or uses_feedback(section, codec),
+            global_k=section.sparse.global_k,
+        )
+
+    @staticmethod
+    def _replaces_ring(config: Config) -> bool:
+        """Return whether the run could use a ring without its codec. Otherwise it keeps its route."""
+        section = config.exchange
+        needs_each_update = section.aggregator.name != "mean" or (
+            config.attack is not None and section.carrier == "allgather"
+        )
+        return not (section.topology or section.secure or config.comm.servers or needs_each_update)
