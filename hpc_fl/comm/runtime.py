@@ -185,7 +185,10 @@ def is_torch(transport: "Transport") -> bool:
 
 def _start_mpi(comm: "MPI.Comm | None", launch: Launch | None) -> "MPI.Comm":
     """Initialise MPI, and return `comm` or else MPI's world."""
+    from hpc_fl.comm.mpi import library
+
     os.environ.update(open_mpi_defaults())
+    library.initialise()
     from mpi4py import MPI
 
     from hpc_fl.comm import stall_detector  # noqa: F401 - its exit handler must run after that of sign_in

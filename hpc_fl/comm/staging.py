@@ -46,6 +46,11 @@ def takes_device_memory(transport: Transport) -> bool:
     return direct and not hasattr(transport, "gate")  # A site's gate inspects messages on the host.
 
 
+def reduces_device_memory(transport: Transport) -> bool:
+    """Return whether the transport's allreduce also needs no host copy. A CUDA-aware Open MPI makes one."""
+    return takes_device_memory(transport) and not getattr(transport, "reduces_on_host", False)
+
+
 def stages_device_buffers(method: Method) -> Method:
     """Decorate a transport's method to retry with host copies when it raises DeviceBufferError.
 

@@ -122,7 +122,9 @@ def assert_close_to_the_cpu(found, options, hosts):
 @pytest.mark.parametrize("hosts", ["aaa", "aabb"])
 @pytest.mark.parametrize("case", REDUCTIONS)
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_reduction_copies_no_payload_to_the_host(backend, case, hosts):
+def test_reduction_copies_no_payload_to_the_host(backend, case, hosts, monkeypatch):
+    if case == "randomk":  # Its values are summed by an allreduce, for which Open MPI needs UCC.
+        monkeypatch.setattr(mpi.CudaAwareTransport, "reduces_on_host", False)
     found = BACKENDS[backend](hosts, two_calls(REDUCTIONS[case], lambda x, _: x.cuda()))
     for _, activity in found:
         assert_no_payload_reaches_the_host(activity)

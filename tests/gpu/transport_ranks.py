@@ -58,6 +58,7 @@ def check_only_supported_calls_reach_a_cuda_aware_mpi():
     with patch("hpc_fl.comm.mpi.library.supports_gpus", return_value=True):
         direct, limited = runtime.start(), runtime.start(timeout=100.0)
     with closing(direct), closing(limited):
+        assert direct.reduces_on_host == direct.name.startswith("Open MPI")
         assert staged_bytes(direct.allreduce, x) == 0
         assert staged_bytes(lambda x: direct.iallreduce(x).wait(), x) == 16
         assert staged_bytes(direct.allreduce, split_in_two(x, "cuda:0", "cuda:1")) == 16

@@ -1,7 +1,8 @@
 """A stand-in for a CUDA-aware MPI on several nodes, whose ranks are threads.
 
 Like Open MPI, it takes GPU tensors in point-to-point calls and blocking collectives, and knows nothing of
-streams, so the caller's stream is waited for first. No copy to the host is recorded.
+streams, so the caller's stream is waited for first. Its allreduce copies the whole buffer to pageable host
+memory and back, as Open MPI's does without UCC. The other calls record no copy.
 """
 
 import ctypes
@@ -33,9 +34,18 @@ def _direct(method):
 
 class CudaAwareTransport(threads.InProcessTransport):
     direct_device = True
+    reduces_on_host = True
+
+    def allreduce(self, buf, op="sum"):
+        seen = _as_mpi_sees(buf)
+        if seen is buf or not self.reduces_on_host:
+            super().allreduce(seen, op)
+        else:
+            super().allreduce(host := buf.cpu(), op)
+            buf.copy_(host)
 
 
-for _name in ("send", "irecv", "allreduce", "allgather", "alltoall", "broadcast"):
+for _name in ("send", "irecv", "allgather", "alltoall", "broadcast"):
     setattr(CudaAwareTransport, _name, _direct(getattr(threads.InProcessTransport, _name)))
 
 

@@ -21,7 +21,7 @@ from hpc_fl.comm.buffers import (
     unusable_buffer_error,
 )
 from hpc_fl.comm.mirror import device_tensor
-from hpc_fl.comm.staging import on_host, uses_nccl
+from hpc_fl.comm.staging import on_host, reduces_device_memory, uses_nccl
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.core.telemetry.ledger import Ledger
 
@@ -57,7 +57,7 @@ def dense_bytes(n: int, ranks: int, itemsize: int = 4) -> int:
 class DenseAllreduce:
     """The transport's own allreduce (MPI's, gloo's or NCCL's), for any buffer and dtype that it accepts.
 
-    ``allreduce`` stages a long device buffer in chunks, unless the transport reads device memory directly.
+    ``allreduce`` stages a long device buffer in chunks, unless the transport sums it on the device.
     ``start`` stages it whole. The ledger is charged :func:`dense_bytes`, a lower bound of what MPI sends.
 
     Args:
@@ -70,7 +70,7 @@ class DenseAllreduce:
     def __init__(self, transport: Transport, ledger: Ledger) -> None:
         self._transport, self._ledger = transport, ledger
         self._staging = ChunkedStaging(transport)
-        self._needs_staging = is_split if getattr(transport, "direct_device", False) else is_device_buffer
+        self._needs_staging = is_split if reduces_device_memory(transport) else is_device_buffer
         self._nccl = uses_nccl(transport)
 
     def allreduce(self, buffer: Tensor) -> None:

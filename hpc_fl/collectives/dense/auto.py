@@ -25,7 +25,7 @@ from hpc_fl.collectives.intranode import host_names
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import SPEED
 from hpc_fl.comm.measurement_cache import CachedMeasurement, max_over_ranks
-from hpc_fl.comm.staging import takes_device_memory
+from hpc_fl.comm.staging import reduces_device_memory
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.versions import version_of
@@ -67,8 +67,8 @@ class AutoDense:
     use, for about a second at 1 Gbit/s, and the choice is cached on disk. Dtypes other than float32 always
     use MPI's allreduce. ``start`` runs in a background thread on a duplicate of the transport, and gives the
     same result as ``allreduce``. The torch transport always uses gloo's or NCCL's own allreduce, as DDP
-    does, and so does a CUDA-aware MPI on ranks with GPUs, because the others add on the host. Nothing is
-    measured then.
+    does, and so does an MPI that sums on the ranks' GPUs, because the others add on the host. Nothing is
+    measured then. A CUDA-aware Open MPI without UCC also adds on the host, so it is measured.
 
     Args:
         transport: The ranks.
@@ -160,8 +160,8 @@ ALGORITHMS: Final[dict[str, Callable[[Transport, Ledger], Collective]]] = {
 
 
 def _sums_on_gpus(transport: Transport) -> bool:
-    """Return whether every rank has a GPU whose memory its transport takes (collective)."""
-    is_staged = not (takes_device_memory(transport) and torch.cuda.is_available())
+    """Return whether every rank has a GPU on which its transport sums (collective)."""
+    is_staged = not (reduces_device_memory(transport) and torch.cuda.is_available())
     return not max_over_ranks(declare(transport, SPEED), float(is_staged))
 
 

@@ -17,7 +17,7 @@ from hpc_fl.comm.buffers import (
     is_device_buffer,
 )
 from hpc_fl.comm.launch.liveness import let_mpirun_read
-from hpc_fl.comm.mpi import operations
+from hpc_fl.comm.mpi import library, operations
 from hpc_fl.comm.mpi.window import MpiWindow
 from hpc_fl.comm.staging import StagedTransport, mpi_takes_device_memory, stages_device_buffers
 from hpc_fl.comm.transport import (
@@ -64,6 +64,7 @@ class MpiTransport(Transport):
         self.timeout = timeout
         # With a time limit, every collective is a nonblocking one.
         self.direct_device = timeout is None and mpi_takes_device_memory()
+        self.reduces_on_host = self.direct_device and library.reduces_on_host()
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
         machine = comm.Split_type(MPI.COMM_TYPE_SHARED)
         self.local_rank, self.local_size = machine.Get_rank(), machine.Get_size()

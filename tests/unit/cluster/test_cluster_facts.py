@@ -12,6 +12,19 @@ from hpc_fl.comm.mpi import library
 from hpc_fl.compression.backends.backend import SIGNATURES
 from hpc_fl.errors import HpcFlError
 
+CRAY = "MPI VERSION : CRAY MPICH version 8.1"
+GTL = "/opt/cray/lib/libmpi_gtl_cuda.so.0"
+
+
+def load_library(monkeypatch, vendor, version, answer, files):
+    loaded = SimpleNamespace(
+        get_vendor=lambda: (vendor, ()), Get_library_version=lambda: version, __file__=""
+    )
+    symbols = {} if answer is None else {"MPIX_Query_cuda_support": lambda: answer}
+    monkeypatch.setitem(sys.modules, "mpi4py", SimpleNamespace(MPI=loaded))
+    monkeypatch.setattr(library, "CDLL", lambda _: SimpleNamespace(**symbols))
+    monkeypatch.setattr(library, "_mapped_files", lambda: files)
+
 
 @pytest.mark.parametrize(
     ("vendor", "version", "answer", "expected"),
@@ -19,21 +32,47 @@ from hpc_fl.errors import HpcFlError
         ("Open MPI", "Open MPI v5.0.8, package: build@cray", 0, False),
         ("Open MPI", "Open MPI v5.0.8", 1, True),
         ("MPICH", "MPICH Version: 4.3", 0, False),
-        ("MPICH", "MPI VERSION : CRAY MPICH version 8.1", None, True),
+        ("MPICH", CRAY, None, True),
         ("MVAPICH2", "MVAPICH2 Version : 2.3", None, True),
         ("Intel MPI", "Intel(R) MPI Library", None, False),
     ],
 )
 def test_a_variable_counts_only_for_the_library_that_reads_it(vendor, version, answer, expected, monkeypatch):
-    loaded = SimpleNamespace(
-        get_vendor=lambda: (vendor, ()), Get_library_version=lambda: version, __file__=""
-    )
-    symbols = {} if answer is None else {"MPIX_Query_cuda_support": lambda: answer}
-    monkeypatch.setitem(sys.modules, "mpi4py", SimpleNamespace(MPI=loaded))
-    monkeypatch.setattr(library, "CDLL", lambda _: SimpleNamespace(**symbols))
+    load_library(monkeypatch, vendor, version, answer, GTL)
     for name in ("MPICH_GPU_SUPPORT_ENABLED", "MV2_USE_CUDA"):
         monkeypatch.setenv(name, "1")
     assert library.supports_gpus() is expected
+
+
+@pytest.mark.parametrize(
+    ("switch", "gtl", "advice"), [("1", GTL, ""), ("1", "", "craype-accel"), ("0", GTL, "ENABLED=1")]
+)
+def test_cray_mpich_needs_its_variable_and_its_transport_library(switch, gtl, advice, monkeypatch):
+    load_library(monkeypatch, "MPICH", CRAY, 1, f"{gtl}\n/opt/cray/lib/libmpi_gnu_123.so.12")
+    monkeypatch.setenv("MPICH_GPU_SUPPORT_ENABLED", switch)
+    assert library.supports_gpus() == (not advice) == (not library.host_copy_warning())
+    assert advice in library.host_copy_warning()
+    assert library.library_path().name == "libmpi_gnu_123.so.12"
+
+
+@pytest.mark.parametrize(
+    ("parameters", "files", "expected"),
+    [
+        ("coll=^han", "/libucc.so.1", "sums GPU tensors on the host"),
+        ("coll=basic,cuda,ucc coll_ucc_enable=1", "/libucc.so.1", "sums GPU tensors on the host"),
+        ("coll_ucc_enable=1 coll_ucc_priority=100", "", "sums GPU tensors on the host"),
+        ("coll_ucc_enable=1 coll_ucc_priority=100", "/libucc.so.1", ""),
+        ("coll=^han,cuda", "", "not CUDA-aware"),
+        ("coll=^accelerator", "", "not CUDA-aware"),
+        ("coll=basic,tuned", "", "not CUDA-aware"),
+    ],
+)
+def test_open_mpi_sums_on_the_host_unless_ucc_comes_first(parameters, files, expected, monkeypatch):
+    load_library(monkeypatch, "Open MPI", "Open MPI v5.0.8", 1, files)
+    for parameter in parameters.split():
+        monkeypatch.setenv(*f"OMPI_MCA_{parameter}".split("="))
+    assert library.reduces_on_host() == bool(expected) == bool(library.host_copy_warning())
+    assert expected in library.host_copy_warning()
 
 
 @pytest.mark.parametrize(("component", "by_default"), [("cuda", False), ("null", True)])
