@@ -28,7 +28,7 @@ def doctor(
 ) -> None:
     """Check the installation, and say how to fix what is missing.
 
-    With --cluster, exits with 1 if a check fails.
+    Exits with 1 in a job whose GPUs torch cannot use, and with --cluster if any check fails.
     """
     if cluster:
         from hpc_fl.cluster.checks.run import check_cluster
@@ -36,8 +36,11 @@ def doctor(
         raise typer.Exit(check_cluster(json_file or Path("doctor.json"), timeout or 60.0))
     reject({"--json": json_file, "--timeout": timeout}, "needs --cluster; add that, or remove this option")
     from hpc_fl.cluster.doctor import print_doctor
+    from hpc_fl.comm.missing_gpus import why_gpus_unused
 
     print_doctor()
+    if why_gpus_unused():
+        raise typer.Exit(EXIT_FAILURE)
 
 
 @app.command(epilog=examples("report runs/my-run"))

@@ -11,6 +11,7 @@ import torch
 
 from hpc_fl.comm.gpu_use import gpu_use, shared_gpus
 from hpc_fl.comm.launch.liveness import format_ranks
+from hpc_fl.comm.missing_gpus import unused_gpu_warnings, why_gpus_unused
 from hpc_fl.comm.mpi import library
 from hpc_fl.compression.backends import cpu
 from hpc_fl.compression.backends.cupy_launcher import why_no_cupy
@@ -26,10 +27,12 @@ def describe_rank(device: torch.device) -> dict[str, Any]:
     versions = {"python": platform.python_version(), "hpc_fl": release()}
     versions |= {name: found for name in _PACKAGES if (found := version_of(name))}
     slow = [library.hidden_mpi_warning(), on_gpu and why_no_cupy()]
+    slow += [library.host_copy_warning()] if mpi and on_gpu else []
     slow += ["the C++ kernels are not in use: see hpc-fl doctor"] if cpu().name != "native" else []
     return {
         **gpu_use([device]),
         "device": torch.cuda.get_device_name(device) if on_gpu else "cpu",
+        "why_gpus_unused": why_gpus_unused(),
         "cores": sorted(os.sched_getaffinity(0)),
         "host_cores": os.cpu_count(),
         "mpi": mpi and " ".join(mpi.Get_library_version().strip("\0").splitlines()[0].split(",")[0].split()),
@@ -63,7 +66,9 @@ def warnings_about(ranks: Sequence[Any]) -> Iterator[str]:
 
 
 def require_no_idle_gpus(ranks: Sequence[Any]) -> None:
-    """Raise HpcFlError if ranks share a GPU while another one of their host idles."""
+    """Raise HpcFlError if a rank cannot use its job's GPUs, or ranks share a GPU while another idles."""
+    if unused := unused_gpu_warnings([one["why_gpus_unused"] for one in ranks]):
+        raise HpcFlError(" Also, ".join(unused))
     for text, some_idle in shared_gpus(ranks):
         if some_idle:
             raise HpcFlError(text)

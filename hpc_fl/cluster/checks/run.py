@@ -9,12 +9,13 @@ from typing import Any
 import torch
 from torch._C._distributed_c10d import HashStore
 
-from hpc_fl.cluster.checks import exchanges, kernels, links, ranks
+from hpc_fl.cluster.checks import ddp, exchanges, kernels, links, ranks
 from hpc_fl.cluster.checks.report import Report, Runner
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gpu_use import shared_gpus
 from hpc_fl.comm.launchers import SRUN, device_rank
+from hpc_fl.comm.missing_gpus import usable_gpus
 from hpc_fl.comm.torch.transport import TorchTransport, connect
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError
@@ -32,7 +33,7 @@ def check_cluster(path: Path, limit: float) -> int:
     with report.check("connect"):
         control, usable = _connect(report, launch)
         runtime.set_threads(control, None)
-        gpus = torch.cuda.device_count()
+        gpus = usable_gpus()
         device = torch.device(f"cuda:{device_rank(control.local_rank) % gpus}" if gpus else "cpu")
     run, mine = Runner(report, control, device), dict[str, Any]()
     if run("describe the ranks", lambda: mine.update(ranks.describe_rank(device))):
@@ -85,9 +86,7 @@ def _check_transport(run: Runner, name: str) -> None:
     for kind, check in checks.items():
         run(f"{name}: {kind}", partial(check, transport, device))
     if isinstance(transport, TorchTransport):  # DDP runs on no other transport.
-        has_nccl = transport.nccl and not any(shared_gpus(content["ranks"]))
-        where, backend = (device, "NCCL") if has_nccl else (torch.device("cpu"), "gloo on the CPU")
-        run(f"{name}: DDP over {backend}", partial(exchanges.check_ddp, transport, where))
+        _check_ddp(run, transport)
     found = dict[str, Any]()
     if transport.size > 1 and run(
         f"{name}: links", lambda: found.update(links.measure_links(transport, device))
@@ -96,3 +95,17 @@ def _check_transport(run: Runner, name: str) -> None:
         for line in links.link_lines(found):
             run.report.say(f"{'':9}{line}")
     run(f"{name}: close", transport.close)
+
+
+def _check_ddp(run: Runner, transport: TorchTransport) -> None:
+    content, found = run.report.content, dict[str, Any]()
+    has_nccl = transport.nccl and not any(shared_gpus(content["ranks"]))
+    device, backend = (run.device, "NCCL") if has_nccl else (torch.device("cpu"), "gloo on the CPU")
+    run(f"torch: DDP over {backend}", partial(ddp.check_codecs, transport, device))
+    if run(
+        f"torch: compressed DDP beside SyncBatchNorm over {backend}",
+        lambda: found.update(ddp.check_sync_batch_norm(transport, device)),
+    ):
+        content["ddp"] = found
+        for line in ddp.bucket_lines(found):
+            run.report.say(f"{'':9}{line}")

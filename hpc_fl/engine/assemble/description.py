@@ -9,6 +9,7 @@ import torch
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.gpu_use import gpu_use, shared_gpus
+from hpc_fl.comm.missing_gpus import unused_gpu_warnings, why_gpus_unused
 from hpc_fl.comm.mpi.library import hidden_mpi_warning
 from hpc_fl.comm.runtime import is_torch
 from hpc_fl.config import Config
@@ -84,13 +85,22 @@ def run_notices(context: RunContext) -> Iterator[str]:
 
 def cluster_notices(context: RunContext) -> list[str]:
     """Return warnings about an MPI wheel that hides the cluster's MPI, and about idle GPUs (collective)."""
-    world = context.world
+    world, cause = context.world, _why_on_cpu(context)
     if world.size == 1 or gate_of(world) is not None:  # Sites do not describe their machines to each other.
-        return []
-    uses = allgather_json(world, gpu_use(context.model.devices))
+        return [f"warning: {text}" for text in unused_gpu_warnings([cause])]
+    uses, causes = zip(*allgather_json(world, [gpu_use(context.model.devices), cause]), strict=True)
     wasted = next((text for text, some_idle in shared_gpus(uses) if some_idle), "")
     hidden = hidden_mpi_warning() if world.rank == 0 and not is_torch(world) else ""
-    return [f"warning: {text}" for text in (wasted, hidden) if text]
+    return [f"warning: {text}" for text in (*unused_gpu_warnings(causes), wasted, hidden) if text]
+
+
+def _why_on_cpu(context: RunContext) -> str:
+    """Return why this rank uses none of the GPUs that it was given, or ""."""
+    if any(device.type == "cuda" for device in context.model.devices):
+        return ""
+    if context.config.device == "cpu":
+        return why_gpus_unused("device=cpu")
+    return why_gpus_unused("parallel.devices" if "cpu" in (context.config.parallel.devices or ()) else "")
 
 
 def _on_model_parallelism(context: RunContext) -> Iterator[str]:

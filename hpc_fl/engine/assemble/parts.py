@@ -13,6 +13,7 @@ import torch
 
 from hpc_fl import data, strategies
 from hpc_fl.collectives.intranode import host_names
+from hpc_fl.comm.missing_gpus import usable_gpus, why_no_gpu
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.functions import import_function as import_function  # noqa: PLC0414 - re-exported
@@ -182,12 +183,12 @@ def pick_device(name: str, local_rank: int) -> torch.device:
     Raises:
         ConfigError: If the named GPU does not exist.
     """
-    gpus = torch.cuda.device_count()
+    gpus = usable_gpus()
     if name == "cpu" or (name == "auto" and not gpus):
         return torch.device("cpu")
     if not gpus:
         raise ConfigError(
-            f"device: got {name!r}, but torch finds no GPU; expected cpu or auto (see hpc-fl doctor)"
+            f"device: got {name!r}, but torch finds no GPU; expected cpu or auto. The cause: {why_no_gpu()}"
         )
     device = torch.device(name if ":" in name else f"cuda:{local_rank % gpus}")
     if device.index >= gpus:

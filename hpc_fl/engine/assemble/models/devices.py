@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 
 from hpc_fl.comm.launchers import device_rank
+from hpc_fl.comm.missing_gpus import usable_gpus
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility import check_config
 from hpc_fl.engine.assemble.parts import pick_device
@@ -25,14 +26,14 @@ def make_workers(config: Config, local_rank: int) -> Workers | None:
 def main_device(config: Config, local_rank: int) -> torch.device:
     """Return the device of the whole model, or of this rank's first stage, and make it the current one."""
     split = make_workers(config, local_rank) is not None
-    chosen = split or (config.parallel.devices and config.device == "auto" and torch.cuda.device_count())
+    chosen = split or (config.parallel.devices and config.device == "auto" and usable_gpus())
     name = str(_devices(config, local_rank)[0]) if chosen else config.device
     return pick_device(name, device_rank(local_rank))
 
 
 def why_unsharded(config: Config, local_rank: int) -> str | None:
     """Return why ``parallel.shards`` cannot act on a model of one stage, or None if it can."""
-    section, gpus = config.parallel, torch.cuda.device_count()
+    section, gpus = config.parallel, usable_gpus()
     if section.total > 1 or section.shards == 1:
         return None
     devices = _devices(config, local_rank) if gpus else []
@@ -46,7 +47,7 @@ def why_unsharded(config: Config, local_rank: int) -> str | None:
 
 def _devices(config: Config, local_rank: int) -> list[torch.device]:
     """Resolve ``parallel.devices``; GPUs without a number are dealt to the ranks of a host in order."""
-    section, gpus = config.parallel, torch.cuda.device_count()
+    section, gpus = config.parallel, usable_gpus()
     stages = -(-section.total // section.party_ranks)
     on_gpus = config.device.startswith("cuda") or (config.device == "auto" and gpus > 0)
     groups = max(1, gpus // section.shards)
