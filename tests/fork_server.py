@@ -164,10 +164,13 @@ def _adopt_parent_of(client):
 
 
 def _run(arguments):
-    """Run ``-m MODULE ...``, ``-c PROGRAM ...`` or ``SCRIPT ...`` as Python does."""
+    """Run ``[-P] -m MODULE ...``, ``-c PROGRAM ...`` or ``SCRIPT ...`` as Python does."""
     main = sys.modules["__main__"] = ModuleType("__main__")
-    if arguments[0] == "-m":
+    if arguments[0] == "-P":
+        arguments = arguments[1:]
+    elif arguments[0] == "-m":
         sys.path.insert(0, str(Path.cwd()))
+    if arguments[0] == "-m":
         sys.argv = ["-m", *arguments[2:]]
         runpy._run_module_as_main(arguments[1])
     elif arguments[0] == "-c":

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import typer
 
 from hpc_fl.cli.app import lasting_imports
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.errors import EXIT_RESUME, ConfigError, TransportError
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ def train_over(
         report_connection("the run resumes once all sites have reconnected")
         sys.stdout.flush()
         os.environ[RESTARTED] = str(needed)
-        os.execv(sys.executable, [sys.executable, "-m", "hpc_fl", *sys.argv[1:], *restart_args])
+        os.execv(sys.executable, [*module_command(), *sys.argv[1:], *restart_args])
     if hub.rank:  # The lead has printed its own summary.
         why = f" ({result.outcome.reached})" if result.outcome.reached else ""
         typer.echo(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,6 +22,7 @@ from hpc_fl.cli.app import (
 )
 from hpc_fl.cli.help import examples
 from hpc_fl.cli.layout import Backend, ElasticBackend, Hostfile, Hosts, Layout, Spare, Spares, reject
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.errors import EXIT_CONFIG, EXIT_OK, EXIT_RESUME, ConfigError
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ class _Request:
         options += [] if self.join is None else ["--join", str(self.join)]
         options += ["--spare"] if self.spare else []
         options += [] if self.policy is None else ["--policy", str(self.policy)]
-        return [sys.executable, "-m", "hpc_fl", "train", *self.settings, *options]
+        return [*module_command(), "train", *self.settings, *options]
 
     def show(self, command: str) -> int:
         """Print the configuration and the launch command, for ``--dry-run``."""

@@ -6,7 +6,6 @@ import ctypes
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -24,6 +23,7 @@ from hpc_fl.cluster.slurm.submit import check_run
 from hpc_fl.cluster.slurm.sweep import Sweep
 from hpc_fl.comm.launch.agent import PR_SET_PDEATHSIG
 from hpc_fl.comm.launch.mpirun import available_cores, handling_signals
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.config import Config, dump_config
 from hpc_fl.engine.rundir import RunDir, new_folder
 from hpc_fl.errors import EXIT_FAILURE, EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
@@ -107,7 +107,7 @@ def _submit(run: Path, config: Config) -> bool:
 
 
 def _start(run: Path, options: Sequence[str], defaults: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-m", "hpc_fl", "train", str(run / SETTINGS), "--run-dir", str(run), *options]
+    command = [*module_command(), "train", str(run / SETTINGS), "--run-dir", str(run), *options]
     command += ["--resume"] if RunDir(run).holds_run() else []
     with (run / _LOG).open("ab") as log:
         # In a group of its own, the run gets Ctrl-C only once. It also stops if this process is killed.

@@ -13,7 +13,7 @@ _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, sign
 def is_worth_forking(arguments):
     """Return whether Python's `arguments` name a program that may import torch."""
     match arguments:
-        case ["-m", _, *_]:
+        case ["-m", _, *_] | ["-P", "-m", _, *_]:
             return True
         case ["-c", program, *_]:
             return "torch" in program or "hpc_fl.train" in program or "hpc_fl.gossip" in program
