@@ -11,8 +11,9 @@
 #   Where is it?        runs/job-JOBID, or the --run-dir that was given: metrics.jsonl grows by a line a round,
 #                       and report.html appears after a normal end (otherwise: hpc-fl report DIR).
 #                       slurm-JOBID.out: the ranks' output from every start of this job.
+#   Watch it            hpc-fl status JOBID, or hpc-fl logs -f JOBID
 #   Stop it now         scancel JOBID                          (the newest checkpoint stays)
-#   Stop it gently      scancel --signal=TERM --batch JOBID    (ends the round, writes a checkpoint)
+#   Stop it gently      hpc-fl cancel JOBID                    (ends the round, writes a checkpoint)
 #   Move it elsewhere   scancel --signal=USR1 --batch JOBID    (the same, and requeues it)
 #   It waits, BeginTime Slurm lets a requeued job wait for two minutes; scontrol update JobId=JOBID StartTime=now
 #   Survive a lost node sbatch --no-kill slurm/train.sbatch CONFIG.yaml --elastic [--spares K]

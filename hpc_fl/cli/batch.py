@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from functools import partial
 from pathlib import Path
 from time import strftime
 from typing import TYPE_CHECKING, Annotated
@@ -15,7 +16,7 @@ from hpc_fl.cli.layout import reject
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
-    from hpc_fl.cluster.slurm.submission import Submission
+    from hpc_fl.cluster.slurm.submission import BatchJob
     from hpc_fl.cluster.slurm.sweep import Sweep
     from hpc_fl.config import Config
 
@@ -29,6 +30,7 @@ ELASTIC = "Continue on the other nodes, from memory, when a rank or a node is lo
 SPARES = "With --elastic: this many of the job's ranks wait as spares, on its last nodes."
 DRY_RUN = "Print the batch script without writing or submitting it."
 DOCTOR = "Run hpc-fl doctor --cluster on the nodes instead of training."
+FOLLOW = "Wait for the job, print its output until it ends, and exit with its exit code."
 RUNS = Path("runs")
 
 Target = Annotated[
@@ -149,7 +151,7 @@ def _short(path: Path) -> Path:
     return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
 
 
-def _find(target: str | None) -> Submission:
+def _find(target: str | None) -> BatchJob:
     from hpc_fl.cluster.slurm.submission import find
 
     return find(target, RUNS)
@@ -159,7 +161,7 @@ def _find(target: str | None) -> Submission:
 def status(target: Target = None) -> None:
     """Show a job's Slurm state, round and latest metrics.
 
-    For a sweep, shows each of its runs.
+    For a sweep, shows each of its runs. Jobs that you submitted with sbatch are found too.
     """
     from hpc_fl.cluster.slurm.status import print_progress
 
@@ -169,19 +171,15 @@ def status(target: Target = None) -> None:
 @app.command(epilog=examples("logs 12345 --follow"))
 def logs(
     target: Target = None,
-    follow: Annotated[bool, typer.Option("-f", "--follow", help="Keep printing new output.")] = False,
+    follow: Annotated[bool, typer.Option("-f", "--follow", help=FOLLOW)] = False,
     lines: Annotated[int, typer.Option("-n", "--lines", min=1, help="Lines to show of each task.")] = 40,
 ) -> None:
     """Show the last lines of a job's output."""
-    import os
+    from hpc_fl.cluster.slurm.logs import follow_output, print_output
 
-    submission = _find(target)
-    outputs = submission.outputs()
-    if not outputs:
-        raise ConfigError(
-            f"job {submission.number} has printed nothing yet: hpc-fl status {submission.number}"
-        )
-    os.execvp("tail", ["tail", "-n", str(lines), *(["-F"] if follow else []), *map(str, outputs)])
+    if follow:
+        raise typer.Exit(follow_output(_find(target), lines))
+    print_output(_find(target), lines)
 
 
 @app.command(epilog=examples("cancel 12345"))
@@ -193,11 +191,23 @@ def cancel(
 ) -> None:
     """Cancel a job, with a checkpoint after the current round.
 
-    A pending job is cancelled immediately. A cancelled job is not requeued.
+    A job that has not begun to train, or runs your own script, is cancelled immediately. A cancelled job is
+    not requeued.
     """
     from hpc_fl.cluster.slurm.commands import cancel_job
+    from hpc_fl.cluster.slurm.status import is_training
+    from hpc_fl.cluster.slurm.submission import Submission
+    from hpc_fl.engine.rundir import RunDir
 
-    submission = _find(target)
-    cancel_job(submission.number, now=now)
-    task = f"--array={submission.task} " if submission.task else ""
-    typer.echo(f"to resume later: sbatch {task}{shlex.quote(str(_short(submission.script)))}")
+    job = _find(target)
+    runs = job.runs()
+    finishes_round = cancel_job(job.number, now=now, trains=partial(is_training, runs))
+    typer.echo(f"job {job.number} {'stops after its round' if finishes_round else 'is cancelled'}")
+    if isinstance(job, Submission):
+        task = f"--array={job.task} " if job.task else ""
+        typer.echo(f"to resume later: sbatch {task}{shlex.quote(str(_short(job.script)))}")
+        return
+    for number, folder in runs.items():
+        if RunDir(folder).holds_run():
+            task = f"--array={number.partition('_')[2]} " if "_" in number else ""
+            typer.echo(f"to resume later: sbatch {task}... --run-dir {shlex.quote(str(_short(folder)))}")

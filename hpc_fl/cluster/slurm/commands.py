@@ -1,15 +1,15 @@
-"""Wrappers of Slurm's commands (sinfo, squeue, sbatch and scancel)."""
+"""Wrappers of Slurm's commands (sinfo, squeue, scontrol, sacct, sbatch and scancel)."""
 
 import math
 import re
 import shutil
 import subprocess
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from hpc_fl.errors import ConfigError, HpcFlError
+from hpc_fl.errors import EXIT_FAILURE, EXIT_OK, ConfigError, HpcFlError
 
 _TIME_LIMIT: Final = 60.0
 _GPUS: Final = re.compile(r"\bgpu:(?:[^:,()]+:)?(\d+)")
@@ -141,29 +141,89 @@ def jobs() -> dict[str, SlurmJob]:
     found = {}
     for line in done.stdout.splitlines():
         number, state, reason, elapsed, nodes, script = line.split("|", 5)
+        # A heterogeneous job is listed as 12+0, 12+1, ... Its first component runs the script.
+        number = number.removesuffix("+0")
         found[number] = SlurmJob(number, state, reason, elapsed, nodes, Path(script).resolve())
-    return found
+    return {number: job for number, job in found.items() if "+" not in number}
 
 
-def cancel_job(number: str, *, now: bool) -> None:
+def active_tasks(number: str) -> list[SlurmJob]:
+    """Return the job or task with this id, or the tasks of this array, as far as they wait or run."""
+    return [job for job in jobs().values() if number in (job.number, job.submitted_as) and job.waits_or_runs]
+
+
+def batch_jobs_in(folder: Path) -> set[str]:
+    """Return the ids of this user's batch jobs whose working directory is `folder`."""
+    if not installed():
+        return set()
+    columns = "--Format=BatchFlag:|,HetJobOffset:|,ArrayJobID:|,WorkDir:"
+    done = run_slurm_command("squeue", "--all", "--noheader", "--me", "--states=all", columns)
+    if done.returncode:
+        raise HpcFlError(f"cannot list Slurm's jobs: {command_message(done)}")
+    found = re.findall(r"^[1-9]\d*\|(?:0|N/A)\|(\d+)\|(.+)$", done.stdout, re.MULTILINE)
+    return {number for number, place in found if Path(place).resolve() == folder.resolve()}
+
+
+def _records(number: str) -> list[str]:
+    """Return scontrol's description of a job, or of each task of an array, or [] if Slurm has none."""
+    shown = run_slurm_command("scontrol", "show", "job", number).stdout if installed() else ""
+    return [one for one in shown.split("\n\n") if one.strip() and not re.search("HetJobOffset=[1-9]", one)]
+
+
+def output_files(number: str) -> list[Path]:
+    """Return the paths of a job's standard output and error, while Slurm remembers the job."""
+    records = "\n".join(_records(number))
+    return [Path(name) for name in re.findall(r"^ +Std(?:Out|Err)=(.+)$", records, re.MULTILINE)]
+
+
+def endings(number: str) -> list[tuple[str, int]]:
+    """Return the state and exit code of a finished job, or of each task of an array.
+
+    The code is 128 + N after signal N, and 0 only in the state COMPLETED.
+
+    Raises:
+        HpcFlError: If neither Slurm's controller nor its accounting knows the job.
+    """
+    records = "\n".join(_records(number))
+    found = re.findall(r"\bJobState=(\w+).*?\sExitCode=(\d+):(\d+)", records, re.DOTALL)
+    if (not found or "ArrayJobId=" in records) and shutil.which("sacct"):
+        # The controller forgets an array's early tasks while the later ones still run.
+        options = "--allocations", "--noheader", "--parsable2", "--format=State,ExitCode"
+        accounted = run_slurm_command("sacct", f"--jobs={number}", *options).stdout
+        found += re.findall(r"^(\w+).*\|(\d+):(\d+)$", accounted, re.MULTILINE)
+    if not (finished := [ending for ending in found if ending[0] in _FINAL_STATES]):
+        raise HpcFlError(
+            f"job {number} has ended, but Slurm no longer knows its exit code; see hpc-fl status {number}"
+        )
+    return [(state, _exit_code(state, int(code), int(signum))) for state, code, signum in finished]
+
+
+def _exit_code(state: str, code: int, signum: int) -> int:
+    if state == "COMPLETED":
+        return EXIT_OK
+    return code or (128 + signum if signum else EXIT_FAILURE)
+
+
+def cancel_job(number: str, *, now: bool, trains: Callable[[SlurmJob], bool] = lambda _: True) -> bool:
     """Cancel a job, an array task, or a whole array.
 
-    Unless ``now`` is set, a running job gets SIGTERM, on which ``job.sh`` stops it after the current round.
+    Unless ``now`` is set, a running job that ``trains`` gets SIGTERM, on which ``job.sh`` stops it after the
+    current round. Any other job has no round to finish, and is cancelled at once.
+
+    Returns:
+        Whether a job finishes its round first.
 
     Raises:
         ConfigError: If the job has already finished, or is suspended and so cannot handle the signal.
         HpcFlError: If scancel fails.
     """
-    active = [
-        job for job in jobs().values() if number in (job.number, job.submitted_as) and job.waits_or_runs
-    ]
-    if not active:
+    if not (active := active_tasks(number)):
         raise ConfigError(
             f"job {number} is over already; hpc-fl status {number} shows whether another job resumed its run"
         )
     suspended = [] if now else [job.number for job in active if job.state in _SUSPENDED_STATES]
     # Cancel by id: given one task, scancel --state=PENDING would cancel all pending tasks of the array.
-    signalled = [job.number for job in active if job.state in _SIGNALLABLE_STATES and not now]
+    signalled = [job.number for job in active if job.state in _SIGNALLABLE_STATES and not now and trains(job)]
     cancelled = [job.number for job in active if job.number not in (*signalled, *suspended)]
     for options, numbers in (([], cancelled), (["--signal=TERM", "--batch"], signalled)):
         if numbers and (done := run_slurm_command("scancel", *options, *numbers)).returncode:
@@ -173,3 +233,4 @@ def cancel_job(number: str, *, now: bool) -> None:
             f"job {suspended[0]} is suspended, and cannot end its round: wait until it resumes, or end it "
             f"at once with hpc-fl cancel --now {suspended[0]}; its newest checkpoint stays"
         )
+    return bool(signalled)

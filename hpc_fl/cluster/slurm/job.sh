@@ -8,6 +8,7 @@
 #   python     array: the command of a Python that has hpc_fl            .venv/bin/python
 #   launcher   array: the command that starts a process for each task    mpirun, or srun if there is none
 #   doctor     if set, the job runs `hpc-fl doctor --cluster` instead of training
+#   own_ranks  if set, the arguments are another hpc-fl command, which starts its ranks itself and is not resumed
 # With --elastic among the arguments, the default is no launcher: hpc-fl starts a job step for each task itself.
 set -euo pipefail
 
@@ -21,6 +22,9 @@ job_id="$SLURM_JOB_ID"
 [[ -z "${SLURM_ARRAY_JOB_ID:-}" ]] || job_id="${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
 
 [[ -v python ]] || python=("$PWD/.venv/bin/python")
+# Without -P, a checkout in the working directory would hide the installed package, such as a container's.
+hpc_fl=("${python[@]}" -P -m hpc_fl)
+[[ ! -v own_ranks ]] || launcher=(env)
 for argument in "$@"; do
     if [[ "$argument" == --elastic && ! -v launcher ]]; then
         launcher=(env)
@@ -63,6 +67,69 @@ fi
 # A rank aborts when it loses its connection to a dead rank. Delay the abort, or mpirun may blame the wrong rank.
 export OMPI_MCA_mpi_abort_delay="${OMPI_MCA_mpi_abort_delay:-1}"
 
+# Many clusters kill the ranks as soon as the job is preempted, and Slurm would count that exit as a failure.
+preempted() { [[ "$(scontrol show job "$job_id")" == *PreemptTime=[0-9]* ]]; }
+ended_by_slurm() { [[ "$(scontrol show job "$job_id")" =~ JobState=([A-Z]+) && "${BASH_REMATCH[1]}" != RUNNING ]]; }
+
+# mpirun reports every stop as a crash, with advice on debugging. Copy the launcher's errors, but hold such reports
+# back until the line "$LAST_LINE EXIT-CODE", and drop them if the job was stopped.
+# `read` discards the NUL byte after a report.
+readonly LAST_LINE=hpc-fl-launcher-has-ended
+relay_errors() {
+    trap '' TERM USR1
+    local LC_ALL=C line rule='' held='' inside=''
+    local report='^(prterun|mpirun|srun returned|Primary job|[OP]RTE has lost|An? .*daemon has)'
+    while true; do
+        IFS= read -r -t 20 line || {
+            (($? > 128)) || break
+            printf %s "$held$rule$line" # A launcher that hangs must not hide why.
+            held='' rule='' inside=''
+            continue
+        }
+        if [[ "$line" == *"$LAST_LINE "* ]]; then
+            if [[ -z "$held" || "$line" == *" $EXIT_RESUME" ]] || preempted || ended_by_slurm; then held=''; fi
+            break
+        elif [[ -n "$inside" || "$line" == 'Abort is in progress'* ]]; then
+            held+="$line"$'\n'
+            [[ "$line" != ----------* ]] || inside=''
+        elif [[ -n "$rule" && "$line" =~ $report ]]; then
+            held+="$rule$line"$'\n' rule='' inside=yes
+        elif [[ "$line" == ----------* ]]; then
+            printf %s "$rule"
+            rule="$line"$'\n'
+        else
+            printf '%s\n' "$rule$line"
+            rule=''
+        fi
+    done
+    printf %s "$rule${line%"$LAST_LINE "*}$held"
+}
+
+# A signal interrupts wait. Bash remembers the exit code for a final wait.
+wait_for() { while kill -0 "$1" 2>/dev/null; do wait "$1" 2>/dev/null || true; done; }
+
+# $ranks is the launcher's process, and $early a signal that arrived while there was none.
+ranks='' early=''
+signal_ranks() { if [[ -n "$ranks" ]]; then kill "-$1" "$ranks" 2>/dev/null || true; else early="$1"; fi; }
+
+# Run an hpc-fl command under the launcher, and set $code to its exit code.
+launch() {
+    local errors relay
+    exec {errors}> >(relay_errors >&2)
+    relay=$!
+    "${launcher[@]}" "${hpc_fl[@]}" "$@" 2>&"$errors" {errors}>&- &
+    ranks=$!
+    [[ -z "$early" ]] || signal_ranks "$early"
+    wait_for "$ranks"
+    code=0
+    wait "$ranks" || code=$?
+    ranks=''
+    # Closing the pipe would not end the relay, because the srun of a lost node may still hold it.
+    (echo "$LAST_LINE $code" >&"$errors") || true
+    exec {errors}>&-
+    wait_for "$relay"
+}
+
 previous=''
 for argument in "$@"; do
     [[ "$argument" != --run-dir=* ]] || run_dir="${argument#*=}"
@@ -70,33 +137,48 @@ for argument in "$@"; do
     previous="$argument"
 done
 : "${run_dir:=runs/job-$SLURM_JOB_ID}"
-[[ ! -v doctor ]] || exec "${launcher[@]}" "${python[@]}" -m hpc_fl doctor --cluster --json "$run_dir/doctor.json"
+if [[ -v doctor || -v own_ranks ]]; then
+    [[ ! -v doctor ]] || set -- doctor --cluster --json "$run_dir/doctor.json"
+    trap 'signal_ranks TERM' TERM
+    launch "$@"
+    if preempted; then # whatever the code, because mpirun can exit with 0 after Slurm has killed its ranks
+        say "preempted; requeueing"
+        exec scontrol requeue "$job_id"
+    fi
+    exit "$code"
+fi
+say "the run's folder is $(realpath -ms -- "$run_dir")" # hpc-fl status reads this line.
 # A config.yaml in the folder is from an earlier start.
 [[ ! -e "$run_dir/config.yaml" ]] || set -- "$@" --resume
 
 # mpirun and srun forward SIGUSR1 to the ranks on all nodes, which finish the round and write a checkpoint.
-ranks='' early='' again=yes
 ask_to_stop() {
     say "SIG$1: asking the ranks to stop"
-    if [[ -n "$ranks" ]]; then kill -USR1 "$ranks" || true; else early=yes; fi
+    signal_ranks USR1
 }
 trap 'ask_to_stop USR1' USR1
-trap 'again=no; ask_to_stop TERM' TERM
+
+# Until the ranks have written to the run there is nothing to save, and SIGUSR1 would kill them or be lost.
+last_writes() { stat -c %y -- "$run_dir/config.yaml" "$run_dir/metrics.jsonl" 2>/dev/null || true; }
+writes_before="$(last_writes)"
+again=yes
+cancel() {
+    again=no
+    # Slurm also sends SIGTERM to a job that it requeues, which must stay in the queue.
+    if [[ "$(last_writes)" == "$writes_before" && "$(scontrol show job "$job_id")" == *JobState=RUNNING* ]] &&
+        ! preempted; then
+        say "cancelled before the ranks were ready"
+        scancel "$job_id" || true
+    fi
+    ask_to_stop TERM
+}
+trap cancel TERM
 
 # Run the ranks and set $code to their exit code. Start nothing if a stop was already requested.
 run() {
     code=$EXIT_RESUME
     [[ -z "$early" ]] || return 0
-    "${launcher[@]}" "${python[@]}" -m hpc_fl train "$@" --run-dir "$run_dir" &
-    ranks=$!
-    # Forward a signal that arrived before $ranks was set.
-    [[ -z "$early" ]] || kill -USR1 "$ranks" || true
-
-    # A signal interrupts wait. Bash remembers the launcher's exit code for the final wait.
-    while kill -0 "$ranks" 2>/dev/null; do wait "$ranks" || true; done
-    code=0
-    wait "$ranks" || code=$?
-    ranks=''
+    launch train "$@" --run-dir "$run_dir"
 
     # mpirun can exit with 0 after Slurm has killed its ranks.
     if ((code == 0)) && [[ "$(tail -n 1 "$run_dir/events.jsonl" 2>/dev/null)" != *RunFinished* ]]; then
@@ -104,9 +186,6 @@ run() {
         code=1
     fi
 }
-
-# Many clusters kill the ranks as soon as the job is preempted, and Slurm would count that exit as a failure.
-preempted() { [[ "$(scontrol show job "$job_id")" == *PreemptTime=[0-9]* ]]; }
 
 # Succeed if some of the job's nodes no longer start a task, and point the launcher at the remaining nodes.
 nodes="${SLURM_NNODES:-1}"

@@ -1,42 +1,78 @@
-"""The table that ``hpc-fl status`` prints."""
+"""The progress of a job's runs, and the table that ``hpc-fl status`` prints."""
 
-from collections.abc import Mapping
+import math
+import time
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from hpc_fl.cluster.slurm import commands as slurm
 from hpc_fl.cluster.slurm.script import SETTINGS
-from hpc_fl.cluster.slurm.submission import Submission
+from hpc_fl.cluster.slurm.submission import BatchJob, Submission
 from hpc_fl.config.load import read_yaml
 from hpc_fl.core.telemetry.jsonl import JsonlFile
 from hpc_fl.core.telemetry.units import terminal
 from hpc_fl.engine.rundir import RunDir
 
+_LONGEST_START: Final = 600.0
+"""After so many seconds a run counts as training, whatever the clock of its file system says."""
 
-def print_progress(submission: Submission) -> None:
+
+def print_progress(batch: BatchJob) -> None:
     """Print a table with each run's Slurm state, current round and latest accuracy or loss."""
     from rich.table import Table
 
-    jobs = slurm.jobs()
     table = Table(box=None, pad_edge=False)
     for column in ("job", "state", "why", "runs for", "on", "round", "score", "folder"):
         table.add_column(column, overflow="fold")
-    for number, folder in submission.runs().items():
-        job = _current_job(submission, number, folder, jobs)
-        why = job.reason.replace("None", "")
-        table.add_row(job.number, job.state, why, job.elapsed, job.nodes, *progress_of(folder), folder.name)
-    if not submission.runs() and (known := jobs.get(submission.number)):  # a job of the doctor
-        why = known.reason.replace("None", "")
-        table.add_row(
-            known.number, known.state, why, known.elapsed, known.nodes, "", "", submission.folder.name
-        )
+    for job, folder in _rows(batch, slurm.jobs()):
+        run = () if folder is None else (*progress_of(folder), folder.name)
+        table.add_row(job.number, job.state, job.reason.replace("None", ""), job.elapsed, job.nodes, *run)
     terminal().print(table)
 
 
+def _rows(
+    batch: BatchJob, jobs: Mapping[str, slurm.SlurmJob]
+) -> Iterator[tuple[slurm.SlurmJob, Path | None]]:
+    """Yield the job or each of its tasks, with the folder of its results if it has one."""
+    runs = batch.runs()
+    if isinstance(batch, Submission):
+        for number, folder in (runs or {batch.number: batch.folder}).items():  # The doctor has no runs.
+            yield _current_job(batch, number, folder, jobs), folder
+        return
+    listed = {job.number for job in jobs.values() if batch.number in (job.number, job.submitted_as)}
+    for number in sorted(listed | runs.keys(), key=lambda task: (len(task), task)) or [batch.number]:
+        yield jobs.get(number) or _forgotten(number), runs.get(number)
+
+
+def _forgotten(number: str) -> slurm.SlurmJob:
+    return slurm.SlurmJob(number, "ended", "", "", "", Path())
+
+
+def is_training(runs: Mapping[str, Path], job: slurm.SlurmJob) -> bool:
+    """Return whether a running job has written to its run, among `runs` by id, since it last started.
+
+    Until then, the job has nothing to save, and its ranks may not handle a request to stop.
+    """
+    if job.number not in runs or not (run := RunDir(runs[job.number])).holds_run():
+        return False
+    elapsed = slurm.parse_time_limit(job.elapsed)
+    if elapsed is None:  # squeue says INVALID if the clocks disagree.
+        return True
+    if elapsed == math.inf:  # That is what 0:00 means as a limit.
+        return False
+    written = [file.stat().st_mtime for file in (run.config, run.metrics) if file.exists()]
+    # Slurm counts whole seconds.
+    return elapsed > _LONGEST_START or max(written, default=0) >= time.time() - elapsed - 1
+
+
 def progress_of(folder: Path) -> tuple[str, str]:
-    """Return a submitted run's rounds, as "3 of 8", and its latest score or ""."""
-    last, rounds = _latest_metrics(RunDir(folder).metrics), read_yaml(folder / SETTINGS)["rounds"]
+    """Return a run's rounds, as "3 of 8", and its latest score. Each is "" if the folder has none."""
+    run = RunDir(folder)
+    if (settings := next(filter(Path.exists, (folder / SETTINGS, run.config)), None)) is None:
+        return "", ""
+    last, rounds = _latest_metrics(run.metrics), read_yaml(settings)["rounds"]
     scores = (f"{key} {last[key]:.3f}" for key in ("accuracy", "loss") if last.get(key) is not None)
     return f"{last.get('round', 0)} of {rounds}", next(scores, "")
 
@@ -45,7 +81,7 @@ def _current_job(
     submission: Submission, number: str, folder: Path, jobs: Mapping[str, slurm.SlurmJob]
 ) -> slurm.SlurmJob:
     """Return the job with this id or, if another job now writes to its run's folder, that job."""
-    job = jobs.get(number) or slurm.SlurmJob(number, "ended", "", "", "", submission.script)
+    job = jobs.get(number) or _forgotten(number)
     one = replace(submission, job=number, task=job.task)
     if (writers := one.writers(jobs)) and job not in writers:
         return writers[0]

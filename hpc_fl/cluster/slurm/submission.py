@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from hpc_fl.cluster.slurm import commands as slurm
+from hpc_fl.cluster.slurm.sbatch_job import SbatchJob, submitted_here, writer_of
 from hpc_fl.cluster.slurm.script import JOB_ID_FILE, OUTPUT, SETTINGS
 from hpc_fl.errors import ConfigError
 
@@ -88,6 +89,10 @@ class Submission:
         return sorted(self.folder.glob(f"{OUTPUT}{self.number}[._]*"))
 
 
+BatchJob = Submission | SbatchJob
+"""A job that ``status``, ``logs`` and ``cancel`` act on."""
+
+
 def remember(submission: Submission, runs: Path) -> None:
     """Register a submission whose folder is outside ``runs``, so that :func:`submissions` finds it."""
     if submission.folder.parent != runs.absolute():
@@ -106,18 +111,14 @@ def submissions(runs: Path) -> Sequence[Submission]:
     return sorted(found, key=lambda one: max(map(int, one.numbers({}))))
 
 
-def find(target: str | None, runs: Path) -> Submission:
-    """Return the submission for a job id or folder, or the newest one if ``target`` is None.
+def find(target: str | None, runs: Path) -> BatchJob:
+    """Return the job with an id or a folder, or the newest one from here if ``target`` is None.
 
     For a folder, the job that writes it is selected, or else its newest. Raises ConfigError if none matches.
     """
     known_submissions, jobs = submissions(runs), slurm.jobs() if slurm.installed() else {}
     if target is None:
-        if not known_submissions:
-            raise ConfigError(
-                f"nothing was submitted from here: no {JOB_ID_FILE} under {runs}; give the run's folder"
-            )
-        return known_submissions[-1].current(jobs)
+        return _newest(known_submissions, runs, jobs)
     folder = Path(target)
     task = folder.name.partition("-")[0]
     for candidate in (Submission(folder), Submission(folder.parent, task=task)):
@@ -127,7 +128,18 @@ def find(target: str | None, runs: Path) -> Submission:
         for one in known_submissions:
             if found[1] in one.numbers(jobs):
                 return Submission(one.folder, found[1], found[2])
-    known = ", ".join(one.numbers({})[-1] for one in known_submissions[-5:]) or "none"
+        if (job := SbatchJob(target, runs)).exists(jobs):
+            return job
+    if folder.is_dir() and (writer := writer_of(folder, runs)):
+        return writer
     raise ConfigError(
-        f"{target}: neither a job submitted from here ({runs} has: {known}) nor a folder with {JOB_ID_FILE}"
+        f"{target}: neither a job that Slurm or this directory knows, nor a job's folder; "
+        "squeue --me lists your jobs, and an older one is found from the directory where it was submitted"
     )
+
+
+def _newest(known: Sequence[Submission], runs: Path, jobs: Mapping[str, slurm.SlurmJob]) -> BatchJob:
+    owners = {number: one for one in known for number in one.numbers(jobs)}
+    if (newest := max([*owners, *submitted_here()], key=int, default=None)) is None:
+        raise ConfigError("nothing was submitted from here: give a job id or the run's folder")
+    return owners[newest].current(jobs) if newest in owners else SbatchJob(newest, runs)

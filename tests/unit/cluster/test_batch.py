@@ -4,6 +4,7 @@ import math
 import os
 import shlex
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from hpc_fl.cluster.slurm.script import BODY, render
 from hpc_fl.cluster.slurm.status import print_progress
 from hpc_fl.cluster.slurm.submission import find
 from hpc_fl.cluster.slurm.sweep import read_sweep
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.config import dump_config, load_config
 from hpc_fl.errors import EXIT_CONFIG, EXIT_RESUME, ConfigError
 
@@ -159,6 +161,8 @@ class Desk:
         programs = {
             "sinfo": "echo 'main|main*|4|8|0|infinite'",
             "squeue": f"cat {self.queue}",
+            "scontrol": "exit 1",
+            "sacct": 'printf "$ACCOUNTED"',
             "scancel": f'echo "$*" >>{self.ended}',
             "sbatch": "echo $SAYS >&2; [[ -z $SAYS ]] && echo 12",
         }
@@ -283,6 +287,74 @@ def test_a_task_that_never_began_was_cancelled(desk: Desk, capsys: pytest.Captur
     assert find("runs/r/1-b", folder.parent).number == "9_1"
 
 
+def test_a_job_of_a_template_is_found_after_slurm_has_forgotten_it(desk: Desk) -> None:
+    for name in ("my run", "runs/sweep-9/0", "runs/sweep-9/1", "runs/scaling-10"):
+        Path(name).mkdir(parents=True)
+    Path("my run/config.yaml").write_text("rounds: 5\n")
+    Path("slurm-8.out").write_text(f"hpc-fl job 8: the run's folder is {desk.folder}/my run\n")
+    Path("slurm-11.out").write_text("of a script\n")
+    for words, rows in (
+        (["8"], "8 ended 0 of 5 my run"),
+        (["my run"], "8 ended 0 of 5 my run"),
+        (["9"], "9_0 ended 0 9_1 ended 1"),
+        (["9_1"], "9_1 ended 1"),
+        (["runs/scaling-10"], "10 ended scaling-10"),
+        ([], "11 ended"),
+    ):
+        assert CliRunner().invoke(app, ["status", *words]).stdout.partition("\n")[2].split() == rows.split()
+
+
+def test_following_an_old_job_gives_the_accounted_exit_code(desk: Desk) -> None:
+    (desk.folder / "slurm-8.out").write_text("first\nlast\n")
+    codes = {"COMPLETED|0:0": 0, "COMPLETED|0:0\nFAILED|3:0": 3, "CANCELLED by 5|0:0": 1, "TIMEOUT|0:15": 143}
+    for accounted, code in codes.items():
+        done = CliRunner().invoke(app, ["logs", "-f", "-n1"], env={"ACCOUNTED": accounted})
+        assert (done.exit_code, done.stdout) == (code, "last\n")
+        assert f"exit code {code}" in done.stderr
+    assert "no longer knows its exit code" in str(CliRunner().invoke(app, ["logs", "-f"]).exception)
+
+
+def test_only_a_job_that_has_written_since_its_start_finishes_its_round(desk: Desk) -> None:
+    desk.queue.write_text("8+0|RUNNING|None|9:00|n1|/a\n8+1|RUNNING|None|9:00|n2|/a\n")
+    config = Path("runs/job-8/config.yaml")
+    config.parent.mkdir(parents=True)
+    CliRunner().invoke(app, ["cancel", "8"])
+    config.touch()
+    assert "--run-dir runs/job-8" in CliRunner().invoke(app, ["cancel", "8"]).stdout
+    os.utime(config, (0, 0))  # from before a requeue
+    CliRunner().invoke(app, ["cancel", "8"])
+    assert desk.ended.read_text().splitlines() == ["8", "--signal=TERM --batch 8", "8"]
+
+
+@pytest.mark.parametrize(("state", "cancels"), [("RUNNING", True), ("PENDING", False)])
+def test_a_stop_before_the_ranks_are_ready_cancels_unless_requeued(
+    desk: Desk, state: str, cancels: bool
+) -> None:
+    Path("scontrol").write_text(
+        f"#!/bin/bash\n[[ -e ended ]] && echo JobState=COMPLETING || echo JobState={state}\n"
+    )
+    rule = "-" * 74
+    warning = f"{rule}\na warning\n{rule}\n"
+    Path("errors").write_text(f"{warning}{rule}\nprterun noticed\nsignal 10\n{rule}\n\0last words")
+    ranks = "cat errors >&2; kill -TERM $PPID; exec sleep 60"
+    job = f"SLURM_JOB_ID=7; python=(env); launcher=(bash -c '{ranks}'); source {BODY}"
+    done = subprocess.run(["bash", "-c", job], capture_output=True, text=True, check=False, timeout=60)
+    assert desk.ended.exists() == cancels
+    assert warning in done.stderr
+    assert "last words" in done.stderr
+    assert "signal 10" not in done.stderr
+    assert "\0" not in done.stderr
+
+
+def test_a_checkout_in_the_working_directory_does_not_hide_the_installation(desk: Desk) -> None:
+    (desk.folder / "hpc_fl").mkdir()
+    (desk.folder / "hpc_fl/__init__.py").write_text("raise SystemExit('the checkout')")
+    job = f'SLURM_JOB_ID=7; python=("$0"); own_ranks=yes; source {BODY} "$@"'
+    for command in (module_command(), ["bash", "-c", job, sys.executable]):
+        assert subprocess.check_output([*command, "--version"], text=True, timeout=60).startswith("hpc-fl ")
+    assert " -P -m hpc_fl train" in CliRunner().invoke(app, ["train", "--dry-run"]).stdout
+
+
 def test_resume_continues_a_run_or_is_refused(desk: Desk) -> None:
     assert desk.submit("--resume").startswith("--resume: no run in runs; ")
     assert desk.submit("--resume", "--run-dir=runs/typo").startswith("--resume: no run in runs/typo; ")
@@ -364,7 +436,7 @@ def test_a_job_is_requeued_if_its_run_can_resume(
     done = subprocess.run(
         ["bash", "-c", job], env=env, capture_output=True, text=True, check=False, timeout=30
     )
-    assert f"env python -m hpc_fl train a b.yaml --resume --run-dir {tmp_path}" in done.stdout
+    assert f"env python -P -m hpc_fl train a b.yaml --resume --run-dir {tmp_path}" in done.stdout
     assert ("asked" in done.stdout) == bool(signal), done.stdout
     # The number of the task alone would requeue the whole array.
     assert ("requeue 6_2\n" in done.stdout) == requeued, done.stdout + done.stderr
