@@ -73,6 +73,7 @@ nav:
   - Run on a cluster:
       - cluster/README.md
       - cluster/first-job.md
+      - cluster/own-script.md
       - cluster/torchrun.md
       - cluster/gpu.md
       - cluster/parallel.md

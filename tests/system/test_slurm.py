@@ -3,6 +3,7 @@
 import csv
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -12,6 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from jobs import finish, free_ports, start
 from system.slurm_cluster import SlurmCluster, has_pmix, why_not
 from system.small_run import SMALL
 
@@ -39,6 +41,18 @@ def loss(outputs, targets):
         time.sleep(0.02 * next(calls))
     return cross_entropy(outputs, targets, reduction="none")
 """
+LOOPBACK_STORE = """\
+import os, socket
+import torch.distributed.run
+if os.environ["SLURM_PROCID"] == "0":
+    address = "127.0.0.1", int(os.environ["MASTER_PORT"])
+    server = torch.distributed.TCPStore(
+        *address, is_master=True, wait_for_workers=False, multi_tenant=True,
+        master_listen_fd=socket.create_server(address).detach(),
+    )
+"""
+"""Keeps torch's store from listening on every address, as tests/loopback_torchrun.py explains."""
+EXAMPLES = ROOT / "docs" / "examples"
 
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("mpi")]
 
@@ -130,6 +144,10 @@ class Job:
         job = self.cluster.wait(self.number, *over, within=LIMIT)
         return job["JobState"], job["ExitCode"]
 
+    def assert_no_crash_report(self) -> None:
+        for noise in ("\0", "prterun", "--debug-daemons", "signal 10", "ctrl-c"):
+            assert noise not in self.output, self.output
+
     def goes_on(self, whole: "Job") -> None:
         """Asserts that it is requeued, and ends with the bits of `whole`, which was not."""
         self.until(lambda: self.cluster.job(self.number)["Restarts"] != "0", "not requeued")
@@ -218,6 +236,8 @@ def test_a_job_that_is_preempted_is_requeued(desk: Desk, runs: dict[str, Job]) -
     runs["preempted"].reach(1)
     desk.sbatch("-purgent", "-wn3", "--nodes=1", "--ntasks=3", "--wrap=true")
     runs["preempted"].goes_on(runs["whole"])
+    runs["preempted"].assert_no_crash_report()
+    assert f"{ROUNDS} of {ROUNDS}" in runs["preempted"].desk.hpc_fl("status").stdout
 
 
 def test_submitted_on_four_nodes_and_ended_after_a_round(desk: Desk) -> None:
@@ -232,6 +252,7 @@ def test_submitted_on_four_nodes_and_ended_after_a_round(desk: Desk) -> None:
     assert (job.run / "checkpoints" / f"round-{job.rounds()[-1]:08d}").is_dir()
     assert "5 parties on 4 ranks" in job.output
     assert "stopped by SIGUSR1" in desk.hpc_fl("logs", str(job.run)).stdout
+    job.assert_no_crash_report()
 
 
 def test_a_job_that_is_cancelled_at_once_leaves_its_checkpoint(desk: Desk) -> None:
@@ -241,6 +262,89 @@ def test_a_job_that_is_cancelled_at_once_leaves_its_checkpoint(desk: Desk) -> No
     assert job.ended()[0] == "CANCELLED"
     assert (job.run / "checkpoints" / "round-00000001").is_dir()
     assert "requeueing" not in job.output
+    job.assert_no_crash_report()
+
+
+def test_a_job_is_cancelled_while_its_ranks_start(desk: Desk) -> None:
+    desk.set_defaults(python="sh -c 'echo importing; exec sleep 600'", launcher=str(find_mpirun()))
+    job = desk.submit(*QUICK)
+    job.until(lambda: "importing" in job.output, "no rank has started")
+    assert "is cancelled" in desk.hpc_fl("cancel", job.number).stdout
+    assert job.ended()[0] == "CANCELLED"
+    job.assert_no_crash_report()
+
+
+def test_logs_wait_for_a_job_and_follow_it_through_a_requeue_to_its_exit_code(desk: Desk) -> None:
+    script = '[ -e ran ] && echo second && exit 3; touch ran; echo first; scontrol requeue "$SLURM_JOB_ID"'
+    job = desk.sbatch("--hold", "--open-mode=append", "--output=my log", f"--wrap={script}")
+    logs = start([sys.executable, "-m", "hpc_fl", "logs", "-f"], desk.folder, **desk.cluster.environment)
+    waiting = logs.stdout.readline()
+    desk.cluster.call("scontrol", "release", job.number)
+    code, output = finish(logs, LIMIT)
+    assert f"job {job.number} is pending" in waiting
+    assert (code, output.count("first\n"), output.count("second\n")) == (3, 1, 1), output
+
+
+def _exports(environment: Path | str = sys.prefix) -> str:
+    """Return the option of sbatch that activates an environment and keeps torch on loopback."""
+    return f"--export=ALL,VIRTUAL_ENV={environment},GLOO_SOCKET_IFNAME=lo,MASTER_PORT={free_ports(1)[0]}"
+
+
+def _submit_ddp(desk: Desk, option: str, *arguments: str) -> Job:
+    torchrun = desk.folder / "bin" / "torchrun"
+    torchrun.parent.mkdir()
+    torchrun.write_text(f"#!{sys.executable}\n{LOOPBACK_STORE}torch.distributed.run.main()\n")
+    torchrun.chmod(0o755)
+    return desk.sbatch(_exports(desk.folder), *option.split(), str(ROOT / "slurm/ddp.sbatch"), *arguments)
+
+
+def test_a_ddp_script_trains_under_torchrun_across_nodes(desk: Desk) -> None:
+    job = _submit_ddp(desk, "--nodes=2", str(EXAMPLES / "ddp/train.py"), "--steps", "10")
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    logs = desk.hpc_fl("logs", "-f")
+    assert logs.returncode == 0, logs.stderr
+    ((sent, dense),) = re.findall(r"sent (\d+) of (\d+) bytes", logs.stdout)
+    assert 0 < int(sent) < int(dense) / 2
+
+
+@pytest.mark.parametrize("option", ["--gpus-per-node=2", "--ntasks-per-node=2 --gpus-per-task=1"])
+def test_torchrun_starts_a_rank_for_each_gpu(desk: Desk, option: str) -> None:
+    show = 'echo "rank $RANK of $WORLD_SIZE on node $SLURM_NODEID sees $CUDA_VISIBLE_DEVICES."'
+    job = _submit_ddp(desk, option, "--no-python", "sh", "-c", show)
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    for rank in range(4):
+        assert f"rank {rank} of 4 on node {rank // 2} sees 0,1." in job.output
+
+
+def test_the_manuals_lines_run_a_ddp_script_with_srun_alone(desk: Desk) -> None:
+    lines = (ROOT / "docs/cluster/own-script.md").read_text().split("```sh\n")[-1].partition("```")[0]
+    script = (EXAMPLES / "ddp/train.py").read_text().replace("default=120", "default=10")
+    (desk.folder / "train.py").write_text(LOOPBACK_STORE + script)
+    job = desk.sbatch("--nodes=2", _exports(), f'--wrap=PATH="$VIRTUAL_ENV/bin:$PATH"\n{lines}')
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    assert len(re.findall(r"sent [1-9]\d* of", job.output)) == 1
+
+
+def test_a_horovod_script_trains_across_nodes(desk: Desk) -> None:
+    (desk.folder / "hpc_fl").unlink()  # It needs no checkout.
+    job = desk.template("horovod.sbatch", _exports(), str(EXAMPLES / "horovod/simple.py"))
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    assert "y = 3.00 x + -2.00, found by 2 ranks" in job.output
+
+
+def test_preempted_scripts_start_again(desk: Desk) -> None:
+    script = (
+        "import os, time\nprint('begun', flush=True)\n'SLURM_RESTART_COUNT' in os.environ or time.sleep(600)"
+    )
+    (desk.folder / "train.py").write_text(script)
+    options = "-pshared -wn3 --nodes=1"
+    ddp = _submit_ddp(desk, options, "train.py")
+    horovod = desk.template("horovod.sbatch", _exports(), *options.split(), "train.py")
+    ddp.until(lambda: ddp.output.count("begun") == 2, "the scripts have not begun")
+    desk.sbatch("-purgent", "-wn3", "--nodes=1", "--ntasks=4", "--wrap=true")
+    assert ddp.ended() == horovod.ended() == ("COMPLETED", "0:0"), ddp.output
+    assert ddp.output.count("begun") == 4
+    assert "--debug-daemons" not in ddp.output
 
 
 def test_a_sweep_has_a_run_for_each_combination(desk: Desk) -> None:
@@ -325,6 +429,7 @@ def test_a_heterogeneous_job_forms_one_mpi_world(desk: Desk, need: Callable[[obj
     job = desk.template("hetjob.sbatch", *QUICK, "rounds=2")
     assert job.ended() == ("COMPLETED", "0:0"), job.output
     assert "5 parties on 4 ranks" in job.output
+    assert desk.hpc_fl("status").stdout.splitlines()[1].split()[:2] == [job.number, "COMPLETED"]
 
 
 # Open MPI 5.0 can miss the exit of a rank while it still starts others, and then waits for ever.
@@ -366,9 +471,13 @@ def test_the_doctor_runs_with_srun_alone_and_finds_a_rank_on_one_core(desk: Desk
     assert "COMPLETED" in desk.hpc_fl("status").stdout
 
 
-def test_templates_are_accepted(desk: Desk) -> None:
+def test_the_jobs_of_all_templates_are_accepted_shown_and_cancelled(desk: Desk) -> None:
     for template in TEMPLATES:
         desk.cluster.call("sbatch", "--test-only", str(template), folder=desk.folder)
+        job = desk.template(template.name, "--hold")
+        assert "PENDING" in desk.hpc_fl("status", job.number).stdout, template
+        assert desk.hpc_fl("cancel", job.number).returncode == 0
+        assert job.ended()[0] == "CANCELLED"
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,52 @@
+#!/bin/bash
+# Your own DDP, FSDP or DiLoCo script, under one torchrun on each node:
+#
+#   sbatch -N 2 --gpus-per-node=4 -c 32 slurm/ddp.sbatch train.py [ARGUMENT ...]     a rank for each GPU
+#   sbatch -N 2 --ntasks-per-node=4 -c 2 slurm/ddp.sbatch train.py [ARGUMENT ...]    a rank for each task
+#
+# Options of torchrun may come before the script. Submit from any folder that all nodes see. The job uses the active
+# environment, or else ./.venv. A requeued job starts the script again, which must load its own checkpoint.
+
+#SBATCH --job-name=hpc-fl-ddp
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=1
+#SBATCH --time=01:00:00
+#SBATCH --requeue
+#SBATCH --open-mode=append
+
+set -euo pipefail
+fail() { echo "hpc-fl job $SLURM_JOB_ID: $*" >&2 && exit 2; }
+(($#)) || fail "name your script: sbatch slurm/ddp.sbatch train.py"
+PATH="${VIRTUAL_ENV:-$PWD/.venv}/bin:$PATH"
+command -v torchrun >/dev/null || fail "no torchrun on PATH: activate your environment, then submit again"
+((SLURM_NTASKS % SLURM_NNODES == 0)) || fail "the nodes need equally many tasks: use --ntasks-per-node"
+
+tasks=$((SLURM_NTASKS / SLURM_NNODES))
+cores=$((tasks * ${SLURM_CPUS_PER_TASK:-1}))
+gpus="${SLURM_GPUS_ON_NODE:-0}"
+ranks=$((tasks == 1 && gpus > 0 ? gpus : tasks))
+export OMP_NUM_THREADS="${OMP_NUM_THREADS:-$((cores > ranks ? cores / ranks : 1))}"
+
+# torchrun is a node's only task, and needs all the job's cores and GPUs there.
+[[ ! -v SLURM_GPUS_PER_TASK ]] || export SLURM_GPUS_PER_NODE="$gpus" SLURM_GPU_BIND=none
+unset SLURM_GPUS_PER_TASK SLURM_TRES_PER_TASK SLURM_TRES_BIND
+
+# The ranks meet on the first node. The port depends on the job, so that jobs can share a node.
+first="$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)"
+address="$(scontrol show node "$first" | sed -n 's/.*NodeAddr=\([^ ]*\).*/\1/p')"
+port="${MASTER_PORT:-$((20000 + SLURM_JOB_ID % 10000))}"
+
+# Wait for the ranks after SIGTERM, so that they can save their state.
+trap : TERM
+# Each node expands SLURM_NODEID for itself.
+code=0
+srun --ntasks="$SLURM_NNODES" --ntasks-per-node=1 --cpus-per-task="$cores" --mpi=none --kill-on-bad-exit \
+    bash -c 'exec torchrun --node-rank="$SLURM_NODEID" "$@"' torchrun \
+    --nnodes="$SLURM_NNODES" --nproc-per-node="$ranks" --master-addr="$address" --master-port="$port" "$@" || code=$?
+
+# Slurm would count an exit during a preemption's grace time as a failure.
+job="${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}"
+if ((code != 0)) && [[ "$(scontrol show job "$job")" == *PreemptTime=[0-9]* ]]; then
+    exec scontrol requeue "$job"
+fi
+exit "$code"
