@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING, TypeGuard, cast
 
 from torch import Tensor, nn
 
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
 def is_dtensor(tensor: Tensor) -> TypeGuard[DTensor]:
     """Return whether ``tensor`` is a DTensor, without the second that importing the class takes."""
-    package = sys.modules.get("torch.distributed.tensor")
-    return package is not None and isinstance(tensor, package.DTensor)
+    # A package that another thread is still importing lacks its classes, and nothing is an instance of ().
+    return isinstance(tensor, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
 
 
 def local_part(tensor: Tensor) -> Tensor:
@@ -32,8 +32,7 @@ def fsdp_units(module: nn.Module) -> list[FSDPModule]:
         ModelError: If the module uses FSDP1, whose flat parameters do not say which shard they are.
     """
     package = sys.modules.get("torch.distributed.fsdp")
-    if package is None:
-        return []
-    if any(isinstance(layer, package.FullyShardedDataParallel) for layer in module.modules()):
+    fsdp1, fsdp2 = getattr(package, "FullyShardedDataParallel", ()), getattr(package, "FSDPModule", ())
+    if any(isinstance(layer, fsdp1) for layer in module.modules()):
         raise ModelError("FullyShardedDataParallel (FSDP1) is not supported. Use fully_shard (FSDP2).")
-    return [layer for layer in module.modules() if isinstance(layer, package.FSDPModule)]
+    return [cast("FSDPModule", layer) for layer in module.modules() if isinstance(layer, fsdp2)]
