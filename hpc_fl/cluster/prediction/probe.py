@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from hpc_fl.cluster.prediction.machine import ASSUMED, Estimate, KernelSpeed, LinkSpeed, Machine
+from hpc_fl.cluster.prediction.round_clock import RoundClock
 from hpc_fl.collectives.cluster_model import ClusterModel
 from hpc_fl.collectives.formulas import work_of
 from hpc_fl.collectives.intranode import host_names
@@ -42,8 +43,6 @@ _EXTRA_CODECS: Final = (
 _REDUCED_CODECS: Final = (BF16(), OneBit(), TopK(_RATIO), *_EXTRA_CODECS)
 _ELEMENTS: Final = 1 << 21
 """The size of a timed reduction: 8 MB, which exceeds a core's private cache."""
-_MIN_COMPUTE_SHARE: Final = 0.1
-"""A reduction that computes for less than this share of its time says nothing about the kernels."""
 _MAX_NETWORK_SECONDS: Final = 1.0
 """Reductions predicted to take longer are skipped, because kernels hardly matter on such slow links."""
 _PARTIES: Final = 3
@@ -74,14 +73,9 @@ def measure_machine(
         config: A configuration whose local step is measured too.
         crowding: The oversubscription of the cores, for virtual hosts that share them. Detected by default.
     """
-    hosts = host_names(transport)
-    per_node, places = max(map(hosts.count, hosts)), _places(transport, hosts)
-    crowding = max(1.0, per_node / places) if crowding is None else crowding
-    node = hosts.index(hosts[transport.rank])
-    with closing(transport.split(node)) as near:
-        within = _link(transport, near, ASSUMED.within)
-        with closing(transport.split(near.rank)) as far:
-            between = _link(transport, far if near.rank == 0 else None, ASSUMED.between)
+    hosts, links = host_names(transport), measure_links(transport)
+    per_node, between, within = max(map(hosts.count, hosts)), links.between, links.within
+    crowding = max(1.0, per_node / (links.places or per_node)) if crowding is None else crowding
     world = ClusterModel(
         transport.size,
         between.link if len(set(hosts)) > 1 else within.link,
@@ -97,7 +91,17 @@ def measure_machine(
     }
     speeds = _speeds(transport, world)
     step = None if config is None else _step(transport, config, crowding)
-    return Machine(about=about, places=places, between=between, within=within, kernels=speeds, step=step)
+    return links.model_copy(update={"about": about, "kernels": speeds, "step": step})
+
+
+def measure_links(transport: Transport) -> Machine:
+    """Return :func:`measure_machine` without the kernels, which take most of its time (collective)."""
+    hosts = host_names(transport)
+    with closing(transport.split(hosts.index(hosts[transport.rank]))) as near:
+        within = _link(transport, near, ASSUMED.within)
+        with closing(transport.split(near.rank)) as far:
+            between = _link(transport, far if near.rank == 0 else None, ASSUMED.between)
+    return Machine(places=_places(transport, hosts), between=between, within=within, kernels={})
 
 
 def _places(transport: Transport, hosts: Sequence[str]) -> int:
@@ -148,24 +152,26 @@ def _speeds(transport: Transport, world: ClusterModel) -> dict[str, KernelSpeed]
 def _slowdown_in_reduction(transport: Transport, world: ClusterModel, codec: Codec) -> Estimate | None:
     """Return how much slower the kernels run in a reduction than alone, or None if that is not measurable.
 
-    A reduction also checks for NaN, updates residuals and touches uncached memory.
+    A reduction also checks for NaN, updates residuals and touches uncached memory. Its time in the transport
+    is measured and excluded: a slow link's deviation from the model can be many times the kernels' time.
     """
     work = work_of(world, codec, _ELEMENTS)
     if transport.size == 1 or world.network(work) > _MAX_NETWORK_SECONDS:
         return None
     source = torch.randn(_ELEMENTS, generator=torch.Generator().manual_seed(transport.rank))
-    reducer, taken = reduction(transport, codec), list[float]()
+    clock, spans = RoundClock(), Spans()
+    clock.watch(spans, [])
+    reducer, computing = reduction(clock.timed(transport), codec), list[float]()
     for _ in range(1 + _TIMES):  # the first call does not count
         buffer = source.clone()
         transport.barrier()
-        start = time.perf_counter()
-        reducer.allreduce(buffer)
-        taken.append(max_over_ranks(transport, time.perf_counter() - start))
+        with spans("communicate"):
+            reducer.allreduce(buffer)
+        encoding = clock.read()[0]
+        spans.take()
+        computing.append(max_over_ranks(transport, encoding))
     reducer.close()
-    computing = [seconds - world.network(work) for seconds in taken[1:]]
-    if min(computing) < _MIN_COMPUTE_SHARE * min(taken[1:]):
-        return None
-    return estimate([max(1.0, seconds / (world.crowding * work.computing)) for seconds in computing])
+    return estimate([max(1.0, seconds / (world.crowding * work.computing)) for seconds in computing[1:]])
 
 
 def _product(alone: Estimate, slower: Estimate) -> Estimate:

@@ -3,7 +3,7 @@
 import json
 import time
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -86,11 +86,17 @@ def _read_events(path: Path) -> list[dict[str, Any]]:
 class Span:
     """A reusable, re-entrant context manager that accumulates the wall time of one phase."""
 
-    __slots__ = ("_depth", "_start", "_trace", "name", "seconds")
+    __slots__ = ("_depth", "_start", "_trace", "before_end", "name", "seconds")
 
     def __init__(self, name: str, trace: Trace | None) -> None:
         self.name, self.seconds = name, 0.0
         self._trace, self._depth, self._start = trace, 0, 0.0
+        self.before_end: Callable[[], None] | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the phase is running."""
+        return self._depth > 0
 
     def __enter__(self) -> None:
         if self._depth == 0:
@@ -100,6 +106,8 @@ class Span:
     def __exit__(self, *_: object) -> None:
         self._depth -= 1
         if self._depth == 0:
+            if self.before_end is not None:
+                self.before_end()
             duration = time.perf_counter() - self._start
             self.seconds += duration
             if self._trace is not None:
@@ -128,6 +136,11 @@ class Spans:
         if span is None:
             span = self._spans[phase] = Span(phase, self._trace)
         return span
+
+    def end_with(self, wait: Callable[[], None]) -> None:
+        """Call ``wait`` before each of ``PHASES`` ends, so that its time can include work queued on GPUs."""
+        for name in PHASES:
+            self._spans[name].before_end = wait
 
     def each(self, phase: str, items: Iterable[T]) -> Iterator[T]:
         """Yield ``items``, charging the time to produce each one to ``phase``. No item may be None."""
