@@ -9,6 +9,7 @@ from hpc_fl.bench.scaling.ranks import CALLS, FILES, LINK, MESSAGES, THREADS, TO
 from hpc_fl.bench.scaling.replay import NETWORK
 from hpc_fl.bench.scaling.schemes import SCHEMES
 from hpc_fl.engine.report import canvas
+from hpc_fl.errors import ConfigError
 
 _STYLES: Final[dict[str, dict[str, Any]]] = {
     "measured": {"marker": "o"},
@@ -27,18 +28,22 @@ _PANELS: Final = {
 
 
 def draw(records: Sequence[Record], path: Path) -> None:
-    """Plot each quantity against the number of ranks. Raises ConfigError if the file cannot be written."""
+    """Plot each recorded quantity against the ranks. Raises ConfigError if the file cannot be written."""
+    records = [one for one in records if one.seconds]  # A single node has no link.
+    panels = {key: title for key, title in _PANELS.items() if any(f": {key};" in one.case for one in records)}
+    if not panels:
+        raise ConfigError("figure: there is nothing to plot; give at least one of ranks and of schemes")
+    columns = 2 if len(panels) == 4 else min(3, len(panels))
+    height = -(-len(panels) // columns)
     with canvas.plotting():
-        figure, rows = canvas.grid(2, 3, height=6.8)
+        figure, rows = canvas.grid(height, columns, height=3.4 * height)
         axes = [axis for row in rows for axis in row]
-        for axis, (quantity, title) in zip(axes, _PANELS.items(), strict=True):
+        for spare in axes[len(panels) :]:
+            spare.remove()
+        for axis, (quantity, title) in zip(axes, panels.items(), strict=False):
             for name in _COLOURS:
-                _draw_lines(
-                    axis,
-                    name,
-                    quantity,
-                    [one for one in records if one.case.startswith(f"{name}: {quantity};")],
-                )
+                own = [one for one in records if one.case.startswith(f"{name}: {quantity};")]
+                _draw_lines(axis, name, quantity, own)
             axis.set(xlabel="ranks", title=title)
             axis.set_xscale("log", base=2)
             axis.xaxis.set_major_formatter("{x:g}")
@@ -51,7 +56,6 @@ def draw(records: Sequence[Record], path: Path) -> None:
 
 
 def _draw_lines(axis: canvas.Axes, name: str, quantity: str, records: Sequence[Record]) -> None:
-    records = [one for one in records if one.seconds]  # A single node has no link.
     if not records:
         return
     values = [one.seconds for one in records]

@@ -11,27 +11,30 @@ from hpc_fl.comm.buffers import host_array
 from hpc_fl.comm.transport import Buffer, RequestGroup, Transport
 
 
-def simulated_peers(ranks: int, per_node: int) -> Transport:
-    """Return rank 0's transport. It suits exchanges in which all ranks have equal parts of the buffer."""
-    return cast("Transport", _Peers(ranks, per_node))
+def simulated_peers(ranks: int, per_node: int, across: Transport | None = None) -> Transport:
+    """Return rank 0's transport. It suits exchanges in which all ranks have equal parts of the buffer.
+
+    ``across`` may hold one real rank of each node, for the upper of two levels.
+    """
+    return cast("Transport", _Peers(ranks, per_node, across))
 
 
 class _Peers:
     name, concurrent, rank, local_rank, node = "simulated peers", True, 0, 0, 0
 
-    def __init__(self, size: int, local_size: int) -> None:
-        self.size, self.local_size, self._splits = size, local_size, 0
+    def __init__(self, size: int, local_size: int, across: Transport | None = None) -> None:
+        self.size, self.local_size, self._across, self._splits = size, local_size, across, 0
         self._sent: defaultdict[tuple[int, int], deque[NDArray[np.uint8]]] = defaultdict(deque)
 
     def dup(self) -> Self:
-        return type(self)(self.size, self.local_size)
+        return type(self)(self.size, self.local_size, self._across)
 
-    def split(self, color: int, key: int = 0) -> Self:
+    def split(self, color: int, key: int = 0) -> Self | Transport:
         """Return the ranks inside the node and those across the nodes in turn, as two levels ask for them."""
         self._splits += 1
         if self._splits % 2:
             return type(self)(self.local_size, self.local_size)
-        return type(self)(self.size // self.local_size, 1)
+        return self._across.dup() if self._across else type(self)(self.size // self.local_size, 1)
 
     def allgather(self, send: Buffer, recv: Buffer) -> None:
         mine, rows = host_array(send).reshape(-1), host_array(recv).reshape(self.size, -1)

@@ -13,7 +13,15 @@ from torch._C._distributed_c10d import HashStore
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import run_worker
 from hpc_fl.bench.record import Record
-from hpc_fl.bench.scaling.schemes import GOSSIP, ON_THREADS, SCHEMES, method_of, rank_counts, record_exchange
+from hpc_fl.bench.scaling.schemes import (
+    GOSSIP,
+    ON_THREADS,
+    SCHEMES,
+    buffer_size,
+    method_of,
+    rank_counts,
+    record_exchange,
+)
 from hpc_fl.bench.scaling.trace import COLLECTIVES
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.dense.algorithm import dense_bytes
@@ -31,7 +39,7 @@ _SECONDS: Final = 300
 
 def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Yield each scheme's counts, and then the resources of the real transport."""
-    counts, n = rank_counts(opts), opts.number("n", 8)
+    counts, n = rank_counts(opts), buffer_size(opts)
     for name in track({name: name for name in opts.names("schemes", SCHEMES)}):
         found = {ranks: _counts(name, ranks, n) for ranks in counts}
         yield _records(name, found, n)
@@ -53,7 +61,7 @@ def _records(name: str, found: dict[int, dict[str, float]], n: int) -> list[Reco
             baseline, value, unit = f"{least} ranks", first, ""
             if quantity == LINK:
                 baseline, value, unit = "a dense ring", dense_bytes(n, ranks), "B"
-            title = f"{name}: {quantity}; {ON_THREADS if name == TORCH else method_of(name, ranks)}"
+            title = f"{name}: {quantity}; {ON_THREADS if name == TORCH else method_of(name, ranks, n)}"
             records.append(
                 Record.of(title, counted[quantity], baseline, value, None, n=n, ranks=ranks, unit=unit)
             )

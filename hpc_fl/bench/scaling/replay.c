@@ -2,7 +2,8 @@
  *
  *     replay TRACE RANKS_PER_NODE
  *
- * A line of the trace is "CALL GROUP BYTES PEER TAG", as in trace.py. Each rank adds its own number to the peer's.
+ * A line of the trace is "CALL GROUP BYTES PEER TAG IN_PAIRS", as in trace.py. Each rank adds its own number to the
+ * peer's, or combines the two by exclusive or if the ranks swap messages in pairs.
  * SimGrid's own replay tool ignores subgroups, which two levels need. */
 #include <mpi.h>
 #include <stdio.h>
@@ -12,14 +13,16 @@
 
 typedef struct {
     char call[16], group[16];
-    int bytes, peer, tag;
+    int bytes, peer, tag, in_pairs;
 } Event;
 
 static Event *read_trace(const char *path, int *count) {
     FILE *file = fopen(path, "r");
     Event *events = NULL, one;
     if (file == NULL) MPI_Abort(MPI_COMM_WORLD, 1);
-    for (*count = 0; fscanf(file, "%15s %15s %d %d %d", one.call, one.group, &one.bytes, &one.peer, &one.tag) == 5;) {
+    *count = 0;
+    while (fscanf(file, "%15s %15s %d %d %d %d", one.call, one.group, &one.bytes, &one.peer, &one.tag,
+                  &one.in_pairs) == 6) {
         events = realloc(events, (*count + 1) * sizeof(Event));
         events[(*count)++] = one;
     }
@@ -33,7 +36,7 @@ static void replay(const Event *event, MPI_Comm group, char *out, char *in, int 
     int bytes = event->bytes, rank, size;
     MPI_Comm_rank(group, &rank);
     MPI_Comm_size(group, &size);
-    int peer = (rank + event->peer) % size;
+    int peer = event->in_pairs ? rank ^ event->peer : (rank + event->peer) % size;
     if (!strcmp(call, "isend")) MPI_Isend(out, bytes, MPI_BYTE, peer, event->tag, group, &requests[(*started)++]);
     else if (!strcmp(call, "irecv")) MPI_Irecv(in, room, MPI_BYTE, peer, event->tag, group, &requests[(*started)++]);
     else if (!strcmp(call, "wait")) MPI_Wait(&requests[event->peer], MPI_STATUS_IGNORE);

@@ -15,7 +15,7 @@ import numpy as np
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import TIME_LIMIT, run_command
 from hpc_fl.bench.record import Record
-from hpc_fl.bench.scaling.schemes import GOSSIP, PER_NODE, SCHEMES, rank_counts, record_exchange
+from hpc_fl.bench.scaling.schemes import GOSSIP, PER_NODE, SCHEMES, buffer_size, rank_counts, record_exchange
 from hpc_fl.bench.scaling.trace import Trace
 from hpc_fl.cluster.prediction.forecast import rounds
 from hpc_fl.cluster.prediction.gossip import Gossip
@@ -59,7 +59,7 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Yield the predicted and the simulated seconds of each scheme and job size."""
     if not (shutil.which("smpicc") and shutil.which("smpirun")):
         raise ConfigError("case=replay needs SimGrid: apt-get install libsimgrid-dev, or leave the case out")
-    counts, n = rank_counts(opts), opts.number("n", 8)
+    counts, n = rank_counts(opts), buffer_size(opts)
     if min(counts) <= PER_NODE:
         raise ConfigError(f"ranks: got {min(counts)}, expected at least two nodes of {PER_NODE} ranks")
     machine = ASSUMED.with_link(opts.number("gbit"), opts.number("latency_us", 0))
@@ -82,7 +82,9 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 def simulate(program: Path, trace: Trace, link: Link) -> float:
     """Return the seconds of ``trace`` on nodes that each have one ``link`` to a switch without a limit."""
     calls, hosts, platform = (program.with_name(name) for name in ("trace.txt", "hosts.txt", "platform.xml"))
-    calls.write_text("".join(" ".join(map(str, event)) + "\n" for event in trace.events))
+    in_pairs = {group: int(trace.swaps_in_pairs(group)) for group in {one.group for one in trace.events}}
+    lines = (" ".join(map(str, (*event, in_pairs[event.group]))) for event in trace.events)
+    calls.write_text("\n".join(lines))
     hosts.write_text("".join(f"n{rank // trace.per_node}\n" for rank in range(trace.ranks)))
     # A message passes the sender's link and the receiver's.
     speeds = {"bandwidth": link.bandwidth, "latency": link.latency / 2, "free": _FREE}

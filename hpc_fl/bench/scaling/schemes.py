@@ -14,11 +14,12 @@ from hpc_fl.bench.scaling.peers import simulated_peers
 from hpc_fl.bench.scaling.trace import Trace, recording
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.dense.twolevel import TwoLevel
-from hpc_fl.collectives.rows import FEW_RANKS
+from hpc_fl.collectives.sparse.choice import AUTO, BOUNDED, TopKSizes, resolve_scheme
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Identity, OneBit, TopK
 from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.track import say
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip import DenseMixer
 from hpc_fl.gossip.topology import Schedule, ring
@@ -26,6 +27,10 @@ from hpc_fl.gossip.topology import Schedule, ring
 PER_NODE: Final = 8
 GOSSIP: Final = "gossip"
 ON_THREADS: Final = "ranks as threads"
+_NODES_ON_THREADS: Final = "one rank of each node as a thread"
+_SIMULATED: Final = "one rank against simulated peers"
+_ALIGNMENT: Final = 16
+"""The collectives cut a buffer at multiples of at most this many elements."""
 
 
 class Scheme(NamedTuple):
@@ -47,37 +52,53 @@ SCHEMES: Final = {
 def rank_counts(opts: BenchmarkOptions) -> list[int]:
     """Return the option ``ranks``, which must give every rank an equal part of the buffer."""
     counts = opts.numbers("ranks", 4)
-    if odd := [count for count in counts if count & (count - 1)]:
-        raise ConfigError(f"ranks: got {odd[0]}, expected powers of two")
+    if not counts or any(count & (count - 1) for count in counts):
+        raise ConfigError(f"ranks: got {opts['ranks']!r}, expected powers of two")
     return sorted(counts)
 
 
-def method_of(name: str, ranks: int) -> str:
-    """Return how a scheme is run. On few nodes, top-k gives the ranks unequal parts of the buffer."""
-    return (
-        ON_THREADS if name == "topk" and ranks <= FEW_RANKS * PER_NODE else "one rank against simulated peers"
-    )
+def buffer_size(opts: BenchmarkOptions) -> int:
+    """Return the option ``n``, rounded up until all ranks' parts are equal, as rank 0 stands for them all."""
+    given, unit = opts.number("n", 8), _ALIGNMENT * max(rank_counts(opts))
+    if (n := -(-given // unit) * unit) != given:
+        say(f"n: {given:,} is rounded up to {n:,}, which gives all ranks equal parts")
+    return n
+
+
+def method_of(name: str, ranks: int, n: int) -> str:
+    """Return how a scheme is run. Top-k's exact sum needs peers with selections of their own."""
+    codec, width = SCHEMES[name].codec, n // PER_NODE
+    if not isinstance(codec, TopK):
+        return _SIMULATED
+    if ranks <= PER_NODE:
+        return ON_THREADS
+    sizes = TopKSizes(width, codec.most(width), ranks // PER_NODE, slices=PER_NODE)
+    return _SIMULATED if resolve_scheme(sizes, AUTO) == BOUNDED else _NODES_ON_THREADS
 
 
 def record_exchange(name: str, ranks: int, n: int) -> Trace:
     """Return the calls of rank 0's second exchange of ``n`` elements."""
-    trace = Trace(ranks, min(ranks, PER_NODE))
+    trace, method = Trace(ranks, min(ranks, PER_NODE)), method_of(name, ranks, n)
     nodes = [rank // trace.per_node for rank in range(ranks)]
 
-    def work(transport: Transport) -> None:
-        generator = torch.Generator().manual_seed(transport.rank)
-        with _open(name, transport if transport.rank else recording(transport, trace), nodes) as exchange:
+    def work(transport: Transport, thread: int = 0) -> None:
+        generator = torch.Generator().manual_seed(thread)
+        with _open(name, transport if thread else recording(transport, trace), nodes) as exchange:
             exchange(x := torch.randn(n, generator=generator))
             again = partial(exchange, x.normal_(generator=generator))
-            if transport.rank:
+            if thread:
                 again()
             else:
                 trace.record(again)
 
-    if method_of(name, ranks) == ON_THREADS:
-        run_ranks(ranks, work, TIME_LIMIT, hosts=nodes)
+    peers = partial(simulated_peers, ranks, trace.per_node)
+    if method == ON_THREADS:
+        run_ranks(ranks, lambda world: work(world, world.rank), TIME_LIMIT)
+    elif method == _NODES_ON_THREADS:
+        hosts = nodes[::PER_NODE]
+        run_ranks(len(hosts), lambda across: work(peers(across), across.rank), TIME_LIMIT, hosts=hosts)
     else:
-        work(simulated_peers(ranks, trace.per_node))
+        work(peers())
     return trace
 
 

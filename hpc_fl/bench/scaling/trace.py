@@ -71,6 +71,16 @@ class Trace:
         sizes = {"world": self.ranks, "inside": self.per_node, "across": self.ranks // self.per_node}
         return sizes[group], 1 if group == "across" else self.per_node
 
+    def swaps_in_pairs(self, group: Group) -> bool:
+        """Return whether a group's ranks swap messages with partners, as in recursive doubling.
+
+        Otherwise they all send in one direction, as in a ring, and rank 0 receives from rank -d for each
+        message that it sends to rank d.
+        """
+        size, events = self.size_of(group)[0], [event for event in self.events if event.group == group]
+        opposite = sorted(-event.peer % size for event in events if event.call == "isend")
+        return opposite != sorted(event.peer for event in events if event.call == "irecv")
+
     @property
     def link_bytes(self) -> int:
         """The bytes that leave a node, if each rank sends its part of a collective directly."""
@@ -92,6 +102,8 @@ def recording(transport: Transport, trace: Trace, group: Group = "world") -> Tra
 
 
 class _Recording:
+    persistent = Transport.persistent  # in terms of isend and irecv
+
     def __init__(self, transport: Transport, trace: Trace, group: Group) -> None:
         self._transport, self._trace, self._group, self.close = transport, trace, group, transport.close
         for name in ("name", "concurrent", "rank", "size", "local_rank", "local_size", "node"):

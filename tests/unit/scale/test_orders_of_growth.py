@@ -18,7 +18,8 @@ def growth(few, many):
 
 @pytest.mark.parametrize("scheme", ["dense", "onebit", "topk", "gossip"])
 def test_eight_times_the_nodes_cost_a_rank_no_more_except_for_the_steps_of_a_ring(scheme):
-    found = growth(*(ranks._counts(scheme, count, N) for count in (128, 1024)))
+    few = 512 if scheme == "topk" else 128  # On fewer ranks, top-k's sum is exact and grows with the nodes.
+    found = growth(*(ranks._counts(scheme, count, N) for count in (few, 8 * few)))
     assert 1 <= found[LINK] < 1.35
     assert max(found[MESSAGES], found[CALLS]) <= (8 if scheme == "dense" else 1.05)
 
@@ -33,14 +34,15 @@ def test_the_records_say_how_they_were_obtained_and_are_plotted(tmp_path, monkey
     monkeypatch.setattr(ranks, "run_worker", lambda _, counts: [{THREADS: 2.0, FILES: 5.0}] * len(counts))
     options = {
         "case": "ranks",
-        "ranks": "4,128",
+        "ranks": "4,128,1024",
         "n": "65536",
         "schemes": "topk",
         "figure": str(tmp_path / "a.svg"),
     }
     cases = {(one.ranks, one.case) for some in scaling.run(options) for one in some}
     assert (4, "topk: Python calls; ranks as threads") in cases
-    assert (128, "topk: Python calls; one rank against simulated peers") in cases
+    assert (128, "topk: Python calls; one rank of each node as a thread") in cases
+    assert (1024, "topk: Python calls; one rank against simulated peers") in cases
     assert "simulated" in (tmp_path / "a.svg").read_text()
 
 
@@ -56,6 +58,19 @@ def test_the_predicted_network_times_are_within_a_fifth_of_simgrids(need):
     need(shutil.which("smpirun"), "SimGrid")
     records = [one for some in scaling.run({"case": "replay", "ranks": "128", "n": str(N)}) for one in some]
     assert [one.holds for one in records] == [True] * 4, records
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "n"), [("16", "9"), ("32", "100003"), ("128", "77777")])
+def test_any_size_is_replayed_and_fills_one_panel(count, n, need, tmp_path):
+    """Small buffers make top-k swap its sums in pairs, and odd ones would give the ranks unequal parts."""
+    need(shutil.which("smpirun"), "SimGrid")
+    options = {"case": "replay", "ranks": count, "n": n, "figure": str(tmp_path / "a.svg")}
+    records = [one for some in scaling.run(options) for one in some]
+    assert [one.yardstick_seconds > 0 and 0 <= one.n - int(n) < 16 * int(count) for one in records] == [
+        True
+    ] * 4
+    assert (tmp_path / "a.svg").read_text().count('id="axes_') == 1
 
 
 @pytest.mark.usefixtures("forked")
