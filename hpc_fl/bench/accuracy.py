@@ -1,6 +1,5 @@
 """``hpc-fl bench accuracy``: test accuracy of the example configurations, trained with ``hpc-fl train``."""
 
-import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from typing import Any, Final, TypeAlias
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import run_command
 from hpc_fl.bench.record import Record
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
@@ -81,7 +81,7 @@ class Runs:
             folder = Path(temporary) / "run"
             quiet = [f"telemetry.{key}=false" for key in ("progress", "tensorboard", "report")]
             fixed = [f"seed={seed}", f"rounds={self.rounds}", "evaluate.parties=false", *quiet]
-            command = [sys.executable, "-m", "hpc_fl", "train", str(self.config), *fixed, *settings]
+            command = [*module_command(), "train", str(self.config), *fixed, *settings]
             run_command([*command, "-n", str(self.ranks), "--run-dir", str(folder)])
             first, rounds = read_jsonl(folder / "events.jsonl")[0], read_jsonl(folder / "metrics.jsonl")
         exchanged = [sent for kind, sent in rounds[-2:][0]["bytes_sent"].items() if kind != "control"]

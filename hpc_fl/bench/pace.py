@@ -2,7 +2,6 @@
 
 import os
 import resource
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -21,6 +20,7 @@ from hpc_fl.bench.record import Record, interleave, timed
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.collectives.sharded import add_up
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.compression import Identity
 from hpc_fl.config.load import DIGITS
 from hpc_fl.core.telemetry.jsonl import read_jsonl
@@ -132,7 +132,7 @@ def _overlap(opts: BenchmarkOptions) -> Iterator[list[Record]]:
                 *_LOCAL, "parties=2", "model={name: mlp, hidden: [133000]}", "rounds=16", "evaluate.every=16",
                 f"exchange.overlap={str(overlap).lower()}", "exchange.dense.algorithm=ring",
             ]  # fmt: skip
-            lab.run([sys.executable, "-m", "hpc_fl", "train", *words, "--run-dir", str(folder)], capture=True)
+            lab.run([*module_command(), "train", *words, "--run-dir", str(folder)], capture=True)
             records = read_jsonl(folder / "metrics.jsonl")[3:-1]
             results[overlap] = sum(record["round_seconds"] for record in records) / len(records)
     case, plain = "a round with overlapped exchange", "no overlap"
@@ -159,7 +159,7 @@ def _fast_party_throughput(slow: bool, more: Sequence[str]) -> float:
     )  # fmt: skip
     with TemporaryDirectory() as temporary:
         folder = Path(temporary) / "run"
-        command = [sys.executable, "-m", "hpc_fl", "train", "-n", "4", *settings, "--run-dir", str(folder)]
+        command = [*module_command(), "train", "-n", "4", *settings, "--run-dir", str(folder)]
         run_command(command, HPC_FL_BENCH_SLOW=str(int(slow)))
         records: list[dict[str, Any]] = read_jsonl(folder / "metrics.jsonl")[20:]  # Skip the start-up.
     done = sum(party != 0 for record in records for party in record["counted"])

@@ -9,7 +9,6 @@ import os
 import random
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -24,6 +23,7 @@ from hpc_fl.bench.processes import run_command
 from hpc_fl.bench.record import Record
 from hpc_fl.checkpoint.layout import rounds
 from hpc_fl.comm.launch.mpirun import environment, mpirun_command
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.comm.launch.watchdog import children
 from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.core.telemetry.track import track
@@ -79,7 +79,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
 def _command(ranks: int, folder: Path, last: int) -> list[str]:
     words = [*_SETTINGS, f"rounds={last}", "--run-dir", str(folder), "--resume"]
-    return mpirun_command(ranks, [sys.executable, "-m", "hpc_fl", "train", *words])
+    return mpirun_command(ranks, [*module_command(), "train", *words])
 
 
 def _preempted(command: Sequence[str], folder: Path, rng: random.Random, within: float) -> int:

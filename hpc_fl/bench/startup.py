@@ -12,13 +12,14 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import run_command
 from hpc_fl.bench.record import Record, interleave, timed
 from hpc_fl.comm.launch.mpirun import mpirun_command
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.core.telemetry.track import track
 
 TARGET: Final = 1.5
 HELP_SECONDS: Final = 0.3
 _IMPORTS: Final = "import torch, mpi4py.MPI"
-_OURS: Final = (sys.executable, "-m", "hpc_fl")
+_OURS: Final = tuple(module_command())
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:

@@ -1,6 +1,5 @@
 """Commands that measure a machine and predict round times from it: ``probe`` and ``predict``."""
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -8,6 +7,7 @@ import typer
 
 from hpc_fl.cli.app import Settings, app, load
 from hpc_fl.cli.help import examples
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.core.telemetry.units import wide_terminal
 from hpc_fl.errors import ConfigError
 
@@ -42,7 +42,7 @@ def probe(
     started = runtime.launched()
     if ranks is not None and started is None:
         _require_writable(output)
-        program = [sys.executable, "-m", "hpc_fl", "probe", *(settings or []), "--output", str(output)]
+        program = [*module_command(), "probe", *(settings or []), "--output", str(output)]
         raise typer.Exit(launch(ranks, program))
     if ranks is not None and started is not None:
         raise ConfigError(f"-n: {started.by} started this process already; leave -n out")

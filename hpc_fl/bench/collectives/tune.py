@@ -1,6 +1,5 @@
 """``hpc-fl bench collectives --tune``: recommends a codec and a collective for a model on these ranks."""
 
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -16,6 +15,7 @@ from hpc_fl.collectives.cost import CodecChoice, Shapes, choose_codec
 from hpc_fl.collectives.probe import measure_world
 from hpc_fl.comm import runtime
 from hpc_fl.comm.launch.mpirun import launch
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import load_config
 from hpc_fl.core.telemetry.track import say
@@ -43,7 +43,7 @@ def tune(settings: Sequence[str], ranks: int | None) -> int:
                 "--tune: there is only this process: give the number of ranks with -n, or start it by mpirun "
                 "or srun on the machines that are to be measured"
             )
-        return launch(ranks, [sys.executable, "-m", "hpc_fl", "bench", "collectives", "--tune", *settings])
+        return launch(ranks, [*module_command(), "bench", "collectives", "--tune", *settings])
     if ranks is not None:
         raise ConfigError("-n: mpirun or srun started this process already; leave -n out")
 

@@ -19,6 +19,7 @@ from hpc_fl.bench.faults.forks import Forks, Process
 from hpc_fl.bench.faults.timeline import Timeline, time_lost
 from hpc_fl.bench.faults.workloads import HOSTS, merged, timed_run
 from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.comm.launch.watchdog import children
 
 _TAIL: Final = 8192
@@ -50,7 +51,7 @@ def lost_per_kill(lab_name: str, forked: bool, kills: int, seed: int) -> list[fl
 
 def _command(folder: Path, words: list[str], forked: bool) -> list[str]:
     options = ["--standalone", f"--nproc-per-node={HOSTS}", "--max-restarts=1000", "--monitor-interval=0.01"]
-    program = ["-m", "hpc_fl"]
+    program = ["--no-python", *module_command()]
     if forked:
         script = folder / "main.py"
         script.write_text("from hpc_fl.cli import main\nmain()\n")
