@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.membership_protocol import Ticket
+from hpc_fl.comm.mpi import library
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.spans import Trace
@@ -262,6 +263,7 @@ def _start(ranks: "Sequence[int] | runtime.Communicator | None", timeout: float 
 
         _require_member(launch.rank, ranks, launch.size)
         return over_launch(launch, ranks, timeout)
+    library.initialise()
     from mpi4py import MPI
 
     everyone = MPI.COMM_WORLD
