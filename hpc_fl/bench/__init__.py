@@ -32,6 +32,8 @@ class BenchmarkOptions(dict[str, str]):
         if unknown := sorted(given.keys() - default):
             raise ConfigError(f"bench {benchmark}: got {unknown[0]!r}, expected {', '.join(default)}")
         super().__init__({**default, **given})
+        self.given = frozenset(given)
+        """The keys that were given, whatever their values."""
 
     def names(self, key: str, known: Mapping[str, object]) -> tuple[str, ...]:
         """Parse an option as comma-separated keys of ``known``, or raise :class:`ConfigError`."""
@@ -82,6 +84,11 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
     if name not in BENCHMARKS:
         raise ConfigError(f"bench: got {name!r}, expected one of {', '.join(BENCHMARKS)}")
     minutes, quick_options = BENCHMARKS[name].minutes, BENCHMARKS[name].quick
+    if any("config" in declared for declared in BENCHMARKS[name].case_options.values()):
+        # A configuration file is given as for ``hpc-fl train``.
+        options = [one if "=" in one else f"config={one}" for one in options]
+        if len(files := [one for one in options if one.startswith("config=")]) > 1:
+            raise ConfigError(f"{files[1]}: give only one configuration file; options are written key=value")
     pairs = [option.partition("=") for option in [*(quick_options.split() if quick else ()), *options]]
     if bad := [key for key, sign, _ in pairs if not sign]:
         raise ConfigError(f"bench {name}: {bad[0]!r}: options are written key=value")

@@ -46,7 +46,7 @@ TUNE_OPTIONS: Final[Options] = {"n": ("25e6", "Parameters of the transformer, if
 
 # fmt: off
 _BUCKET: Final[Options] = {
-    "n": ("6553600", "Elements of the buffer: a bucket of 25 MB."),
+    "n": ("6553600", "Elements of the buffer (25 MB), rounded up to give all ranks equal parts."),
     "schemes": ("dense,onebit,topk,gossip", "Exchanges to record."),
 }
 _SCALING_CASES: Final[Mapping[str, Options]] = {
@@ -89,20 +89,25 @@ _SCALING_CASES: Final[Mapping[str, Options]] = {
         "rounds": ("5", _ROUNDS),
     },
     "sweep": {
-        "scaling": ("weak", "weak: parties counts per rank; strong: parties is the total."),
-        "ranks": ("1,2", "Numbers of ranks."),
-        "parties": ("2", "Numbers of parties, with 64 samples each."),
-        "total": ("", "Numbers of parties for strong scaling (default: those of parties)."),
+        "config": ("", (
+            "Your configuration file, also without config= (default: an MLP on synthetic data). "
+            "Its keys can be set as for train: model=mine:network parallel.stages=2 exchange.levels=2."
+        )),
+        "scaling": ("strong,weak", "strong keeps the total of parties; weak keeps the parties per rank."),
+        "ranks": ("", "Numbers of ranks (default: doubling up to the Slurm job's tasks, or the cores)."),
+        "parties": ("2", "Parties per rank in weak scaling. If given, also the default of total."),
+        "total": ("", "Parties in strong scaling (default: as configured; for the MLP, 4 per rank or 16)."),
         "params": ("1e6", "Approximate parameter counts of the MLP."),
-        "codec": ("identity,onebit", "Values of exchange.codec."),
+        "codec": ("", "Values of exchange.codec (default: identity, topk, onebit and the configured one)."),
         "collective": ("auto", "Values of exchange.collective."),
-        "topology": ("none", "Values of exchange.topology."),
+        "topology": ("", "Gossip graphs; none is allreduce (default: none, and the configured one or ring)."),
         "link": ("none", "Link rates of a virtual cluster, such as 1gbit; none uses plain mpirun."),
         "rounds": ("6", "Rounds of each run. The first is a warm-up."),
+        "turns": ("1", "Runs of each point, of which the fastest counts. Raise it on a noisy machine."),
         "accuracy": ("0", "Also measure the time to this test accuracy, in per cent; 0 does not."),
-        "machine": ("", "A file of hpc-fl probe, to plot the predicted times too."),
+        "machine": ("", "A file of hpc-fl probe, for the prediction (default: the links of each job)."),
         "csv": ("scaling.csv", "The results file. Points that it already has are skipped."),
-        "plot": _FIGURE,
+        "plot": ("", "The figure's file, for which figure= serves too (default: beside the CSV file)."),
     },
 }
 
@@ -488,8 +493,8 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "rate": _RATE,
     }),
     "scaling": Benchmark("Time and memory as ranks, parties and models grow.", 12, "case=parties rounds=5", {
-        "case": ("weak,growth,parties,memory,size,ranks", "Also replay, real, sweep; growth needs root."),
-        "figure": ("", "A file for the plot of the cases ranks and replay."),
+        "case": ("weak,growth,parties,memory,size,ranks", "Also sweep, replay, real; growth needs root."),
+        "figure": ("", "A file for the plot of the cases ranks and replay, or else of sweep."),
     }, _SCALING_CASES),
 }
 """The benchmarks, by the name of their module in this package.

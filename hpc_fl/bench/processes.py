@@ -7,6 +7,7 @@ Every rank calls the function, and rank 0 prints its result as JSON.
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -19,8 +20,9 @@ from typing import Any, Final
 from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.comm import runtime
 from hpc_fl.comm.launch.mpirun import environment, mpirun_command
+from hpc_fl.comm.launch.python import module_command
 from hpc_fl.comm.transport import Transport
-from hpc_fl.errors import HpcFlError
+from hpc_fl.errors import EXIT_CONFIG, ConfigError, HpcFlError
 
 TIME_LIMIT: Final = 1800.0
 """The default timeout of a worker, in seconds."""
@@ -42,7 +44,7 @@ def run_worker(
     *arguments: object,
     where: int | NetLab = 1,
     per_host: int = 1,
-    timeout: float = TIME_LIMIT,
+    timeout: float | None = TIME_LIMIT,
     variables: dict[str, str] | None = None,
 ) -> Any:
     """Call ``work(*arguments)`` in new processes with an empty cache, and return rank 0's result.
@@ -52,7 +54,7 @@ def run_worker(
         *arguments: The arguments of ``work``.
         where: The number of ranks (1 runs without mpirun), or a virtual cluster.
         per_host: The ranks on each host of a virtual cluster.
-        timeout: The time limit in seconds.
+        timeout: The time limit in seconds, or None.
         variables: Extra environment variables.
 
     Raises:
@@ -61,7 +63,7 @@ def run_worker(
     """
     program = _command(sys.executable, work, arguments)
     with tempfile.TemporaryDirectory() as cache:
-        env = {**(variables or {}), "XDG_CACHE_HOME": cache}
+        env = {"XDG_CACHE_HOME": cache, **(variables or {})}
         if isinstance(where, int):
             printed = run_command(program if where == 1 else mpirun_command(where, program), timeout, **env)
         else:
@@ -73,7 +75,7 @@ def run_worker(
 def run_worker_by_torchrun(work: Callable[..., object], *arguments: object, where: int) -> Any:
     """Call ``work(*arguments)`` as :func:`run_worker` does, on ``where`` ranks that torchrun starts here."""
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    program = [f"--nproc-per-node={where}", *_command(sys.executable, work, arguments)[1:]]
+    program = [f"--nproc-per-node={where}", "--no-python", *_command(sys.executable, work, arguments)]
     with tempfile.TemporaryDirectory() as cache:
         return _answer(run_command([*launcher, *program], TIME_LIMIT, XDG_CACHE_HOME=cache))
 
@@ -100,7 +102,7 @@ def run_on_host(
 
 
 def _command(python: str, work: Callable[..., object], arguments: Sequence[object]) -> list[str]:
-    return [python, "-m", __name__, work.__module__, work.__name__, json.dumps(arguments)]
+    return [python, *module_command(__name__)[1:], work.__module__, work.__name__, json.dumps(arguments)]
 
 
 def _answer(printed: str) -> Any:
@@ -109,6 +111,11 @@ def _answer(printed: str) -> Any:
 
 
 def _checked_stdout(done: subprocess.CompletedProcess[str], what: str) -> str:
+    # The ranks print an invalid configuration as one line, which mpirun follows with advice on crashes.
+    if done.returncode == EXIT_CONFIG and (
+        line := re.search("^ConfigError: (.*)", done.stderr, re.MULTILINE)
+    ):
+        raise ConfigError(line[1])
     if done.returncode:
         raise HpcFlError(f"{what} failed with {done.returncode}:\n{done.stderr[-2000:]}")
     return done.stdout

@@ -516,11 +516,12 @@ def _rank_of(job: Job, rank: str) -> int:
 
 
 def test_the_scaling_job_draws_its_measurements_against_the_prediction(desk: Desk) -> None:
-    options = "--nodes=2", "--ntasks-per-node=1", "params=2000", "codec=onebit", "rounds=2"
+    options = "--nodes=2", "--ntasks-per-node=1", "params=2000", "codec=onebit", "topology=ring", "rounds=2"
     job = desk.template("scaling.sbatch", *options)
     assert job.ended() == ("COMPLETED", "0:0"), job.output
     folder = desk.folder / "runs" / f"scaling-{job.number}"
     with (folder / "scaling.csv").open() as file:
         points = {(row["scaling"], row["ranks"], row["parties"]) for row in csv.DictReader(file)}
-    assert points == {("weak", "1", "2"), ("weak", "2", "2"), ("strong", "1", "4"), ("strong", "2", "4")}
+    assert points == {("weak", "1", "2"), ("weak", "2", "2"), ("strong", "1", "16"), ("strong", "2", "16")}
+    assert "predicted" in job.output
     assert (folder / "scaling.png").stat().st_size

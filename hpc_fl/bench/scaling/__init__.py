@@ -11,6 +11,8 @@ from typing import Final
 from hpc_fl.bench import BENCHMARKS, BenchmarkOptions
 from hpc_fl.bench.record import Record
 from hpc_fl.bench.scaling import buffers, growth, parties, ranks, real, replay, sweep, weak
+from hpc_fl.config import Config
+from hpc_fl.errors import ConfigError
 
 Case = Callable[[BenchmarkOptions], Iterator[list[Record]]]
 CASES: Final[dict[str, Case]] = {
@@ -24,21 +26,37 @@ CASES: Final[dict[str, Case]] = {
     "real": real.run,
     "sweep": sweep.run,
 }
+_PLOTTED_TOGETHER: Final = {"ranks", "replay"}
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    """Yield the records of the selected cases, passing each case only the options that it declares."""
-    benchmark = BENCHMARKS["scaling"]
+    """Yield the records of the selected cases, passing each case only the options that it declares.
+
+    Raises :class:`ConfigError`, before anything is measured, for an option that no selected case uses.
+    """
+    benchmark, options = BENCHMARKS["scaling"], dict(options)
     selection = {key: value for key, value in options.items() if key in benchmark.options}
     chosen = BenchmarkOptions("scaling", selection).names("case", CASES)
     declared = {name: benchmark.case_options[name] for name in chosen}
-    # Reject an option that no selected case has, before anything is measured.
     accepted = {key: option for own in (benchmark.options, *declared.values()) for key, option in own.items()}
+    # The keys of a run's configuration, such as model or exchange.levels, belong to the sweep.
+    keys = [key for key in options if key not in accepted and key.partition(".")[0] in Config.model_fields]
+    settings = {key: options.pop(key) for key in keys}
+    if "sweep" not in chosen and (unused := [*settings, *(options.keys() & {"config"})]):
+        raise ConfigError(f"{unused[0]}: has no effect on case={','.join(chosen)}; use case=sweep")
     BenchmarkOptions("scaling", options, accepted)
+    if options.get("figure") and not _PLOTTED_TOGETHER & set(chosen):
+        if "sweep" not in chosen:
+            raise ConfigError("figure: only the cases sweep, ranks and replay draw one; remove it")
+        if options.get("plot"):
+            raise ConfigError("figure, plot: the sweep draws one figure; give only one of the two")
+        options["plot"] = options.pop("figure")
+
     records: list[Record] = []
     for name in chosen:
         given = {key: value for key, value in options.items() if key in declared[name]}
-        for some in CASES[name](BenchmarkOptions(f"scaling case={name}", given, declared[name])):
+        opts = BenchmarkOptions(f"scaling case={name}", given, declared[name])
+        for some in sweep.run(opts, settings) if name == "sweep" else CASES[name](opts):
             records += some
             yield some
     if path := options.get("figure"):

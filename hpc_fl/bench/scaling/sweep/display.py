@@ -1,0 +1,207 @@
+"""The table and the figure of a sweep. Both say whether a point is measured or predicted."""
+
+from __future__ import annotations
+
+import os
+import textwrap
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from importlib.util import find_spec
+from itertools import cycle, product
+from math import isnan
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from rich.table import Table
+
+from hpc_fl.bench.scaling.sweep.curves import MEASURED, SHARED_CORES, Curve, RoundTime, ranks_in_words
+from hpc_fl.bench.scaling.sweep.workload import NONE, Point
+from hpc_fl.cluster.prediction.round_clock import PARTS
+from hpc_fl.config import Config
+from hpc_fl.core.telemetry.track import say
+from hpc_fl.core.telemetry.units import format_bytes, format_seconds, plain_table
+from hpc_fl.errors import ConfigError
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+Style = Mapping[str, Any]
+_PART_COLOURS: Final = ("#3B4A5A", "#8E6BBF", "#E4572E", "#C9CED6")
+_MEASURED: Final[Style] = {"markersize": 5}
+_PREDICTED: Final[Style] = {"markersize": 5, "linestyle": "--", "linewidth": 1.2, "markerfacecolor": "white"}
+_SHARED: Final[Style] = {"marker": "x", "linestyle": ""}
+_IDEAL: Final[Style] = {"color": "black", "linestyle": ":", "linewidth": 1.3}
+_TOLERATED_NOISE: Final = 0.1
+_WIDTH: Final = 14.0
+
+
+def table_of(curves: Sequence[Curve], *, with_accuracy: bool) -> Table:
+    """Return a table with a heading for each series, and a row for each of its numbers of ranks."""
+    titles = ["", "ranks", "round", "speed-up", "efficiency", *PARTS, "a rank sends"]
+    table = plain_table(*titles, *(["to the accuracy"] if with_accuracy else []))
+    for curve in curves:
+        table.add_row(curve.title)
+        for time in (*curve.measured, *curve.predicted):
+            cells = [f"  {time.source}", f"{time.point.ranks:,}", format_seconds(time.seconds)]
+            cells += [f"{curve.speed_up(time):.2f}", f"{curve.efficiency(time):.0%}"]
+            cells += [*(f"{part / time.seconds:.0%}" for part in time.parts), format_bytes(time.nbytes)]
+            if with_accuracy and time in curve.measured:
+                learned = float(time.row["learned"])
+                cells.append("not reached" if isnan(learned) else format_seconds(learned))
+            table.add_row(*cells)
+    return table
+
+
+def notes(curves: Sequence[Curve]) -> list[str]:
+    """Return sentences on where the points were measured, and on what the predictions assume."""
+    times = [time for curve in curves for time in curve.measured]
+    largest = max(times, key=lambda time: time.point.ranks)
+    hosts, devices = int(largest.row["hosts"]), "GPUs" if largest.row["device"] == "cuda" else "CPUs"
+    place = "one node" if hosts == 1 else f"up to {hosts} nodes"
+    if rates := sorted({time.point.link for time in times} - {NONE}):
+        place = f"one machine, divided into virtual hosts with links of {' or '.join(rates)}"
+    found = [f"Measured on the {devices} of {place}."]
+    if any(time.source == SHARED_CORES for time in times):
+        found.append("Ranks on shared cores cannot show a speed-up, so the prediction ignores those jobs.")
+    if (noise := _noise(times)) > _TOLERATED_NOISE:
+        found.append(
+            f"Equal local training differed by up to {noise:.0%} between jobs; more turns= reduce that."
+        )
+    return [*found, *dict.fromkeys(curve.note for curve in curves)]
+
+
+def _noise(times: Sequence[RoundTime]) -> float:
+    """Return the largest relative difference in computing between jobs that differ only in their codec."""
+    alike: dict[Point, list[float]] = {}
+    for time in times:
+        alike.setdefault(replace(time.point, codec=""), []).append(float(time.row["computing"]))
+    return max(max(seconds) / min(seconds) - 1 for seconds in alike.values())
+
+
+def figure_path(given: str, table: Path) -> Path | None:
+    """Return the figure's file, by default beside the table, or None if matplotlib is missing for that one.
+
+    Raises :class:`ConfigError` if the file could not be written, so that a long sweep does not end with that.
+    """
+    if find_spec("matplotlib") is None:
+        if given:
+            raise ConfigError("figure: needs the package matplotlib; install it, or remove the option")
+        say("No figure will be drawn, because the package matplotlib is missing.")
+        return None
+    from matplotlib.backend_bases import FigureCanvasBase
+
+    path = Path(given) if given else table.with_suffix(".png")
+    if (path.suffix[1:].lower() or "png") not in FigureCanvasBase.get_supported_filetypes():
+        raise ConfigError(f"figure: got {path}, expected a file such as scaling.png, .svg or .pdf")
+    if path.is_dir() or not os.access(path.parent, os.W_OK):
+        raise ConfigError(f"figure: {path} cannot be written; give a file in a folder that exists")
+    return path
+
+
+def draw(curves: Sequence[Curve], config: Config, path: Path) -> None:
+    """Plot speed-up, efficiency and the parts of a round, in one row for each kind of scaling."""
+    from hpc_fl.engine.report import canvas
+
+    rows: dict[str, list[Curve]] = {}
+    for curve in curves:
+        rows.setdefault(curve.scaling, []).append(curve)
+    looks = cycle({"color": colour, "marker": marker} for marker, colour in product("os^D", canvas.STACK))
+    styles = dict(zip(dict.fromkeys(curve.label for curve in curves), looks, strict=False))
+    with canvas.plotting():
+        height = max(3.6, 0.6 * max(map(len, rows.values())))
+        figure, panels = canvas.grid(len(rows), 3, height=1.4 + height * len(rows), width=_WIDTH)
+        for row, (speed_up, efficiency, parts) in zip(rows.values(), panels, strict=True):
+            _draw_speed_up(speed_up, row, styles, config.parallel.party_ranks)
+            _draw_efficiency(efficiency, row, styles)
+            _draw_parts(parts, row)
+        grey = {"color": canvas.INK, "marker": "o"}
+        keys: dict[str, Style] = {
+            **styles,
+            MEASURED: grey,
+            "predicted": {**grey, **_PREDICTED},
+            "ideal": _IDEAL,
+        }
+        if any(time.source == SHARED_CORES for curve in curves for time in curve.measured):
+            keys[SHARED_CORES] = {**grey, **_SHARED}
+        handles = [panels[0][0].plot([], [], label=label, **style)[0] for label, style in keys.items()]
+        figure.legend(handles=handles, loc="outside lower left", ncols=3)
+        figure.legend(*panels[0][2].get_legend_handles_labels(), loc="outside lower right", ncols=2)
+        sizes = " or ".join(f"{n:,}" for n in sorted({int(curve.anchor.row["n"]) for curve in curves}))
+        caption = textwrap.fill(" ".join([f"{config.name}, {sizes} parameters.", *notes(curves)]), 180)
+        figure.suptitle(caption, x=0.005, horizontalalignment="left", fontsize="medium")
+        canvas.save_figure(figure, path)
+
+
+def _draw_speed_up(
+    axis: Axes, curves: Sequence[Curve], styles: Mapping[str, Style], party_ranks: int
+) -> None:
+    holder = "rank" if party_ranks == 1 else ranks_in_words(party_ranks)
+    ranks, is_weak = _draw_curves(axis, curves, styles, Curve.speed_up), curves[0].scaling == "weak"
+    for first in {curve.measured[0].point.ranks for curve in curves}:
+        axis.plot([first, ranks[-1]], [1, ranks[-1] / first], **_IDEAL)
+    counts = sorted({curve.anchor.point.parties for curve in curves})
+    parties = f"{' or '.join(map(str, counts))} {'party' if counts == [1] else 'parties'}"
+    axis.set(
+        title=f"Weak scaling: {parties} per {holder}" if is_weak else f"Strong scaling: {parties}",
+        ylabel=f"{'scaled ' * is_weak}speed-up over {' or '.join(sorted({one.baseline for one in curves}))}",
+    )
+    axis.set_yscale("log", base=2)
+    axis.yaxis.set_major_formatter("{x:g}")
+
+
+def _draw_efficiency(axis: Axes, curves: Sequence[Curve], styles: Mapping[str, Style]) -> None:
+    _draw_curves(axis, curves, styles, lambda curve, time: 100 * curve.efficiency(time))
+    axis.axhline(100, **_IDEAL)
+    axis.set(title="Parallel efficiency", ylabel="% of the ideal speed-up")
+    axis.set_ylim(0, max(105, axis.get_ylim()[1]))
+
+
+def _draw_curves(
+    axis: Axes,
+    curves: Sequence[Curve],
+    styles: Mapping[str, Style],
+    value: Callable[[Curve, RoundTime], float],
+) -> list[int]:
+    """Plot a value against the ranks, shade the range that is only predicted, and return all rank counts."""
+    for curve in curves:
+        own, shared = (
+            [one for one in curve.measured if one.source == how] for how in (MEASURED, SHARED_CORES)
+        )
+        continued = [curve.anchor, *curve.predicted] if curve.predicted else []
+        for times, style in ((continued, _PREDICTED), (own, _MEASURED), (shared, _SHARED)):
+            points = [one.point.ranks for one in times], [value(curve, one) for one in times]
+            axis.plot(*points, **{**styles[curve.label], **style})
+    ranks = sorted({time.point.ranks for curve in curves for time in (*curve.measured, *curve.predicted)})
+    if (measured := max(curve.measured[-1].point.ranks for curve in curves)) < ranks[-1]:
+        axis.axvspan(measured, ranks[-1], color="#F1F3F5", zorder=0)
+        axis.text(ranks[-1], 0.015, "predicted ", transform=axis.get_xaxis_transform(), ha="right")
+    axis.set_xscale("log", base=2)
+    axis.set_xticks(ranks, map(str, ranks), rotation=90 if ranks[-1] > 500 else 0)
+    axis.set(xlabel="ranks")
+    return ranks
+
+
+def _draw_parts(axis: Axes, curves: Sequence[Curve]) -> None:
+    """Draw stacked bars for each series: its largest measured job, and its largest predicted one, hatched."""
+    bars = [
+        (place + offset, time)
+        for place, curve in enumerate(curves)
+        for offset, time in zip((-0.2, 0.2), (curve.measured[-1], *curve.predicted[-1:]), strict=False)
+    ]
+    longest = max(time.seconds for _, time in bars)
+    scale, unit = (1e3, "ms") if longest < 2 else (1.0, "s")
+    for index, (height, time) in enumerate(bars):
+        is_predicted, widths = (
+            time.source not in (MEASURED, SHARED_CORES),
+            [scale * one for one in time.parts],
+        )
+        starts = [sum(widths[:before]) for before in range(len(widths))]
+        look: Style = {"hatch": "////", "edgecolor": "white", "linewidth": 0} if is_predicted else {}
+        labels = list(PARTS) if index == 0 else None
+        axis.barh([height] * len(PARTS), widths, 0.36, starts, color=_PART_COLOURS, label=labels, **look)
+        text = f" {ranks_in_words(time.point.ranks)}{', predicted' * is_predicted}"
+        axis.text(sum(widths), height, text, va="center", fontsize="x-small")
+    axis.set_yticks(range(len(curves)), [textwrap.fill(curve.label, 26) for curve in curves])
+    axis.set(title="Time of a round", xlabel=unit, xlim=(0, 1.45 * scale * longest))
+    axis.invert_yaxis()
+    axis.grid(visible=False, axis="y")

@@ -1,0 +1,160 @@
+"""The points of a sweep: the valid combinations of its options, grouped into labelled series."""
+
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import product
+from typing import Any, Final
+
+from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench.scaling.sweep.workload import NONE, Point, SweepWorkload
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.comm.runtime import available_cores
+from hpc_fl.config import Config
+from hpc_fl.core.telemetry.track import say
+from hpc_fl.errors import ConfigError
+
+Series = tuple[str, list[Point]]
+"""A label, and the points that differ only in their ascending numbers of ranks."""
+_CODECS: Final = {"identity": "dense", "topk": "top-k", "onebit": "1-bit"}
+"""The codecs that are compared by default, with their labels."""
+_STRONG_PARTIES: Final = 4
+"""The built-in run's parties per rank in its largest job. More than one leaves room for a prediction."""
+
+
+def plan_series(opts: BenchmarkOptions, workload: SweepWorkload) -> tuple[SweepWorkload, list[Series]]:
+    """Return the workload with the ranks' threads, and the series to measure. Prints what is skipped.
+
+    Raises:
+        ConfigError: If an option is invalid or has no effect, or if no combination can run.
+    """
+    ranks = _rank_counts(opts, workload.base)
+    # With more threads for fewer ranks, every job would use all cores, and none could show a speed-up.
+    workload = replace(workload, threads=_given_threads() or max(1, available_cores() // ranks[-1]))
+    combinations, series = _combinations(opts, workload, ranks[-1]), list[Series]()
+    for one in combinations:
+        if points := _valid_points(workload, [replace(one, ranks=count) for count in ranks]):
+            series.append((_label(one, workload.config(points[-1]), combinations), points))
+    if not series:
+        raise ConfigError("case=sweep: none of these combinations can run, see above")
+    _require_effects(opts, workload, [points[-1] for _, points in series])
+    _report_scheme_keys(workload, series)
+    return workload, series
+
+
+def _given_threads() -> int | None:
+    """Return the threads of a rank that the environment sets, or else its cores in a Slurm job."""
+    cores = os.environ.get("SLURM_CPUS_PER_TASK", "1") if "SLURM_NTASKS" in os.environ else ""
+    text = os.environ.get("OMP_NUM_THREADS", cores)
+    return int(text) if text.isdecimal() else None
+
+
+def _rank_counts(opts: BenchmarkOptions, config: Config) -> list[int]:
+    """Return the option ``ranks``. By default, they double up to the Slurm job's tasks or the cores."""
+    group = config.parallel.party_ranks
+    if counts := sorted(set(opts.numbers("ranks"))):
+        if odd := [count for count in counts if count % group]:
+            raise ConfigError(f"ranks: got {odd[0]}, expected multiples of parallel.party_ranks, {group}")
+        return counts
+    threads = config.comm.threads or _given_threads() or 1
+    groups = max(1, int(os.environ.get("SLURM_NTASKS", available_cores() // threads)) // group)
+    return sorted({*(group << power for power in range(groups.bit_length())), group * groups})
+
+
+def _combinations(opts: BenchmarkOptions, workload: SweepWorkload, most_ranks: int) -> list[Point]:
+    """Return every combination of the options, at ``most_ranks``."""
+    base, per_rank = workload.base, opts.numbers("parties")
+    total = base.parties
+    if workload.is_built_in:
+        total = max(total, _STRONG_PARTIES * most_ranks // base.parallel.party_ranks)
+    strong = opts.numbers("total") or (per_rank if "parties" in opts.given else (total,))
+    parties = {"strong": strong, "weak": per_rank}
+    sizes = opts.numbers("params") if workload.is_built_in and not workload.sets("model.hidden") else (0,)
+    graph = "ring" if base.exchange.topology is None else base.exchange.topology.name
+    defaults = {"codec": [*_CODECS, base.exchange.codec.name], "topology": [NONE, graph]}
+    topologies, codecs, collectives, links = (
+        opts[key].split(",") if opts[key] else defaults.get(key, [])
+        for key in ("topology", "codec", "collective", "link")
+    )
+    for link in links:
+        netns.bits_per_second(link)  # Raises for an invalid rate.
+        if link != NONE and (reason := netns.unavailable_reason(link)):
+            raise ConfigError(f"link: {reason}")
+    points = (
+        Point(scaling, most_ranks, count, size, codec, collective, topology, link)
+        for scaling in opts.names("scaling", parties)
+        for count, size, link in product(parties[scaling], sizes, links)
+        for topology, codec, collective in product(topologies, codecs, collectives)
+    )
+    return list(dict.fromkeys(points))
+
+
+def _valid_points(workload: SweepWorkload, points: Sequence[Point]) -> list[Point]:
+    """Return the points of a series that can run, and print why the others cannot."""
+    valid, skipped = [], dict[str, list[str]]()
+    for point in points:
+        try:
+            config = workload.config(point)
+            if config.parties * config.parallel.party_ranks < point.ranks:
+                raise ConfigError(f"{config.parties} parties would leave ranks idle; set more with total=")
+            valid.append(point)
+        except ConfigError as error:
+            skipped.setdefault(str(error), []).append(str(point.ranks))
+    for reason, counts in skipped.items():
+        options = (f"{key}={getattr(points[0], key)}" for key in ("scaling", "codec", "topology"))
+        say(f"skipped {' '.join(options)} ranks={','.join(counts)}: {reason}")
+    return valid
+
+
+def _label(point: Point, config: Config, combinations: Sequence[Point]) -> str:
+    """Name a series by its exchange, and by the other options in which the series of its scaling differ."""
+    exchange, codec = config.exchange, _CODECS.get(point.codec, point.codec)
+    if ratio := getattr(exchange.codec, "ratio", None):
+        codec += f" {100 * ratio:g}%"
+    words = ["allreduce" if point.topology == NONE else f"gossip ({point.topology})", codec]
+    words += ["two levels"] if exchange.levels == 2 else []
+    details = {
+        "collective": f"by {point.collective}",
+        "parties": f"{point.parties} parties{' per rank' if point.scaling == 'weak' else ''}",
+        "params": f"{point.params:,} parameters",
+        "link": "no virtual link" if point.link == NONE else point.link,
+    }
+    others = [other for other in combinations if other.scaling == point.scaling]
+    words += (text for key, text in details.items() if len({getattr(other, key) for other in others}) > 1)
+    return ", ".join(words)
+
+
+def _require_effects(opts: BenchmarkOptions, workload: SweepWorkload, points: Sequence[Point]) -> None:
+    """Raise :class:`ConfigError` for an option or a key on the command line that changes no point."""
+
+    def lacks(field: str, value: Any) -> bool:
+        return all(getattr(point, field) != value for point in points)
+
+    exchange = workload.base.exchange
+    graph = NONE if exchange.topology is None else exchange.topology.name
+    only_weak = lacks("scaling", "strong"), "without scaling=strong"
+    conditions = {
+        "total": only_weak,
+        "partition": (only_weak[0] and workload.base.partition.name != "sample", only_weak[1]),
+        "cohort": only_weak,
+        "parties": (lacks("scaling", "weak") and bool(opts["total"]), "on strong scaling, which has total"),
+        "params": (not points[0].params, "on a model that you have configured"),
+        "exchange.codec": (lacks("codec", exchange.codec.name), "unless the option codec lists it"),
+        "exchange.topology": (lacks("topology", graph), "unless the option topology lists it"),
+        "exchange.collective": (lacks("collective", "auto"), "beside the option collective"),
+        "exchange.levels": (lacks("link", NONE), "with link, whose virtual hosts have one rank each"),
+    }
+    for key, (is_idle, reason) in conditions.items():
+        if is_idle and (key in opts.given or workload.sets(key)):
+            raise ConfigError(f"{key}: has no effect {reason}; remove it")
+
+
+def _report_scheme_keys(workload: SweepWorkload, series: Sequence[Series]) -> None:
+    """Print which series run without a configured key. Raises :class:`ConfigError` if all of them would."""
+    rejected = {label: workload.rejected(points[-1]) for label, points in series}
+    for key in workload.scheme:
+        reasons = {label: keys[key] for label, keys in rejected.items() if key in keys}
+        if len(reasons) == len(rejected):
+            raise ConfigError(f"no exchange of this sweep can use exchange.{key}. {min(reasons.values())}")
+        if reasons:
+            say(f"exchange.{key} does not apply to: {'; '.join(reasons)}")

@@ -1,0 +1,80 @@
+"""The sweep's CSV file, which keeps the finished points so that an interrupted sweep resumes."""
+
+import csv
+import io
+import os
+import platform
+import re
+from collections.abc import Mapping
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from hpc_fl.checkpoint.files import replace_durably
+from hpc_fl.config import Config
+from hpc_fl.core.versions import versions
+from hpc_fl.errors import ConfigError
+
+Row: TypeAlias = Mapping[str, Any]
+"""A point's values by column. Those that are read from the file are text."""
+
+
+def digest_of(config: Config) -> str:
+    """Return a checksum of a configuration, and of the modules in the working directory that it names."""
+    text = config.model_dump_json()
+    files = (Path(f"{module.replace('.', '/')}.py") for module in re.findall(r'"([\w.]+):[\w.]+"', text))
+    sources = b"".join(file.read_bytes() for file in files if file.is_file())
+    return blake2b(text.encode() + sources, digest_size=6).hexdigest()
+
+
+class SweepResults:
+    """The sweep's CSV file, with one row of parameters, machine, commit and results per measurement.
+
+    Rows from other machines or commits stay in the file, but :meth:`find` ignores them. Raises
+    :class:`ConfigError` if ``path`` holds a different table or cannot be written.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        job = os.environ.get("SLURM_JOB_ID")  # A requeued job keeps its id, but seldom its nodes.
+        machine = f"Slurm job {job}" if job else platform.node()
+        self._here = {"machine": machine, "commit": str(versions()["commit"])}
+        self._rows: list[dict[str, str]] = []
+        if path.is_dir() or not os.access(path.parent, os.W_OK):
+            raise ConfigError(f"csv: {path} cannot be written; give a file in a folder that exists")
+        if path.exists() and path.stat().st_size:
+            with path.open(newline="", encoding="utf-8-sig", errors="replace") as file:
+                reader = csv.DictReader(file)
+                if not self._here.keys() <= set(reader.fieldnames or ()):
+                    raise ConfigError(f"csv: {path} is another table; give a new file")
+                self._rows = list(reader)
+
+    def find(self, asked: Row) -> dict[str, str] | None:
+        """Return the newest row from this machine and commit that matches ``asked``, or None."""
+        key = self._line(asked).items()
+        return next((row for row in reversed(self._rows) if key <= row.items()), None)
+
+    def add(self, asked: Row, results: Row) -> None:
+        """Add or update the row of the parameters ``asked``, and replace the file atomically."""
+        if (row := self.find(asked)) is None:
+            self._rows.append(row := {})
+        row.update(self._line(asked, results))
+        text = io.StringIO()
+        writer = csv.DictWriter(text, list(dict.fromkeys(key for one in self._rows for key in one)))
+        writer.writeheader()
+        writer.writerows(self._rows)
+        try:
+            replace_durably(self._path, text.getvalue().encode())
+        except OSError as error:
+            raise ConfigError(f"csv: {self._path} cannot be written ({error.strerror})") from error
+
+    def add_turn(self, asked: Row, results: Row) -> dict[str, str]:
+        """Count one more measurement of a point, and keep and return the row of its fastest."""
+        before = self.find(asked) or {"turns": "0", "seconds": "inf"}
+        fastest = min(results, before, key=lambda row: float(row["seconds"]))
+        row = self._line(asked, {**fastest, "turns": int(before["turns"]) + 1})
+        self.add(asked, row)
+        return row
+
+    def _line(self, asked: Row, results: Row | None = None) -> dict[str, str]:
+        return {key: str(value) for key, value in {**asked, **self._here, **(results or {})}.items()}
