@@ -12,19 +12,45 @@ from hpc_fl.collectives.dense.algorithm import DenseAllreduce, dense_bytes
 from hpc_fl.collectives.dense.auto import AutoDense
 from hpc_fl.collectives.dense.doubling import Doubling, doubling_bytes
 from hpc_fl.collectives.dense.halves import Halves
+from hpc_fl.collectives.dense.hierarchical import HierarchicalAllreduce
 from hpc_fl.collectives.dense.ring import Ring, ring_bytes
-from hpc_fl.collectives.dense.twolevel import TwoLevel
 from hpc_fl.collectives.lowrank import LowRankMean
 from hpc_fl.collectives.messages import Link
+from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.reduction import DenseFirst, allreduce, reduction
 from hpc_fl.collectives.sharded import Sharded, sharded_bytes
 from hpc_fl.collectives.sparse import SparseSum
-from hpc_fl.collectives.two_levels import TwoLevels
 from hpc_fl.collectives.vote import Vote
 
 __all__ = [
-    "Allgather", "AutoDense", "Collective", "Compressed", "DenseAllreduce", "DenseFirst", "Doubling",
-    "Gathering", "Halves", "Handle", "Linear", "Link", "LowRankMean", "Reduced", "Reduction", "Ring",
-    "Running", "Sharded", "SparseSum", "Summed", "TwoLevel", "TwoLevels", "Vote", "allgather_bytes_sent",
-    "allreduce", "dense_bytes", "doubling_bytes", "reduction", "ring_bytes", "sharded_bytes",
-]  # fmt: skip
+    "Allgather",
+    "AutoDense",
+    "Collective",
+    "Compressed",
+    "DenseAllreduce",
+    "DenseFirst",
+    "Doubling",
+    "Gathering",
+    "Halves",
+    "Handle",
+    "HierarchicalAllreduce",
+    "Linear",
+    "Link",
+    "LowRankMean",
+    "NodeSumCompression",
+    "Reduced",
+    "Reduction",
+    "Ring",
+    "Running",
+    "Sharded",
+    "SparseSum",
+    "Summed",
+    "Vote",
+    "allgather_bytes_sent",
+    "allreduce",
+    "dense_bytes",
+    "doubling_bytes",
+    "reduction",
+    "ring_bytes",
+    "sharded_bytes",
+]

@@ -15,9 +15,9 @@ from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.dense.algorithm import Algorithm, DenseAllreduce, floats
 from hpc_fl.collectives.dense.auto import AutoDense
 from hpc_fl.collectives.dense.halves import Halves
+from hpc_fl.collectives.dense.hierarchical import HierarchicalAllreduce
 from hpc_fl.collectives.dense.shared_mean import SharedMean
 from hpc_fl.collectives.dense.short_mean import SHORT, ShortMean
-from hpc_fl.collectives.dense.twolevel import TwoLevel
 from hpc_fl.collectives.half_rows import sum_halves
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.rows import RowLink, not_finite
@@ -131,7 +131,7 @@ class Summed(Compressed):
         """Return the fused weighted sum, if the dense allreduce of ``x`` is in shared memory (collective)."""
         dense = self._collective()
         algorithm = dense.algorithm(x.numel()) if isinstance(dense, AutoDense) else dense
-        return algorithm.shared_mean(x) if type(algorithm) is TwoLevel else None
+        return algorithm.shared_mean(x) if type(algorithm) is HierarchicalAllreduce else None
 
     def _reduce_shared(self, shared: SharedMean, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         """Overwrite ``x`` with the result, or else return the ranks whose buffers are not finite."""

@@ -11,10 +11,10 @@ import torch
 
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.dense.algorithm import dense_bytes
+from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.nodes import warn_once
 from hpc_fl.collectives.rows import FEW_RANKS, bytes_leaving_node
 from hpc_fl.collectives.sparse.choice import AUTO, TopKSizes, resolve_scheme
-from hpc_fl.collectives.two_levels import TwoLevels
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Transport
@@ -104,7 +104,7 @@ def warn_of_small_saving(reduction: Compressed, n: int, device: torch.device) ->
     if reduction.transport.rank or link.per_node == link.ranks or not n or not has_known_saving(codec):
         return
     inner, collective = (
-        reduction.between if isinstance(reduction, TwoLevels) else reduction,
+        reduction.between if isinstance(reduction, NodeSumCompression) else reduction,
         codec.collectives[0],
     )
 

@@ -13,11 +13,11 @@ from hpc_fl.collectives.collective import Reduced, Reduction, Running
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.compressed_sum import Linear, Summed
 from hpc_fl.collectives.lowrank import LowRankMean
+from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.nodes import Nodes, find_nodes, require_levels
 from hpc_fl.collectives.sharded import Sharded
 from hpc_fl.collectives.sparse import SCHEMES, SparseSum
 from hpc_fl.collectives.sparse.choice import AUTO
-from hpc_fl.collectives.two_levels import TwoLevels
 from hpc_fl.collectives.vote import Vote
 from hpc_fl.comm import runtime
 from hpc_fl.comm.staging import with_staging
@@ -173,7 +173,7 @@ def open_reduction(
         return make(transport, ledger, codec, feedback=feedback, mean=mean, **options)
     # The allgather inside the node needs the slice's result at once.
     between = make(nodes.across, ledger, codec, feedback=feedback, mean=mean, **options | {"deferred": False})
-    return TwoLevels(
+    return NodeSumCompression(
         transport,
         ledger,
         codec,

@@ -11,13 +11,13 @@ from typing import Any, Final, Self
 from torch import Tensor
 
 from hpc_fl.collectives.compressed import Compressed
+from hpc_fl.collectives.node_sum import SLICE
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.collectives.sharded_state import PLACE, SERVER, whole_residual
-from hpc_fl.collectives.two_levels import SLICE
 from hpc_fl.core.state import substate
 from hpc_fl.errors import CheckpointError, few
-from hpc_fl.optimizers.bucket import Bucket
-from hpc_fl.optimizers.bucket_reductions import state_of
+from hpc_fl.optimizers.buckets.bucket import Bucket
+from hpc_fl.optimizers.buckets.reductions import state_of
 from hpc_fl.optimizers.saved_state import (
     MOST_RANKS,
     absence_faults,

@@ -29,8 +29,8 @@ from hpc_fl.ddp.hook import DDPBucket, Hook, Replicated
 from hpc_fl.ddp.optimizers import Corrections
 from hpc_fl.ddp.replica import Layout
 from hpc_fl.ddp.step_reductions import StepReductions
-from hpc_fl.optimizers.bucket import NONE, Bucket, views_of
-from hpc_fl.optimizers.buckets import BucketQueue, BucketWait, agree_on_order
+from hpc_fl.optimizers.buckets.bucket import NONE, Bucket, views_of
+from hpc_fl.optimizers.buckets.bucketing import BucketQueue, BucketWait, agree_on_order
 from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import Method
 from hpc_fl.optimizers.side_streams import SideStreams

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hpc_fl.ddp.steps import observe_steps, parameters_of
-from hpc_fl.optimizers.buckets import is_nonzero
+from hpc_fl.optimizers.buckets.bucketing import is_nonzero
 from hpc_fl.optimizers.dtensors import is_dtensor, local_part
 
 _WARN_AT: Final = 5

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
-from hpc_fl.optimizers.buckets import in_nested_backward
+from hpc_fl.optimizers.buckets.bucketing import in_nested_backward
 
 
 class _ScaledPass:

@@ -11,8 +11,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.errors import ModelError, few
-from hpc_fl.optimizers.bucket import layout_of
-from hpc_fl.optimizers.buckets import split_by_size
+from hpc_fl.optimizers.buckets.bucket import layout_of
+from hpc_fl.optimizers.buckets.bucketing import split_by_size
 
 Layout: TypeAlias = list[list[nn.Parameter]]
 """The parameters of each bucket, in the order in which the buckets are sent."""

@@ -20,7 +20,7 @@ from hpc_fl.collectives.agreement import Agreement, CallSignature, Gather, hands
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.compression.arrays import as_tensor
 from hpc_fl.compression.backends import upload
-from hpc_fl.optimizers.bucket_reductions import BucketReductions
+from hpc_fl.optimizers.buckets.reductions import BucketReductions
 from hpc_fl.optimizers.side_streams import SideStreams
 
 

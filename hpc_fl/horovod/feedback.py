@@ -21,8 +21,8 @@ from hpc_fl.compression import Codec
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.horovod.checkpoint import SavedResiduals
 from hpc_fl.horovod.compressors import Shapes
-from hpc_fl.optimizers.bucket import Bucket, views_of
-from hpc_fl.optimizers.bucket_reductions import BucketReductions, state_of
+from hpc_fl.optimizers.buckets.bucket import Bucket, views_of
+from hpc_fl.optimizers.buckets.reductions import BucketReductions, state_of
 from hpc_fl.optimizers.method import Method
 
 

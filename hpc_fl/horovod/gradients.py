@@ -23,8 +23,8 @@ from hpc_fl.horovod.gather import sparse_allreduce_async
 from hpc_fl.horovod.request import CollectiveRequest, Facts
 from hpc_fl.horovod.tensors import kinds_of, sendable, shape_facts, zeros_for
 from hpc_fl.horovod.world import engine_of
-from hpc_fl.optimizers.bucket import Bucket, layout_of
-from hpc_fl.optimizers.buckets import (
+from hpc_fl.optimizers.buckets.bucket import Bucket, layout_of
+from hpc_fl.optimizers.buckets.bucketing import (
     BUCKET_BYTES,
     Buckets,
     BucketSizeTuner,

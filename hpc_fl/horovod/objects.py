@@ -18,7 +18,7 @@ from hpc_fl.horovod.encoding import Decoder, Encoder
 from hpc_fl.horovod.gather import allgather, broadcast_, broadcast_async_
 from hpc_fl.horovod.places import rank
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set, is_waiting, uses_store
-from hpc_fl.optimizers.bucket import give_placeholders
+from hpc_fl.optimizers.buckets.bucket import give_placeholders
 
 
 def broadcast_parameters(

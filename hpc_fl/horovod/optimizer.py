@@ -19,7 +19,7 @@ from hpc_fl.horovod.gradients import GradientReducer, Groups
 from hpc_fl.horovod.places import rank, size
 from hpc_fl.horovod.reduce import check_adasum, grouped_allreduce
 from hpc_fl.horovod.world import ProcessSet, global_process_set, is_initialized
-from hpc_fl.optimizers.bucket import layout_of
+from hpc_fl.optimizers.buckets.bucket import layout_of
 from hpc_fl.optimizers.delay_compensation import require_supported
 from hpc_fl.optimizers.method import Method
 

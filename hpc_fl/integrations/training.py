@@ -12,7 +12,7 @@ from hpc_fl.ddp.codecs import CodecLike
 from hpc_fl.ddp.steps import parameters_of
 from hpc_fl.errors import CodecError, ModelError
 from hpc_fl.integrations.model import CompressedModel, Options
-from hpc_fl.optimizers.buckets import is_nonzero
+from hpc_fl.optimizers.buckets.bucketing import is_nonzero
 from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import DEFAULT_RATIO, Method
 

@@ -15,7 +15,7 @@ from hpc_fl.collectives.node_link import warn_of_small_saving
 from hpc_fl.collectives.reduction import Route
 from hpc_fl.compression import Codec
 from hpc_fl.core.state import flatten_state, substate
-from hpc_fl.optimizers.bucket import Bucket
+from hpc_fl.optimizers.buckets.bucket import Bucket
 from hpc_fl.optimizers.local import GRADIENT, LocalOptimizer
 from hpc_fl.optimizers.saved_state import (
     per_parameter_faults,

@@ -70,7 +70,7 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
         ),
     },
     "hpc_fl.ddp.state": {"ddp.entry": "compress"},
-    "hpc_fl.optimizers.island": {"optimizers.dtensors": "fsdp_units"},
+    "hpc_fl.optimizers.diloco.island": {"optimizers.dtensors": "fsdp_units"},
     "hpc_fl.engine.assemble.data.resume": {"engine.assemble.data.resume_info": "NEW_RUN"},
     "hpc_fl.engine.assemble.vertical": {"sites.data.alignment": "SCORES"},
     "hpc_fl.sites.policy.agreement": {"released.agreement": "agree_on_run"},
@@ -142,6 +142,9 @@ _SHADOWED: Final[dict[str, str]] = {
 }
 """For each package: its moved modules that have the name of one of its functions."""
 
+_STAR_IMPORTED: Final[dict[str, str]] = {"hpc_fl.collectives": "TwoLevel TwoLevels"}
+"""For each package: the old names that ``import *`` still yields. The API reference does not list them."""
+
 _MOVED_MEMBERS: Final[dict[str, dict[str, str]]] = {}
 """For each package: the current paths of its members that have moved, by their former names."""
 for _old, _new in PATHS.items():
@@ -193,6 +196,9 @@ def restore(package: ModuleType) -> None:
         raise AttributeError(f"module {name!r} has no attribute {wanted!r}")
 
     vars(package)["__getattr__"] = find
+    if name in _STAR_IMPORTED:
+        package.__all__.extend(_STAR_IMPORTED[name].split())
+        vars(package).update({old: find(old) for old in _STAR_IMPORTED[name].split()})
     # A real import would replace the package's attribute of the same name, such as data.digits.
     for file in gone.values():
         sys.modules[file] = _file(file, name)

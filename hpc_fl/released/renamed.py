@@ -63,7 +63,7 @@ MOVED: Final[dict[str, dict[str, str]]] = {
     },
     "models.small_weights": {"models.int8": "make_small=quantize_int8"},
     "optimizers.late": {
-        "optimizers.late_gradients": "noted=reported_late_elements say_late=warn_late_elements"
+        "optimizers.onebit.late_gradients": "noted=reported_late_elements say_late=warn_late_elements"
     },
     "parallel.picture": {"parallel.display": "Shown=TimelineEntry"},
     "parallel.proof": {"parallel.trace_check": "require_same=require_same_gradients"},
@@ -143,16 +143,19 @@ RENAMED: Final[dict[str, str]] = {
     "bench.startup": "BAR=TARGET",
     "bench.step.ranks": "Found=StepTiming",
     "bench.strategies": "BAR=TARGET",
+    "collectives": "TwoLevel=HierarchicalAllreduce TwoLevels=NodeSumCompression",
     "collectives.agreement": ("Facts=CallSignature compare=handshake difference=describe_mismatch"),
     "collectives.collective": "Lane=CollectiveQueue for_rank=with_thread_context",
     "collectives.compressed": "Call=CollectiveCall",
     "collectives.compressed_sum": "weigh=scale_by_share",
     "collectives.cost": "agreement=handshake_seconds",
     "collectives.dense.algorithm": "kept_if_it_fails=keep_alive_on_error",
+    "collectives.dense.hierarchical": "TwoLevel=HierarchicalAllreduce",
     "collectives.dense.ring": "Course=RingPlan",
     "collectives.formulas": "union=expected_union_size",
     "collectives.intranode": "Common=SharedBuffers make_common=make_shared_buffers",
     "collectives.messages": "Arrival=PendingPayload others=other_ranks",
+    "collectives.node_sum": "TwoLevels=NodeSumCompression",
     "collectives.sparse.scheme": ("Load=SparseCall Scheme=SparseScheme sound=require_finite_parts"),
     "collectives.sparse.split": "Split=SplitScheme",
     "collectives.sparse.vector": ("added=sum_vectors growth_of=growth_exponent joined=concat_vectors"),
@@ -299,7 +302,7 @@ RENAMED: Final[dict[str, str]] = {
     "training.evaluation.targets": "record_of=target_metrics sums_of=target_statistics",
     "training.executors.whole_gradient": "standing=frozen_epoch",
 }
-"""For each module that has not moved: its renamed names as OLD=NEW."""
+"""For each module, by its current path: its renamed names as OLD=NEW."""
 
 
 class MovedModules:

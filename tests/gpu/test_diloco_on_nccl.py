@@ -17,7 +17,7 @@ from hpc_fl.comm.group import transport_on
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import BF16, Chunks, OneBit, Threshold, TopK
 from hpc_fl.optimizers import DiLoCo
-from hpc_fl.optimizers.island_phases import PhasedExchange
+from hpc_fl.optimizers.diloco.phases import PhasedExchange
 
 pytestmark = [pytest.mark.standin, pytest.mark.gpus(2), pytest.mark.usefixtures("sanitized")]
 

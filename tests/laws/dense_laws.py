@@ -20,8 +20,8 @@ from hpc_fl.collectives import (
     DenseAllreduce,
     Doubling,
     Halves,
+    HierarchicalAllreduce,
     Ring,
-    TwoLevel,
     doubling_bytes,
     ring_bytes,
 )
@@ -86,17 +86,17 @@ CASES = {
         lambda n, p, r: ring_bytes(n, p, r, 2), 2.0**-11, 2.0**-25,
     ),
     "bf16": Case(lambda t, x: Halves(t, x, "bf16"), lambda n, p, r: ring_bytes(n, p, r, 2), 2.0**-8),
-    "twolevel": Case(TwoLevel, lambda n, p, r: twolevel_bytes(n, [0] * p, r)),
+    "twolevel": Case(HierarchicalAllreduce, lambda n, p, r: twolevel_bytes(n, [0] * p, r)),
     "twolevel-pairs": Case(
-        lambda t, x: TwoLevel(t, x, nodes=pairs(t.size)),
+        lambda t, x: HierarchicalAllreduce(t, x, nodes=pairs(t.size)),
         lambda n, p, r: twolevel_bytes(n, pairs(p), r),
     ),
     "twolevel-scattered": Case(
-        lambda t, x: TwoLevel(t, x, nodes=scattered(t.size)),
+        lambda t, x: HierarchicalAllreduce(t, x, nodes=scattered(t.size)),
         lambda n, p, r: twolevel_bytes(n, scattered(p), r),
     ),
     "twolevel-messages": Case(
-        lambda t, x: TwoLevel(t, x, nodes=scattered(t.size), inside=Node),
+        lambda t, x: HierarchicalAllreduce(t, x, nodes=scattered(t.size), inside=Node),
         lambda n, p, r: twolevel_bytes(n, scattered(p), r),
     ),
 }  # fmt: skip
@@ -141,7 +141,7 @@ def made(case: Case, t: Transport, ledger: Ledger | None = None) -> Iterator[Col
     """Build the case's algorithm, and close it on exit."""
     collective = case.make(t, ledger or Ledger())
     yield collective
-    if isinstance(collective, TwoLevel):
+    if isinstance(collective, HierarchicalAllreduce):
         collective.close()
 
 

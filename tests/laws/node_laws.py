@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 import torch
 
-from hpc_fl.collectives import TwoLevels, reduction
+from hpc_fl.collectives import NodeSumCompression, reduction
 from hpc_fl.collectives.sharded_state import whole_residual
 from hpc_fl.compression import QSGD, Chunks, OneBit, TopK, WarmUp
 from hpc_fl.errors import NotFiniteError
@@ -132,7 +132,7 @@ def law_a_state_loads_into_the_other_number_of_levels(transport, options, device
     state, inputs, results = {}, 0.0, 0.0
     for number, levels in enumerate((1, 2, 1, 2)):
         with closing(reduction(transport, **options | {"levels": levels})) as reducer:
-            assert isinstance(reducer, TwoLevels) == (levels == 2)
+            assert isinstance(reducer, NodeSumCompression) == (levels == 2)
             reducer.restore(state)
             torch.testing.assert_close(
                 owed(transport, reducer).mean(0) + results,

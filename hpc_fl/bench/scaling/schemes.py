@@ -13,7 +13,7 @@ from hpc_fl.bench.processes import TIME_LIMIT
 from hpc_fl.bench.scaling.peers import simulated_peers
 from hpc_fl.bench.scaling.trace import Trace, recording
 from hpc_fl.collectives import reduction
-from hpc_fl.collectives.dense.twolevel import TwoLevel
+from hpc_fl.collectives.dense.hierarchical import HierarchicalAllreduce
 from hpc_fl.collectives.sparse.choice import AUTO, BOUNDED, TopKSizes, resolve_scheme
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
@@ -112,6 +112,8 @@ def _open(name: str, transport: Transport, nodes: list[int]) -> Iterator[Callabl
         ) as mixer:
             yield lambda x: mixer.mix(x[None], matrix, 0)
         return
-    options: dict[str, Any] = {"dense": partial(TwoLevel, nodes=nodes)} if type(codec) is Identity else {}
+    options: dict[str, Any] = (
+        {"dense": partial(HierarchicalAllreduce, nodes=nodes)} if type(codec) is Identity else {}
+    )
     with closing(reduction(transport, codec, levels=levels, **options)) as reducer:
         yield reducer.allreduce

@@ -19,8 +19,8 @@ from torch import Tensor
 from hpc_fl.collectives.collective import Collective, CollectiveQueue, Handle
 from hpc_fl.collectives.dense.algorithm import DenseAllreduce
 from hpc_fl.collectives.dense.doubling import Doubling
+from hpc_fl.collectives.dense.hierarchical import HierarchicalAllreduce
 from hpc_fl.collectives.dense.ring import Ring
-from hpc_fl.collectives.dense.twolevel import TwoLevel
 from hpc_fl.collectives.intranode import host_names
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import SPEED
@@ -141,7 +141,7 @@ class AutoDense:
         names = [DenseAllreduce.name]
         names += [Doubling.name] if index <= _SMALL else []
         names += [Ring.name] if index >= _SMALL else []
-        names += [TwoLevel.name] if self._share_machines else []
+        names += [HierarchicalAllreduce.name] if self._share_machines else []
         sent, transport = Ledger(), declare(self._transport, SPEED)
         candidates = {name: ALGORITHMS[name](transport, sent) for name in names}
         seconds = _medians(transport, candidates, SIZES[index])
@@ -154,7 +154,7 @@ ALGORITHMS: Final[dict[str, Callable[[Transport, Ledger], Collective]]] = {
     DenseAllreduce.name: DenseAllreduce,
     Ring.name: Ring,
     Doubling.name: Doubling,
-    TwoLevel.name: TwoLevel,
+    HierarchicalAllreduce.name: HierarchicalAllreduce,
 }
 """The candidate algorithms by name."""
 
@@ -172,7 +172,7 @@ def _is_float32(buffer: Tensor) -> bool:
 
 def _close(algorithms: Mapping[str, Collective]) -> None:
     for algorithm in algorithms.values():
-        if isinstance(algorithm, TwoLevel):
+        if isinstance(algorithm, HierarchicalAllreduce):
             algorithm.close()
 
 

@@ -31,7 +31,7 @@ from hpc_fl.ddp.hsdp.replica import ShardedReplica
 from hpc_fl.ddp.hsdp.takeover import Takeover
 from hpc_fl.ddp.steps import observe_steps
 from hpc_fl.errors import ModelError
-from hpc_fl.optimizers.bucket import views_of
+from hpc_fl.optimizers.buckets.bucket import views_of
 from hpc_fl.optimizers.dtensors import local_part
 
 if TYPE_CHECKING:

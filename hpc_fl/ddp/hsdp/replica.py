@@ -12,7 +12,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.ddp.replica import Layout
 from hpc_fl.errors import ModelError, few
-from hpc_fl.optimizers.buckets import split_by_size
+from hpc_fl.optimizers.buckets.bucketing import split_by_size
 from hpc_fl.optimizers.dtensors import fsdp_units, is_dtensor, local_part
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from hpc_fl.collectives import Halves, Ring, intranode
 from hpc_fl.collectives.dense.algorithm import Algorithm
 from hpc_fl.collectives.dense.auto import SIZES, Choices
 from hpc_fl.collectives.dense.doubling import Doubling
+from hpc_fl.collectives.dense.hierarchical import HierarchicalAllreduce
 from hpc_fl.collectives.dense.ring import RingPlan
-from hpc_fl.collectives.dense.twolevel import TwoLevel
 from hpc_fl.collectives.intranode import Node, SharedNode, make_shared_buffers, node_of
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.comm.transport import Transport
@@ -219,7 +219,7 @@ def test_cached_choice_is_not_reused_for_another_cluster(
     assert measured == [0, 0]
 
 
-@pytest.mark.parametrize("make", [Ring, Doubling, TwoLevel, partial(Halves, kind="bf16")])
+@pytest.mark.parametrize("make", [Ring, Doubling, HierarchicalAllreduce, partial(Halves, kind="bf16")])
 def test_collectives_in_flight_on_one_transport_do_not_mix(make: Callable[..., Algorithm]) -> None:
     """The two ranks run the background threads of two allreduces in opposite orders."""
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from hpc_fl.collectives import DenseAllreduce, Halves, Ring, TwoLevel, reduction
+from hpc_fl.collectives import DenseAllreduce, Halves, HierarchicalAllreduce, Ring, reduction
 from hpc_fl.collectives.dense import chunked
 from hpc_fl.collectives.dense.shared_mean import SharedMean
 from hpc_fl.collectives.sign_coder import SignCoder
@@ -132,7 +132,7 @@ def test_short_mean_accepts_other_sizes_and_notes_later(size):
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_mean_in_shared_memory_equals_scaling_and_then_summing(monkeypatch, size):
-    class Unfused(TwoLevel):
+    class Unfused(HierarchicalAllreduce):
         pass
 
     monkeypatch.setattr(chunked, "CHUNK_PER_RANK", 16)
@@ -141,7 +141,7 @@ def test_mean_in_shared_memory_equals_scaling_and_then_summing(monkeypatch, size
     fused = count_calls(monkeypatch, SharedMean, "write")
     expected = run_ranks(size, lambda t: history(t, 1003, dense=Unfused))
     assert not fused
-    assert run_ranks(size, lambda t: history(t, 1003, dense=TwoLevel)) == expected
+    assert run_ranks(size, lambda t: history(t, 1003, dense=HierarchicalAllreduce)) == expected
     assert fused
 
 

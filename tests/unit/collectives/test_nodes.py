@@ -14,8 +14,8 @@ from laws.sparse_laws import buffer, everybodys
 from hpc_fl.bench.scaling.peers import simulated_peers
 from hpc_fl.bench.scaling.trace import Trace, recording
 from hpc_fl.collectives import (
+    NodeSumCompression,
     Sharded,
-    TwoLevels,
     allreduce,
     dense_bytes,
     nodes,
@@ -147,7 +147,7 @@ def test_two_levels_over_a_process_group_deliver_differing_notes():
     def work(group):
         over_process_group(group, "abab"[group.rank()]).close()
         with closing(reduction(group, OneBit())) as reducer:
-            assert isinstance(reducer, TwoLevels)
+            assert isinstance(reducer, NodeSumCompression)
             return reducer.allreduce(buffer(group.rank(), N), note=b"x" * group.rank()).notes
 
     assert run_process_groups(4, work) == [(b"", b"x", b"xx", b"xxx")] * 4
@@ -157,7 +157,7 @@ def test_a_rank_keeps_the_residual_of_its_slice_only():
     def work(transport):
         reducer = reduction(transport, TopK(ratio=0.01))
         reducer.allreduce(buffer(transport.rank, 4096))
-        assert isinstance(reducer, TwoLevels)
+        assert isinstance(reducer, NodeSumCompression)
         return reducer.between.state()["residual"].numel()
 
     assert on_hosts("aaaabbbb", work) == [1024] * 8

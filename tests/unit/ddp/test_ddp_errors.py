@@ -16,7 +16,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 import hpc_fl
 from hpc_fl.compression import OneBit, TopK
 from hpc_fl.errors import CodecError, ModelError, TransportError, TransportTimeout, WireError
-from hpc_fl.optimizers.bucket_reductions import BucketReductions
+from hpc_fl.optimizers.buckets.reductions import BucketReductions
 
 
 def test_a_model_that_is_not_ddp_is_rejected():

@@ -59,7 +59,7 @@ def resumed(model, optimizer, compression, **options):
 
 
 def test_each_step_is_the_codecs_with_one_correction_also_after_a_copy_or_a_second_wrapping(monkeypatch):
-    monkeypatch.setattr("hpc_fl.optimizers.bucket_reductions.residual_damping", lambda *_: 1.0)
+    monkeypatch.setattr("hpc_fl.optimizers.buckets.reductions.residual_damping", lambda *_: 1.0)
 
     def work():
         model, optimizer = distributed(hvd.Compression.onebit(64))

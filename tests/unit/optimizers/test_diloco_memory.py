@@ -11,7 +11,8 @@ from torch.utils._pytree import tree_leaves
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import Chunks, OneBit, TopK
-from hpc_fl.optimizers import DiLoCo, local_shard
+from hpc_fl.optimizers import DiLoCo
+from hpc_fl.optimizers.diloco import local_shard
 
 SPARSE = {"codec": Chunks(), "local": True}
 ELEMENTS = 1 << 21

@@ -16,7 +16,7 @@ from hpc_fl.comm.launchers import Launch
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import BF16, QSGD, Chunks, LowRank, OneBit, RandomK, SignSGD, Threshold, TopK
 from hpc_fl.errors import NotFiniteError
-from hpc_fl.optimizers import DiLoCo, diloco
+from hpc_fl.optimizers import DiLoCo
 
 LOCAL = {"codec": Chunks(32, 8), "local": True, "lr": 1.0, "momentum": 0.0}
 OPTIONS = {
@@ -233,7 +233,9 @@ def test_a_failed_exchange_raises_again_until_a_state_is_loaded():
 def test_a_default_group_of_only_some_ranks_of_an_mpi_job_is_not_used(ranks_of_job, starts, monkeypatch):
     started = []
     monkeypatch.setattr(dist.distributed_c10d._world, "default_pg", gloo_group(dist.HashStore(), 0, 1))
-    monkeypatch.setattr(diloco, "launched", lambda: Launch("mpirun", 0, ranks_of_job))
+    monkeypatch.setattr(
+        "hpc_fl.optimizers.diloco.optimizer.launched", lambda: Launch("mpirun", 0, ranks_of_job)
+    )
     monkeypatch.setattr(runtime, "start", lambda: started.append(True) or solo())
     DiLoCo(make())
     assert len(started) == starts

@@ -11,8 +11,8 @@ from hpc_fl import FlatModel
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import Chunks, OneBit, TopK
 from hpc_fl.errors import ConfigError
-from hpc_fl.optimizers import DiLoCo, ElasticDiLoCo, diloco
-from hpc_fl.optimizers.island import Island
+from hpc_fl.optimizers import DiLoCo, ElasticDiLoCo
+from hpc_fl.optimizers.diloco.island import Island
 
 STEPS = 10
 STREAMING = {"every": 4, "fragments": 2, "delay": 3, "blend": 0.5}
@@ -122,7 +122,9 @@ def test_an_island_of_several_ranks_is_rejected(monkeypatch):
         def size(self):
             return 2
 
-    monkeypatch.setattr(diloco, "island_of", lambda *_: Island(replica_groups=[Pair()]))
+    monkeypatch.setattr(
+        "hpc_fl.optimizers.diloco.optimizer.island_of", lambda *_: Island(replica_groups=[Pair()])
+    )
     with pytest.raises(ConfigError, match="distributed by DDP or FSDP2"):
         ElasticDiLoCo(island_model(), solo())
 

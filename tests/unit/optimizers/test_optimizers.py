@@ -20,7 +20,7 @@ from hpc_fl.compression import QSGD, Codec, Identity, OneBit, TopK
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.optimizers import Moments, OneBitAdam, OneBitLamb, ZeroOneAdam
-from hpc_fl.optimizers.onebit_lamb import norm
+from hpc_fl.optimizers.onebit.lamb import norm
 
 N = model().trainable
 STEPS = 14

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.compression import Codec, Identity
 from hpc_fl.optimizers import Moments, OneBitAdam, ZeroOneAdam
-from hpc_fl.optimizers.zero_one_adam import exchanges, refreshes
+from hpc_fl.optimizers.onebit.zero_one_adam import exchanges, refreshes
 
 N = model().trainable
 STEPS = 14

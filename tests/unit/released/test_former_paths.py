@@ -89,6 +89,36 @@ def test_a_pickle_that_names_former_paths_loads() -> None:
     assert type(rule) is Median
 
 
+@pytest.mark.parametrize(
+    ("former", "current"),
+    [
+        ("collectives.TwoLevel", "collectives.dense.hierarchical.HierarchicalAllreduce"),
+        ("collectives.twolevel.TwoLevel", "collectives.dense.hierarchical.HierarchicalAllreduce"),
+        ("collectives.dense.twolevel.TwoLevel", "collectives.dense.hierarchical.HierarchicalAllreduce"),
+        ("collectives.TwoLevels", "collectives.node_sum.NodeSumCompression"),
+        ("collectives.two_levels.TwoLevels", "collectives.node_sum.NodeSumCompression"),
+        ("optimizers.bucket.Bucket", "optimizers.buckets.bucket.Bucket"),
+        ("optimizers.buckets.Buckets", "optimizers.buckets.bucketing.Buckets"),
+        ("optimizers.buckets.Tuning", "optimizers.buckets.bucketing.BucketSizeTuner"),
+        ("optimizers.diloco.DiLoCo", "optimizers.diloco.optimizer.DiLoCo"),
+        ("optimizers.elastic_diloco.ElasticDiLoCo", "optimizers.diloco.elastic.ElasticDiLoCo"),
+        ("optimizers.island.fsdp_units", "optimizers.dtensors.fsdp_units"),
+        ("optimizers.onebit_adam.OneBitAdam", "optimizers.onebit.adam.OneBitAdam"),
+    ],
+)
+def test_a_pickled_name_loads_after_a_rename_or_a_move_into_a_sub_package(former: str, current: str) -> None:
+    module, _, name = former.rpartition(".")
+    loaded = pickle.loads(pickle.GLOBAL + f"hpc_fl.{module}\n{name}\n".encode() + pickle.STOP)
+    assert f"{loaded.__module__}.{loaded.__name__}" == f"hpc_fl.{current}"
+
+
+def test_a_star_import_still_yields_the_former_names_of_the_collectives() -> None:
+    names: dict[str, object] = {}
+    exec("from hpc_fl.collectives import *", names)
+    assert names["TwoLevel"] is names["HierarchicalAllreduce"]
+    assert names["TwoLevels"] is names["NodeSumCompression"]
+
+
 def test_a_configuration_that_names_a_function_by_its_former_path_runs(tmp_path: Path) -> None:
     former, current = (
         run(solo(), tmp_path / name, exchange={"topology": topology})

@@ -23,7 +23,7 @@ from mode_probe import (
     one_hot,
 )
 
-from hpc_fl.collectives import TwoLevels
+from hpc_fl.collectives import NodeSumCompression
 from hpc_fl.collectives.dense.ring import Ring
 from hpc_fl.collectives.sparse import SparseSum
 from hpc_fl.comm.threads.transport import InProcessTransport
@@ -130,7 +130,7 @@ def ring_warm_up_is_followed_by_the_global_top_k(probe):
 @checks("exchange.levels")
 def only_the_sums_of_nodes_are_compressed(probe):
     settings = {"exchange.codec": {"name": "topk", "ratio": 1.0}, "exchange.levels": 2}
-    with calls_of(TwoLevels, "_reduce") as exchanges:
+    with calls_of(NodeSumCompression, "_reduce") as exchanges:
         run = probe.run(settings, ranks=4, hosts="aabb")
     assert exchanges
     assert_close(run.moves[0], run.mean_update(0))

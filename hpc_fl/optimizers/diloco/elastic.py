@@ -1,13 +1,4 @@
-"""DiLoCo for custom training loops whose islands can be lost and can join.
-
-::
-
-    step()     exchange --> outer step --> commit --> return
-                  |              |            |
-                  +--- fault ----+------------+--> regroup --> restore the last commit --> repeat
-
-Only the outer state is rolled back. Each survivor keeps its own model, and sends its pseudo-gradient again.
-"""
+"""DiLoCo whose islands can be lost and can join. :mod:`hpc_fl.optimizers.diloco` explains its commits."""
 
 from __future__ import annotations
 
@@ -34,14 +25,15 @@ from hpc_fl.elastic.membership.ulfm import UlfmMembership
 from hpc_fl.elastic.replicas import Found, Replicas
 from hpc_fl.elastic.scripts import admit, describe_tensors, exit_for, stop_together
 from hpc_fl.errors import ConfigError, DeadRanksError, TransportError, listed
-from hpc_fl.optimizers.across_islands import digest
-from hpc_fl.optimizers.diloco import DiLoCo
-from hpc_fl.optimizers.island import Island
-from hpc_fl.optimizers.island_exchange import close_exchange
-from hpc_fl.optimizers.journal import Journal, JournaledStreams, RevertibleShard
+from hpc_fl.optimizers.diloco.across_islands import digest
+from hpc_fl.optimizers.diloco.exchange import close_exchange
+from hpc_fl.optimizers.diloco.island import Island
+from hpc_fl.optimizers.diloco.journal import Journal, JournaledStreams, RevertibleShard
+from hpc_fl.optimizers.diloco.optimizer import DiLoCo
 
 T = TypeVar("T")
 
+_LOGGER: Final = "hpc_fl.optimizers.elastic_diloco"  # Users' logging settings name the released path.
 _OPTIONS: Final = ("every", "lr", "momentum", "nesterov", "local", "fragments", "delay", "blend", "offload")
 
 
@@ -281,7 +273,7 @@ class ElasticDiLoCo(DiLoCo):
             text = f"DiLoCo: continuing without {listed(lost)} from the commit of step {found.choice.round}"
             if found.choice.dropped:
                 text += f"; the error-feedback residuals of {listed(found.choice.dropped)} are dropped"
-            print_and_log(__name__, logging.WARNING, text)
+            print_and_log(_LOGGER, logging.WARNING, text)
 
     def _stop(self, ended: RunEndedError) -> NoReturn:
         """Leave the run, roll back to the last commit, and end the script."""

@@ -25,7 +25,7 @@ import torch
 from hpc_fl.comm.phases import SOON, Phases
 from hpc_fl.errors import TransportError
 from hpc_fl.exchange import ExchangeResult, Updates
-from hpc_fl.optimizers.island_streams import IslandStreams
+from hpc_fl.optimizers.diloco.streams import IslandStreams
 from hpc_fl.optimizers.side_streams import SideStreams
 from hpc_fl.strategies.streams import Fragment, PartyModel
 

@@ -13,18 +13,18 @@ from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.call import Checks, CollectiveCall, Placement
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.node_link import warn_of_small_saving
+from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.nodes import Nodes, find_nodes
 from hpc_fl.collectives.reduction import REDUCTIONS, Route, open_reduction, wants_two_levels
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.collectives.sharded_state import SERVER
-from hpc_fl.collectives.two_levels import TwoLevels
 from hpc_fl.comm.phases import Phases, complete
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, Codec
 from hpc_fl.core.state import flatten_state
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, NotFiniteError
-from hpc_fl.optimizers.bucket import Bucket
+from hpc_fl.optimizers.buckets.bucket import Bucket
 from hpc_fl.optimizers.delay_compensation import residual_damping
 from hpc_fl.optimizers.method import Method
 
@@ -85,7 +85,7 @@ class BucketReductions:
     @property
     def has_two_levels(self) -> bool:
         """Whether only the nodes' sums are compressed, so that the ledger counts the bytes between nodes."""
-        return any(isinstance(one, TwoLevels) for one in self._reductions.values())
+        return any(isinstance(one, NodeSumCompression) for one in self._reductions.values())
 
     def lay_out(self, buckets: Sequence[Bucket]) -> None:
         """Free the reductions of the previous layout, and switch to these buckets (collective)."""

@@ -1,4 +1,4 @@
-"""DiLoCo and Streaming DiLoCo (:mod:`hpc_fl.strategies.streams`) for custom training loops."""
+"""DiLoCo's outer optimiser, which a training loop calls after each inner step."""
 
 from __future__ import annotations
 
@@ -25,8 +25,12 @@ from hpc_fl.core.state import substate
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Exchange
-from hpc_fl.optimizers.across_islands import AcrossIslands, Description, digest
-from hpc_fl.optimizers.diloco_state import (
+from hpc_fl.optimizers.diloco.across_islands import AcrossIslands, Description, digest
+from hpc_fl.optimizers.diloco.exchange import close_exchange, fit_codec, open_exchange
+from hpc_fl.optimizers.diloco.island import island_of
+from hpc_fl.optimizers.diloco.local_shard import LocalShard, checksum
+from hpc_fl.optimizers.diloco.phases import PhasedStreams
+from hpc_fl.optimizers.diloco.state import (
     KEPT,
     KEPT_COUNT,
     PARAMETERS,
@@ -35,13 +39,9 @@ from hpc_fl.optimizers.diloco_state import (
     check_state,
     shard_identity,
 )
-from hpc_fl.optimizers.island import island_of
-from hpc_fl.optimizers.island_exchange import close_exchange, fit_codec, open_exchange
-from hpc_fl.optimizers.island_phases import PhasedStreams
-from hpc_fl.optimizers.island_streams import IslandStreams
-from hpc_fl.optimizers.island_training import TrainingWatch, Use
-from hpc_fl.optimizers.island_votes import Roll, call_roll, vote_on_parameters
-from hpc_fl.optimizers.local_shard import LocalShard, checksum
+from hpc_fl.optimizers.diloco.streams import IslandStreams
+from hpc_fl.optimizers.diloco.trained_parameters import TrainingWatch, Use
+from hpc_fl.optimizers.diloco.votes import Roll, call_roll, vote_on_parameters
 from hpc_fl.strategies.diloco import DiLoCo as OuterStep
 from hpc_fl.strategies.streams import Fragment
 
@@ -56,6 +56,7 @@ class DiLoCo:
     DDP module, or the mesh of an FSDP2 module. Every ``every`` steps, the mean change of the islands' models
     updates the global model by SGD with momentum (:mod:`hpc_fl.strategies.diloco`). Islands must start with
     the same parameters, and :meth:`finish` makes them equal again. Buffers stay local until then.
+    :mod:`hpc_fl.optimizers.diloco` explains fragments, the delay and the blend.
 
     The parameters that any island trains are synchronised, and ``requires_grad`` may change at any step. When
     the next fragment is sent, a parameter that was frozen or unfrozen becomes the plain mean of the islands.

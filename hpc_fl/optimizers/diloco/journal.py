@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.state import flatten_state
 from hpc_fl.exchange import Updates
-from hpc_fl.optimizers.island_streams import IslandStreams
-from hpc_fl.optimizers.local_shard import LocalShard
+from hpc_fl.optimizers.diloco.local_shard import LocalShard
+from hpc_fl.optimizers.diloco.streams import IslandStreams
 from hpc_fl.strategies.streams import Fragment, PartyModel
 
 

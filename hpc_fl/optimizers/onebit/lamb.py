@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives.collective import Reduced
-from hpc_fl.optimizers.moments import Moments
+from hpc_fl.optimizers.onebit.moments import Moments
 
 RATIOS: Final = (0.01, 10.0)
 FACTORS: Final = (0.5, 4.0)

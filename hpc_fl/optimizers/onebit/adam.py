@@ -13,7 +13,7 @@ quantity. Adam's update is linear in m, but not in v.
 from dataclasses import KW_ONLY, dataclass
 
 from hpc_fl.collectives.collective import Reduced
-from hpc_fl.optimizers.moments import Moments
+from hpc_fl.optimizers.onebit.moments import Moments
 
 
 @dataclass(eq=False)

@@ -1,16 +1,4 @@
-"""Gradient bucketing, which overlaps communication with the backward pass.
-
-::
-
-    backward   layer 4   layer 3   layer 2   layer 1      the last layer's gradients are ready first
-    bucket 0   [4 3] ------------> exchange
-    bucket 1                       [2 1] ------------> exchange
-
-The Horovod interface fills the buckets from autograd hooks (:class:`Buckets`), and :mod:`hpc_fl.ddp` from a
-communication hook.
-
-Li et al.: PyTorch Distributed: Experiences on Accelerating Data Parallel Training, VLDB 2020.
-"""
+"""The division of parameters into buckets, and the order in which full buckets are sent."""
 
 import sys
 import time
@@ -28,7 +16,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.transport import Transport
-from hpc_fl.optimizers.bucket import Bucket
+from hpc_fl.optimizers.buckets.bucket import Bucket
 
 BUCKET_BYTES: Final = 8 << 20
 """The default bucket size: large enough for full bandwidth, small enough to leave little after backward."""

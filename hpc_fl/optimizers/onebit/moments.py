@@ -22,9 +22,9 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Transforms
-from hpc_fl.optimizers.late_gradients import mean_variances, reported_late_elements, warn_late_elements
 from hpc_fl.optimizers.local import GRADIENT, PerStep
-from hpc_fl.optimizers.master_weights import MasterWeights
+from hpc_fl.optimizers.onebit.late_gradients import mean_variances, reported_late_elements, warn_late_elements
+from hpc_fl.optimizers.onebit.master_weights import MasterWeights
 from hpc_fl.optimizers.saved_state import reduction_faults, require_intact, tensor_faults
 
 _STEPS: Final = "steps"

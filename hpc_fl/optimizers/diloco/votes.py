@@ -6,8 +6,8 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from hpc_fl.errors import ConfigError
-from hpc_fl.optimizers.across_islands import AcrossIslands
-from hpc_fl.optimizers.island_training import Use
+from hpc_fl.optimizers.diloco.across_islands import AcrossIslands
+from hpc_fl.optimizers.diloco.trained_parameters import Use
 
 
 class Roll(NamedTuple):

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives.collective import Reduced
-from hpc_fl.optimizers.moments import Moments
+from hpc_fl.optimizers.onebit.moments import Moments
 
 _AFTER_EXCHANGE: Final = (0.0, 0.0, 1.0, 0.0)
 """The counters just after an exchange: local steps, sum of rho, product of 1 - lr * decay, sum of weights."""

@@ -20,8 +20,8 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import ConfigError, few
-from hpc_fl.optimizers.island import Island
-from hpc_fl.optimizers.local_shard import checksum
+from hpc_fl.optimizers.diloco.island import Island
+from hpc_fl.optimizers.diloco.local_shard import checksum
 
 
 class Description(NamedTuple):

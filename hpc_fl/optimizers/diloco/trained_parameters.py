@@ -8,8 +8,8 @@ from enum import IntEnum
 import torch
 from torch import Tensor
 
+from hpc_fl.optimizers.diloco.local_shard import LocalShard
 from hpc_fl.optimizers.dtensors import local_part
-from hpc_fl.optimizers.local_shard import LocalShard
 
 
 class Use(IntEnum):

@@ -17,11 +17,12 @@ from hpc_fl.collectives.sharded_state import whole_residual
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.core.state import substate
 from hpc_fl.exchange import Updates
-from hpc_fl.optimizers.across_islands import AcrossIslands
-from hpc_fl.optimizers.local_shard import LocalShard, checksum
+from hpc_fl.optimizers.diloco.across_islands import AcrossIslands
+from hpc_fl.optimizers.diloco.local_shard import LocalShard, checksum
 from hpc_fl.strategies.streams import Fragment, PartyModel, Streams
 
-logger = logging.getLogger(__name__)
+# Users' logging settings name the released path.
+logger = logging.getLogger("hpc_fl.optimizers.island_streams")
 
 
 class OuterState(NamedTuple):

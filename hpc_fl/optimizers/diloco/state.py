@@ -9,10 +9,10 @@ from torch import Tensor
 
 from hpc_fl.core.state import substate
 from hpc_fl.errors import CheckpointError
-from hpc_fl.optimizers.across_islands import AcrossIslands, digest
-from hpc_fl.optimizers.island import Island
-from hpc_fl.optimizers.island_training import saved_parameters
-from hpc_fl.optimizers.local_shard import LocalShard
+from hpc_fl.optimizers.diloco.across_islands import AcrossIslands, digest
+from hpc_fl.optimizers.diloco.island import Island
+from hpc_fl.optimizers.diloco.local_shard import LocalShard
+from hpc_fl.optimizers.diloco.trained_parameters import saved_parameters
 from hpc_fl.optimizers.saved_state import (
     absence_faults,
     damage_message,

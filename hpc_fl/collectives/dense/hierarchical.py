@@ -27,7 +27,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.ledger import Ledger
 
 
-class TwoLevel(Algorithm):
+class HierarchicalAllreduce(Algorithm):
     """A hierarchical float32 allreduce for several ranks per machine. It implements :class:`Collective`.
 
     Each of M machines sends 2 (M-1)/M * 4n bytes over the network. The R ranks of a machine exchange (R-1)/R

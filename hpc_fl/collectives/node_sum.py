@@ -57,7 +57,7 @@ def _slice_width(places: int, grain: int, n: int) -> int:
 
 
 @dataclass(eq=False)
-class TwoLevels(Compressed):
+class NodeSumCompression(Compressed):
     """An exact sum inside each node, and a compressed reduction between the nodes.
 
     :func:`reduction` creates it. The ledger counts only the bytes that leave the node. The residual belongs
