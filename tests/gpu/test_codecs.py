@@ -1,5 +1,9 @@
 """Codecs on a GPU: the payloads of the CPU, from torch tensors and CuPy arrays alike."""
 
+import json
+import re
+from pathlib import Path
+
 import numpy as np
 import pytest
 import standin
@@ -87,3 +91,14 @@ def test_codecs_accept_cupy_arrays() -> None:
     x = cupy.arange(9, dtype=cupy.float32)
     (part,) = Identity().encode(x).parts
     assert part.data.ptr == x.data.ptr
+
+
+def test_the_example_of_the_kernel_page_gives_the_values_in_its_comments() -> None:
+    import cupy
+
+    page = (Path(__file__).resolve().parents[2] / "docs" / "kernels.md").read_text()
+    example, names = page.partition("```python\n")[2].partition("```")[0], {}
+    exec(example, names)
+    promised = [json.loads(values) for values in re.findall(r"# (\[.*\])", example)]
+    assert [cupy.asnumpy(names[name]).tolist() for name in ("largest", "signs")] == promised
+    assert {type(part) for part in names["payload"].parts} == {cupy.ndarray}
