@@ -1,5 +1,8 @@
 """Uncompressed gossip: x_i <- sum_j w_ij x_j.
 
+Models are sent point to point, because the neighbourhood collectives of MPI need a communicator for each
+graph and cannot exclude the model of one rank.
+
 Nedic, Ozdaglar: Distributed Subgradient Methods for Multi-Agent Optimization, IEEE TAC 2009; Lian et al.: Can
 Decentralized Algorithms Outperform Centralized Algorithms?, NeurIPS 2017.
 """
