@@ -1,4 +1,7 @@
-"""A handshake that checks that all ranks make the same collective call, and exchanges their weights."""
+"""A handshake that checks that all ranks make the same collective call, and exchanges their weights.
+
+It precedes the payloads, because a payload of an unexpected size could not be received.
+"""
 
 import json
 import struct
@@ -88,8 +91,8 @@ def handshake(
     """
     if transport.size == 1:
         return Agreement((number,), (note,), marks=frozenset([mark]))
-    facts = facts if isinstance(facts, CallSignature) else CallSignature(facts)
-    digest = facts.digest(round_, note) % (_DIGEST_MODULUS >> _MARK_BITS) << _MARK_BITS
+    signature = facts if isinstance(facts, CallSignature) else CallSignature(facts)
+    digest = signature.digest(round_, note) % (_DIGEST_MODULUS >> _MARK_BITS) << _MARK_BITS
     mine = np.frombuffer(_RECORD.pack(digest + mark, number), np.uint8)
     everyone = np.empty(transport.size * RECORD_BYTES, np.uint8)
     try:
@@ -101,7 +104,7 @@ def handshake(
     marks = frozenset(theirs % (1 << _MARK_BITS) for theirs in digests)
     if all(theirs >> _MARK_BITS == digest >> _MARK_BITS for theirs in digests):
         return Agreement(numbers, (note,) * transport.size, marks=marks)
-    described = facts.described(round_)
+    described = signature.described(round_)
     sent = described + b"\0" + note  # JSON has no zeros
     parts = [one.split(b"\0", 1) for one in allgather_bytes(transport, sent)]
     if any(theirs != described for theirs, _ in parts):

@@ -90,7 +90,9 @@ class CollectiveCall:
     checks: Checks | None = None
 
     @classmethod
-    def agreed(cls, agreement: Agreement, number: int, *, mean: bool, checks: Checks | None = None) -> Self:
+    def from_handshake(
+        cls, agreement: Agreement, number: int, *, mean: bool, checks: Checks | None = None
+    ) -> Self:
         """Describe a call from a handshake, whose numbers are weights and whose marks are placements.
 
         Raises:

@@ -73,7 +73,7 @@ class Compressed(Reduction):
         self._residual = residual if self.feedback else None
         self._writes: list[Callable[[], object]] = []
         self._lane = CollectiveQueue(f"{self.name} allreduce")
-        self._facts: dict[object, CallSignature] = {}
+        self._signatures: dict[object, CallSignature] = {}
 
     @classmethod
     def carries(cls, codec: Codec) -> bool:
@@ -108,15 +108,15 @@ class Compressed(Reduction):
     ) -> Phases[Reduced]:
         """Run :meth:`allreduce` in phases, without a thread. The first one waits for all ranks to begin."""
         number = self._number(round_)
-        agreement = self._handshake(self._facts_of(buffer), weight, note, number, Placement.of(buffer))
-        call = CollectiveCall.agreed(agreement, number, mean=self.mean)
+        agreement = self._handshake(self._signature_of(buffer), weight, note, number, Placement.of(buffer))
+        call = CollectiveCall.from_handshake(agreement, number, mean=self.mean)
         left_out = yield from self.run_phases(buffer, call)
         return Reduced(sum(call.weights_without(left_out)), left_out, agreement.notes)
 
     def _handshake(
-        self, facts: CallSignature, weight: float, note: bytes, number: int, placement: Placement
+        self, signature: CallSignature, weight: float, note: bytes, number: int, placement: Placement
     ) -> Agreement:
-        agreement = handshake(self._transport, facts, weight, note, number, mark=placement)
+        agreement = handshake(self._transport, signature, weight, note, number, mark=placement)
         self._charge_headers(agreement.nbytes)
         return agreement
 
@@ -159,13 +159,13 @@ class Compressed(Reduction):
             with on_device(buffer):
                 write()
 
-    def _facts_of(self, buffer: object) -> CallSignature:
+    def _signature_of(self, buffer: object) -> CallSignature:
         """Return the call's signature, cached by the buffer's type, dtype and shape."""
         kind = type(buffer), getattr(buffer, "dtype", None), getattr(buffer, "shape", None)
-        if kind not in self._facts:
+        if kind not in self._signatures:
             own = {"collective": self.name, "codec": self.codec, "mean": self.mean, "feedback": self.feedback}
-            self._facts = {kind: CallSignature(own | _described(buffer))}
-        return self._facts[kind]
+            self._signatures = {kind: CallSignature(own | _described(buffer))}
+        return self._signatures[kind]
 
     def _alone(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         """Compute the result of a single-rank job, which is exact because nothing is encoded."""

@@ -93,7 +93,7 @@ class Summed(Compressed):
         reduced = super()._call(buffer, weight, number, note)
         # Only the first call decides, so calls of varying sizes waste one message at most.
         if self._may_shorten and 0 < len(buffer) <= SHORT and not any(reduced.notes):
-            ranks, signature = self._transport, self._facts_of(buffer)
+            ranks, signature = self._transport, self._signature_of(buffer)
             self._short = ShortMean(
                 ranks,
                 self.ledger,

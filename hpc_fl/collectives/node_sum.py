@@ -90,9 +90,9 @@ class NodeSumCompression(Compressed):
         return f"two levels of {nodes} nodes with {places} ranks, {self.between.describe()}"
 
     def _handshake(
-        self, facts: CallSignature, weight: float, note: bytes, number: int, placement: Placement
+        self, signature: CallSignature, weight: float, note: bytes, number: int, placement: Placement
     ) -> Agreement:
-        return self.nodes.handshake(self.ledger, facts, weight, note, number, placement)
+        return self.nodes.handshake(self.ledger, signature, weight, note, number, placement)
 
     def _gather_flags(self, flag: NDArray[np.uint8], flags: NDArray[np.uint8]) -> None:
         self.nodes.allgather(flag, flags)

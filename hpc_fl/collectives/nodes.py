@@ -54,10 +54,12 @@ class Nodes:
         recv.reshape(nodes * places, -1)[self.ranks.T] = table
 
     def handshake(
-        self, ledger: Ledger, facts: CallSignature, number: float, note: bytes, round_: int, mark: int
+        self, ledger: Ledger, signature: CallSignature, number: float, note: bytes, round_: int, mark: int
     ) -> Agreement:
         """Run :func:`handshake` of all ranks, and count the bytes that leave the node."""
-        agreement = handshake(self._transport, facts, number, note, round_, mark=mark, gather=self.allgather)
+        agreement = handshake(
+            self._transport, signature, number, note, round_, mark=mark, gather=self.allgather
+        )
         ledger.add("headers", allgather_bytes_sent(agreement.nbytes, self.across.size))
         return agreement
 
@@ -77,15 +79,15 @@ def require_levels(levels: object) -> None:
         )
 
 
-def find_nodes(transport: Transport, facts: Mapping[str, object], *, wanted: bool) -> Nodes | None:
+def find_nodes(transport: Transport, settings: Mapping[str, object], *, wanted: bool) -> Nodes | None:
     """Return the nodes for two levels, or None if those are not ``wanted`` or do not fit (collective).
 
     Raises:
-        TransportError: On every rank, if the ranks of several nodes differ in ``facts``.
+        TransportError: On every rank, if the ranks of several nodes differ in ``settings``.
     """
     if transport.local_size == transport.size or gate_of(transport) is not None:
         return None
-    sizes = set(handshake(transport, {"two levels": wanted, **facts}, transport.local_size).numbers)
+    sizes = set(handshake(transport, {"two levels": wanted, **settings}, transport.local_size).numbers)
     if not wanted or sizes == {1}:
         return None
     if len(sizes) == 1:

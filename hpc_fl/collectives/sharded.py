@@ -7,6 +7,8 @@
     check     ranks with non-finite buffers are excluded, and the owners recompute their sums without them
     phase 2   an owner sends its encoded sums to all; all decode them, the owner as well
 
+An owner sums before the check, which saves a pass, and sends no sum until after it.
+
 Both encodings have error feedback; that of the second one is kept by the owner. A rank sends 2 (P-1) encoded
 shards of n/P elements, whatever P is. Where some ranks are ``servers``, these own all shards: any other sends
 its buffer once, encoded, and gets the sums once.

@@ -6,6 +6,9 @@
     exchange    each bucket's phases, which assume that all values are finite
     conclude    the ranks gather their non-finite flags, gradient norms and notes          second wait
     deliver     the results are written, unless the caller rolls back
+
+The first wait is for the other ranks but not for the queued kernels, and the second is for the GPU. A wait
+takes three messages if the ranks differ in their unused parameters or discarded gradients.
 """
 
 from collections.abc import Collection, Mapping
@@ -83,7 +86,7 @@ class StepReductions(BucketReductions):
             self._transport.allgather(row, rows)
             records[:], table.view(np.uint8)[:] = rows[:, : len(record)].reshape(-1), rows[:, len(record) :]
 
-        agreement = self._handshake(self._facts, self.overflowed, note, self._call.number, gather=gather)
+        agreement = self._handshake(self._signature, self.overflowed, note, self._call.number, gather=gather)
         self._charge_headers(measured.nbytes)
         if len(table) == 1:
             table[0] = measured.tolist()

@@ -215,14 +215,14 @@ class Choices:
         self, transport: Transport, hosts: Sequence[str], measure: Callable[[int], Mapping[str, float]]
     ) -> None:
         self._measure = measure
-        facts = {
+        cache_key = {
             "rule": (_RULE, SIZES, _UP_TO, _MARGINS),
             "hosts": list(hosts),
             "transport": transport.name,
             "settings": sorted(kv for kv in os.environ.items() if kv[0].startswith(_SETTINGS)),
             "version": version_of("hpc_fl"),
         }
-        self._kept = CachedMeasurement(transport, "allreduce", facts)
+        self._kept = CachedMeasurement(transport, "allreduce", cache_key)
         self._known = [DenseChoice(**choice) for choice in self._kept.known or ()]
 
     def at(self, index: int) -> DenseChoice:

@@ -6,7 +6,7 @@ ranks add their buffers to that message too, which sends the bytes of an allredu
 
     buffer (4n bytes, only between two ranks) | digest u64 | weight f64 | status u8
 
-A rank whose call differs from the agreed one sends a message of the same size that says so.
+A rank whose call differs from the expected one sends a message of the same size that says so.
 """
 
 import math
@@ -37,12 +37,12 @@ _TAG: Final = 0x534D
 
 
 class ShortMean:
-    """The calls of a dense reduction that repeat an agreed call on ``n`` elements.
+    """The calls of a dense reduction that repeat a call on ``n`` elements after its handshake.
 
     Args:
         transport: The ranks.
         ledger: Counts the bytes sent.
-        signature: The properties of the agreed call.
+        signature: The properties of the expected call.
         n: The number of elements.
         mean: Whether to divide the weighted sum by the total weight.
         add: Given a buffer and this rank's share, sums the scaled buffers over the ranks in place.
@@ -82,7 +82,7 @@ class ShortMean:
         """Reduce ``buffer`` in place. Every rank must call this.
 
         Returns:
-            The outcome. If any rank's call is not like the agreed one, every rank gets None with its buffer
+            The outcome. If any rank's call is not like the expected one, every rank gets None with its buffer
             unchanged, and must make the call in the general way, which also reports mistakes.
         """
         try:

@@ -64,7 +64,7 @@ SCHEMES: Final = (AUTO, ANY_EXACT, *EXACT, Regions.name, BOUNDED)
 _LARGEST: Final = float(np.finfo(np.float32).max)
 _NOT_FINITE: Final = -1
 _TOO_LARGE: Final = -2
-_AGREED: Final = "agreed"
+_SHARED_STATE: Final = "agreed"
 
 
 @dataclass(eq=False)
@@ -112,8 +112,8 @@ class SparseSum(Compressed):
             )
         super().__post_init__()
         options = ("scheme", "global_k", "refresh", "link")
-        facts = {option: getattr(self, option) for option in options}
-        self._per_node = int(max(handshake(self._transport, facts, self._transport.local_size).numbers))
+        settings = {option: getattr(self, option) for option in options}
+        self._per_node = int(max(handshake(self._transport, settings, self._transport.local_size).numbers))
         self._growth, self._chosen = 1.0, self.scheme
         self._peers = Peers(self._transport, self.ledger)
         split = {one.name: partial(one, refresh=self.refresh) for one in (SplitScheme, Regions)}
@@ -231,11 +231,11 @@ class SparseSum(Compressed):
 
     def _gather_counts(self, code: int) -> list[int]:
         """Gather the ranks' counts. Unless all have restored the same choices, reset these on all."""
-        agreed = self._agreed()
-        digest = crc32(struct.pack(f"{len(agreed)}d", *agreed)) >> 1
+        shared = self._shared_state()
+        digest = crc32(struct.pack(f"{len(shared)}d", *shared)) >> 1
         words = self._peers.allgather((digest << 32) + code - _TOO_LARGE).ravel().tolist()
         if not min(words) >> 32 == digest == max(words) >> 32:
-            self._set_agreed([1.0])
+            self._load_shared_state([1.0])
         return [(word & 0xFFFFFFFF) + _TOO_LARGE for word in words]
 
     def _selected(
@@ -276,28 +276,30 @@ class SparseSum(Compressed):
 
         ``agreed`` holds the union's growth exponent, the sum's threshold and the shard bounds.
         """
-        return super().state() | {_AGREED: torch.tensor(self._agreed(), dtype=torch.float64)}
+        return super().state() | {_SHARED_STATE: torch.tensor(self._shared_state(), dtype=torch.float64)}
 
     def restore(self, *states: Mapping[str, Tensor]) -> None:
         """Load one or several ranks' :meth:`state`. Another job size resets bounds and threshold."""
         super().restore(*states)
-        self._set_agreed(states[0][_AGREED].tolist() if len(states) == 1 and _AGREED in states[0] else [1.0])
+        self._load_shared_state(
+            states[0][_SHARED_STATE].tolist() if len(states) == 1 and _SHARED_STATE in states[0] else [1.0]
+        )
 
     def savepoint(self) -> Callable[[], None]:
-        roll_back_residual, agreed = super().savepoint(), self._agreed()
+        roll_back_residual, shared = super().savepoint(), self._shared_state()
 
         def roll_back() -> None:
             roll_back_residual()
-            self._set_agreed(agreed)
+            self._load_shared_state(shared)
 
         return roll_back
 
-    def _agreed(self) -> list[float]:
+    def _shared_state(self) -> list[float]:
         split = [one for one in self._schemes.values() if isinstance(one, SplitScheme)]
-        return [self._growth, *(number for one in split for number in one.agreed())]
+        return [self._growth, *(number for one in split for number in one.shared_state())]
 
-    def _set_agreed(self, agreed: list[float]) -> None:
-        self._growth = agreed[0]
+    def _load_shared_state(self, shared: list[float]) -> None:
+        self._growth = shared[0]
         for one in self._schemes.values():
             if isinstance(one, SplitScheme):
-                one.restore(agreed[1:])
+                one.restore(shared[1:])

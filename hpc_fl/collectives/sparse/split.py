@@ -50,14 +50,14 @@ class SplitScheme(SparseScheme):
         self._bounds: list[int] = []
         self._n = -1
 
-    def agreed(self) -> list[float]:
+    def shared_state(self) -> list[float]:
         """Return the state that all ranks share: the threshold (-1 for none), n, and the shard bounds."""
         threshold = -1 if self._largest.threshold is None else self._largest.threshold
         return [threshold, self._n, *self._bounds]
 
-    def restore(self, agreed: Sequence[float]) -> None:
-        """Load the result of :meth:`agreed`, or reset the state if it is from a job of another size."""
-        threshold, n, *bounds = [int(number) for number in agreed] or [-1, -1]
+    def restore(self, state: Sequence[float]) -> None:
+        """Load the result of :meth:`shared_state`, or reset the state if it is from a job of another size."""
+        threshold, n, *bounds = [int(number) for number in state] or [-1, -1]
         fits = len(bounds) == self._peers.size - 1
         self._n, self._bounds = (n, bounds) if fits else (-1, [])
         self._largest.threshold = threshold if fits and threshold >= 0 else None

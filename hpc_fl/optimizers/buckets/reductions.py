@@ -91,9 +91,13 @@ class BucketReductions:
         """Free the reductions of the previous layout, and switch to these buckets (collective)."""
         self.close()
         self._buckets = buckets
-        facts = {"bucket sizes": [bucket.n for bucket in buckets], "mean": self._mean, "route": self._route}
-        self._facts = CallSignature(facts)
-        self._nodes = find_nodes(self._transport, facts, wanted=self._route.levels != 1)
+        settings = {
+            "bucket sizes": [bucket.n for bucket in buckets],
+            "mean": self._mean,
+            "route": self._route,
+        }
+        self._signature = CallSignature(settings)
+        self._nodes = find_nodes(self._transport, settings, wanted=self._route.levels != 1)
         parameters = [one for bucket in buckets for one in bucket.parameters]
         smallest = self.method.smallest(parameters) if self.method else set()
         for bucket in buckets:
@@ -138,20 +142,20 @@ class BucketReductions:
         """
         agreement = self._agree(weight, round_, discarded)
         checks = Checks() if self.deferred else None
-        self._call = CollectiveCall.agreed(agreement, round_, mean=self._mean, checks=checks)
+        self._call = CollectiveCall.from_handshake(agreement, round_, mean=self._mean, checks=checks)
         for number in {int(word) for theirs in set(agreement.notes) for word in theirs.split()}:
             self._reductions[number].clear_residuals()
 
     def _agree(self, weight: float, round_: int, discarded: Collection[int]) -> Agreement:
         placement = Placement.of_all(Placement.of(bucket.flat) for bucket in self._buckets)
         note = " ".join(map(str, sorted(discarded))).encode()
-        return self._handshake(self._facts, weight, note, round_, placement)
+        return self._handshake(self._signature, weight, note, round_, placement)
 
     def _handshake(
-        self, facts: CallSignature, number: float, note: bytes, round_: int, mark: int = 0
+        self, signature: CallSignature, number: float, note: bytes, round_: int, mark: int = 0
     ) -> Agreement:
         gather = self._nodes.allgather if self._nodes else None
-        agreement = handshake(self._transport, facts, number, note, round_, mark=mark, gather=gather)
+        agreement = handshake(self._transport, signature, number, note, round_, mark=mark, gather=gather)
         self._charge_headers(agreement.nbytes)
         return agreement
 

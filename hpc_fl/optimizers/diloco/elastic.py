@@ -105,11 +105,11 @@ class ElasticDiLoCo(DiLoCo):
             return UlfmMembership(ranks)
         if self.comm is not None:
             raise ConfigError("ElasticDiLoCo: comm: the islands are the workers of the job. Leave comm out.")
-        facts: dict[str, object] = {f"option {name}": float(getattr(self, name)) for name in _OPTIONS}
-        facts["codec"] = repr(self.codec)
-        facts["model's layout"] = describe_tensors(self._shard.module.state_dict())
-        facts["number of trainable parameters"] = self._shard.numel(self._shard.parameters)
-        return admit(ticket, facts)
+        metadata: dict[str, object] = {f"option {name}": float(getattr(self, name)) for name in _OPTIONS}
+        metadata["codec"] = repr(self.codec)
+        metadata["model's layout"] = describe_tensors(self._shard.module.state_dict())
+        metadata["number of trainable parameters"] = self._shard.numel(self._shard.parameters)
+        return admit(ticket, metadata)
 
     @property
     def rank(self) -> int:
@@ -139,9 +139,8 @@ class ElasticDiLoCo(DiLoCo):
         return self._repeated(self._meet)
 
     def _meet(self) -> bool:
-        if (
-            not self._unfinished
-        ):  # The recovery has found this step committed, or has moved on to a later one.
+        if not self._unfinished:
+            # The recovery has found this step committed, or has moved on to a later one.
             return True
         step = self.steps + 1
         # An island that has completed this step does not answer its roll call again.
@@ -149,7 +148,7 @@ class ElasticDiLoCo(DiLoCo):
         applied = self._exchange_fragments(step)
         newcomers = (applied or averaged) and self._commit(self._snapshot(step))
         if self._streams.sends(step):
-            self._watch.agreed()
+            self._watch.mark_synchronised()
         self._revertible.accept()
         self.steps, self._unfinished = step, False
         if newcomers:

@@ -270,7 +270,7 @@ class DiLoCo:
         self.steps += 1
         if self._streams.sends(self.steps):
             self._agree_on_step(self.steps)
-            self._watch.agreed()
+            self._watch.mark_synchronised()
         return self._exchange_fragments(self.steps)
 
     def _exchange_fragments(self, step: int) -> bool:
@@ -374,7 +374,7 @@ class DiLoCo:
         """
         self._finish()
         self.steps, self._ended_at = 0, None
-        self._watch.agreed()
+        self._watch.mark_synchronised()
         self._watch.forget_values()
 
     def _finish(self) -> None:

@@ -37,8 +37,8 @@ class OuterState(NamedTuple):
 class IslandStreams(Streams):
     """Streams whose only party is an island, so the ``parties`` of its methods are empty.
 
-    The first replica of each shard holds that shard's global model and momentum, and exchanges its
-    pseudo-gradient. On the other replicas ``agreed`` and the fragments have no elements: these follow the
+    The first replica of each shard holds that shard's global model (``agreed``) and momentum, and exchanges
+    its pseudo-gradient. The other replicas have an empty global model and empty fragments. They follow the
     same schedule and receive the new weights inside the island.
 
     Attributes:
@@ -168,20 +168,20 @@ class IslandStreams(Streams):
             tensor.copy_(island.from_leader(tensor))
 
     def _apply_dense(self, fragment: Fragment, *, blends: bool) -> None:
-        shard, names, agreed = self.shard, self.names[fragment], self.agreed[fragment.place]
+        shard, names, global_values = self.shard, self.names[fragment], self.agreed[fragment.place]
         if self.strategy.momentum:
             self.apply_now(fragment.place, fragment.update, {}, counted=fragment.weight > 0)
         elif fragment.weight > 0:  # The velocity would equal the update, and no later step would use it.
-            agreed.add_(fragment.update, alpha=self.strategy.lr)
+            global_values.add_(fragment.update, alpha=self.strategy.lr)
         if not blends:
-            shard.write(names, agreed)
+            shard.write(names, global_values)
             return
         for own, place in zip(shard.edit(names), shard.block_places(names), strict=True):
-            own.copy_(agreed[place].lerp(own.to(agreed), self.strategy.blend))
+            own.copy_(global_values[place].lerp(own.to(global_values), self.strategy.blend))
 
     def _apply_sparse(self, fragment: Fragment) -> None:
         """Take the outer step, and change the island's model only where the update is not zero."""
-        strategy, names, agreed = self.strategy, self.names[fragment], self.agreed[fragment.place]
+        strategy, names, global_values = self.strategy, self.names[fragment], self.agreed[fragment.place]
         if strategy.momentum:  # The momentum also moves elements of the global model that nobody has sent.
             dense = fragment.expand_update(fragment.exchange.workspace("update"))
             self.apply_now(fragment.place, dense, {}, counted=fragment.weight > 0)
@@ -194,10 +194,10 @@ class IslandStreams(Streams):
         blocks = zip(self.shard.edit(names), places, pairwise(edges.tolist()), strict=True)
         for own, place, (first, last) in blocks:
             at = indices[first:last].long() - place.start
-            merged = agreed[place].index_select(0, at)
+            merged = global_values[place].index_select(0, at)
             if not strategy.momentum:
                 merged.add_(values[first:last], alpha=strategy.lr)
-                agreed[place].index_copy_(0, at, merged)
+                global_values[place].index_copy_(0, at, merged)
             at = at.to(own.device)
             if strategy.blend:
                 merged.lerp_(own.index_select(0, at).to(merged), strategy.blend)

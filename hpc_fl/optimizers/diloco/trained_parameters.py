@@ -17,7 +17,7 @@ class Use(IntEnum):
 
     FROZEN = 0
     CHANGED = 1
-    """It is frozen, but may have changed since the islands last agreed."""
+    """It is frozen, but may have changed since the islands last synchronised."""
     TRAINED = 2
 
 
@@ -96,7 +96,7 @@ class TrainingWatch:
             for name in self._shard.names
         }
 
-    def agreed(self) -> None:
+    def mark_synchronised(self) -> None:
         """Record that the islands have merged the changes so far."""
         self._changed.clear()
 
