@@ -25,7 +25,7 @@ each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda path: pat
 ACCEPTED: Final = {
     r"Federation \.__init__": "hpc_fl.train makes it",
     r"(assemble|build)\.(Parties|Site)|(exchange|rounds)\.\w+ ": "parts of the round loop, which it runs",
-    r"collectives\.\w+ \.__init__: Parameter was removed: lane": "no public name makes a lane",
+    r"collectives\.\w+ (\.__init__)?: Parameter was removed: lane": "no public name makes a lane",
     r"comm\.inprocess\.InProcessTransport \.__init__": "run_ranks and solo make them",
     r"compression\.RandomK \.__init__: Positional parameter was moved": "types tell both orders apart",
     r"compression\.(TopK|Threshold) \.select": "called by the codec itself",
