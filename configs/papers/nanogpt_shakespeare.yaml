@@ -1,5 +1,9 @@
 # nanoGPT's recipe for a CPU: 2,000 steps of a character model. One party makes it ordinary training.
-# Results and differences: docs/federated/papers.md
+# Results: docs/federated/papers.md
+#
+# The source is config/train_shakespeare_char.py, on tiny Shakespeare. This decoder has biases and a vocabulary of all
+# bytes, where nanoGPT's has none and 65 characters. It is evaluated on the whole last tenth of the text instead of 20
+# random batches. Within a round, windows are drawn without replacement.
 #
 #   hpc-fl train configs/papers/nanogpt_shakespeare.yaml data.train=input.txt
 name: nanogpt_shakespeare

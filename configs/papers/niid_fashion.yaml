@@ -1,5 +1,9 @@
 # Li et al. 2022 (NIID-Bench), as rerun by Flower's baselines: Fashion-MNIST, Dirichlet 0.5.
-# Results and differences: docs/federated/papers.md
+# Results: docs/federated/papers.md
+#
+# The data are at https://github.com/zalandoresearch/fashion-mnist. The partition is another random draw, and a party
+# below 10 samples is topped up, where the source draws again. SCAFFOLD is hpc_fl's implementation, with the same
+# local momentum as FedAvg. A round takes about a minute on one core.
 #
 #   hpc-fl train configs/papers/niid_fashion.yaml data.root=FOLDER [strategy=scaffold]
 name: niid_fashion

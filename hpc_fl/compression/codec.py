@@ -62,6 +62,11 @@ class Codec(Spec, ABC):
     A subclass sets ``name`` and an ``id`` from 128 to 255, and defines :meth:`compress`, :meth:`read`,
     :meth:`nbytes` and :meth:`contraction`.
 
+    In a training run, ``allgather`` is the default for your own codec on a single rank, with options that
+    need each party's update, and if the codec raises on a buffer of another length. Error feedback's
+    ``masking`` works only with the built-in codecs. If the model is split across devices, or CuPy is missing
+    on a GPU, your codec gets CPU copies and the run gives a ``HostFallbackWarning``.
+
     Raises:
         CodecError: From any method, for a buffer with the wrong dtype, shape or device.
         NotFiniteError: From encoding, for a buffer with a NaN or an infinity.

@@ -107,6 +107,9 @@ class NamedParties:
 class LocalData:
     """The parties that one rank contributes to a run.
 
+    Party ids follow the order of the names, so a resumed run finds each party's state on any rank. If two
+    parties share a name, ids follow the ranks, whose order must then not change.
+
     Attributes:
         name: The name of the data set or site.
         parties: The parties by name. Empty if the rank only takes part in communication.

@@ -1,4 +1,8 @@
-"""The per-round records of metrics.jsonl, which rank 0 gathers from all ranks' measurements."""
+"""The per-round records of metrics.jsonl, which rank 0 gathers from all ranks' measurements.
+
+``bytes_simulated`` is missing for asynchronous, streaming and vertical runs and under secure aggregation. A
+codec that encodes nothing on one rank counts as dense there.
+"""
 
 import resource
 import time

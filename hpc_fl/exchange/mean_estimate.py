@@ -7,6 +7,8 @@ The 1-bit codec of training would not do. It shrinks the few large changes, so t
 mean by several rounds. Here each block is rotated at random, and its signs are scaled to keep the component
 along the block. The error is then noise in all directions, which hardly changes a model's scores. Vargaftik
 et al.: DRIVE: One-bit Distributed Mean Estimation, NeurIPS 2021.
+
+The consensus distance is estimated from 16 random projections.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@
     payloads  for each party in that order, one payload per buffer
 
 Each payload starts at a multiple of 8 bytes, so that its parts are aligned, and has its own checksum.
+
+Each of P ranks sends its message P - 1 times. The payloads' bodies are counted as "allgather". The rest is
+counted as "headers": 8 + 88 bytes, 16 for each party, 8 for each excluded party, and each payload's header.
+That header takes 30 bytes, plus 8 for each meta value and 9 for each part, before padding.
 """
 
 from __future__ import annotations

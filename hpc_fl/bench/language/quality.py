@@ -1,4 +1,8 @@
-"""``bench language case=quality``: each method's test loss and bytes, compared with the baseline's."""
+"""``bench language case=quality``: each method's test loss and bytes, compared with the baseline's.
+
+DiLoCo matches a plain torch version of the paper's algorithm to rounding. Unlike the baseline, a party clips
+and normalises the gradient of 8 samples instead of 32, and sees only its own topics.
+"""
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Training runs whose results are stored, so that an interrupted benchmark repeats no finished run."""
+"""Training runs whose results are stored, so that an interrupted benchmark repeats no finished run.
+
+The sweep caches its runs in ``results/``. Delete that folder after changing the code or torch.
+"""
 
 import json
 from dataclasses import dataclass

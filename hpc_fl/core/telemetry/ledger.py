@@ -7,6 +7,16 @@ class Ledger:
     """Bytes sent by this rank, by kind ("allreduce", "gossip", "control", ...).
 
     It never communicates. Safe to use from the training thread and a communication thread at once.
+
+    A run counts sums of updates as ``allreduce``, and the part that stays within one machine as
+    ``shared_memory``. Payloads for all ranks are ``allgather``, those for neighbours ``gossip``, and their
+    framing ``headers``. Results that one rank distributes are ``broadcast``. Vertical training counts
+    activations and their gradients as ``activations``. An elastic run counts commits and replicas as
+    ``replication``, and recoveries as ``recovery``.
+
+    Scores, ``mixing_share`` and the records are ``control``; a record is charged to the next round. Tuning
+    the communication and averaging gossip's models for an evaluation are ``measuring``. Checkpoint
+    coordination, the names of excluded parties and the averaging of local buffers are not counted.
     """
 
     __slots__ = ("_lock", "_recent", "total")

@@ -30,6 +30,25 @@ def from_torch(
     A few samples of each data set are decoded here, to learn the form of a batch. A collated batch is a
     tuple ``(inputs, ..., targets)`` or a dictionary with its targets under ``labels`` or ``label``.
 
+    Parties are numbered in the sorted order of their keys, and by default weighted by samples, not by tokens.
+    A party's function must always return the same samples.
+
+    A resumed run notices other party names, sizes and labels, but compares the inputs of only four samples,
+    and none of an iterable data set. Under ``data.local`` and ``data.online`` it compares nothing.
+
+    Before each batch, the global generators of torch, NumPy and ``random`` are seeded from the seed, party,
+    round and step. Augmentation is therefore new in every epoch, and independent of workers, ranks and
+    resuming. A data set's private generator is not seeded, and would be identical in all workers.
+
+    With an iterable data set, each round continues where the party stopped. An iterable test set is kept in
+    memory, and may have at most 100,000 samples. A resumed run reads each stream again up to its saved
+    position. The order repeats only if shuffling uses the global generators, or one that ``__iter__`` seeds.
+    Modes that train in a background thread skip the samples of unfinished work.
+
+    The ``vmap`` executor, the ``cocoa`` solver, ``partition: vertical`` and ``data.augment`` need
+    ``on_demand=False``, which keeps all samples in memory and freezes augmentation. Distillation and
+    ``partition: features`` need inputs that are one tensor of a fixed shape.
+
     Args:
         train: One map-style data set, which the configured partition divides, or ``{party: dataset}``, which
             defines the parties. A party's data set may be iterable, or a function that returns the data set

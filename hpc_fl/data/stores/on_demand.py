@@ -1,4 +1,9 @@
-"""The store whose samples are read batch by batch."""
+"""The store whose samples are read batch by batch.
+
+A memory map is read on demand if a host's part exceeds both 256 MiB and half of its free memory. So is a
+source of your own in an ``hpc_fl.Dataset``: any object with ``__len__``, ``shape``, ``labels``, ``groups``
+and ``rows(indices)``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Placement of parties on ranks, and the store that holds the samples of one rank's parties."""
+"""Placement of parties on ranks, and the store that holds the samples of one rank's parties.
+
+A rank reads only its own parties' rows. Only ``comm.balance``, elastic recovery and resuming on another
+number of ranks move a party. Ranks without parties take part in communication and evaluation.
+"""
 
 from __future__ import annotations
 

@@ -49,6 +49,9 @@ def train(
 ) -> Result:
     """Run federated training. Under a launcher, every rank must call this with equal arguments.
 
+    Each metric gets logits and targets as CPU tensors, and returns a number or a mapping. Token sequences are
+    flattened without the positions labelled -100, while masks keep their shape and those positions.
+
     Args:
         config: The configuration. None runs the digits example.
         model: A function that builds the module, in place of ``config.model``.

@@ -2,6 +2,9 @@
 
 The readers infer unambiguous conventions, such as the delimiter and the decimal mark, and report what they
 assumed. Ambiguous input is rejected with its line number.
+
+A two-digit year is read as 1930 to 2029. In workbooks other than ``.xlsb``, a merged cell gives its value to
+each of its rows. It also fills several columns, except in titles and headings.
 """
 
 from hpc_fl.tables.readers.delimited import read_delimited

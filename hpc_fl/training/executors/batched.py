@@ -44,6 +44,11 @@ class VmapExecutor:
     :func:`padded_width`. It uses about three float32 buffers (width, n), at most 3 x 32 MB unless a single
     model is larger. With plain SGD, one of them is kept between rounds.
 
+    The executor needs samples in memory and a model that returns logits. It pads unequal batches, so the
+    samples of a batch must not influence each other, as they do in BatchNorm or a contrastive loss. It also
+    excludes dropout, control flow on values, buffers that training modifies, half precision, gradient
+    accumulation, per-party state, Muon, Adafactor and L-BFGS.
+
     Raises:
         ModelError: If the model, the loss or the optimiser cannot be batched, or would give another result
             than the loop.

@@ -29,6 +29,10 @@ from hpc_fl.training.seeding import Stream
 class LocalContext:
     """The third argument of a local training function.
 
+    Keep what must last in ``state``, which is copied to host memory when the function returns. Changes to the
+    model's attributes, hooks, layers and random generators are undone then, and added buffers are removed.
+    Replacing a parameter, changing a frozen one or advancing an iterator in the model is an error.
+
     Attributes:
         round: The round, from 0.
         party: The party's id.

@@ -1,4 +1,9 @@
-"""The executor that trains one party after another, with any model and any optimiser."""
+"""The executor that trains one party after another, with any model and any optimiser.
+
+Unless the model makes it, a local step does not wait for the GPU. One exception is an optimiser that branches
+on a value, such as L-BFGS. The other is a strategy that corrects gradients, with an optimiser other than
+plain SGD: each parameter without a gradient then costs one synchronisation per step.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, nullcontext

@@ -3,6 +3,9 @@
 Per-sample losses let a batch carry weights: incomplete batches, and many parties in one product. The closed
 form saves the executor that trains many parties at once a third of its operations (no graph through the
 loss).
+
+If the shape of the outputs is ambiguous, the classes are taken to be last, unless they are the channels of a
+final convolution.
 """
 
 from abc import ABC, abstractmethod

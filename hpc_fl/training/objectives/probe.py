@@ -2,6 +2,15 @@
 
 Nothing here knows a model library. The parameters of ``forward`` suggest how to pass the inputs and the
 labels, and the loss's response to chosen labels shows whether they are shifted and how they are weighted.
+
+If the loss is a mean over labels or samples, batches are weighted by that number, so that accumulated batches
+equal one large batch. Otherwise the reported loss depends on the batches.
+
+If the model shifts its labels, as causal language models do, metrics get aligned logits and labels. Arrays
+whose y holds the next tokens are not shifted again, and ``data.local`` requires that form.
+
+If the loss ignores the targets, or is missing in evaluation mode, a built-in loss replaces it, except for
+detectors.
 """
 
 from __future__ import annotations

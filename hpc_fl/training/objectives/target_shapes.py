@@ -2,6 +2,9 @@
 
 Stores keep such targets as (b, 1), and code has been written for either shape. Torch does not reject the
 wrong one: it broadcasts (b,) with (b, 1) to (b, b), which compares every output with every target.
+
+A run therefore passes float targets in the shape that does not broadcast, with a notice, and rejects a loss
+that broadcasts with both.
 """
 
 from __future__ import annotations

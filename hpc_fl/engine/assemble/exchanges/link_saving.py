@@ -1,4 +1,9 @@
-"""Warns at the start of a run whose codec saves less than half of the bytes on a node's link."""
+"""Warns at the start of a run whose codec saves less than half of the bytes on a node's link.
+
+The estimate leaves out headers, and assumes that ranks select independently, so top-k often sends less.
+Gossip, servers, and secure and robust aggregation are compared with their own uncompressed traffic.
+``threshold`` gets no warning, because its size depends on the data.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,9 @@ With ``push`` 2 and ``pull`` 3, a party does the following::
 Progress that has not been pushed yet is added to the model that the party pulls.
 
 Dean et al.: Large Scale Distributed Deep Networks, NeurIPS 2012, section 4.1.
+
+The intervals ``push`` and ``pull`` work under ``ssp``, and with ``fedbuff`` if ``compensate`` is off and the
+buffer is at most the number of parties.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Model versions are numbered by rounds: round r turns version r into version r + 1. The staleness of an update
 is the number of versions that appeared while its party was training.
+
+With a buffer of all parties and no staleness, ``fedbuff`` equals FedAvg, and so does ``ssp`` with bound 0.
+
+Under ``ssp`` and ``admm``, an arrival adds its update times its party's share of all weight to the model.
 """
 
 from __future__ import annotations
