@@ -2,6 +2,8 @@
 
 Sarfi, Thérien, Lidin, Belilovsky: Communication Efficient LLM Pre-training with SparseLoCo, 2025. Indices are
 sent as Rice codes of their gaps, which take 7.5 bits each for 64 random indices out of 4,096.
+
+With 2 bits, the ratio 1.5 of the two magnitudes is a compromise between Gaussian and heavy-tailed data.
 """
 
 from dataclasses import dataclass

@@ -3,6 +3,10 @@
 Alistarh, Grubic, Li, Tomioka, Vojnovic: QSGD: Communication-Efficient SGD via Gradient Quantization and
 Encoding, NeurIPS 2017, with the largest magnitude of a block as its scale and codes of a fixed width.
 :mod:`hpc_fl.compression.backends.rounding` defines the nearest rounding.
+
+With nearest rounding to 2 bits, the scale is capped, so that the error is always shorter than the input. The
+contraction of nearest rounding is at least 1/128, and 0.67 with 4 bits. A block below 2^-100 waits in the
+residual, and one that reaches 2^116 counts as not finite.
 """
 
 from dataclasses import dataclass, fields, replace

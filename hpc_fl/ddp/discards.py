@@ -3,6 +3,14 @@
 The part of such a gradient that the codec left out would otherwise enter later updates. A gradient is
 *unapplied* from its exchange until its optimiser steps. If it is still there when the next backward pass
 begins, the script accumulates. If it is gone, the script has discarded it.
+
+A state that you save between a backward pass and its step has zero residuals, because a resumed run lacks
+that gradient. Two cases are not detected:
+
+- On a GPU, gradients are zeroed through ``.data``, or are zeroed in place and the optimiser then steps on the
+  zeros.
+- The script changes the weights itself before it clears the gradients. That counts as a step, except with 8,
+  4 or 2 bits once a torch optimiser has stepped on the module.
 """
 
 import warnings

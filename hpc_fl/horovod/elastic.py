@@ -282,6 +282,10 @@ def run(func: Callable[..., T]) -> Callable[..., T]:
     from a survivor with the newest commit. The call returns once all ranks have returned from ``func``. A
     spare that is never needed exits from it with code 0.
 
+    On the store backend, joiners and spares run the script from the top. Until they enter, ``hvd.rank()`` and
+    ``hvd.size()`` are provisional, ``broadcast_parameters``, ``broadcast_optimizer_state`` and ``barrier`` do
+    nothing, and other collectives fail.
+
     Args:
         func: The training function. Its first argument is an :class:`ObjectState`.
 

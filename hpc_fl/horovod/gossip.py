@@ -2,6 +2,10 @@
 
 Lian et al.: Can Decentralized Algorithms Outperform Centralized Algorithms?, NeurIPS 2017 (D-PSGD). Ying et
 al.: Exponential Graph is Provably Efficient for Decentralized Deep Training, NeurIPS 2021.
+
+If the ranks freeze, unfreeze or add layers at different steps, all ranks raise an error, at the latest in the
+next step. Each change costs up to one dense allreduce of the trainable parameters. A frozen layer keeps each
+rank's value until it is unfrozen or ``consensus()`` averages it.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

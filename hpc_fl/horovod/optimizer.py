@@ -375,6 +375,20 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
 
     Gradients are reduced in buckets while the backward pass is still running.
 
+    Where Horovod departs from plain PyTorch, this optimiser follows PyTorch:
+
+    - ``zero_grad()`` discards gradients that another model's loss has left, as in a GAN. Horovod raises an
+      error.
+    - ``step()`` after ``synchronize()`` does not reduce equal gradients again, even without
+      ``skip_synchronize()``.
+    - A parameter for which no rank has a gradient stays unchanged. Horovod uses zeros, so momentum moves it.
+    - Backward passes beyond ``backward_passes_per_step`` accumulate, except with ``op=Sum``. Horovod raises
+      an error.
+
+    Call ``synchronize()`` before you change single elements of a gradient through ``.data``. If ranks change
+    their reduced gradients differently, ``step()`` reduces them again, and ``op=Sum`` then counts the earlier
+    sum once per rank. With ``op=Sum``, also clear the gradients after each step, or they are summed again.
+
     Args:
         optimizer: Any torch optimiser.
         named_parameters: ``model.named_parameters()``. It is validated as in Horovod, but not needed.

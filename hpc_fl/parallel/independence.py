@@ -3,6 +3,9 @@
 The trace runs on two micro-batches together, and on each of them alone. BatchNorm and random layers are known
 to depend on the batch, so they are replaced by functions that do not. Running statistics that a model keeps
 in buffers of its own act like BatchNorm, and get a warning.
+
+The outputs may differ by rounding: 0.01% in float32 on CPUs, 0.4% on GPUs and 3% in bf16. A retrace repeats
+the check, unless the weights are already on their devices.
 """
 
 import warnings

@@ -1,4 +1,7 @@
-"""A transport that uses Horovod's dense collectives, and MPI for the operations that Horovod lacks."""
+"""A transport that uses Horovod's dense collectives, and MPI for the operations that Horovod lacks.
+
+A script that has called Horovod's ``init()`` must call ``shutdown()`` before it starts a run.
+"""
 
 import os
 import sys

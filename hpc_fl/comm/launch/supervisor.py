@@ -2,6 +2,9 @@
 
 Each worker is the child of an agent (:mod:`.agent`) on its host. Like the rest of the launcher,
 this module imports only the standard library.
+
+At most 8 logins to a host are in progress at once, and one that fails quickly is tried twice more. The
+launcher needs 4 open files per worker, and raises its soft limit.
 """
 
 import json

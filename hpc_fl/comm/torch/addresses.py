@@ -1,4 +1,10 @@
-"""The choice of the addresses on which ranks listen. Only the standard library is imported."""
+"""The choice of the addresses on which ranks listen. Only the standard library is imported.
+
+Of ``GLOO_SOCKET_IFNAME``, the first name counts. ``NCCL_SOCKET_IFNAME`` holds prefixes (``ib,eth``), whole
+names (``=eth1``) or exclusions (``^lo,docker``). Its first match counts, within ``NCCL_SOCKET_FAMILY``, and a
+host without a match warns and ignores the variable. An interface or a name with both kinds of address uses
+IPv4.
+"""
 
 import ctypes
 import logging

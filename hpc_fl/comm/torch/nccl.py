@@ -1,4 +1,8 @@
-"""The NCCL communicators of a rank. Every call of ProcessGroupNCCL goes through this module."""
+"""The NCCL communicators of a rank. Every call of ProcessGroupNCCL goes through this module.
+
+When a rank dies, hpc_fl aborts its own communicators, and every wait that has not returned yet raises
+``DeadRanksError``.
+"""
 
 import logging
 import os

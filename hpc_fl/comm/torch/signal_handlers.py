@@ -2,6 +2,8 @@
 
 When a launcher signals all ranks, those without a handler die at once, and that ends the job. A rank that
 writes an emergency checkpoint must be allowed to finish. Only the standard library is imported.
+
+An ``except KeyboardInterrupt`` block may finish too. Collectives with a dead rank raise meanwhile.
 """
 
 import signal

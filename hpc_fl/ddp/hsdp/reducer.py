@@ -9,6 +9,15 @@
 FSDP2 uses the all-reduce hook's tensor as soon as the hook returns, and does not say which parameters are in
 it. Sending from ``.grad`` instead leaves an exchange in flight during the next modules' backward passes, also
 on a CPU, and keeps each residual with its parameter when some parameters have no gradient.
+
+On a GPU, the side stream follows FSDP2's reduce-scatters, and the compute stream waits only at the end of
+``backward()``. The host waits twice a step, as under DDP. The exceptions are:
+
+- In the first step, all buckets are sent after the backward pass.
+- If exchanged gradients are accumulated, or zeroed in place without a step, the next pass reads a gradient to
+  tell which, so the host waits for the GPU.
+- Under ``CPUOffloadPolicy`` the host waits for each gradient, and the CPU encodes it. A group with only NCCL
+  sends through the GPU.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A large matrix is solved by ARPACK, through SciPy. Its iteration is slow if the graph mixes slowly, because
 the eigenvalues then crowd near 1. Such a graph has small cuts, so it is cheap to factorise instead.
+
+Above 512 nodes the gap is computed from sparse matrices. Three rare cases still need a dense block: the check
+of weights in which a node gives itself none, CHOCO's default step on a directed graph that is not circulant,
+and the bypass of a large connected group of absent nodes.
 """
 
 from collections.abc import Sequence
