@@ -16,7 +16,7 @@ _ERROR_GRACE_SECONDS: Final = 5.0
 """How long other ranks wait for rank 0 to print the error. mpirun kills it as soon as any rank exits."""
 
 
-def _fail(error: HpcFlError) -> NoReturn:
+def fail(error: HpcFlError) -> NoReturn:
     """Print the error once, however many ranks raised it, and exit with its code."""
     from hpc_fl.comm.launch.liveness import leave_report, let_mpirun_read, report_left
     from hpc_fl.comm.runtime import launched
@@ -39,4 +39,4 @@ def main() -> None:
     try:
         app()
     except HpcFlError as error:
-        _fail(error)
+        fail(error)

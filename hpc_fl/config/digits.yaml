@@ -1,4 +1,4 @@
-# The quick start: 10 parties with non-IID data train a small CNN on scikit-learn's 8x8 images.
+# The digits run: 10 parties with non-IID data train a small CNN on scikit-learn's 8x8 images.
 # Needs no download. About 98% on the 360 held-out images after 30 rounds. This is also what `hpc-fl train`
 # does without any configuration; keys that are not here keep the defaults that `hpc-fl config` prints.
 name: digits
