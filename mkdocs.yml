@@ -44,6 +44,7 @@ plugins:
 
 nav:
   - Home: index.md
+  - Tutorial: tutorial.md
   - Speed up a script:
       - scripts/README.md
       - scripts/ddp.md
@@ -61,6 +62,8 @@ nav:
       - federated/datasets.md
       - federated/text-classifier.md
       - federated/compression.md
+      - federated/gossip.md
+      - federated/vertical.md
       - federated/asynchrony.md
       - federated/executors.md
       - federated/language.md
@@ -109,6 +112,7 @@ nav:
       - algorithms/codecs.md
       - algorithms/error-feedback.md
   - Reference:
+      - glossary.md
       - reference/configuration.md
       - reference/compatibility.md
       - reference/troubleshooting.md

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+import tutorial
 from jobs import finish, free_ports, start
 from system.slurm_cluster import SlurmCluster, has_pmix, why_not
 from system.small_run import SMALL
@@ -253,6 +254,25 @@ def test_submitted_on_four_nodes_and_ended_after_a_round(desk: Desk) -> None:
     assert "5 parties on 4 ranks" in job.output
     assert "stopped by SIGUSR1" in desk.hpc_fl("logs", str(job.run)).stdout
     job.assert_no_crash_report()
+
+
+def test_the_tutorials_job_requeues_itself_and_then_trains_further(desk: Desk) -> None:
+    tutorial.save_files(desk.folder, combined=True)
+    submit, logs, extend = tutorial.commands("A Slurm job that resumes")
+    job = desk.submit(*submit[2:], "training.loss=slow:loss", "training.steps=1", "parallel.microbatches=1")
+    job.reach(1)
+    desk.cluster.call("scancel", "--batch", "--signal=USR1", job.number)  # the warning of the time limit
+    job.until(lambda: desk.cluster.job(job.number)["Restarts"] != "0", "not requeued")
+    (desk.folder / "hurry").touch()
+    followed = desk.hpc_fl(*logs[1:])
+    assert followed.returncode == 0, followed.stdout + followed.stderr
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    first, resumed = map(int, re.findall(r"rounds {2,}(\d+) to 20", job.output))
+    assert first == 1 < resumed
+    longer = desk.submit(*extend[2:])
+    assert longer.ended() == ("COMPLETED", "0:0"), longer.output
+    assert longer.rounds() == list(range(1, 31))
+    assert "4 parties on 4 ranks" in longer.output
 
 
 def test_a_job_that_is_cancelled_at_once_leaves_its_checkpoint(desk: Desk) -> None:

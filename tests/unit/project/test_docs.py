@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import re
 import shlex
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
@@ -15,6 +16,7 @@ import typer
 import yaml
 from jobs import torchrun
 
+import hpc_fl
 from hpc_fl.cli import app
 from hpc_fl.config import load_config, make_config
 from hpc_fl.engine.rundir import _CHANGEABLE_ON_RESUME
@@ -143,7 +145,7 @@ def test_the_library_example_learns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    _ddp, example = blocks(ROOT / "README.md", "python")
+    example, _ddp = blocks(ROOT / "README.md", "python")
     collective = blocks(ROOT / "docs" / "scripts" / "collectives.md", "python")[0]
     run_block(example, "__main__")
     assert run_block(collective, "collective")["handle"].done()
@@ -155,7 +157,7 @@ def test_the_library_example_learns(
 @pytest.mark.slow
 @pytest.mark.usefixtures("forked")
 def test_the_ddp_example_learns_and_sends_fewer_bytes(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(blocks(ROOT / "README.md", "python")[0])
+    (tmp_path / "train.py").write_text(blocks(ROOT / "README.md", "python")[1])
     code, output = torchrun(2, "train.py", folder=tmp_path)  # a single rank would send nothing
     assert code == 0, output
     results = re.findall(r"loss (\d\.\d+), sent (\d+) of (\d+) bytes", output)
@@ -166,7 +168,32 @@ def test_the_ddp_example_learns_and_sends_fewer_bytes(tmp_path: Path) -> None:
 
 
 def test_the_readme_fits_a_terminal() -> None:
-    assert [line for line in (ROOT / "README.md").read_text().splitlines() if len(line) > 100] == []
+    lines = (ROOT / "README.md").read_text().splitlines()
+    assert [line for line in lines if len(line) > 100 and not line.startswith("|")] == []  # rows cannot wrap
+
+
+def test_the_readmes_first_screen_shows_the_product() -> None:
+    screen = "\n".join((ROOT / "README.md").read_text().splitlines()[:30])
+    shown = "quickstart.sh", "mpirun", "=topk", "topology=", "=onebit", "stages=", "submit", "ddp.compress"
+    assert [word for word in (*shown, "case=sweep") if word not in screen] == []
+
+
+def test_the_manual_has_at_most_50000_words() -> None:
+    generated = {ROOT / "docs" / "reference" / name for name in ("configuration.md", "compatibility.md")}
+    pages = set(ROOT.glob("docs/**/*.md")) - generated
+    assert sum(len(page.read_text().split()) for page in pages) <= 50_000
+
+
+def test_benchmark_pages_give_baselines_instead_of_targets() -> None:
+    pages = [page for page in ROOT.glob("docs/benchmarks/*.md") if "target" in page.read_text().lower()]
+    assert {page.name for page in pages} <= {"README.md"}  # which explains --strict
+
+
+def test_the_package_its_metadata_and_the_changelog_state_one_version() -> None:
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    headings = re.findall(r"^## (.+)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert hpc_fl.__version__ == declared == headings[0]
+    assert all(re.fullmatch(r"\d+\.\d+\.\d+", heading) for heading in headings)
 
 
 def test_the_guide_lists_the_keys_that_a_resumed_run_may_change() -> None:
