@@ -108,6 +108,8 @@ def compare(runs: dict[str, list[str]], folder: Path) -> None:
     print("\nGossip's accuracy is that of the mean of the parties' own models.")
     if any(group.runs[0].totals.simulated for group in groups):
         print("One rank sends nothing. The bytes are what the parties would send from a rank each.")
+    if any("encodes nothing" in str(group.runs[0].started["facts"]["codec"]) for group in groups):
+        print("Allreduce compresses only between ranks, so its rows are dense here. Use -n 2 or more.")
     draw(groups, folder / "compare.png")
     print(f"plot: {folder / 'compare.png'}\nreports: {folder / '*' / 'report.html'}")
 
