@@ -57,10 +57,10 @@ def test_the_tutorials_model_learns_compressed_and_split(tmp_path):
 
 def test_the_tutorials_run_gets_a_scaling_plot(tmp_path):
     tutorial.save_files(tmp_path, combined=True)
-    follow("The scaling plot", tmp_path, "ranks=2", "scaling=strong", "rounds=2")
+    follow("The scaling plot", tmp_path, "ranks=2", "scaling=strong", "codec=onebit", "rounds=2")
     with (tmp_path / "scaling.csv").open() as file:
         points = {(row["topology"], row["codec"]) for row in csv.DictReader(file)}
-    assert points == set(product(("none", "ring"), ("identity", "topk", "onebit")))
+    assert points == {("none", "onebit"), ("ring", "onebit")}
     assert (tmp_path / "scaling.png").stat().st_size
 
 

@@ -163,7 +163,7 @@ def test_a_run_outside_the_cost_model_is_measured_and_says_why_it_is_not_predict
 
 def test_configured_options_reach_the_exchanges_that_can_use_them(jobs, curves, capsys):
     codec = "exchange.codec=topk exchange.codec.ratio=0.05"
-    run(f"own.yaml scaling=strong ranks=2,8 exchange.levels=2 exchange.topology=exponential {codec}")
+    run(f"own.yaml scaling=strong ranks=8 exchange.levels=2 exchange.topology=exponential {codec}")
     assert [curve.label for curve in curves] == [
         "allreduce, dense",
         "allreduce, top-k 5%, two levels",
@@ -171,7 +171,15 @@ def test_configured_options_reach_the_exchanges_that_can_use_them(jobs, curves, 
         *(f"gossip (exponential), {codec}" for codec in ("dense", "top-k 5%", "1-bit")),
     ]
     assert [config.exchange.levels for _, config in jobs] == [1, 2, 2, 1, 1, 1]
-    assert "ranks=8: 6 parties would leave ranks idle" in capsys.readouterr().err
+    assert "exchange.levels does not apply to: allreduce, dense; gossip" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("curves")
+def test_default_ranks_end_with_the_parties_and_a_files_key_may_stay_unused(jobs, capsys):
+    Path("own.yaml").write_text(OWN_CONFIG + "exchange: {codec: topk, levels: 2}")
+    run(f"own.yaml scaling=strong total=1 {DENSE}")
+    assert [(point.ranks, config.exchange.levels) for point, config in jobs] == [(1, 1)]
+    assert "would leave ranks idle" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("curves")

@@ -33,12 +33,13 @@ def plan_series(opts: BenchmarkOptions, workload: SweepWorkload) -> tuple[SweepW
     workload = replace(workload, threads=_given_threads() or max(1, available_cores() // ranks[-1]))
     combinations, series = _combinations(opts, workload, ranks[-1]), list[Series]()
     for one in combinations:
-        if points := _valid_points(workload, [replace(one, ranks=count) for count in ranks]):
+        wanted = [replace(one, ranks=count) for count in ranks]
+        if points := _valid_points(workload, wanted, allow_idle="ranks" in opts.given):
             series.append((_label(one, workload.config(points[-1]), combinations), points))
     if not series:
         raise ConfigError("case=sweep: none of these combinations can run, see above")
     _require_effects(opts, workload, [points[-1] for _, points in series])
-    _report_scheme_keys(workload, series)
+    _report_scheme_keys(opts, workload, series)
     return workload, series
 
 
@@ -89,13 +90,13 @@ def _combinations(opts: BenchmarkOptions, workload: SweepWorkload, most_ranks: i
     return list(dict.fromkeys(points))
 
 
-def _valid_points(workload: SweepWorkload, points: Sequence[Point]) -> list[Point]:
+def _valid_points(workload: SweepWorkload, points: Sequence[Point], *, allow_idle: bool) -> list[Point]:
     """Return the points of a series that can run, and print why the others cannot."""
     valid, skipped = [], dict[str, list[str]]()
     for point in points:
         try:
             config = workload.config(point)
-            if config.parties * config.parallel.party_ranks < point.ranks:
+            if config.parties * config.parallel.party_ranks < point.ranks and not allow_idle:
                 raise ConfigError(f"{config.parties} parties would leave ranks idle; set more with total=")
             valid.append(point)
         except ConfigError as error:
@@ -149,12 +150,14 @@ def _require_effects(opts: BenchmarkOptions, workload: SweepWorkload, points: Se
             raise ConfigError(f"{key}: has no effect {reason}; remove it")
 
 
-def _report_scheme_keys(workload: SweepWorkload, series: Sequence[Series]) -> None:
+def _report_scheme_keys(opts: BenchmarkOptions, workload: SweepWorkload, series: Sequence[Series]) -> None:
     """Print which series run without a configured key. Raises :class:`ConfigError` if all of them would."""
     rejected = {label: workload.rejected(points[-1]) for label, points in series}
     for key in workload.scheme:
         reasons = {label: keys[key] for label, keys in rejected.items() if key in keys}
-        if len(reasons) == len(rejected):
+        # A key in the file may belong to an exchange that the options leave out.
+        is_required = workload.sets(f"exchange.{key}") or not opts.given & {"codec", "topology"}
+        if is_required and len(reasons) == len(rejected):
             raise ConfigError(f"no exchange of this sweep can use exchange.{key}. {min(reasons.values())}")
         if reasons:
             say(f"exchange.{key} does not apply to: {'; '.join(reasons)}")
