@@ -129,6 +129,7 @@ nav:
           - hpc_fl.gossip: reference/api/hpc_fl.gossip.md
           - hpc_fl.gossip.topology: reference/api/hpc_fl.gossip.topology.md
           - hpc_fl.optimizers: reference/api/hpc_fl.optimizers.md
+          - hpc_fl.optimizers.diloco: reference/api/hpc_fl.optimizers.diloco.md
           - hpc_fl.parallel: reference/api/hpc_fl.parallel.md
           - hpc_fl.ddp: reference/api/hpc_fl.ddp.md
           - hpc_fl.integrations: reference/api/hpc_fl.integrations.md

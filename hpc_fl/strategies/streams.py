@@ -1,11 +1,7 @@
 """Streaming DiLoCo: fragments of the model are exchanged at staggered steps while training continues.
 
-Douillard, Donchev, Rush et al.: Streaming DiLoCo with overlapping communication, 2025. For example, with 4
-steps per round, 2 fragments and a delay of 1:
-
-    step        1     2     3     4     5     6     7     8     9
-    fragment 0  .     send  apply .     .     send  apply .     .
-    fragment 1  .     .     .     send  apply .     .     send  apply
+Douillard, Donchev, Rush et al.: Streaming DiLoCo with overlapping communication, 2025.
+See :mod:`hpc_fl.optimizers.diloco` for the schedule.
 """
 
 from __future__ import annotations
