@@ -1,4 +1,4 @@
-"""What all integrations share: the options, the byte counts, and the check that each step was compressed."""
+"""The integrations' shared options and byte counts, and the check that each step was compressed."""
 
 import warnings
 from collections.abc import Callable, Iterable, Sequence
