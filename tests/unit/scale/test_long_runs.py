@@ -1,5 +1,6 @@
 """The memory of a report, a comparison and a resume does not grow with the rounds."""
 
+import gc
 import json
 import tracemalloc
 
@@ -48,7 +49,7 @@ def _small_limits(monkeypatch):
     "work",
     [summarise, lambda path: resume(path, recovering=False), lambda path: resume(path, recovering=True)],
 )
-def test_sixteen_times_the_rounds_take_no_more_memory(tmp_path, work):
+def test_sixteen_times_the_rounds_take_no_more_memory(tmp_path, work, request):
     def peak(path):
         tracemalloc.start()
         work(path)
@@ -57,7 +58,10 @@ def test_sixteen_times_the_rounds_take_no_more_memory(tmp_path, work):
         return most
 
     short, long = run_of(tmp_path / "short", 128), run_of(tmp_path / "long", 2048)
-    work(short)
+    # Python's free lists take 400 kB to fill, and a full collection empties them.
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    work(run_of(tmp_path / "warm-up", 2048))
     assert peak(long) < peak(short) + 250_000  # Loading all records takes 3 MB more.
     assert len(read_jsonl(long / "metrics.jsonl")) == 2048
 
