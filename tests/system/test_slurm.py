@@ -516,6 +516,17 @@ def test_what_cannot_run_is_refused_before_it_is_submitted(desk: Desk, words: li
     assert not list(desk.folder.glob("runs/*"))
 
 
+def test_a_signal_while_the_ranks_exit_does_not_fail_a_complete_run(cluster, desk):
+    linger = "import atexit\natexit.register(lambda: (Path('exiting').touch(), time.sleep(100)))\n"
+    (desk.folder / "slow.py").write_text(LOSS + linger)
+    job = desk.template("train.sbatch", "--ntasks-per-node=1", *SLOW, "rounds=1")
+    job.until((desk.folder / "exiting").exists, "the rank does not exit")
+    cluster.call("scancel", "--signal=USR1", "--batch", job.number)
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    assert "complete before the signal" in job.output
+    job.assert_no_crash_report()
+
+
 def test_a_run_resumes_after_the_time_limit(runs: dict[str, Job]) -> None:
     """Last, as Slurm takes its time: it is that which sends the signal."""
     runs["limited"].goes_on(runs["whole"])

@@ -14,6 +14,7 @@ set -euo pipefail
 
 # Exit codes of hpc-fl train: invalid configuration, and stopped by a signal after writing a checkpoint.
 readonly EXIT_CONFIG=2 EXIT_RESUME=75
+readonly KILLED_BY_USR1=138
 
 say() { echo "hpc-fl job $job_id: $*"; }
 
@@ -123,6 +124,8 @@ launch() {
     wait_for "$ranks"
     code=0
     wait "$ranks" || code=$?
+    # SIGUSR1 kills ranks that do not handle it yet, or no longer. Neither have anything to save.
+    if [[ -v asked_to_stop ]] && ((code == KILLED_BY_USR1)); then code=$EXIT_RESUME; fi
     ranks=''
     # Closing the pipe would not end the relay, because the srun of a lost node may still hold it.
     (echo "$LAST_LINE $code" >&"$errors") || true
@@ -154,6 +157,7 @@ say "the run's folder is $(realpath -ms -- "$run_dir")" # hpc-fl status reads th
 # mpirun and srun forward SIGUSR1 to the ranks on all nodes, which finish the round and write a checkpoint.
 ask_to_stop() {
     say "SIG$1: asking the ranks to stop"
+    asked_to_stop=yes
     signal_ranks USR1
 }
 trap 'ask_to_stop USR1' USR1
@@ -180,10 +184,16 @@ run() {
     [[ -z "$early" ]] || return 0
     launch train "$@" --run-dir "$run_dir"
 
+    local last_event
+    last_event="$(tail -n 1 "$run_dir/events.jsonl" 2>/dev/null || true)"
     # mpirun can exit with 0 after Slurm has killed its ranks.
-    if ((code == 0)) && [[ "$(tail -n 1 "$run_dir/events.jsonl" 2>/dev/null)" != *RunFinished* ]]; then
+    if ((code == 0)) && [[ "$last_event" != *RunFinished* ]]; then
         say "the ranks are gone, but the run is not finished"
         code=1
+    elif ((code == EXIT_RESUME)) && [[ "$last_event" == *'"reason": "completed'* ]] &&
+        [[ "$(last_writes)" != "$writes_before" ]]; then
+        say "the run was complete before the signal"
+        code=0
     fi
 }
 
