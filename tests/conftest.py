@@ -9,6 +9,7 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
+import cpu_times
 import fork_server
 import grids
 import hypothesis
@@ -52,6 +53,7 @@ hypothesis.settings.load_profile("hpc_fl")
 
 
 def pytest_configure(config):
+    config.pluginmanager.register(cpu_times.CpuTimes())
     for marker in grids.MARKERS:
         config.addinivalue_line("markers", marker)
     # A waking thread would otherwise preempt the holder of the interpreter lock, only to wait for that lock.
