@@ -19,6 +19,7 @@ from hpc_fl.models.preserve import Digest, digest
 from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import LocalBuffers, LocalWork, Received, StepHook, Trained
+from hpc_fl.training.executors.isolation import Isolation
 from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.function_state import pack_state, unpack_state
 from hpc_fl.training.optim import OptimizerSpec
@@ -116,7 +117,7 @@ class FunctionExecutor(LoopExecutor):
         function: LocalFunction,
     ) -> None:
         super().__init__(model, store, work, buffers)
-        self._function = function
+        self._function, self._isolation = function, Isolation()
         self._parameters = dict(model.module.named_parameters())
         self._frozen = {name for name, one in self._parameters.items() if not one.requires_grad}
 
@@ -166,7 +167,7 @@ class FunctionExecutor(LoopExecutor):
         """Run the function, and collect its weights. Raise ModelError for a change that would be lost."""
         model = self._model
         try:
-            with torch.enable_grad():
+            with torch.enable_grad(), self._isolation.party(model.device):
                 metrics = _as_metrics(self._function(model.module, batches, context))
         finally:
             for name, parameter in model.module.named_parameters():
@@ -177,6 +178,8 @@ class FunctionExecutor(LoopExecutor):
                 f"training.local: the function has replaced, added or removed {few(replaced)}. Change the "
                 "values of the model's parameters in place, for example with load_state_dict."
             )
+        if {one.device for one in now.values()} - {*model.devices}:  # Lightning ends by moving to the CPU.
+            model.module.to(model.device)
         model.collect_parameters()
         model.collect_buffers()
         if changed := sorted(name for name, _ in self._digests().items() - self._constants.items()):
