@@ -29,6 +29,10 @@ from hpc_fl.optimizers.saved_state import reduction_faults, require_intact, tens
 
 _STEPS: Final = "steps"
 _MASTER: Final = "master"
+_MOST_STEP: Final = 3.0
+"""The bound on |m| / d. Adam's own variance keeps that ratio about this low, but a frozen one does not: a
+feature that first appears after the freeze would take steps of thousands of learning rates.
+"""
 
 
 @dataclass(eq=False)
@@ -208,17 +212,22 @@ class Moments(PerStep):
         """Overwrite the gradient with the local momentum, beta1 m + (1 - beta1) g, and return it."""
         return self.model.grads.mul_(1 - self.betas[0]).add_(self.momentum, alpha=self.betas[0])
 
-    def _exchange(self, momentum: Tensor, weight: float, *, frozen: bool = True) -> Reduced:
+    def _exchange(
+        self, momentum: Tensor, weight: float, *, frozen: bool = True, unit: float = 1.0
+    ) -> Reduced:
         """Replace the local ``momentum`` by its compressed mean over the ranks, with idle elements set to 0.
 
-        ``frozen`` says whether the variance is no longer updated.
+        ``frozen`` says whether the variance is no longer updated. ``unit`` is the factor by which the caller
+        has multiplied the momentum.
         """
         idle = self.idle
         if frozen:
             self._record_late(momentum)
-        self._scale_units(momentum, Tensor.div_)
+        not_finite = momentum.sum() * 0  # Clamping would hide an infinity, which must exclude this rank.
+        self._to_wire(momentum, self._most_local_step * unit)
+        momentum[:1].add_(not_finite)
         reduced = self.compressed.allreduce(momentum, weight, self.steps, self._note())
-        self._scale_units(momentum, Tensor.mul_)
+        self._from_wire(momentum, _MOST_STEP * unit)
         if reduced.weight > 0:
             self._merge_has_grad(reduced)
             self._save_unused()
@@ -227,6 +236,35 @@ class Moments(PerStep):
         if reduced.weight > 0:
             self._activate_late(reduced)
         return reduced
+
+    @property
+    def _most_local_step(self) -> float:
+        """The bound on |m| / d before the exchange, where a large element would inflate the codec's scale.
+
+        One rank's gradient is up to sqrt(ranks) times the mean that d describes, and enters m with 1 - beta1.
+        """
+        ranks = getattr(getattr(self.compressed, "transport", None), "size", 1)
+        return _MOST_STEP * max(1.0, (1 - self.betas[0]) * sqrt(ranks))
+
+    def _to_wire(self, momentum: Tensor, most: float) -> None:
+        """Clamp ``momentum`` to ``most`` denominators, and convert it to the units in which it is sent."""
+        if not self.preconditioned:
+            self._clamp(momentum, most)
+        self._scale_units(momentum, Tensor.div_)
+        if self.preconditioned:  # The unit is now the denominator, so the bound needs no temporary.
+            momentum.clamp_(-most, most)
+
+    def _from_wire(self, momentum: Tensor, most: float) -> None:
+        """Convert a received ``momentum`` back, and clamp it to ``most`` denominators."""
+        if self.preconditioned:
+            momentum.clamp_(-most, most)
+        self._scale_units(momentum, Tensor.mul_)
+        if not self.preconditioned:
+            self._clamp(momentum, most)
+
+    def _clamp(self, momentum: Tensor, most: float) -> None:
+        bound = self.denominator * most
+        momentum.clamp_(max=bound).clamp_(min=bound.neg_())
 
     def _preserve_unused(self, momentum: Tensor) -> None:
         """Undo the momentum decay, in the mean ``momentum``, of parameters that have no gradient on any rank.

@@ -103,7 +103,7 @@ class ZeroOneAdam(Moments):
         if local_steps:
             gathered.add_(self.gathered)
         self.model.has_grad = [a or b for a, b in zip(self._had_grad, self.model.has_grad, strict=True)]
-        reduced = self._exchange(gathered, weight + weights, frozen=frozen)
+        reduced = self._exchange(gathered, weight + weights, frozen=frozen, unit=rates + rate)
         if reduced.weight > 0:
             self._had_grad = [False] * len(self._had_grad)
             if local_steps:
@@ -143,6 +143,9 @@ class ZeroOneAdam(Moments):
         self.momentum.copy_(self._local_momentum())
         self._record_late(self.momentum)
         self.momentum.index_fill_(0, self.idle, 0.0)
+        not_finite = self.momentum.sum() * 0  # An infinity must still exclude this rank from the exchange.
+        self._clamp(self.momentum, self._most_local_step)
+        self.momentum[:1].add_(not_finite)
         self.gathered.add_(self.momentum, alpha=rate)
         self.model.params.mul_(self._decay_factor).addcdiv_(self.momentum, self.denominator, value=-rate)
         _, rates, product, weights = self._since.tolist()

@@ -26,6 +26,12 @@ def mean_gradient(size: int, step: int) -> Tensor:
     return sum((gradient(rank, step, N).double() for rank in range(size)), torch.zeros(N).double()) / size
 
 
+def next_momentum(m: Tensor, size: int, step: int, frozen: Tensor | None) -> Tensor:
+    """The mean of the ranks' momenta. Each is clamped to three ``frozen`` denominators, if there are any."""
+    local = torch.stack([0.9 * m + 0.1 * gradient(rank, step, N).double() for rank in range(size)])
+    return (local if frozen is None else local.clamp(-3 * frozen, 3 * frozen)).mean(0)
+
+
 def play(size: int, make: Callable[..., Moments], codec: Codec | None = None, **options: Any) -> list[Tensor]:
     """Rank 0's parameters after each step."""
 
@@ -64,10 +70,10 @@ def test_warm_up_is_torchs_adam_on_the_mean_gradient(
 def test_uncompressed_onebit_adam_is_adam_with_frozen_variance(preconditioned: bool, size: int) -> None:
     options = {"preconditioned": preconditioned, "weight_decay": 0.1}
     seen = play(size, MAKERS["onebit adam"], Identity(), **options)
-    x, m, v = model().params.double(), torch.zeros(N).double(), torch.zeros(N).double()
+    x, (m, v, d) = model().params.double(), torch.zeros(3, N).double()
     for step, params in enumerate(seen):
         g, t = mean_gradient(size, step), step + 1
-        m = 0.9 * m + 0.1 * g
+        m = next_momentum(m, size, step, None if step < WARMUP else d)
         if step < WARMUP:
             v = 0.999 * v + 0.001 * g**2
             d = (v / (1 - 0.999**t)).sqrt() + 1e-8
@@ -89,8 +95,8 @@ def test_uncompressed_onebit_lamb_matches_its_formulas(decay: float, preconditio
     r: dict[str, float] = {}
     frozen = torch.zeros(0)
     for step, params in enumerate(seen):
-        g, t = mean_gradient(size, step), step + 1
-        m = 0.9 * m + 0.1 * g
+        before, m, t = m, next_momentum(m, size, step, None if step < WARMUP else frozen), step + 1
+        g = (m - 0.9 * before) / 0.1
         v = 0.999 * v + 0.001 * g**2
         d = (v / (1 - 0.999**t)).sqrt() + 1e-8
         frozen = d if step < WARMUP else frozen
@@ -130,9 +136,12 @@ def test_uncompressed_zero_one_adam_matches_its_formulas(preconditioned: bool, s
             m = m.mean(0).repeat(size, 1)
             v = 0.999 * v + 0.001 * g.mean(0) ** 2
             d = (v / (1 - 0.999**taken)).sqrt() + 1e-8
+        elif step >= 6 and step not in (6, 7, 9, 11):  # a local step
+            m = m.clamp(-3 * d, 3 * d)
         x = (1 - 0.001) * x - rho * m / d
         u, rates, kept = u + rho * m, rates + rho, kept * (1 - 0.001)
         if step < 6 or step in (6, 7, 9, 11):  # every step, every second, every third
+            u = u if step in (0, 1, 2, 4) else u.clamp(-3 * rates * d, 3 * rates * d)
             m = (u.mean(0) / rates).repeat(size, 1)
             x = (kept * then - u.mean(0) / d).repeat(size, 1)
             then, u, rates, kept = x[0].clone(), zeros.clone(), 0.0, 1.0

@@ -90,8 +90,8 @@ def test_zero_one_adam_learns_as_adam_does() -> None:
     assert loss < dense(OneBitAdam, 0.01) + MARGIN < 0.5
 
 
-@pytest.mark.parametrize(("preconditioned", "holds"), [(True, True), (False, False)])
-def test_one_bit_makes_no_large_steps_of_small_gradients(preconditioned: bool, holds: bool) -> None:
+@pytest.mark.parametrize("preconditioned", [True, False])
+def test_one_bit_makes_no_large_steps_of_small_gradients(preconditioned: bool) -> None:
     """Gradients are 1e-3 to 10 here. The error of the large ones must not become a step of the small ones."""
 
     def work(transport: InProcessTransport) -> float:
@@ -102,4 +102,4 @@ def test_one_bit_makes_no_large_steps_of_small_gradients(preconditioned: bool, h
         seen = torch.stack(run(transport, flat, optimizer, 20))
         return float(seen.diff(dim=0)[WARMUP:].abs().max()) / optimizer.lr
 
-    assert all((farthest < 10) == holds for farthest in run_ranks(3, work))
+    assert all(farthest < 10 for farthest in run_ranks(3, work))
