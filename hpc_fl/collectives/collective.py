@@ -202,6 +202,9 @@ class Reduction(ABC):
     def restore(self, *states: Mapping[str, Tensor]) -> None:
         """Load the :meth:`state` of one or several ranks, which may come from a job of another size."""
 
+    def scale_residuals(self, factor: float) -> None:  # noqa: B027 - a reduction may have none
+        """Multiply this rank's residuals by ``factor``, after a call to which the rank has contributed."""
+
     def agree_on_state(self) -> None:  # noqa: B027 - the built-in reductions compare theirs in each call
         """Make the restored state consistent if the ranks have changed. Every rank must call this."""
 

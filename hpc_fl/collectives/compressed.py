@@ -199,7 +199,6 @@ class Compressed(Reduction):
         self.ledger.add("headers", allgather_bytes_sent(nbytes, self._transport.size))
 
     def scale_residuals(self, factor: float) -> None:
-        """Multiply this rank's residuals by ``factor``, after a call to which the rank has contributed."""
         if self._residual is not None:
             self._residual.scale(factor)
 

@@ -311,6 +311,9 @@ class DenseFirst(Reduction):
         number = self._number(round_)
         return self.at(number).start(buffer, weight, number)
 
+    def scale_residuals(self, factor: float) -> None:
+        self._compressed.scale_residuals(factor)
+
     def state(self) -> dict[str, Tensor]:
         """Return the compressed reduction's state, with the dense one's nested under the name ``dense``."""
         return flatten_state({"dense": self._dense.state()}) | self._compressed.state()

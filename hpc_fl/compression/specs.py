@@ -392,3 +392,20 @@ SPECS: Final[dict[str, type[Spec]]] = {
     if isinstance(one, type) and issubclass(one, Spec) and "id" in vars(one)
 }
 """The specifications of all built-in codecs, by configuration name."""
+_COARSE: Final = (
+    "onebit",
+    "signsgd",
+    "topk",
+    "randomk",
+    "threshold",
+    "ternary",
+    "chain",
+    "chunks",
+    "lowrank",
+)
+_FINE_RATIO: Final = 0.25
+
+
+def is_coarse(codec: object) -> bool:
+    """Return whether this is a built-in codec that leaves so large a residual that it delays an update."""
+    return getattr(codec, "name", "") in _COARSE and (getattr(codec, "ratio", None) or 0) < _FINE_RATIO

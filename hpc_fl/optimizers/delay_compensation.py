@@ -58,13 +58,22 @@ def residual_damping(ranks: float, mean: float) -> float:
     return round(_DAMPING_LEVELS * (ranks / mean) ** 2) / _DAMPING_LEVELS
 
 
+def _unwrapped(optimizer: object) -> object:
+    while isinstance(getattr(optimizer, "optimizer", None), Optimizer):  # Accelerate's and Lightning's
+        optimizer = optimizer.optimizer  # type: ignore[attr-defined]
+    return optimizer
+
+
+def is_supported(optimizer: object) -> bool:
+    """Return whether this is torch's SGD, Adam or AdamW, possibly inside a framework's wrapper."""
+    inner, known = _unwrapped(optimizer), [inspect.unwrap(kind.step) for kind in (SGD, Adam, AdamW)]
+    return isinstance(inner, Optimizer) and inspect.unwrap(type(inner).step) in known
+
+
 def require_supported(optimizer: object) -> Optimizer:
     """Return torch's SGD, Adam or AdamW, also from inside a framework's wrapper, or raise ModelError."""
-    inner = optimizer
-    while isinstance(getattr(inner, "optimizer", None), Optimizer):  # Accelerate's and Lightning's wrappers
-        inner = inner.optimizer  # type: ignore[attr-defined]
-    known = [inspect.unwrap(kind.step) for kind in (SGD, Adam, AdamW)]
-    if not (isinstance(inner, Optimizer) and inspect.unwrap(type(inner).step) in known):
+    inner = _unwrapped(optimizer)
+    if not (isinstance(inner, Optimizer) and is_supported(inner)):
         raise ModelError(
             f"optimizer: got {type(inner).__name__}, but at this ratio compression must correct the steps, "
             "which it can only for torch.optim.SGD, Adam and AdamW. Use ratio=1/15 or more, which works "

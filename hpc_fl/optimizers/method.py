@@ -14,6 +14,8 @@ from hpc_fl.errors import CodecError
 
 DEFAULT_RATIO: Final = 1 / 7.5
 LEAST_RATIO: Final = 1 / 100
+SIGN_LOOKAHEAD: Final = 3.0
+"""About the steps by which 1-bit's two encodings together delay a gradient."""
 _WIDTHS: Final = (8, 4, 2)
 _QUANTISER_HEADROOM: Final = 1.003
 _HEADROOM: Final = 1.01
@@ -94,7 +96,7 @@ class Method:
         if isinstance(codec, Chunks):
             # An element of a sparse gradient waits several steps. The decay keeps stale parts unsent.
             return cls(codec, 0.9, 5.0, small_share)
-        return cls(codec, lookahead=3.0) if isinstance(codec, OneBit) else cls(codec)
+        return cls(codec, lookahead=SIGN_LOOKAHEAD) if isinstance(codec, OneBit) else cls(codec)
 
     def smallest(self, parameters: Sequence[Tensor]) -> set[Tensor]:
         """Return the smallest tensors that fit into ``small_share``. Ties go to the earlier one.

@@ -3,8 +3,11 @@
 Chen, Pan, Monga, Bengio, Jozefowicz: Revisiting Distributed Synchronous SGD, 2016.
 """
 
+import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from math import inf
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -14,15 +17,23 @@ from hpc_fl.collectives.collective import Reduced
 from hpc_fl.collectives.node_link import warn_of_small_saving
 from hpc_fl.collectives.reduction import Route
 from hpc_fl.compression import Codec
+from hpc_fl.compression.specs import is_coarse
 from hpc_fl.core.state import flatten_state, substate
+from hpc_fl.errors import ConfigError
+from hpc_fl.exchange.oscillation import RESIDUAL_DAMPING, OscillationGuard
 from hpc_fl.optimizers.buckets.bucket import Bucket
+from hpc_fl.optimizers.delay_compensation import DelayCompensation, is_supported, require_supported
 from hpc_fl.optimizers.local import GRADIENT, LocalOptimizer
+from hpc_fl.optimizers.method import SIGN_LOOKAHEAD
 from hpc_fl.optimizers.saved_state import (
     per_parameter_faults,
     reduction_faults,
     require_intact,
     tensor_faults,
 )
+
+_OSCILLATION_GROWTH: Final = 3.0
+"""The length of a gradient varies more than that of a round's update."""
 
 
 @dataclass(eq=False)
@@ -37,6 +48,9 @@ class SynchronousOptimizer(LocalOptimizer):
         codec: The compression of the gradients, with error feedback if needed. None sends float32.
         levels: Whether only each node's sum is compressed, as in :func:`hpc_fl.collectives.reduction`.
         scheme: How top-k selections are summed, as in :class:`hpc_fl.collectives.SparseSum`.
+        lookahead: The steps by which the weights are extrapolated, so that momentum does not turn error
+            feedback's delay into an oscillation (:mod:`hpc_fl.optimizers.delay_compensation`). None corrects
+            torch's SGD, Adam and AdamW under a coarse codec, such as 1-bit or top-k, and 0 corrects nothing.
 
     Example:
         ```python
@@ -48,6 +62,7 @@ class SynchronousOptimizer(LocalOptimizer):
     codec: Codec | None = field(default=None, kw_only=True)
     levels: int | None = field(default=None, kw_only=True)
     scheme: str = field(default="auto", kw_only=True)
+    lookahead: float | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -56,6 +71,45 @@ class SynchronousOptimizer(LocalOptimizer):
         self._bucket = Bucket(0, self.model.parameters, torch.float32, 1.0)
         self._bucket.share = float(self._reduction.feedback)
         warn_of_small_saving(self._reduction, self._bucket.n, self.model.device)
+        self._lookahead = self._default_lookahead() if self.lookahead is None else self.lookahead
+        if not 0 <= self._lookahead < inf or (self._lookahead and not is_supported(self.optimizer)):
+            raise ConfigError(
+                f"lookahead: got {self.lookahead} with {type(self.optimizer).__name__}; expected 0, or with "
+                "torch's SGD, Adam or AdamW a number of steps"
+            )
+        sparse = getattr(self.codec, "selects", False)
+        self._guard = OscillationGuard(self._warn_of_oscillation, sparse=sparse, growth=_OSCILLATION_GROWTH)
+
+    def _warn_of_oscillation(self) -> None:
+        if self._rank == 0:
+            warnings.warn(
+                "SynchronousOptimizer: the gradients grow, as when momentum and error feedback "
+                "oscillate. The residuals are now halved in each step, which can cost accuracy. "
+                'QSGD(4, rounding="nearest") needs no such damping.',
+                RuntimeWarning,
+                stacklevel=2,
+            )
+
+    def _damp_oscillation(self, mean: Tensor, *, has_counted: bool) -> None:
+        if self._lookahead:
+            self._guard.observe(mean)
+            if self._guard.detected and has_counted:
+                self._reduction.scale_residuals(RESIDUAL_DAMPING)
+
+    def _default_lookahead(self) -> float:
+        if not is_coarse(self.codec) or not self._reduction.feedback or self._transport.size == 1:
+            return 0.0
+        has_momentum = any(group.get("momentum") or "betas" in group for group in self.optimizer.param_groups)
+        return SIGN_LOOKAHEAD if has_momentum and is_supported(self.optimizer) else 0.0
+
+    def _step_optimizer(self) -> None:
+        if not self._lookahead:
+            self.optimizer.step()
+            return
+        compensation = DelayCompensation(self._lookahead)
+        compensation.due = True
+        with compensation.attach(require_supported(self.optimizer)):
+            self.optimizer.step()
 
     @torch.no_grad()
     def step(self, weight: float = 1.0) -> Reduced:
@@ -81,10 +135,11 @@ class SynchronousOptimizer(LocalOptimizer):
         self._transforms.per_party({GRADIENT: gradient.unsqueeze(0)}, [self._rank], self.steps)
         reduced = self._reduction.allreduce(gradient, weight, self.steps, bucket.kinds.encode())
         if reduced.weight > 0:
+            self._damp_oscillation(gradient, has_counted=weight > 0 and self._rank not in reduced.left_out)
             self._transforms.aggregate({GRADIENT: gradient})
             entered = (kinds for rank, kinds in enumerate(reduced.notes) if rank not in reduced.left_out)
             bucket.give([kinds.decode() for kinds in entered])
-            self.optimizer.step()
+            self._step_optimizer()
         self.zero_grad()
         self.steps += 1
         return reduced
@@ -95,6 +150,7 @@ class SynchronousOptimizer(LocalOptimizer):
         Every rank saves its own, together with the state of the model and of the wrapped optimiser.
         """
         state = flatten_state({"reduction": self._reduction.state(), "carry": self._bucket.state()})
+        state |= self._guard.state() if self._lookahead else {}
         return {"steps": torch.tensor(self.steps)} | {name: tensor.clone() for name, tensor in state.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -110,6 +166,9 @@ class SynchronousOptimizer(LocalOptimizer):
         steps = torch.tensor(0)
         self._fill({"steps": steps}, state)
         self.steps = int(steps)
+        self._guard.restore(state)
+        if self.lookahead is None and self.steps and not self._guard.state().keys() <= state.keys():
+            self._lookahead = 0.0  # The state continues with the method that it began with.
         self._reduction.restore(substate(state, "reduction"))
         self._bucket.restore(substate(state, "carry"))
 
