@@ -98,3 +98,7 @@ def few(things: Sequence[object], most: int = 8) -> str:
     """Join the first ``most`` items of a sequence with commas and count the rest, as in "3, 5 and 2 more"."""
     more = f" and {len(things) - most} more" if len(things) > most else ""
     return ", ".join(map(str, things[:most])) + more
+
+
+class StoppedRunWarning(UserWarning):
+    """A signal has stopped a run early, so :func:`hpc_fl.train` returns an unfinished model."""

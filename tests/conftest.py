@@ -4,6 +4,7 @@ import gc
 import logging
 import os
 import signal
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
@@ -169,6 +170,14 @@ def forked(_fork_server):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(fork_server.VARIABLE, _fork_server)
         yield
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_stop():
+    """Forget the signals that a test has sent to its own process, which would end the next test's run."""
+    yield
+    if (stopped := sys.modules.get("hpc_fl.engine.session.stopped")) is not None:
+        stopped.STOPS.clear()
 
 
 @pytest.fixture(autouse=True)

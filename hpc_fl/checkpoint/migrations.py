@@ -237,7 +237,22 @@ class From5(Migration):
                 _add_missing(section, rounding="stochastic")
 
 
-STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5)
+class From6(Migration):
+    """Upgrade from format 6, which read JSON as plain text, and did not correct momentum under compression.
+
+    ``ResumeInfo`` has what else its runs keep.
+    """
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        if isinstance(data := tree.get("data"), dict) and data.get("name") == "text":
+            _add_missing(data, field=False)
+        if isinstance(exchange := tree.get("exchange"), dict):
+            is_dense = exchange.get("codec") == {"name": "identity"}
+            _add_missing(exchange, delay_compensation=None if is_dense else False)
+
+
+STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5, From6)
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""
 COMMIT_FORMATS: Final = range(4, FORMAT + 1)
@@ -245,7 +260,8 @@ COMMIT_FORMATS: Final = range(4, FORMAT + 1)
 
 LEGACY_NULL_VALUES: Final[Mapping[tuple[str, ...], Any]] = {
     ("training", "dtype"): "float32", ("exchange", "gossip", "step"): "codec", ("data", "decimal"): ".",
-    ("data", "features"): ["*"], ("data", "prepare"): "none",
+    ("data", "features"): ["*"], ("data", "prepare"): "none", ("data", "field"): False,
+    ("exchange", "delay_compensation"): False,
 }  # fmt: skip
 """The values that null or an empty list meant in older formats, by key path.
 

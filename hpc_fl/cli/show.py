@@ -119,9 +119,9 @@ def data(
     from hpc_fl.data import Dataset, as_dataset, as_local, notes_of, partition
     from hpc_fl.data.splits import label_distribution
     from hpc_fl.engine import assemble
+    from hpc_fl.engine.assemble.parts import read_divided
 
-    config = load(settings)
-    loaded = assemble.read_data(config)
+    config, loaded = read_divided(load(settings))
     local = as_local(loaded)
     opened = loaded if isinstance(loaded, Dataset) else local  # Tables are preprocessed only once.
     for note in notes_of(opened):

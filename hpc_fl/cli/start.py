@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
+import warnings
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -23,7 +24,7 @@ from hpc_fl.cli.app import (
 from hpc_fl.cli.help import examples
 from hpc_fl.cli.layout import Backend, ElasticBackend, Hostfile, Hosts, Layout, Spare, Spares, reject
 from hpc_fl.comm.launch.python import module_command
-from hpc_fl.errors import EXIT_CONFIG, EXIT_OK, EXIT_RESUME, ConfigError
+from hpc_fl.errors import EXIT_CONFIG, EXIT_OK, EXIT_RESUME, ConfigError, StoppedRunWarning
 
 if TYPE_CHECKING:
     from hpc_fl.config import Config
@@ -257,6 +258,7 @@ def _train_here(request: _Request) -> int:
     with lasting_imports():
         from hpc_fl.engine.session import train as run
 
+    warnings.simplefilter("ignore", StoppedRunWarning)  # The run's summary and the exit code say so.
     result = run(
         request.config,
         run_dir=request.run_dir,

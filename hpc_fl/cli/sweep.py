@@ -24,7 +24,8 @@ from hpc_fl.cluster.slurm.sweep import Sweep
 from hpc_fl.comm.launch.agent import PR_SET_PDEATHSIG
 from hpc_fl.comm.launch.mpirun import available_cores, handling_signals
 from hpc_fl.comm.launch.python import module_command
-from hpc_fl.config import Config, dump_config
+from hpc_fl.config import Config
+from hpc_fl.config.load import dump_settings
 from hpc_fl.engine.rundir import RunDir, new_folder
 from hpc_fl.errors import EXIT_FAILURE, EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
 
@@ -95,7 +96,7 @@ def run_sweep(
 
 def _submit(run: Path, config: Config) -> bool:
     """Write a run's settings, and return whether the run has work left."""
-    file, text = run / SETTINGS, dump_config(config)
+    file, text = run / SETTINGS, dump_settings(config)
     try:
         run.mkdir(parents=True, exist_ok=True)
         if not file.exists() or file.read_text() != text:

@@ -236,6 +236,8 @@ class StopSignals:
         self._on_signal = heard
         self.requested: str | None = None
         """The first reason to stop: a signal's name ("SIGTERM"), or the text given to `ask`."""
+        self.received: str | None = None
+        """The name of the first signal, even if `ask` came before it."""
         self._interrupts = 0
         self._previous_handlers: dict[signal.Signals, Any] = {}
 
@@ -247,8 +249,9 @@ class StopSignals:
         self._interrupts += signum == signal.SIGINT
         if self._interrupts > 1:
             raise KeyboardInterrupt
+        self.received = self.received or signal.Signals(signum).name
         if self.requested is None:
-            self.requested = signal.Signals(signum).name
+            self.requested = self.received
             self._on_signal(self.requested)
 
     def __enter__(self) -> "StopSignals":

@@ -6,7 +6,7 @@ Gradient Compression, ICLR 2018. Decay: Sarfi, Thérien, Lidin, Belilovsky: Comm
 Pre-training with SparseLoCo, 2025.
 """
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 
 import torch
 from torch import Tensor
@@ -100,6 +100,11 @@ class ErrorFeedback:
         new = apply_decay(new, self._decay)
         self._kept[party_id] = new if new_velocity is None else {**new, _MOMENTUM: new_velocity}
         return payload
+
+    def scale_residuals(self, party_ids: Iterable[int], factor: float) -> None:
+        """Multiply the residuals of those of the parties that are encoded here by ``factor``."""
+        for kept in filter(None, map(self._kept.get, party_ids)):
+            kept.update(apply_decay({name: one for name, one in kept.items() if name != _MOMENTUM}, factor))
 
     def take_back(self) -> None:
         """Undo the most recent :meth:`encode`, because its payload will not be sent.

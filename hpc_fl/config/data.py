@@ -174,7 +174,12 @@ class Files(DataSection):
 
 
 class TextData(DataSection):
-    """Documents for a language model; without ``train`` the topics of Python's documentation."""
+    """Documents for a language model; without ``train`` the topics of Python's documentation.
+
+    Attributes:
+        field: The key of the text in the records of JSON or JSON Lines files. None takes ``text``, or the
+            only key with text. False learns such files as they are, with their keys and escapes.
+    """
 
     name: Literal["text"] = "text"
     train: Text | None = None
@@ -183,6 +188,7 @@ class TextData(DataSection):
     holdout: Fraction | None = None
     length: Count = 128
     stride: Count | None = None
+    field: Literal[False] | Text | None = None
     site: Text | None = None
 
     @model_validator(mode="after")
@@ -272,6 +278,16 @@ else:
     )
 
 _Run = TypeVar("_Run", bound=Section)
+_PRIVATE_DEFAULT: Final = _Shuffle()
+DIVISION: Final = ("partition", "parties")
+"""The keys that divide the data among the parties."""
+
+
+def unset_division(config: Section) -> tuple[str, ...]:
+    """Return the keys of :data:`DIVISION` that the user has not set, and that the data may decide."""
+    run: Any = config
+    named = config.model_fields_set - ({"partition"} if run.partition is _PRIVATE_DEFAULT else set())
+    return tuple(key for key in DIVISION if key not in named)
 
 
 def with_private_partition(config: _Run, *, own_data: bool = False) -> _Run:
@@ -289,7 +305,7 @@ def with_private_partition(config: _Run, *, own_data: bool = False) -> _Run:
     return (
         config
         if _is_public(run.data) and not own_data
-        else config.model_copy(update={"partition": _Shuffle()})
+        else config.model_copy(update={"partition": _PRIVATE_DEFAULT})
     )
 
 

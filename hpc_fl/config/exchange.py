@@ -183,6 +183,8 @@ class ExchangeSection(Section):
         levels: With 2, the ranks of a node first sum their updates exactly, and only the nodes' sums are
             compressed. The result then depends on where the ranks run.
         warmup: The number of initial rounds that are sent as float32.
+        delay_compensation: Correct a server optimiser's momentum for the delay of error feedback. None does
+            so under a coarse codec, such as 1-bit or top-k.
         overlap: Exchange a round while the next one trains.
         topology: The gossip graph. None means that there is one global model.
         secure: Secure aggregation, under which a rank sees only the sum of all updates.
@@ -201,6 +203,7 @@ class ExchangeSection(Section):
     sparse: SparseSection = SparseSection()
     levels: Annotated[int, Field(ge=1, le=2)] = 1
     warmup: Annotated[int, Field(ge=0)] = 0
+    delay_compensation: Literal[False] | None = None
     overlap: bool = False
     topology: Topology | None = None
     gossip: GossipSection = GossipSection()

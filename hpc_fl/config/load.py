@@ -12,10 +12,10 @@ from typing import Any, Final, TypeVar, get_args
 import yaml
 from pydantic import BaseModel, ValidationError
 
-from hpc_fl.config.data import with_private_partition
+from hpc_fl.config.data import DIVISION, unset_division, with_private_partition
 from hpc_fl.config.numbers import read_value
 from hpc_fl.config.run import Config
-from hpc_fl.config.section import expand, name_of
+from hpc_fl.config.section import Custom, expand, name_of
 from hpc_fl.config.stored import upgrade_config
 from hpc_fl.config.torch_names import did_you_mean
 from hpc_fl.config.yaml_limits import MAX_DEPTH, MAX_SIZE, YamlLimitError
@@ -63,7 +63,8 @@ def apply_overrides(tree: dict[str, Any], overrides: Sequence[str]) -> Config:
         key, value = parse_override(override)
         set_key(tree, key.split("."), value)
     if not tree.keys() & {"data", "model"}:
-        example = read_yaml(DIGITS)
+        # The example divides its data as the defaults do. Data from Python may come divided already.
+        example = {key: value for key, value in read_yaml(DIGITS).items() if key not in DIVISION}
         tree = example | {key: _merged(example.get(key), value) for key, value in tree.items()}
     return make_config(tree)
 
@@ -123,8 +124,18 @@ def dump_config(config: Config) -> str:
     Returns:
         YAML text that :func:`load_config` reads back to an equal configuration.
     """
+    return _dump(config.model_dump(mode="json"))
+
+
+def dump_settings(config: Config) -> str:
+    """Serialise a configuration for a later job, without the defaults that the user's data may replace."""
+    open_keys = unset_division(config) if isinstance(config.data, Custom) else ()
+    return _dump(config.model_dump(mode="json", exclude=set(open_keys)))
+
+
+def _dump(tree: Mapping[str, Any]) -> str:
     dumper = yaml.CSafeDumper if yaml.__with_libyaml__ else yaml.SafeDumper
-    return yaml.dump(config.model_dump(mode="json"), Dumper=dumper, sort_keys=False)
+    return yaml.dump(tree, Dumper=dumper, sort_keys=False)
 
 
 def read_yaml(path: Path, *, unique_keys: bool = False) -> dict[str, Any]:

@@ -28,11 +28,13 @@ class Evaluate(Section):
     Attributes:
         every: Evaluate after this many rounds, and after the last round. None evaluates every round, but
             lets compressed gossip score an estimate of the mean model between checkpoints.
-        parties: Also report the spread of accuracy over the parties.
+        parties: Also report the spread of accuracy over the parties, and the scores of their own models.
         holdout: The share of its samples that each party holds out as its own test set.
         metrics: Further metrics by name, each a ``module:function``.
         monitor: The score that decides the best checkpoint and early stopping: ``accuracy``, ``loss``,
-            ``auroc`` or a metric's name. None means the accuracy, or the loss for a task without one.
+            ``auroc`` or a metric's name. With ``own_`` before it, the score is that of the parties' own
+            models. None means the accuracy, or else the loss: in a personalised run without noise, of the
+            own models.
         mode: Whether the monitored score is better when higher or lower. None asks the metric.
     """
 

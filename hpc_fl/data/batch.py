@@ -95,16 +95,17 @@ class Batch:
         )
 
 
-def as_batch(collated: Any, size: int, target_key: str | None = None) -> Batch:
+def as_batch(collated: Any, size: int, target_key: str | None = None, *, float64: bool = False) -> Batch:
     """Convert the result of a ``collate_fn`` to a batch.
 
     The last element of a tuple or list is the targets, and the others are the inputs. A mapping holds its
     targets under one of ``TARGET_KEYS`` or else under ``target_key``, or has none. A lone tensor has none.
 
     Args:
-        collated: The collated samples. NumPy arrays become tensors, and float64 becomes float32.
+        collated: The collated samples. NumPy arrays become tensors.
         size: The number of samples.
         target_key: A further key that may hold a mapping's targets.
+        float64: Whether float64 inputs are kept. Otherwise they become float32, as the targets always do.
 
     Returns:
         The batch. Floating-point targets of shape (size,) become (size, 1), to match a model with one output.
@@ -114,6 +115,7 @@ def as_batch(collated: Any, size: int, target_key: str | None = None) -> Batch:
             sample nor a dictionary or list of such things as tensors and dictionaries.
     """
     inputs, targets = _as_tensors(collated), None
+    inputs = inputs if float64 else _map(_without_float64, inputs)
     if isinstance(inputs, tuple | list) and inputs:
         *arguments, targets = inputs if len(inputs) > 1 else (*inputs, None)
         alone = len(arguments) == 1 and isinstance(arguments[0], Tensor | dict)
@@ -164,14 +166,16 @@ def _as_targets(targets: Any, size: int) -> Tensor:
 
 
 def _as_tensors(value: Any) -> Any:
-    """Convert arrays to tensors, float64 to float32, and mappings such as BatchEncoding to dictionaries."""
+    """Convert arrays to tensors, and mappings such as BatchEncoding to dictionaries."""
     if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
-        value = torch.from_numpy(np.require(value, requirements=["C", "W"]))
-    if isinstance(value, Tensor):
-        return value.float() if value.dtype is torch.float64 else value
+        return torch.from_numpy(np.require(value, requirements=["C", "W"]))
     if isinstance(value, Mapping):
         return {name: _as_tensors(item) for name, item in value.items()}
     return _rebuilt(value, map(_as_tensors, value)) if isinstance(value, tuple | list) else value
+
+
+def _without_float64(tensor: Tensor) -> Tensor:
+    return tensor.float() if tensor.dtype is torch.float64 else tensor
 
 
 def _rebuilt(like: tuple[Any, ...] | list[Any], items: Iterator[Any]) -> Any:

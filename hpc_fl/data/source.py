@@ -6,9 +6,10 @@ parties that it hosts.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from mmap import mmap
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -115,13 +116,17 @@ class BatchSource(ABC):
     def form(self) -> str:
         """Describe the structure of a batch, which all samples of a run must share."""
 
+    def in_float64(self) -> Self:
+        """Return a source with these samples that does not round float64 inputs to float32."""
+        return self
+
 
 class ArraySource:
     """A :class:`Source` over two arrays or memory maps, of which only the requested rows are read.
 
     Args:
-        x: The inputs (n, ...). Floats are served as float32, and integers of at least 16 bits (tokens) as
-            int64.
+        x: The inputs (n, ...). Floats are served as float32, except float64 to a float64 model. Integers of
+            at least 16 bits (tokens) are served as int64.
         y: The targets (n, ...). Integers and booleans are served as int64, and floats as float32. Floats of
             shape (n,) are served as (n, 1), to match a model with one output.
         groups: Each sample's owner, as integers (n,).
@@ -162,6 +167,13 @@ class ArraySource:
 
     def __len__(self) -> int:
         return len(self._x)
+
+    def in_float64(self) -> Self:
+        """Return a source over the same arrays that does not round float64 inputs to float32."""
+        exact = copy(self)
+        if self._transform is None and self._x.dtype == np.float64:
+            exact._x_dtype = self._x.dtype
+        return exact
 
     @property
     def mapped_bytes(self) -> int:

@@ -10,6 +10,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import Final
 
 from torch import Tensor, nn
 
@@ -20,6 +21,8 @@ from hpc_fl.core.telemetry.events import Recorder, RoundFinished
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.callbacks import make_loop_callbacks
 from hpc_fl.engine.assemble.checkpointer import Checkpointer
+from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.engine.assemble.training.own_models import judges_by_own_models
 from hpc_fl.engine.callbacks.audit import AuditLogging
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.callbacks.group import CallbackGroup
@@ -28,9 +31,12 @@ from hpc_fl.engine.checkpoints import RoundCheckpoints
 from hpc_fl.engine.metrics import make_records
 from hpc_fl.engine.notices import MixingWatch, ReplicationWatch, gather_causes, round_notices
 from hpc_fl.engine.rounds import Rounds
-from hpc_fl.engine.rounds.monitor import make_monitor
+from hpc_fl.engine.rounds.monitor import Monitor, make_monitor
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.training.evaluation.evaluate import Scores
+
+OTHER_RANK: Final = "a signal to another rank"
+"""The reason for a stop on the ranks that were not asked to stop themselves."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +103,14 @@ class Federation:
         self.records = make_records(site)
         self.checkpointer = Checkpointer(site, rounds, checkpoints)
         classifies = site.work.loss.classifies
-        monitor = make_monitor(site.config.evaluate, rounds.metrics, classifies=classifies)
+        monitor = make_monitor(
+            site.config.evaluate,
+            rounds.metrics,
+            classifies=classifies,
+            own_models=rounds.own_test is not None,
+            private=is_private(site.config),
+        )
+        by_own_models = judges_by_own_models(site, rounds.own_test)
         configured = make_loop_callbacks(
             site.config,
             rounds,
@@ -106,6 +119,7 @@ class Federation:
             site.transport,
             classifies=classifies,
             monitor=monitor,
+            own_models=by_own_models,
             shared_folder=isinstance(checkpoints, CheckpointStore),
             training_seconds=lambda: self.records.trained,
         )
@@ -115,6 +129,8 @@ class Federation:
         self.module: nn.Module = site.model.module
         self._config, self._transport, self._party = site.config, site.world, site.party
         self._spans, self._recorder = site.spans, recorder
+        if by_own_models:
+            monitor = Monitor.built_in("accuracy" if classifies else "loss", own=True)
         self._checkpoints = RoundCheckpoints(
             site, self.checkpointer, self.callbacks, self.records, recorder, monitor
         )
@@ -151,7 +167,7 @@ class Federation:
         while not done and placement is None:
             # 1. Train.
             cohort, mixed = self.step(stop=signals.requested is not None)
-            stopped = (signals.requested or "a signal to another rank") if mixed.stop else None
+            stopped = (signals.requested or OTHER_RANK) if mixed.stop else None
             failure = self.callbacks.failure()
             done = self._complete or stopped is not None or failure is not None
 

@@ -32,6 +32,7 @@ from hpc_fl.checkpoint.migrations import (
 )
 from hpc_fl.config import Config, dump_config, make_config
 from hpc_fl.config.codecs import CustomCodec
+from hpc_fl.config.data import unset_division
 from hpc_fl.config.load import read_yaml, yaml_text
 from hpc_fl.config.stored import keep_earlier_defaults, upgrade_config
 from hpc_fl.core.versions import versions
@@ -51,6 +52,8 @@ DATA: Final = "data"
 """The key in versions.json of the data's fingerprint, which is null for local or online data."""
 NAMED_PARTIES: Final = "named parties"
 """The entry of that fingerprint which shows that the data define the parties."""
+FROZEN_NORMS: Final = "frozen normalisation layers"
+"""The key in versions.json of the number of normalisation layers that stay in evaluation mode."""
 OWN_FOLDERS: Final = "own folders"
 """The key in versions.json which says that each site has kept the folder that it asked for."""
 
@@ -298,15 +301,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
         requested["data"] |= {key: stored["data"][key] for key in ("train", "test") if key in stored["data"]}
     named = isinstance(data := folder.facts().get(DATA), dict) and NAMED_PARTIES in data
     requested["parties"] = (stored if config.data.local or named else requested)["parties"]  # from the data
-    partitions = stored["partition"]["name"], requested["partition"]["name"]
-    if (
-        config.training.dp is not None
-        and folder.predates_account()
-        and partitions == ("dirichlet", "shuffle")
-    ):
-        requested["partition"] = stored[
-            "partition"
-        ]  # Older releases defaulted to dirichlet under DP-SGD too.
+    requested |= _chosen_division(config, stored, predates_account=folder.predates_account())
     fixed = {key: (stored[key], requested[key]) for key in requested if key not in _CHANGEABLE_ON_RESUME}
     fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")
     for key, values in fixed.items():
@@ -317,6 +312,18 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
                 "change it"
             )
     return make_config(requested)
+
+
+def _chosen_division(config: Config, stored: dict[str, Any], *, predates_account: bool) -> dict[str, Any]:
+    """Return the ``stored`` partition and number of parties, where ``config`` leaves them to the run."""
+    unset, was = unset_division(config), stored["partition"]["name"]
+    if was == "natural" and "partition" in unset:  # The sites of a dictionary became the parties.
+        return {key: stored[key] for key in unset}
+    # Older releases defaulted to dirichlet under DP-SGD too.
+    under_dp = config.training.dp is not None and (was, config.partition.name) == ("dirichlet", "shuffle")
+    return (
+        {"partition": stored["partition"]} if under_dp and (predates_account or "partition" in unset) else {}
+    )
 
 
 def _kept_exact(stored_every: int | None) -> int | None:

@@ -18,6 +18,7 @@ from hpc_fl.core.multidevice import DeviceLayout, place_like
 from hpc_fl.core.state import PartyStates, State
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.exchange.delivery import Delivery, DeliveryTracker
+from hpc_fl.exchange.oscillation import RESIDUAL_DAMPING, OscillationGuard
 from hpc_fl.exchange.transform import Transforms
 from hpc_fl.training.context import Round, copy_with
 
@@ -123,6 +124,8 @@ class Exchange(ABC):
         failing: The parties with ids below this number report a NaN loss. This is the ``nan`` attack on a run
             that shares no parameters.
         sparse: Whether the codec sends only some elements of an update.
+        lookahead: The rounds by which a server step with momentum should extrapolate the aggregate.
+        guard: Decides when the residuals are damped, so that they do not make momentum oscillate.
 
     Attributes:
         left_out: The parties of this rank that the current call has excluded so far. The producer of the
@@ -140,6 +143,8 @@ class Exchange(ABC):
     damping: Mapping[str, float] = field(default_factory=dict)
     failing: int = 0
     sparse: bool = False
+    lookahead: float = 0.0
+    guard: OscillationGuard | None = None
     left_out: list[int] = field(default_factory=list, init=False)
     _ended: Callable[[Sequence[int]], Round] = field(default_factory=lambda: lambda _: Round(), init=False)
 
@@ -258,6 +263,7 @@ class Exchange(ABC):
             ended = self._ended([*result.left_out, *result.superseded])
             noise_only = not result.weight > 0 and not result.refused and self.transforms.always
             result = copy_with(result, counted=() if result.refused else ended.counted, noise_only=noise_only)
+            self._guard_against_oscillation(result, ended.local_lr)
             untransformed = {name: result.buffers[name].clone() for name in self.tracked}
             if result.changes:
                 self.transforms.serve(ended)
@@ -279,6 +285,15 @@ class Exchange(ABC):
                 if name in before.get(party, {}):
                     applied.sub_(place_like(before[party][name], applied))
         return deliveries
+
+    def _guard_against_oscillation(self, result: ExchangeResult, local_lr: float) -> None:
+        if self.guard is not None and result.weight > 0:
+            self.guard.observe(result.buffers["update"], local_lr)
+            if self.guard.detected:
+                self._scale_residuals(RESIDUAL_DAMPING, result)
+
+    def _scale_residuals(self, factor: float, result: ExchangeResult) -> None:  # noqa: B027 - it may have none
+        """Multiply the residuals of the updates that have counted in ``result`` by ``factor``."""
 
     def _residuals(self, state: State) -> dict[str, Tensor]:
         return {name: state[key] for name in self.tracked if (key := f"{name}.residual") in state}

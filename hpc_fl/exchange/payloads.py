@@ -227,6 +227,10 @@ class PayloadExchange(Exchange):
         with payload_of(rank, one.party_id):
             codec.accumulate(one.payloads[place], share, out)
 
+    def _scale_residuals(self, factor: float, result: ExchangeResult) -> None:
+        if isinstance(encoder := self.encoders["update"], ErrorFeedback):
+            encoder.scale_residuals(result.counted, factor)
+
     def state(self) -> PartyStates:
         return flatten_party_states({name: encoder.state() for name, encoder in self.encoders.items()})
 

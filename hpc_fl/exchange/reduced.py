@@ -156,6 +156,10 @@ class ReducedExchange(Exchange):
         reduction.restore(state)
         self._tracker.adjust(name, self._outbox.parties, error, -(self._all_weight or weight) / own_weight)
 
+    def _scale_residuals(self, factor: float, result: ExchangeResult) -> None:
+        if set(self._outbox.parties).intersection(result.counted):
+            self.reductions["update"].scale_residuals(factor)
+
     def _feedback_state(self) -> PartyStates:
         return {}  # The residuals belong to the rank, not to a party.
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from hpc_fl.strategies.fedavgm import FedAvgM
+from hpc_fl.strategies.momentum import momentum_step
 from hpc_fl.strategies.specs import DiLoCoSpec
 from hpc_fl.strategies.strategy import ServerState
 
@@ -30,8 +31,12 @@ class DiLoCo(DiLoCoSpec, FedAvgM):
     """
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
-        velocity = state["momentum"].mul_(self.momentum).add_(update)
-        if self.nesterov:
-            params.add_(update, alpha=self.lr).add_(velocity, alpha=self.lr * self.momentum)
-        else:
-            params.add_(velocity, alpha=self.lr)
+        momentum_step(
+            params,
+            update,
+            state["momentum"],
+            lr=self.lr,
+            beta=self.momentum,
+            lookahead=self.round.lookahead,
+            nesterov=self.nesterov,
+        )

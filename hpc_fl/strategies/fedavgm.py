@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from hpc_fl.strategies.momentum import momentum_step
 from hpc_fl.strategies.specs import FedAvgMSpec
 from hpc_fl.strategies.strategy import ServerState, Strategy
 
@@ -26,5 +27,6 @@ class FedAvgM(FedAvgMSpec, Strategy):
         return {"momentum": torch.zeros(trainable, device=device)}
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
-        state["momentum"].mul_(self.momentum).add_(update)
-        params.add_(state["momentum"], alpha=self.lr)
+        momentum_step(
+            params, update, state["momentum"], lr=self.lr, beta=self.momentum, lookahead=self.round.lookahead
+        )

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from hpc_fl.strategies.momentum import newest_share
 from hpc_fl.strategies.specs import AdaptiveSpec, FedAdagradSpec, FedAdamSpec, FedYogiSpec
 from hpc_fl.strategies.strategy import ServerState, Strategy
 
@@ -29,8 +30,10 @@ class _Adaptive(AdaptiveSpec, Strategy):
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         m, v = state["m"], state["v"]
         m.lerp_(update, 1 - self.beta1)
+        share = newest_share(self.round.lookahead, self.beta1)
+        direction = m.lerp(update, share) if share else m
         self.second_moment(v, update.square_())
-        params.addcdiv_(m, v.sqrt().add_(self.tau), value=self.lr)
+        params.addcdiv_(direction, v.sqrt().add_(self.tau), value=self.lr)
 
     @abstractmethod
     def second_moment(self, v: Tensor, square: Tensor) -> None:

@@ -12,6 +12,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from hpc_fl.strategies.momentum import momentum_step
 from hpc_fl.strategies.specs import FedSgdSpec
 from hpc_fl.strategies.strategy import ServerState, Strategy
 
@@ -34,6 +35,8 @@ class FedSGD(FedSgdSpec, Strategy):
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         if self.weight_decay:
             update.add_(params, alpha=-self.weight_decay)
+        lr, lookahead = self.round.scheduled(self.lr), self.round.lookahead
         if self.momentum:
-            update = state["momentum"].mul_(self.momentum).add_(update)
-        params.add_(update, alpha=self.round.scheduled(self.lr))
+            momentum_step(params, update, state["momentum"], lr=lr, beta=self.momentum, lookahead=lookahead)
+        else:
+            params.add_(update, alpha=lr)

@@ -58,6 +58,8 @@ class Round:
         applied: After the exchange, each counted hosted party's tracked rows as the server accepted them.
         robust: Whether a robust rule aggregates the updates.
         sparse: Whether the codec sends only some elements, so that a zero in the aggregate means unsent.
+        lookahead: The rounds by which a server step with momentum is to extrapolate, because error feedback
+            delays the aggregate. See :func:`hpc_fl.strategies.momentum.newest_share`.
         optimizer: The local optimiser with its schedule.
     """
 
@@ -76,6 +78,7 @@ class Round:
     applied: Mapping[int, Mapping[str, Tensor]] = field(default_factory=dict, compare=False, repr=False)
     robust: bool = False
     sparse: bool = False
+    lookahead: float = 0.0
     optimizer: OptimizerSpec | None = field(default=None, compare=False, repr=False)
 
     def scheduled(self, lr: float) -> float:

@@ -14,8 +14,9 @@ HERE = Path(__file__).parent
 
 def test_workers_survive_a_stop_signal_and_a_dead_one_ends_all_ranks_naming_its_party(tmp_path):
     job = HERE / "loader_job.py"
-    code, output = jobs.mpirun(2, job, "stop,die", folder=tmp_path, PYTHONPATH=str(HERE.parent))
+    code, output = jobs.mpirun(2, job, "stop", folder=tmp_path, PYTHONPATH=str(HERE.parent))
     assert len(re.findall("stop: ended after [12] rounds", output)) == 2, output
+    code, output = jobs.mpirun(2, job, "die", folder=tmp_path, PYTHONPATH=str(HERE.parent))
     assert code != 0
     assert re.search(r"party b: a data loader worker \(pid \d+\) was killed by SIGKILL", output), output
 

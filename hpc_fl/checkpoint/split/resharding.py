@@ -24,8 +24,10 @@ ByRank = dict[str, dict[int, Tensor]]
 
 EARLY: Final = "early"
 """The name of the (start, stop) rows of ``streams.update`` that a resumed run must apply at once."""
-RECOMPUTED: Final = re.compile(r"exchange\..*\.(hint|scales|agreed|energy|place)|server\.dual_residual")
-"""State that the next round computes again. 1-bit scales are already folded into a stored residual."""
+RECOMPUTED: Final = re.compile(
+    r"exchange\..*\.(hint|scales|agreed|energy|place)|server\.dual_residual|guard\..*"
+)
+"""State that the next rounds compute again. 1-bit scales are already folded into a stored residual."""
 _DUE: Final = "streams.due"
 _EXCHANGE: Final = re.compile(r"exchange\.(?:(\d+)\.)?(.+)")
 

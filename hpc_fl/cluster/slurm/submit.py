@@ -11,8 +11,9 @@ from hpc_fl.cluster.slurm.allocation import AllocationRequest
 from hpc_fl.cluster.slurm.defaults import ClusterDefaults
 from hpc_fl.cluster.slurm.script import SETTINGS, render
 from hpc_fl.cluster.slurm.submission import Submission
-from hpc_fl.config import Config, dump_config
+from hpc_fl.config import Config
 from hpc_fl.config.compatibility.elastic import require_no_elastic_settings, require_recoverable
+from hpc_fl.config.load import dump_settings
 from hpc_fl.engine.rundir import RunDir, config_for_resume, new_folder
 from hpc_fl.errors import ConfigError, HpcFlError
 
@@ -97,7 +98,7 @@ def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) 
         HpcFlError: If the files cannot be written.
         ConfigError: If Slurm rejects the job. The previous files are then restored.
     """
-    files = {submission.folder / name / SETTINGS: dump_config(config) for name, config in runs.items()}
+    files = {submission.folder / name / SETTINGS: dump_settings(config) for name, config in runs.items()}
     files[submission.script] = script
     before = {file: file.read_bytes() for file in files if file.exists()}
     try:

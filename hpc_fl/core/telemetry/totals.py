@@ -21,6 +21,8 @@ SCORES: Final = {
     "party_test_accuracy": "parties' test accuracy",
     "party_train_accuracy": "parties' training accuracy",
     "model_accuracy": "accuracy of own models",
+    "own_accuracy": "own models' test accuracy",
+    "own_loss": "own models' test loss",
     "consensus_distance": "consensus distance",
 }
 """Display names of the record keys that measure model quality.
@@ -30,6 +32,8 @@ over parties too.
 """
 METRICS: Final = "metrics/"
 """The prefix that turns the name of a user's metric into a key."""
+OWN_METRICS: Final = "own_metrics/"
+"""That prefix for the parties' own models."""
 _SPREADS: Final = ("party_test_accuracy", "party_train_accuracy", "model_accuracy")
 EVALUATION_KINDS: Final = ("measuring", "control")
 """The kinds of traffic that serve evaluation, the records and tuning. All others serve training."""
@@ -44,6 +48,12 @@ def training_bytes(record: Mapping[str, Any]) -> int:
     sent = record.get("bytes_sent", {})
     real = sum(sum(by_rank) for kind, by_rank in sent.items() if kind not in EVALUATION_KINDS)
     return int(record.get("bytes_simulated", real))
+
+
+def metric_values(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the user's metrics in a record by their keys, including those of the parties' own models."""
+    groups = {prefix: record.get(prefix.rstrip("/")) or {} for prefix in (METRICS, OWN_METRICS)}
+    return {prefix + name: value for prefix, group in groups.items() for name, value in group.items()}
 
 
 def describe_gossip(record: Mapping[str, Any]) -> str:
@@ -107,13 +117,13 @@ class Totals:
             if name in holder:
                 value = holder[name]  # null stands for NaN, as in a file
                 self._add_score(key, Score(record["round"], math.nan if value is None else value))
-        for name, value in (record.get("metrics") or {}).items():
-            self._add_score(METRICS + name, Score(record["round"], math.nan if value is None else value))
+        for key, value in metric_values(record).items():
+            self._add_score(key, Score(record["round"], math.nan if value is None else value))
 
     @property
     def metrics(self) -> list[str]:
         """The keys of the user's metrics in ``last``."""
-        return [key for key in self.last if key.startswith(METRICS)]
+        return [key for key in self.last if key.startswith((METRICS, OWN_METRICS))]
 
     def _add_score(self, key: str, score: Score) -> None:
         self.last[key] = score
@@ -154,7 +164,7 @@ def outcome_table(finished: RunFinished, started: RunStarted | None, totals: Tot
     first = 1 if started is None else started.first_round  # later than 1 where the run was resumed
     rows = {
         **{name: _score_text(totals, key) for key, name in SCORES.items()},
-        **{f"metric {key.removeprefix(METRICS)}": _score_text(totals, key) for key in totals.metrics},
+        **{f"metric {key.replace(METRICS, '', 1)}": _score_text(totals, key) for key in totals.metrics},
         "gossip": totals.gossip,
         **_traffic_rows(totals, "in all" if first == 1 else "since the run was resumed"),
         **_time_rows(totals),

@@ -12,11 +12,12 @@ from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
-from typing import IO, Any, Final
+from typing import IO, Any, Final, Literal
 
 import numpy as np
 import numpy.typing as npt
 
+from hpc_fl.data.builtin.json_text import text_of
 from hpc_fl.data.encodings import encoding_of
 from hpc_fl.data.paths import matching_files
 from hpc_fl.data.provenance import PUBLIC, Provenance
@@ -97,6 +98,7 @@ def text(
     holdout: float | None = None,
     length: int = 128,
     stride: int | None = None,
+    field: str | Literal[False] | None = None,
     site: str | None = None,
     grows: bool = False,
     split: SplitRule = "stratified",
@@ -112,6 +114,8 @@ def text(
         length: The number of tokens per sample.
         stride: The number of tokens between the starts of training samples. By default, and at most,
             ``length``.
+        field: The key of the text in the records of JSON or JSON Lines files. None takes ``text``, or the
+            only key with text. False takes such files as they are.
         site: The data set's name.
         grows: Documents may be added later, and none may then move between training and test data.
         split: Any rule but "stratified" chooses the test files by their names alone, not by their lengths.
@@ -122,7 +126,7 @@ def text(
     Raises:
         DataError: If a file or the tokenizer cannot be read, or no text is left for training or testing.
     """
-    own, shared, notes = _documents(train, test)
+    own, shared, notes = _documents(train, test, field)
     names, encoder = [*own, *shared], _tokenizer(tokenizer)
     corpus = _encoded({**own, **shared}, encoder)
     held_out = np.arange(len(names)) >= len(own)
@@ -168,7 +172,9 @@ def _provenance(by_length: bool, *, overlap: bool) -> Provenance:
     return Provenance(within_party=tuple(steps))
 
 
-def _documents(train: str | None, test: str | None) -> tuple[Documents, Documents, list[str]]:
+def _documents(
+    train: str | None, test: str | None, field: str | Literal[False] | None
+) -> tuple[Documents, Documents, list[str]]:
     """Return the training documents, the test documents, and notes on their encodings."""
     if train is None:
         from pydoc_data.topics import topics
@@ -180,10 +186,14 @@ def _documents(train: str | None, test: str | None) -> tuple[Documents, Document
         assumed.setdefault(found.remark, []).append(Path(name).name)
     notes = [f"{few(names, 4)}: {remark}" for remark, names in assumed.items() if remark]
     read, held = (
-        {name: partial(Path(name).read_text, one.name) for name, one in part.items()}
-        for part in (own, shared)
+        {name: partial(_read, name, one.name, field) for name, one in part.items()} for part in (own, shared)
     )
     return read, held, notes
+
+
+def _read(file: str, encoding: str, field: str | Literal[False] | None) -> str:
+    content = Path(file).read_text(encoding)
+    return content if field is False else text_of(content, file, field)
 
 
 def _held_out(

@@ -19,10 +19,12 @@ class Collator:
     Attributes:
         collate_fn: The user's function, or None.
         target_key: See :func:`as_batch`.
+        float64: See :func:`as_batch`.
     """
 
     collate_fn: Callable[[list[Any]], Any] | None
     target_key: str | None
+    float64: bool = False
 
     def __call__(self, samples: Any, size: int, which: str) -> Batch:
         """Collate ``size`` samples, which an error message calls ``which``."""
@@ -38,7 +40,7 @@ class Collator:
                 f"{which} cannot be stacked ({describe(error)}). Let the data set return tensors, remove "
                 "unused columns, and pass from_torch a collate_fn that pads if the sizes differ."
             ) from error
-        return as_batch(collated, size, self.target_key)
+        return as_batch(collated, size, self.target_key, float64=self.float64)
 
 
 def _with_tensors(sample: Any) -> Any:

@@ -286,10 +286,10 @@ def _tensor_pair(dataset: Any) -> tuple[Tensor, Tensor] | None:
 def _in_memory(source: BatchSource, *, collated: bool) -> ArraySource:
     """Read every sample once, with seeds that are the same on every rank."""
     parts: list[tuple[Array, Array]] = []
-    together = collated
+    together, exact = collated, source.in_float64()  # The arrays round them unless the model is float64.
     for start in range(0, len(source), _CHUNK):
         with seeded(start):
-            parts.append(source.rows(np.arange(start, min(start + _CHUNK, len(source)))))
+            parts.append(exact.rows(np.arange(start, min(start + _CHUNK, len(source)))))
             together |= has_drawn(start)
     if len({(x.shape[1:], y.shape[1:]) for x, y in parts}) > 1:
         raise DataError("on_demand=False needs samples of one shape. Pad them all to the same size.")

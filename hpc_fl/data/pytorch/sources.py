@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from copy import copy
+from dataclasses import replace
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from hpc_fl.data.batch import Batch
@@ -29,6 +31,15 @@ _COMPARED: Final = 16
 class _Probed(BatchSource):
     """A source that knows the form of its batches from one example, of which it keeps no sample."""
 
+    _collate: Collator
+
+    def in_float64(self) -> Self:
+        exact = copy(self)
+        exact._collate = replace(self._collate, float64=True)
+        with seeded(0):
+            exact._learn(exact.example(1), self.class_names)
+        return exact
+
     def _learn(self, example: Batch, names: list[str] | None) -> None:
         inputs, targets = example.inputs, example.targets
         self.class_names, self.flat_targets = names, example.flat_targets
@@ -40,9 +51,9 @@ class _Probed(BatchSource):
         if isinstance(inputs, dict) and len(inputs) == 1:  # such as {"image": x, "label": y}
             (inputs,) = inputs.values()
         self.shape = tuple(inputs.shape[1:]) if isinstance(inputs, Tensor) else ()
-        floats = not isinstance(inputs, Tensor) or inputs.is_floating_point()
+        example_inputs = inputs if isinstance(inputs, Tensor) else torch.empty(0)
         self._no_rows = (
-            np.empty((0, *self.shape), np.float32 if floats else np.int64),
+            np.empty((0, *self.shape), _as_rows(example_inputs.new_empty(0)).dtype),
             np.empty(0, np.int64) if targets is None else targets[:0].cpu().numpy().copy(),
         )
 
@@ -57,10 +68,7 @@ class _Probed(BatchSource):
             raise DataError(
                 f"a batch has {self._form}, but one tensor of inputs and one of targets are needed"
             )
-        inputs = batch.inputs.detach().cpu()
-        return (
-            inputs.float() if inputs.is_floating_point() else inputs.long()
-        ).numpy(), batch.targets.cpu().numpy()
+        return _as_rows(batch.inputs), batch.targets.cpu().numpy()
 
 
 class MapSource(_Probed):
@@ -187,6 +195,12 @@ class IterableSource(_Probed, StreamSource):
     def example(self, count: int) -> Batch:
         # Copies, because a collate_fn may change its samples, for example by popping their labels.
         return self.collate([copy(self._first[number % len(self._first)]) for number in range(count)])
+
+
+def _as_rows(inputs: Tensor) -> Array:
+    """Return inputs as int64 or float32, or as float64 if the batch has kept that."""
+    floats = torch.promote_types(inputs.dtype, torch.float32)
+    return inputs.detach().to("cpu", floats if inputs.is_floating_point() else torch.int64).numpy()
 
 
 def _has_targets(batch: Batch, labels: Array) -> bool:

@@ -319,12 +319,12 @@ def _read_columns(source: Source, partition: Partition, party_ids: Sequence[int]
     hosted = [partition.rows[party] for party in party_ids]
     needed = np.unique(np.concatenate([np.empty(0, np.int64), *hosted]))
     x, y = source.rows(needed)
-    if x.dtype != np.float32:
+    if x.dtype.kind != "f":
         raise DataError(
             "tokens cannot be partitioned by features, since 0 is a token: use shuffle or natural"
         )
     flat = x.reshape(len(x), int(np.prod(source.shape)))
-    own = np.zeros((sum(map(len, hosted)), flat.shape[1]), np.float32)
+    own = np.zeros((sum(map(len, hosted)), flat.shape[1]), x.dtype)
     start, picked = 0, []
     for party, rows in zip(party_ids, hosted, strict=True):
         at, columns = np.searchsorted(needed, rows), partition.columns[party]

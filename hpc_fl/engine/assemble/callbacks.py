@@ -51,6 +51,7 @@ def make_loop_callbacks(
     *,
     classifies: bool,
     monitor: Monitor | None,
+    own_models: bool,
     shared_folder: bool,
     training_seconds: Callable[[], float],
 ) -> Iterator[Callback]:
@@ -64,6 +65,7 @@ def make_loop_callbacks(
         transport: The ranks that host parties.
         classifies: Whether the task has an accuracy.
         monitor: The score that ``evaluate.monitor`` names, if any.
+        own_models: Whether early stopping watches the accuracy and the loss of the parties' own models.
         shared_folder: Whether all ranks see the same checkpoints.
         training_seconds: Returns how long this rank's parties have trained.
 
@@ -72,7 +74,7 @@ def make_loop_callbacks(
     """
     may_join = config.cohort.within is not None or allows_absent_sites(config)
     yield PartyNames(list(parties.store.names), parties.dataset.classes, parties.sizes, may_join)
-    yield EarlyStopping(config.stop or Stop(), classifies, monitor)
+    yield EarlyStopping(config.stop or Stop(), classifies, monitor, own_models=own_models)
     if config.training.local is not None:
         among = None if keeps_metrics_private(config) else transport
         yield FunctionMetrics(rounds.buffers.function_metrics, parties.sizes, among)

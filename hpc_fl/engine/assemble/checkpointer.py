@@ -83,7 +83,7 @@ class Checkpointer:
 
     @cached_property
     def _layout(self) -> dict[str, Any]:
-        return self._split.meta()
+        return self._split.meta() | self._context.identity.meta()
 
     def _lazy_snapshot(self, round_: int, meta: dict[str, Any], remote: RemoteTensors) -> Snapshot:
         state = self._rounds.state()

@@ -15,8 +15,10 @@ from torch import nn
 
 from hpc_fl import data
 from hpc_fl.checkpoint import require_writable
+from hpc_fl.checkpoint.identity import ModelIdentity
 from hpc_fl.collectives.cost import choose_codec
 from hpc_fl.collectives.probe import measure_world
+from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import MACHINE, SPEED, SPLIT_MODEL
 from hpc_fl.comm.transport import Transport
@@ -26,6 +28,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.data.arrays import as_run_data
+from hpc_fl.data.precision import rounding_warnings, with_float64_inputs
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
@@ -33,6 +36,7 @@ from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
 from hpc_fl.engine.assemble.data.party_data import make_parties
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.data.site_division import is_by_site, with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
 from hpc_fl.engine.assemble.exchanges.codec import with_own_codec_collective
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
@@ -40,7 +44,12 @@ from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
-from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, undone_before_placement
+from hpc_fl.engine.assemble.models.model import (
+    BuiltModule,
+    flatten_whole,
+    takes_float64,
+    undone_before_placement,
+)
 from hpc_fl.engine.assemble.models.stages import (
     data_on,
     divide_ranks,
@@ -103,6 +112,8 @@ class RunContext:
         build_fallback: Why a split model was first built whole in host memory, or None.
         min_sites: The fewest contributing ranks that a site's policy demands.
         model_notices: Warnings from the model's trial passes.
+        before: What a resumed run keeps from its beginning.
+        identity: Describes the model, so that a resumed run can recognise it.
     """
 
     config: Config
@@ -129,6 +140,8 @@ class RunContext:
     build_fallback: str | None = None
     min_sites: int = 0
     model_notices: tuple[str, ...] = ()
+    before: ResumeInfo = NEW_RUN
+    identity: ModelIdentity = field(default_factory=lambda: ModelIdentity({}, {}))
 
     @property
     def record(self) -> PrivacyRecord:
@@ -166,6 +179,7 @@ def make_context(
     min_sites: int = 0,
     kept: KeptModule | None = None,
     local: LocalFunction | None = None,
+    unset: Sequence[str] = (),
 ) -> RunContext:
     """Build the data, the model and the executor of a run on this rank. Every rank must call this.
 
@@ -182,6 +196,7 @@ def make_context(
         min_sites: The fewest contributing ranks that a site's policy demands.
         kept: Has the module of an earlier session, which is used again unless the model is split.
         local: The local training function from Python, if any.
+        unset: Which of ``partition`` and ``parties`` the user has left open, so that the data may set them.
 
     Returns:
         The context, with the resolved configuration.
@@ -197,11 +212,26 @@ def make_context(
     reader, local = data_reader(asked, dataset, before), local_function(asked, local)
 
     def read(round_: int) -> _Opened:
-        return open_data(partial(reader, round_))
+        made = open_data(partial(reader, round_))
+        return with_float64_inputs(made) if float64 else made
 
-    parties = make_parties(asked, read(0), transport, main_device(asked, world.local_rank), placement, before)
+    float64, device = False, main_device(asked, world.local_rank)
+    opened = read(0)
+    if not before.resumed and is_by_site(asked, opened):  # Rank 0's settings count.
+        asked = with_sites_as_parties(asked, opened, allgather_json(world, unset)[0])
+    parties = make_parties(asked, opened, transport, device, placement, before)
     try:
-        placed = _place_model(asked, model, parties, world, transport, party, kept, before)
+        built = _build_module(asked, model, parties, world, kept, before)
+        # A model needs the data's shapes, so the precision of its inputs is known only now. Tables are
+        # standardised, which float32 holds well.
+        if takes_float64(built.module, before) and parties.recipe is None and parties.linked is None:
+            parties.close()
+            float64 = True
+            parties = make_parties(asked, with_float64_inputs(opened), transport, device, placement, before)
+        elif not parties.private:  # The warning is computed from the samples, without noise.
+            parties = replace(parties, notes=(*parties.notes, *rounding_warnings(opened)))
+        del opened
+        placed = _place_model(asked, built, parties, world, transport, party, before)
         context = _with_training(
             placed, read, world, transport, party, spans, local, own_model=model is not None
         )
@@ -209,7 +239,7 @@ def make_context(
     except BaseException:
         parties.close()
         raise
-    return replace(context, min_sites=min_sites)
+    return replace(context, min_sites=min_sites, before=before)
 
 
 def data_reader(
@@ -239,20 +269,19 @@ class _PlacedModel:
     built: BuiltModule
     flat: FlatModel
     stages: Split | None
+    identity: ModelIdentity
     unguarded: bool
 
 
-def _place_model(
+def _build_module(
     asked: Config,
     model: Callable[[], nn.Module] | None,
     parties: Parties,
     world: Transport,
-    transport: Transport,
-    party: Transport | None,
     kept: KeptModule | None,
     before: ResumeInfo,
-) -> _PlacedModel:
-    """Build the model, check that it fits, and put it whole or split on this rank's devices."""
+) -> BuiltModule:
+    """Build the module for the parties' data, or take the one that an earlier session has kept."""
     workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
     if model is None:
         require_known_shapes(asked, parties.dataset)
@@ -265,13 +294,25 @@ def _place_model(
         deferred=is_distributed(asked, workers),
         sharded=workers is not None and workers.sharded,
         local_ranks=world.local_size,
-        unguarded=before.unguarded,
+        before=before,
     )
     built = (
         build() if kept is None or workers is not None else kept.get((device, parties.dataset.classes), build)
     )
-    if asked.training.local is not None:
-        built = trained_by_function(built, before)
+    return built if asked.training.local is None else trained_by_function(built, before)
+
+
+def _place_model(
+    asked: Config,
+    built: BuiltModule,
+    parties: Parties,
+    world: Transport,
+    transport: Transport,
+    party: Transport | None,
+    before: ResumeInfo,
+) -> _PlacedModel:
+    """Check that the model fits, and put it whole or split on this rank's devices."""
+    workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
     config, why_codec = _with_parties_and_codec(asked, parties, built.shared_shapes, world)
     footprint = RunBuffers(config, built, device, len(parties.store.party_ids), transport.size).footprint()
     if workers is None:
@@ -292,7 +333,9 @@ def _place_model(
             )
         parties = data_on(parties, flat.device)
     require_writable(flat.state_dict())
-    return _PlacedModel(config, why_codec, parties, built, flat, stages, before.unguarded)
+    return _PlacedModel(
+        config, why_codec, parties, built, flat, stages, ModelIdentity.of(flat, party), before.unguarded
+    )
 
 
 def _with_training(
@@ -347,6 +390,7 @@ def _with_training(
         work=work,
         executor=make_executor(executors, flat, work, buffers),
         executors=executors,
+        identity=placed.identity,
         drawn=drawn,
         executor_choice=choice,
         own_model=own_model,

@@ -18,10 +18,12 @@ from hpc_fl.config.strategies import DECENTRALISED
 from hpc_fl.core.slots import running_statistics
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings, codec_is_idle
 from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.models.stages import options_with_partial_norms, unsharded_warning
 from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.gossip.topology import Schedule
+from hpc_fl.models.frozen_norms import held_norms
 from hpc_fl.parallel.split import host_memory_warning
 from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per_parameter
 
@@ -29,7 +31,11 @@ from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per
 def describe_run(context: RunContext) -> dict[str, str]:
     """Return short descriptions of the run's data, model and methods, by topic."""
     config, choice = context.config, context.executor_choice
-    why_codec = "encodes nothing on one rank" if _codec_is_idle(context) else context.why_codec
+    why_codec = (
+        "encodes nothing on one rank"
+        if codec_is_idle(context.config, context.transport.size)
+        else context.why_codec
+    )
     unpartitioned = config.data.local and context.parties.linked is None
     return {
         **({} if context.schedule is None else {"topology": _describe_topology(context.schedule, config)}),
@@ -53,12 +59,6 @@ def _describe_topology(schedule: Schedule, config: Config) -> str:
     return f"{schedule.name} (spectral gap {schedule.spectral_gap():.3g}, {promise})"
 
 
-def _codec_is_idle(context: RunContext) -> bool:
-    """Return whether the codec would only encode the sums between ranks, and there is a single rank."""
-    acts_on_one_rank = context.config.exchange.carrier in ("dense", "allgather", "gossip", "vote")
-    return context.transport.size == 1 and not acts_on_one_rank
-
-
 def run_notices(context: RunContext) -> Iterator[str]:
     """Yield a sentence for each consequence of the configuration that the user may not expect."""
     config, parties = context.config, context.parties
@@ -68,6 +68,11 @@ def run_notices(context: RunContext) -> Iterator[str]:
         yield (
             f"the model's parameters are {' and '.join(dtypes)}: it computes in that precision, and is "
             "updated and exchanged as float32"
+        )
+    if held := held_norms(context.model.module):
+        yield (
+            f"{len(held)} frozen normalisation layers stay in evaluation mode and keep their statistics. To "
+            "update the statistics, call train() on these layers in the model function."
         )
     yield from _on_model_parallelism(context)
     yield from _on_optimizer(context)
@@ -116,7 +121,8 @@ def _on_model_parallelism(context: RunContext) -> Iterator[str]:
             f"warning: with parallel.party_ranks, {option} acts on each rank's layers separately, so the "
             "result can differ from the unsplit model's. Use parallel.stages for whole-model norms."
         )
-    if config.parallel.total > 1 and running_statistics(context.model.module):
+    statistics = running_statistics(context.model.module) - context.model.frozen().keys()
+    if config.parallel.total > 1 and statistics:
         yield (
             "BatchNorm normalises each micro-batch by itself. Lower parallel.microbatches for results that "
             "are closer to those of the unsplit model."
@@ -144,11 +150,12 @@ def _on_optimizer(context: RunContext) -> Iterator[str]:
 
 def _on_exchange(context: RunContext) -> Iterator[str]:
     exchange, strategy = context.config.exchange, context.config.strategy.name
-    if _codec_is_idle(context):
+    if codec_is_idle(context.config, context.transport.size):
         yield (
             f"one rank: nothing is sent, so {exchange.codec.name} encodes nothing; "
             "exchange.collective=allgather encodes each party's update"
         )
+    yield from accuracy_warnings(context.config, context.transport.size)
     updates, rule = context.config.expected_updates, exchange.aggregator
     if isinstance(rule, Robust) and rule.is_mean(updates):
         yield (

@@ -51,6 +51,7 @@ from hpc_fl.strategies import MODEL, DiLoCo, Distil, Strategy
 from hpc_fl.strategies.dual import Dual
 from hpc_fl.strategies.scaffold import Scaffold
 from hpc_fl.strategies.streams import Fragment, Streams, split_into_fragments
+from hpc_fl.training.context import Round, with_round
 from hpc_fl.training.evaluation.evaluate import ConsensusEvaluator, Evaluator
 from hpc_fl.training.evaluation.measure import Measure
 from hpc_fl.training.evaluation.user_metrics import Metric, UserMetrics
@@ -152,6 +153,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         strategy=strategy,
         exchange=exchange,
         evaluator=evaluator,
+        own_test=evaluator.own_test,
         scheduler=scheduler,
         selection=make_selection(config, strategy, parties, model, context.buffers, measure),
         callbacks=CallbackGroup(_model_callbacks(context, strategy, opened)),
@@ -198,6 +200,7 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
         strategy=strategy,
         exchange=exchange,
         evaluator=evaluator,
+        own_test=evaluator.own_test,
         mean_model=EstimatedMeanModel(evaluator) if estimates else None,
         probe=None if takes_full_step else MixingProbe(models, context.ledger, context.parties.placement),
         transforms=make_transforms(exchange_context, context.model.shared_segments),
@@ -225,6 +228,7 @@ def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | Non
         for part in split_into_fragments(model.shared_segments, strategy.fragments)
     ]
     local = context.config.exchange.error_feedback.local
+    strategy = with_round(strategy, Round(lookahead=fragments[0].exchange.lookahead))
     with as_trial(context.executors.guard):
         evaluator = make_evaluator(Evaluator, context, metrics)
     return StreamingRounds(

@@ -23,6 +23,7 @@ class EarlyStopping(Callback):
         stop: The targets and the patience.
         classifies: Whether the task has an accuracy.
         monitor: The score that ``evaluate.monitor`` names, if any.
+        own_models: Whether the accuracy and the loss are those of the parties' own models.
         last: The finite scores of the last evaluation.
         best: The best scores so far.
         idle: The number of consecutive evaluations without an improvement.
@@ -34,6 +35,7 @@ class EarlyStopping(Callback):
     stop: Stop
     classifies: bool
     monitor: Monitor | None = None
+    own_models: bool = field(default=False, kw_only=True)
     last: dict[str, float] = field(default_factory=dict)
     best: dict[str, float] = field(default_factory=dict)
     idle: int = 0
@@ -46,7 +48,7 @@ class EarlyStopping(Callback):
         if self.stop.score is not None and self.monitor is None:
             raise ConfigError(f"stop.score: got {self.stop.score} without evaluate.monitor. Name the score.")
         by_loss = self.stop.loss is not None and self.stop.accuracy is None
-        accuracy, loss = map(Monitor.built_in, ("accuracy", "loss"))
+        accuracy, loss = (Monitor.built_in(name, own=self.own_models) for name in ("accuracy", "loss"))
         self._watched = self.monitor or (accuracy if self.classifies and not by_loss else loss)
         self._targets = [
             (accuracy, self.stop.accuracy),
@@ -88,5 +90,6 @@ class EarlyStopping(Callback):
                 f"the checkpoint is damaged: it has goal={state!r}. Remove it to resume from the one before."
             )
         self.last, self.best, self.idle = state["last"], state["best"], state["idle"]
-        if self.monitor is not None and self.monitor.key not in self.best:  # It was not watched before.
+        is_chosen = self.monitor is not None or self.own_models
+        if is_chosen and self._watched.key not in self.best:  # It was not watched before.
             self.idle = 0

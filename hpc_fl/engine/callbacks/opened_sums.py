@@ -18,7 +18,17 @@ from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
 logger = logging.getLogger(__name__)
 
 _CHANGED: Final = "last changed in round"
-_POOLED_SCORES: Final = ("loss", "accuracy", "f1", "told", "metrics", "withheld")
+_POOLED_SCORES: Final = (
+    "loss",
+    "accuracy",
+    "f1",
+    "told",
+    "metrics",
+    "withheld",
+    "own_loss",
+    "own_accuracy",
+    "own_metrics",
+)
 """The attributes of :class:`Scores` that are computed from sums over all sites."""
 
 

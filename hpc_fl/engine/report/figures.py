@@ -104,7 +104,7 @@ def user_metrics(run: RunRecords) -> Figure | None:
             continue
         curve(axis, *run.series(key), color=BLUE)
         axis.set_xlabel("round")
-        axis.set_ylabel(key.removeprefix(METRICS), parse_math=False)
+        axis.set_ylabel(key.replace(METRICS, "", 1), parse_math=False)
         integer_ticks(axis)
     return figure
 

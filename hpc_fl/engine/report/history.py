@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from hpc_fl.core.telemetry.totals import METRICS, Totals, training_bytes
+from hpc_fl.core.telemetry.totals import Totals, metric_values, training_bytes
 
 Record = Mapping[str, Any]
 
@@ -107,7 +107,7 @@ class History:
             self.sums[key] += record.get(key) or 0.0
 
     def _extend_series(self, record: Record, cost: dict[str, float]) -> None:
-        metrics = {METRICS + name: value for name, value in (record.get("metrics") or {}).items()}
+        metrics = metric_values(record)
         for key, value in ({key: record.get(key) for key in _PLOTTED} | metrics).items():
             if value is not None and math.isfinite(value):
                 self.series[key].add(cost | {"value": value})

@@ -128,6 +128,7 @@ class GlobalModelRounds(Rounds):
         self._register_transforms(exchange.transforms)
         registry.add_parties("exchange", exchange.state, exchange.restore, optional=True)
         registry.add_shared("aggregator", exchange.shared_state, exchange.restore_shared)
+        self._register_guard(exchange)
         self.scheduler.register_state(registry, model_placement(model))
         placement = model_placement(model, self.selection.host_state)
         registry.add_shared_dict("selection", self.selection.shared, placement)
@@ -185,6 +186,7 @@ class GlobalModelRounds(Rounds):
             ages=self.scheduler.staleness(round_),
             robust=self.exchange.robust,
             sparse=self.exchange.sparse,
+            lookahead=self.exchange.lookahead,
         )
 
     def _reconcile(self, strategy: Strategy, before: PartyStates, deliveries: Mapping[int, Delivery]) -> None:

@@ -11,7 +11,9 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.evaluate import Scores
 from hpc_fl.training.evaluation.user_metrics import UserMetrics
 
-SIGNS: Final = {"accuracy": 1, "loss": -1, "auroc": 1}
+OWN: Final = "own_"
+"""The prefix that turns the name of a score into that of the parties' own models."""
+SIGNS: Final = {"accuracy": 1, "loss": -1, "auroc": 1, f"{OWN}accuracy": 1, f"{OWN}loss": -1}
 """For each built-in score, 1 if higher is better and -1 otherwise."""
 
 
@@ -20,7 +22,7 @@ class Monitor:
     """A score and its direction.
 
     Attributes:
-        key: ``accuracy``, ``loss``, ``auroc``, or ``metrics/`` and the name of a user's metric.
+        key: A key of ``SIGNS``, or ``metrics/`` or ``own_metrics/`` and the name of a user's metric.
         sign: 1 if higher is better, and -1 otherwise.
     """
 
@@ -28,24 +30,41 @@ class Monitor:
     sign: int
 
     @classmethod
-    def built_in(cls, name: str) -> Monitor:
-        """Return the monitor of ``accuracy``, ``loss`` or ``auroc``."""
-        return cls(name, SIGNS[name])
+    def built_in(cls, name: str, *, own: bool = False) -> Monitor:
+        """Return the monitor of ``accuracy``, ``loss`` or ``auroc``, with ``own`` that of the own models."""
+        return cls(OWN * own + name, SIGNS[name])
 
     @property
     def name(self) -> str:
         """The name by which the user knows the score."""
-        return self.key.removeprefix(METRICS)
+        return self.key.replace(METRICS, "", 1)
 
     def value(self, scores: Scores) -> float | None:
         """Return the score of an evaluation, or None if the evaluation lacks it."""
-        return (scores.record() if self.key in SIGNS else scores.metrics or {}).get(self.name)
+        holder, _, metric = self.key.partition("/")
+        value = scores.record().get(holder)
+        found: float | None = (value or {}).get(metric) if metric else value
+        return found
 
 
-def make_monitor(section: Evaluate, metrics: UserMetrics | None, *, classifies: bool) -> Monitor | None:
+def make_monitor(
+    section: Evaluate,
+    metrics: UserMetrics | None,
+    *,
+    classifies: bool,
+    own_models: bool = False,
+    private: bool = False,
+) -> Monitor | None:
     """Return the monitor that ``evaluate.monitor`` names, or None.
 
     A user's metric hides a built-in score of the same name.
+
+    Args:
+        section: The ``evaluate`` section.
+        metrics: The user's metrics.
+        classifies: Whether the task has an accuracy.
+        own_models: Whether the parties' own models are scored.
+        private: Whether the run adds noise, which those models lack.
 
     Raises:
         ConfigError: If the run has no such score, or its direction is unknown or contradicted.
@@ -55,17 +74,26 @@ def make_monitor(section: Evaluate, metrics: UserMetrics | None, *, classifies: 
         if mode is not None:
             raise ConfigError(f"evaluate.mode: got {mode!r} without evaluate.monitor. Name the score.")
         return None
-    if metrics is not None and name in metrics.names:
-        higher = metrics.higher_is_better(name) if mode is None else mode == "max"
+    of_user = () if metrics is None else metrics.names
+    known = [*(["accuracy"] if classifies else []), "loss", *of_user]
+    own = own_models and name not in known and name in [OWN + one for one in known]
+    if own and private:
+        raise ConfigError(
+            f"evaluate.monitor: got {name!r}, but the parties' own models have no noise, so choosing a round "
+            f"by their scores would void epsilon. Monitor {name.removeprefix(OWN)!r} instead."
+        )
+    if not own and name not in known and name != "auroc":  # assemble.evaluation checks for an AUROC.
+        known += [OWN + one for one in known if own_models]
+        raise ConfigError(f"evaluate.monitor: got {name!r}, expected one of {', '.join(known)}")
+    score = name.removeprefix(OWN) if own else name
+    if metrics is not None and score in of_user:
+        higher = metrics.higher_is_better(score) if mode is None else mode == "max"
         if higher is None:
             raise ConfigError(
                 f"evaluate.monitor: the metric {name!r} does not say whether higher is better. Set "
                 "evaluate.mode to max or min."
             )
-        return Monitor(METRICS + name, 1 if higher else -1)
-    known = [*(["accuracy"] if classifies else []), "loss", *(() if metrics is None else metrics.names)]
-    if name not in known and name != "auroc":  # assemble.evaluation checks that the run has an AUROC.
-        raise ConfigError(f"evaluate.monitor: got {name!r}, expected one of {', '.join(known)}")
+        return Monitor(OWN * own + METRICS + score, 1 if higher else -1)
     if mode not in (None, "max" if SIGNS[name] > 0 else "min"):
         raise ConfigError(f"evaluate.mode: got {mode!r}, which would prefer a worse {name}. Remove it.")
-    return Monitor.built_in(name)
+    return Monitor.built_in(score, own=own)

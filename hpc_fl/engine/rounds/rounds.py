@@ -14,9 +14,10 @@ from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.rounds.placement import model_placement, optimizer_placement
 from hpc_fl.engine.rounds.registry import Placement, RoundState, StateRegistry
-from hpc_fl.exchange import ExchangeResult, Transforms
+from hpc_fl.exchange import Exchange, ExchangeResult, Transforms
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.evaluation.evaluate import Scores
+from hpc_fl.training.evaluation.own_models import OwnTest
 from hpc_fl.training.evaluation.user_metrics import UserMetrics
 from hpc_fl.training.executor import Executor, LocalBuffers
 from hpc_fl.training.optim import OptimizerSpec
@@ -30,6 +31,7 @@ class Rounds(ABC):
         hosted: The ids of the parties whose data this rank holds, in ascending order.
         callbacks: The callbacks that act inside a round. The round loop calls their other methods.
         metrics: The user's evaluation metrics, if there are any.
+        own_test: The samples on which the parties' own models are scored, if they are.
         params: The global model (n,) that was evaluated last, bitwise identical on every rank.
         causes: The reason for each hosted party that was excluded from the last round.
         registry: All state that outlives a round. A subclass registers its components when it is built.
@@ -43,6 +45,7 @@ class Rounds(ABC):
     spans: Spans
     callbacks: CallbackGroup = field(default_factory=CallbackGroup)
     metrics: UserMetrics | None = None
+    own_test: OwnTest | None = None
 
     def __post_init__(self) -> None:
         self.params = self.model.values.clone()
@@ -61,6 +64,10 @@ class Rounds(ABC):
     ) -> None:
         placement = model_placement(self.model, transforms.host_state, fragment)
         self.registry.add_shared(prefix, transforms.state, transforms.restore, placement)
+
+    def _register_guard(self, exchange: Exchange, prefix: str = "guard") -> None:
+        if exchange.guard is not None:
+            self.registry.add_shared(prefix, exchange.guard.state, exchange.guard.restore)
 
     def renew(self, cohort: Cohort) -> None:
         """Switch to a new cohort sampler after the parties' data have been reloaded."""

@@ -68,6 +68,7 @@ class StreamingRounds(Rounds):
             exchange = fragment.exchange
             registry.add_parties(f"exchange.{number}", exchange.state, exchange.restore)
             self._register_transforms(exchange.transforms, f"transforms.{number}", fragment.place)
+            self._register_guard(exchange, f"guard.{number}")
 
     def _local_models(self) -> PartyStates:
         return {party: {"model": own.model} for party, own in self._own.items()}

@@ -24,6 +24,7 @@ from hpc_fl.engine.session.elastic import train_under_ulfm, train_with_ticket
 from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
+from hpc_fl.engine.session.stopped import exit_if_stopped, note_stop
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
@@ -49,6 +50,10 @@ def train(
 ) -> Result:
     """Run federated training. Under a launcher, every rank must call this with equal arguments.
 
+    SIGTERM, SIGUSR1 or Ctrl-C stops the run with a checkpoint. It then warns, and returns the unfinished
+    model. The process may resume that run, but starting another one exits with code 75, except after Ctrl-C
+    in an interactive session.
+
     Each metric gets logits and targets as CPU tensors, and returns a number or a mapping. Token sequences are
     flattened without the positions labelled -100, while masks keep their shape and those positions.
 
@@ -67,7 +72,8 @@ def train(
             ``hpc-fl run --elastic``. A worker that was never needed exits with ``SystemExit(0)``, and workers
             that cannot continue save the last round and exit with ``SystemExit(75)``.
         transport: A started transport to use instead of ``comm``. It is closed at the end.
-        signals: An object through which another thread can ask the run to stop.
+        signals: An object through which another thread can ask the run to stop. It also records signals, and
+            the caller then decides whether further runs start.
         policy: Under ``data.local``, the conditions under which this rank takes part: a
             :class:`hpc_fl.sites.policy.Policy`, or the path of its YAML file. It may differ between ranks.
             ``hpc-fl site`` passes it together with the site's settings.
@@ -102,18 +108,20 @@ def train(
         require_no_elastic_settings(config)
     rules = None if policy is None else run_hooks().as_rules(policy)
     request = Request(config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks), local)
+    watched = signals or StopSignals()
     if ticket is not None and transport is None and comm is None:
         if not elastic:
             raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")
-        return train_with_ticket(request, ticket, signals)
-    if join is not None:
+        exit_if_stopped(request)
+        result = train_with_ticket(request, ticket, signals)
+    elif join is not None:
         raise ConfigError("join: a worker that joins gets its ranks from the run. Remove comm and transport.")
-    signals, section = signals or StopSignals(), config.comm
-    started = transport or runtime.start(comm, section.timeout, section.transport, section.interface)
-    if elastic:
-        with signals:
-            return train_under_ulfm(request, started, signals)
-    return _train(request, behind_gate(started, config, run_dir, resume=resume), signals)
+    else:
+        section = config.comm
+        started = transport or runtime.start(comm, section.timeout, section.transport, section.interface)
+        result = _train(request, started, watched)
+    note_stop(result, config.rounds, watched, own_signals=signals is None)
+    return result
 
 
 def _ticket(join: Path | str | None, *, spare: bool) -> Ticket | None:
@@ -126,7 +134,12 @@ def _ticket(join: Path | str | None, *, spare: bool) -> Ticket | None:
 
 
 def _train(request: Request, transport: Transport, signals: StopSignals) -> Result:
+    if request.config.elastic.enabled:
+        exit_if_stopped(request)
+        with signals:
+            return train_under_ulfm(request, transport, signals)
     folder = request.run_dir
+    transport = behind_gate(transport, request.config, folder, resume=request.resume)
 
     def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
         nonlocal folder
@@ -137,6 +150,7 @@ def _train(request: Request, transport: Transport, signals: StopSignals) -> Resu
     with logged(transport):
         # With several ranks, an error must end the job, or the others would wait for this rank.
         with signals, runtime.guard(transport) if transport.size > 1 else nullcontext():
+            exit_if_stopped(request)
             prepare_ranks(request.config, transport)
             result = run_sessions(make, signals)
         transport.close()

@@ -18,7 +18,8 @@ from hpc_fl.core.telemetry.tensorboard import TensorBoardSink
 from hpc_fl.core.telemetry.trackers import TRACKERS
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.rundir import DATA, GIVEN, OWN_FOLDERS, RunDir
+from hpc_fl.engine.rundir import DATA, FROZEN_NORMS, GIVEN, OWN_FOLDERS, RunDir
+from hpc_fl.models.frozen_norms import held_norms
 
 
 def write_beginning(folder: RunDir, site: RunContext, given: tuple[str, ...]) -> None:
@@ -33,6 +34,7 @@ def write_beginning(folder: RunDir, site: RunContext, given: tuple[str, ...]) ->
         "threads": torch.get_num_threads(),
         GIVEN: list(given),
         DATA: None if changing else site.parties.fingerprint(),
+        FROZEN_NORMS: len(held_norms(site.model.module)),
     }
     folder.create(site.config, facts | ({OWN_FOLDERS: True} if site.config.data.local else {}))
     if site.parties.recipe is not None and not folder.recipe.exists():

@@ -44,3 +44,8 @@ class Result:
     def metrics(self) -> dict[str, float]:
         """The final values of the user's evaluation metrics by name."""
         return {} if self.outcome.scores is None else dict(self.outcome.scores.metrics or {})
+
+    @property
+    def own_metrics(self) -> dict[str, float]:
+        """The final values of those metrics for the parties' own models, in a personalised or gossip run."""
+        return {} if self.outcome.scores is None else dict(self.outcome.scores.own_metrics or {})

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from hpc_fl.checkpoint import Snapshot
+from hpc_fl.checkpoint.identity import require_same_model
 from hpc_fl.checkpoint.migrations import migrate_checkpoint
 from hpc_fl.checkpoint.model_file import write_model
 from hpc_fl.checkpoint.split.original_parameters import OriginalParameters
@@ -18,6 +19,7 @@ from hpc_fl.comm.runtime import StopSignals, is_torch
 from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.data import unset_division
 from hpc_fl.core.flat import tensors_of
 from hpc_fl.core.telemetry.events import Notice, Recorder, RunFinished, RunStarted, StagesRan
 from hpc_fl.core.telemetry.jsonl import JsonlFile
@@ -34,6 +36,7 @@ from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
 from hpc_fl.engine.assemble.description import cluster_notices, describe_run, run_notices
 from hpc_fl.engine.assemble.privacy import make_privacy_callback
 from hpc_fl.engine.assemble.training.evaluation import evaluation_notices
+from hpc_fl.engine.assemble.training.own_models import own_model_notices
 from hpc_fl.engine.assemble.training.student import Student
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.callbacks.commits import SENT
@@ -61,6 +64,7 @@ from hpc_fl.engine.session.recovery import ElasticSession, Recovery
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
 from hpc_fl.errors import HpcFlError
+from hpc_fl.models.frozen_norms import release_norms
 from hpc_fl.parallel import display
 from hpc_fl.training.determinism import deterministic_cudnn
 from hpc_fl.training.evaluation.user_metrics import Metric
@@ -129,6 +133,7 @@ class Session:
                 min_sites=agreement.min_sites,
                 kept=None if elastic is None else elastic.module,
                 local=local,
+                unset=unset_division(config),
             )
             on_failure.callback(self.parties.close)
             self._build(metrics, given, elastic, resume=resume)
@@ -152,7 +157,11 @@ class Session:
             site, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
         )
         self._folder, self.keeps_files = storage.folder, storage.keeps_files
+        if storage.snapshot is not None:
+            require_same_model(site.identity, storage.snapshot, storage.checkpoints, site.world)
         rounds = make_rounds(site, metrics)
+        if not recovery.repeated:
+            self._notes += own_model_notices(site, rounds.own_test)
         if elastic is not None:
             elastic.attempt.cleanup.callback(self._discard, rounds)
         self.federation = self._make_federation(storage, rounds, given, resume=resume)
@@ -326,6 +335,7 @@ class Session:
         self._closed = True
         self.federation.checkpointer.release()
         self._originals.restore(self.site.model.module)
+        release_norms(self.site.model.module)
         if self._student is not None:
             self._student.model.release()
 

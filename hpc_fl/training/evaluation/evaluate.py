@@ -24,6 +24,7 @@ from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.training.evaluation.auroc_interval import Census
 from hpc_fl.training.evaluation.binary_metrics import Integers
 from hpc_fl.training.evaluation.measure import Measure, Values, rank_sample_indices, ratios, scores_of
+from hpc_fl.training.evaluation.own_models import OwnModelScores, OwnTest
 from hpc_fl.training.evaluation.pooling import Pooling, ScoreMasking
 from hpc_fl.training.evaluation.scores import LocalScores, PartyScores, Scores
 from hpc_fl.training.evaluation.targets import (
@@ -63,6 +64,7 @@ class Evaluator:
         people: The person of each sample.
         local: Also compute :attr:`Scores.local`.
         masking: Set if the sites hide their data from each other. No party's scores are then sent.
+        own_test: Set to score the parties' own models on test samples, as ``Scores.own_loss`` and so on.
         own: The state of parties that keep a whole ``model`` (n,) beside the global one.
         pooling: Combines the ranks' sums.
     """
@@ -82,6 +84,7 @@ class Evaluator:
     people: RunPeople = field(default_factory=RunPeople)
     local: bool = False
     masking: ScoreMasking | None = None
+    own_test: OwnTest | None = None
     own: PartyStates = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
@@ -96,6 +99,7 @@ class Evaluator:
         if self.targets or self.masking is not None or self.local:
             self._target_share, self._people = self._share_by_person()
             self.pooling.count(self._target_share, self._people)
+        self._own_scorer = OwnModelScores(self.own_test, self._measure, self.pooling, self.metrics)
 
     @property
     def party_scores_on(self) -> Literal["train", "test"]:
@@ -170,12 +174,14 @@ class Evaluator:
         self.model.module.eval()
         self.buffers.enter_mean(self.transport)
         sums, metrics = self._shared_sums()
-        rows, table, parties = self._own_scores()
+        rows, table, parties = self._own_scores(self.own_test)
         if self.masking is None:
             scores = self.pooling.open_scores(sums, rows, self.store, table, parties)
         else:
             scores = self.pooling.masked_scores(sums, rows)
-        return self._with_local(replace(scores, metrics=metrics), sums, rows, parties)
+        return self._with_local(
+            replace(self._own_scorer.add_to(scores), metrics=metrics), sums, rows, parties
+        )
 
     @torch.no_grad()
     def unpooled(self) -> Scores:
@@ -183,15 +189,25 @@ class Evaluator:
         self.model.module.eval()
         self.buffers.enter_mean(self.transport)
         sums = self._measure.total(self._share, self._part)
-        rows, _, parties = self._own_scores()
+        rows, _, parties = self._own_scores(None)
         return self._with_local(Scores(float("nan"), None, None, repeated=True), sums, rows, parties)
 
-    def _own_scores(self) -> tuple[list[TargetRows], Values | None, list[PartyScores]]:
-        """Return this rank's predictions for the targets, and its parties' sums and scores, if any."""
+    def _own_scores(self, test: OwnTest | None) -> tuple[list[TargetRows], Values | None, list[PartyScores]]:
+        """Return this rank's predictions for the targets, and its parties' sums and scores, if any.
+
+        With ``test``, the parties' own models are also scored there.
+        """
         rows = self._rows(self._target_share.x, self._target_share.y, self._people) if self.targets else []
+        table = None
+        if test is not None and test.shared:
+            for party in self._each_own_model():
+                self._own_scorer.on_shared_test(self._all_held_out, party)
+        elif test is not None:
+            found = [self._own_scorer.on_own_samples(self.store, party) for party in self._each_own_model()]
+            table = np.array(found).reshape(-1, 3, 2)
         if not (self.spread and (self.loss.classifies or self.store.names)):
             return rows, None, []
-        table = self._own_table()
+        table = self._own_table() if table is None else table
         return rows, table, self._party_scores(table) if self.local or self.targets else []
 
     def _with_local(
@@ -294,6 +310,8 @@ class ConsensusEvaluator(Evaluator):
         self.model.module.eval()
         sums_of_own, scores = self._own_models(rows)
         groups = [ratios(sums_of_own), *scores]
+        # This precedes the mean's scores, which use the same metrics.
+        result = self._own_scorer.add_to(Scores(float("nan"), None, None))
         self.model.load(mean)
         self.buffers.enter_mean(self.transport)
         shared, metrics = self._shared_sums()
@@ -302,10 +320,18 @@ class ConsensusEvaluator(Evaluator):
         loss, accuracy, f1 = scores_of(sums[:-1].reshape(3, 2))
         distance = float(np.sqrt(sums[-1] / self.parties))
         by_party = self._measure.by_party(self.store, sums_of_own) if self.spread else None
-        own = own if self.loss.classifies else None
-        on = self.party_scores_on
-        return Scores(
-            loss, accuracy, own, distance, model_accuracy, model_loss, f1, by_party, None, on, metrics
+        return replace(
+            result,
+            loss=loss,
+            accuracy=accuracy,
+            f1=f1,
+            metrics=metrics,
+            consensus_distance=distance,
+            party_accuracy=own if self.loss.classifies else None,
+            by_party=by_party,
+            party_scores_on=self.party_scores_on,
+            model_accuracy=model_accuracy,
+            model_loss=model_loss,
         )
 
     @torch.no_grad()
@@ -346,8 +372,8 @@ class ConsensusEvaluator(Evaluator):
             self.model.load(row)
             self.buffers.enter(party)
             if count:
-                own = np.vstack([own, self._measure.by_parties(self.store, [party])[0, which]])
-            loss, accuracy, _ = scores_of(self._measure.total(self._all_held_out))
+                own = np.vstack([own, self._own_scorer.on_own_samples(self.store, party)[which]])
+            loss, accuracy, _ = scores_of(self._own_scorer.on_shared_test(self._all_held_out, party))
             for group, value in zip(groups, (accuracy, loss), strict=True):
                 if value is not None:
                     group.append(value)

@@ -82,11 +82,13 @@ class Measure:
             return self.samples(store.x, store.y, observe).sum(0)  # type: ignore[no-any-return]
         return self._scan(store, store.party_ids, part, observe).sum(0)  # type: ignore[no-any-return]
 
-    def by_parties(self, store: PartyStore, parties: Sequence[int]) -> Values:
+    def by_parties(
+        self, store: PartyStore, parties: Sequence[int], observe: Observer | None = None
+    ) -> Values:
         """Return the sums (B, 3, 2) of :func:`score_terms` over each party's samples."""
         if reads_batches(self._model, store):
-            return self._scan(store, parties)
-        return np.array([self.samples(*store[party]).sum(0) for party in parties]).reshape(-1, 3, 2)
+            return self._scan(store, parties, observe=observe)
+        return np.array([self.samples(*store[party], observe).sum(0) for party in parties]).reshape(-1, 3, 2)
 
     def _scan(
         self,

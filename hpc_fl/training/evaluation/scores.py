@@ -97,6 +97,9 @@ class Scores:
         repeated: Whether nothing was summed, because other sites have already evaluated this round.
         local: What only this rank knows, under ``data.local``. All other attributes are equal on all ranks.
         estimated: The names of the scores that come from an estimate of the consensus model, if any do.
+        own_loss: The test loss of the parties' own models, in a personalised or gossip run.
+        own_accuracy: Their test accuracy.
+        own_metrics: The values of the user's metrics for them, by name.
     """
 
     loss: float
@@ -115,6 +118,9 @@ class Scores:
     repeated: bool = False
     local: LocalScores | None = field(default=None, compare=False, repr=False)
     estimated: Sequence[str] | None = None
+    own_loss: float | None = None
+    own_accuracy: float | None = None
+    own_metrics: Mapping[str, float] | None = None
 
     def record(self) -> dict[str, Any]:
         """Return the scores as keys of a metrics record, without those that do not apply."""

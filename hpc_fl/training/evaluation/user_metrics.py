@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from hpc_fl.comm.control import allgather_bytes, allgather_json
 from hpc_fl.comm.gate import declare, gate_of
 from hpc_fl.comm.gate.kinds.scores import METRIC_RESULTS, METRIC_STATES
+from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import ConfigError, HpcFlError
@@ -151,6 +152,12 @@ class UserMetrics:
         self._kept: list[tuple[Tensor, Tensor]] = []
         self._observed = False
         self._failure: tuple[str, Exception] | None = None
+
+    def alone(self) -> UserMetrics:
+        """Return these metrics for predictions that this rank scores by itself, without any message."""
+        local = UserMetrics(self._metrics, solo(), Ledger())
+        local.classes_first, local._flat = self.classes_first, self._flat
+        return local
 
     def higher_is_better(self, name: str) -> bool | None:
         """Return what the metric of a score says about its direction, or None if it says nothing."""

@@ -7,7 +7,8 @@ from hpc_fl.comm.gate.declaration import MessageKind
 SCORE_SUMS: Final = MessageKind(
     "score sums",
     "in each evaluation, sums over the held-out rows: losses, hits, squared errors, the numbers of rows and "
-    "people, and for two classes counts and sums by range of the model's score",
+    "people, and for two classes counts and sums by range of the model's score. A personalised or gossip run "
+    "also sends such sums for the parties' own models",
     "the scores of all sites together, and how many held-out people each class has in total. Outcomes are "
     "counted only in ranges of at least `data.least` people, and on either side of the probability 0.5",
     confidential=True,
@@ -38,7 +39,8 @@ SITE_SCORES: Final = MessageKind(
 )
 METRIC_STATES: Final = MessageKind(
     "metric states",
-    "in each evaluation, the summed states of the metrics in `evaluate.metrics`",
+    "in each evaluation, the summed states of the metrics in `evaluate.metrics`, also for the parties' own "
+    "models if these are scored",
     "the total of each state, in as much detail as the metric keeps",
     confidential=True,
 )

@@ -49,9 +49,7 @@ def _check_partition(name: str, source: BatchSource) -> None:
         )
     if name == "natural" and source.groups is None:
         raise DataError("partition: natural needs each sample's owner. Pass groups to from_torch.")
-    floats = (
-        source.plain_inputs and source.shape and source.rows(np.empty(0, np.int64))[0].dtype == np.float32
-    )
+    floats = source.plain_inputs and source.shape and source.rows(np.empty(0, np.int64))[0].dtype.kind == "f"
     if name in ("features", "vertical") and not floats:
         raise DataError(
             f"partition: {name} divides the features of one tensor of floats, but a batch has "

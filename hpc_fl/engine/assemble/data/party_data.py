@@ -39,6 +39,7 @@ from hpc_fl.engine.assemble.data.in_memory import require_splittable_batches
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
 from hpc_fl.engine.assemble.data.parties import Parties, make_partition, text_size, tokens_per_byte
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.data.site_division import pooling_warnings
 from hpc_fl.engine.assemble.data.stores import Stores, is_seldom_needed
 from hpc_fl.engine.assemble.parts import empty_batch
 from hpc_fl.engine.rundir import NAMED_PARTIES
@@ -177,7 +178,7 @@ def _load_parties(
         store,
         judged,
         stores.shared_test(dataset.test),
-        data.notes_of(made),
+        (*data.notes_of(made), *pooling_warnings(config, made, dataset)),
         tokens_per_byte([text_size(dataset.test)]),
         recipe,
         facts=facts,

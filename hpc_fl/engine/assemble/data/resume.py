@@ -15,13 +15,15 @@ from hpc_fl.config import Config
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.rundir import FROZEN_NORMS, RunDir
 
 _PRIVATE_SPLITS_SINCE: Final = 4
 """The first run format in which differential privacy changes the train/test split."""
 _DROPS_INNER_STATE_SINCE: Final = 5
 _FILLS_MERGED_CELLS_SINCE: Final = 6
 _AVERAGES_ALL_STATISTICS_SINCE: Final = 6
+_KEEPS_FLOAT64_SINCE: Final = 7
+_MONITORS_OWN_MODELS_SINCE: Final = 7
 
 
 def read_resume_info(
@@ -46,13 +48,15 @@ def read_resume_info(
         began = first.config.exists()
         since = first.facts().get("format", 3) if began else FORMAT
         recipe = first.recipe.read_text() if first.recipe.exists() else ""
-        return [recipe, *parties, since, began, first.predates_model_guard()]
+        trains_all_norms = began and not first.facts().get(FROZEN_NORMS)
+        return [recipe, *parties, since, began, first.predates_model_guard(), trains_all_norms]
 
     def own_recipe(party: str) -> Preprocessing | None:
         there = [path for folder in (first, own) if (path := folder.recipe_of(party)).exists()]
         return data_hooks().load_preprocessing(there[0].read_text()) if there else None
 
-    recipe, names, classes, since, began, unguarded = on_root(declare(transport, RESUME_STATE), kept)
+    stored = on_root(declare(transport, RESUME_STATE), kept)
+    recipe, names, classes, since, began, unguarded, trains_all_norms = stored
     shared = data_hooks().load_preprocessing(recipe) if recipe else None
     return ResumeInfo(
         shared,
@@ -65,6 +69,9 @@ def read_resume_info(
         replicates_inner_state=since < _DROPS_INNER_STATE_SINCE,
         blank_merged_cells=since < _FILLS_MERGED_CELLS_SINCE,
         statistics_from_trial=since < _AVERAGES_ALL_STATISTICS_SINCE,
+        rounds_float64=since < _KEEPS_FLOAT64_SINCE,
+        monitors_mean_model=since < _MONITORS_OWN_MODELS_SINCE,
+        trains_all_norms=trains_all_norms,
     )
 
 

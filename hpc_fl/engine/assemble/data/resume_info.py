@@ -24,6 +24,10 @@ class ResumeInfo:
         blank_merged_cells: The run began in a release that read merged cells of workbooks as empty.
         statistics_from_trial: The run began in a release that, with ``training.local`` too, averaged only
             the running statistics that the trial pass changed.
+        rounds_float64: The run began in a release that rounded all inputs to float32.
+        monitors_mean_model: The run began in a release that, by default, stopped a personalised run and chose
+            its best checkpoint by the mean of the parties' models.
+        trains_all_norms: The run began without a normalisation layer that stays in evaluation mode.
     """
 
     recipe: Preprocessing | None = None
@@ -36,6 +40,9 @@ class ResumeInfo:
     replicates_inner_state: bool = False
     blank_merged_cells: bool = False
     statistics_from_trial: bool = False
+    rounds_float64: bool = False
+    monitors_mean_model: bool = False
+    trains_all_norms: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:

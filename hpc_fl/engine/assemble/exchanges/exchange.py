@@ -23,6 +23,7 @@ from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.core.flat import STATISTICS, Segment
 from hpc_fl.engine.assemble.exchanges.aggregation import make_aggregator, make_statistics_rule
 from hpc_fl.engine.assemble.exchanges.codec import make_codec
+from hpc_fl.engine.assemble.exchanges.delay import compensation_options
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.paired import (
     damping_of,
@@ -114,6 +115,8 @@ def make_exchange(
         damping = damping_of(context, parameters)
         options["tracked"] = tracked
         options["damping"] = dict.fromkeys(paired_buffers(config, strategy) if damping < 1 else (), damping)
+    if config.exchange.secure is None:
+        options |= compensation_options(context, tracked=bool(paired_buffers(config, strategy)))
     if attack is not None and attack.name == "nan" and not model.shared:
         options["failing"] = attack.parties
     build = EXCHANGES["sharded" if config.comm.servers else config.exchange.carrier]

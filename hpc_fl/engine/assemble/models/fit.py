@@ -14,6 +14,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.data import Dataset
+from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.models.model import BuiltModule, make_module
 from hpc_fl.errors import ModelError
 from hpc_fl.models.budget import OverBudget, parameter_budget
@@ -31,7 +32,7 @@ def build_within_memory(
     deferred: bool,
     sharded: bool = False,
     local_ranks: int = 1,
-    unguarded: bool = False,
+    before: ResumeInfo = NEW_RUN,
 ) -> BuiltModule:
     """Call :func:`make_module`, deferring a module that turns out too large so that it can be sized."""
     free = free_bytes(torch.device("cpu"))
@@ -40,12 +41,12 @@ def build_within_memory(
         budget = free / local_ranks / (3 if device.type == "cpu" else 1)
         with suppress(OverBudget), parameter_budget(budget, free):
             try:
-                return make_module(config, dataset, device, user, unguarded=unguarded)
+                return make_module(config, dataset, device, user, before=before)
             except (RuntimeError, ModelError) as error:
                 if _allocation_failure(error) is None:
                     raise
     with single_layers_fit(device), parameter_budget(inf, free):
-        return make_module(config, dataset, device, user, deferred=True, sharded=sharded, unguarded=unguarded)
+        return make_module(config, dataset, device, user, deferred=True, sharded=sharded, before=before)
 
 
 def materialized(built: BuiltModule) -> BuiltModule:

@@ -25,7 +25,7 @@ from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole_fit, single_layers_fit
 from hpc_fl.engine.assemble.models.footprint import Need, RunBuffers
 from hpc_fl.engine.assemble.models.stages import example_batch, plan_split, require_party_size
-from hpc_fl.engine.assemble.parts import personal_patterns, read_data
+from hpc_fl.engine.assemble.parts import personal_patterns, read_divided
 from hpc_fl.engine.assemble.training.loss import make_loss
 from hpc_fl.models.activations import evaluation_memory, step_memory
 from hpc_fl.models.deferred.heap import trim_heap
@@ -79,11 +79,12 @@ class MemoryPlan:
 
     def __init__(self, config: Config, ranks: int | None = None) -> None:
         self._idle = _resident()
+        config, made = read_divided(config)
         self.ranks = ranks or config.parallel.party_ranks * max(1, 2 * config.comm.servers)
         require_party_size(config, self.ranks)
         self._device, self._workers = main_device(config, 0), make_workers(config, 0)
         alone = config.model_copy(update={"comm": config.comm.model_copy(update={"servers": 0})})
-        self._parties = make_parties(alone, read_data(config), solo(), _CPU)
+        self._parties = make_parties(alone, made, solo(), _CPU)
         self._config = config.model_copy(update={"parties": len(self._parties.sizes)})
         sharded = self._workers is not None and self._workers.sharded
         self._built = build_within_memory(

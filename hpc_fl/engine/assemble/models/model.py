@@ -26,13 +26,16 @@ from hpc_fl.core.forward import ModelCall
 from hpc_fl.core.rng import GLOBAL_GENERATORS, key
 from hpc_fl.core.slots import ModelShare, as_bytes, named_tensors
 from hpc_fl.data.batch import Batch
+from hpc_fl.data.precision import in_float64
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
+from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.parts import component, empty_batch, personal_patterns
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.models import hidden_matrices
 from hpc_fl.models.checks import TrialResult, trial_forward
 from hpc_fl.models.deferred import build_deferred, host_memory_reason, materialize
+from hpc_fl.models.frozen_norms import hold_frozen_norms
 from hpc_fl.models.preserve import ModuleState
 from hpc_fl.parallel.profile import planning_device
 from hpc_fl.privacy.trials import TrialFindings, private_trials, unguarded_trials
@@ -101,7 +104,8 @@ def make_model(
     Raises:
         ModelError: If the module cannot take the data.
     """
-    built = make_module(config, dataset, device, user)
+    # Callers load a stored run's statistics into the model, which must then not be constants.
+    built = make_module(config, dataset, device, user, before=ResumeInfo(trains_all_norms=True))
     return flatten_whole(config, built, transport), built.trial
 
 
@@ -113,7 +117,7 @@ def make_module(
     *,
     deferred: bool = False,
     sharded: bool = False,
-    unguarded: bool = False,
+    before: ResumeInfo = NEW_RUN,
 ) -> BuiltModule:
     """Build this rank's module from the seed, and check it with a trial forward pass.
 
@@ -125,7 +129,7 @@ def make_module(
         deferred: Whether the weights take no memory until they are placed on their devices.
         sharded: Whether deferred weights are for tensor parallelism. The module is then on its
             :func:`planning_device`.
-        unguarded: Whether the run began in a release whose trials could leave private rows in the model.
+        before: What a resumed run keeps from its beginning.
 
     Raises:
         ModelError: If the module cannot take the data, or has nothing to train or to share.
@@ -143,8 +147,11 @@ def make_module(
             module.to(device := planning_device(module, device, sharded))
         else:
             module, fallback = CASTS[dtype](factory().to(device)), None
-        batch, single = (example_of(dataset.train, count, device) for count in (2, 1))
-        trials = unguarded_trials if unguarded else private_trials
+        if not before.trains_all_norms:
+            hold_frozen_norms(module)
+        source = in_float64(dataset.train) if takes_float64(module, before) else dataset.train
+        batch, single = (example_of(source, count, device) for count in (2, 1))
+        trials = unguarded_trials if before.unguarded else private_trials
         with trials(module, batch) if guards_model(config) else nullcontext(TrialFindings()) as findings:
             call = find_call(module, batch)
             trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
@@ -171,6 +178,12 @@ def make_module(
             "learn nothing from each other. Leave at least one parameter shared."
         )
     return BuiltModule(module, trial, matrices, shapes, fallback, findings)
+
+
+def takes_float64(module: nn.Module, before: ResumeInfo) -> bool:
+    """Return whether the module gets float64 inputs as they are, and not rounded to float32."""
+    first = next(module.parameters(), None)  # Inputs are cast to the dtype of the first parameter.
+    return first is not None and first.dtype is torch.float64 and not before.rounds_float64
 
 
 @contextmanager

@@ -24,6 +24,7 @@ from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.parts import import_function
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
+from hpc_fl.engine.assemble.training.own_models import choose_own_test
 from hpc_fl.engine.assemble.training.work import targets_of
 from hpc_fl.errors import ConfigError, few
 from hpc_fl.strategies import Ensemble, Strategy
@@ -107,7 +108,7 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         ConfigError: If the run watches a score that it does not have.
         HpcFlError: If a metric fails.
     """
-    parties = context.parties
+    parties, spread = context.parties, _scores_parties(context)
     evaluator = kind(
         context.model,
         evaluation_loss(context.work.loss),
@@ -116,12 +117,13 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         context.buffers,
         context.transport,
         context.ledger,
-        spread=_scores_parties(context),
+        spread=spread,
         fits=evaluation_batch(context),
         metrics=metrics,
         people=parties.people,
         local=context.config.data.local,
         masking=_masking(context),
+        own_test=choose_own_test(context, has_metrics=metrics is not None, scores_parties=spread),
         **options,
     )
     _require_auroc(context.config, () if metrics is None else metrics.names, evaluator.targets)
@@ -151,7 +153,7 @@ def _require_auroc(config: Config, metrics: Collection[str], targets: Sequence[T
 def _require_watched_score(config: Config, evaluator: Evaluator) -> None:
     """Raise :class:`ConfigError` if early stopping or the monitor depends on a score that is withheld."""
     monitor, own = config.evaluate.monitor, () if evaluator.metrics is None else evaluator.metrics.names
-    by_class = monitor in own or monitor not in (None, "accuracy", "loss")
+    by_class = monitor in own or monitor not in (None, "accuracy", "loss", "own_accuracy", "own_loss")
     if by_class or (evaluator.pooling.withholds_all and (monitor or config.stop)):
         raise ConfigError(
             f"{'evaluate.monitor' if monitor else 'stop'}: it needs a score that the run does not have. "

@@ -1,0 +1,170 @@
+"""Recognises the model that wrote a checkpoint.
+
+A checkpoint holds the trained values as one flat vector, and the frozen weights come from the user's model
+function. A model with other trainable layers or another base would load the vector without complaint.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from math import isclose, prod
+from typing import Any, Final, Self
+
+import torch
+from torch import Tensor
+
+from hpc_fl.checkpoint.agreement import all_problems
+from hpc_fl.checkpoint.lazy import byte_chunks, materialize
+from hpc_fl.checkpoint.separate import SeparateStores
+from hpc_fl.checkpoint.store import CheckpointStore, Snapshot
+from hpc_fl.checkpoint.tensor_file import open_tensors
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import CHECKPOINTS
+from hpc_fl.comm.transport import Transport
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.slots import named_tensors
+from hpc_fl.errors import CheckpointError, few
+
+_KEY: Final = "model"
+_WRAPPERS: Final = re.compile(r"(?<![^.])(_orig_mod|_checkpoint_wrapped_module)\.")
+"""What torch.compile and activation checkpointing add to a name. A resumed run may add or drop them."""
+_BUFFER_TOLERANCE: Final = 1e-5
+
+Digest = int | list[float]
+"""The checksum of a tensor's bytes, or two sums over a floating-point buffer."""
+
+
+@dataclass(frozen=True)
+class ModelIdentity:
+    """The unsplit model's tensors, described so that no split over devices or ranks makes a difference.
+
+    Attributes:
+        trained: The shapes of the parameters and averaged buffers in the flat vector, by name and in order.
+        frozen: The digests of the frozen parameters and the constant buffers of the ``state_dict``.
+        buffers: The names of the buffers among these.
+    """
+
+    trained: Mapping[str, list[int]]
+    frozen: Mapping[str, Digest]
+    buffers: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, model: FlatModel, party: Transport | None) -> Self:
+        """Describe a model, which reads its frozen weights once. All ranks of ``party`` must call this."""
+        saved, buffers = model.state_dict().keys(), dict(model.module.named_buffers())
+        plain_saved = set(map(_plain, saved))
+        frozen = {
+            _plain(name): _digest(tensor, is_buffer=name in buffers)
+            for name, tensor in model.frozen().items()
+            if not tensor.is_meta and (name not in buffers or _plain(name) in plain_saved)
+        }
+        trained = {one.name: list(one.shape) for one in (*model.segments, *model.buffer_segments)}
+        for of_rank in [] if party is None else allgather_json(party, (trained, frozen)):
+            trained, frozen = trained | of_rank[0], frozen | of_rank[1]
+        in_order = {_plain(name): trained[name] for name in named_tensors(model.module) if name in trained}
+        return cls(in_order, dict(sorted(frozen.items())), frozenset(frozen) & set(map(_plain, buffers)))
+
+    def meta(self) -> dict[str, Any]:
+        """Return the entry of a checkpoint's metadata."""
+        trained, buffers = list(self.trained.items()), sorted(self.buffers)
+        return {_KEY: {"trained": trained, "frozen": self.frozen, "buffers": buffers}}
+
+
+def require_same_model(
+    model: ModelIdentity, snapshot: Snapshot, store: CheckpointStore | SeparateStores, world: Transport
+) -> None:
+    """Check that ``model`` wrote the snapshot, as far as that has recorded it. Every rank must call this.
+
+    Raises:
+        CheckpointError: On every rank, with the names of the tensors that differ.
+    """
+    if (stored := snapshot.meta.get(_KEY)) is not None:
+        before = ModelIdentity(dict(stored["trained"]), stored["frozen"], frozenset(stored["buffers"]))
+        differences = _differences(before, model)
+    else:
+        file = store.model_file(snapshot.round) if world.rank == 0 else None
+        differences = _earlier_differences(snapshot, {} if file is None else open_tensors(file), model)
+    problem = "; ".join(differences)
+    if found := all_problems(declare(world, CHECKPOINTS), problem, "the model differs"):
+        raise CheckpointError(
+            f"the checkpoint of round {snapshot.round} belongs to another model: {problem or found}. Resume "
+            "with the model that the run began with, or start a new run in another folder."
+        )
+
+
+def _differences(stored: ModelIdentity, model: ModelIdentity) -> Iterator[str]:
+    yield from _name_differences("trains", stored.trained, model.trained)
+    if stored.trained.keys() != model.trained.keys():
+        return  # The frozen tensors then differ in the same names.
+    for name, shape in stored.trained.items():
+        if shape != model.trained[name]:
+            yield f"{name} had the shape {tuple(shape)}, and now has {tuple(model.trained[name])}"
+            return
+    if list(stored.trained) != list(model.trained):
+        moved = [one for one, now in zip(stored.trained, model.trained, strict=True) if one != now]
+        yield f"the model defines {few(moved)} in another order"
+    # A buffer may come or go without a change of the weights, as with another version of a library.
+    buffers = stored.buffers | model.buffers
+    before, now = ([name for name in one.frozen if name not in buffers] for one in (stored, model))
+    yield from _name_differences("has the frozen", before, now)
+    yield from _value_differences(stored.frozen, model.frozen)
+
+
+def _earlier_differences(
+    snapshot: Snapshot, state_dict: Mapping[str, Tensor], model: ModelIdentity
+) -> Iterator[str]:
+    """Compare a checkpoint of format 6 or older, by its flat layout and by the model that it holds."""
+    tensors = {_plain(name): tensor for name, tensor in state_dict.items()}
+    # Format 1 had constant buffers in its flat vector, and the first formats recorded no layout.
+    if layout := snapshot.meta.get("layout") if snapshot.format > 1 else None:
+        starts = [0, *(stop for _, stop in layout)]
+        sizes = {_plain(name): stop - start for (name, stop), start in zip(layout, starts, strict=False)}
+        yield from _name_differences("trains", sizes, model.trained)
+        for name in (name for name in sizes if name in model.trained):
+            shape = model.trained[name]
+            if prod(shape) != sizes[name] or (name in tensors and list(tensors[name].shape) != shape):
+                yield f"{name} now has another shape, {tuple(shape)}"
+                return
+    frozen = (name for name in model.frozen if name in tensors)
+    stored = {name: _digest(tensors[name], is_buffer=name in model.buffers) for name in frozen}
+    yield from _value_differences(stored, model.frozen)
+
+
+def _name_differences(verb: str, stored: Collection[str], now: Collection[str]) -> Iterator[str]:
+    if lost := [name for name in stored if name not in now]:
+        yield f"only the stored model {verb} {few(lost)}"
+    if added := [name for name in now if name not in stored]:
+        yield f"only the present model {verb} {few(added)}"
+
+
+def _value_differences(stored: Mapping[str, Digest], now: Mapping[str, Digest]) -> Iterator[str]:
+    if changed := [name for name in stored if name in now and not _same(stored[name], now[name])]:
+        yield f"the frozen {few(changed)} had other values"
+
+
+def _digest(tensor: Tensor, *, is_buffer: bool) -> Digest:
+    """Summarise a tensor. A buffer gets a tolerance, since machines round a table of sines differently."""
+    if is_buffer and tensor.is_floating_point():
+        # A mask may hold infinities. The weights make the second sum depend on the order of the values.
+        values = materialize(tensor).detach().cpu().double().flatten().nan_to_num(0.0, 1.0, -1.0)
+        weights = torch.linspace(0, 1, len(values), dtype=torch.float64, device="cpu")
+        return [float(values.abs().sum()), float(values @ weights)]
+    checksum = 0
+    for chunk in byte_chunks(tensor):
+        checksum = zlib.crc32(chunk, checksum)
+    return checksum
+
+
+def _same(stored: Digest, now: Digest) -> bool:
+    if isinstance(stored, int) or isinstance(now, int):
+        return stored == now
+    tolerance = _BUFFER_TOLERANCE * stored[0]
+    return all(isclose(one, other, abs_tol=tolerance) for one, other in zip(stored, now, strict=True))
+
+
+def _plain(name: str) -> str:
+    return _WRAPPERS.sub("", name)

@@ -1,0 +1,87 @@
+"""Takes the text out of a JSON or JSON Lines file, whose keys and escapes a model should not learn."""
+
+import json
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from hpc_fl.errors import DataError, few
+
+_SUFFIXES: Final = (".json", ".jsonl", ".ndjson")
+_USUAL_FIELD: Final = "text"
+_BETWEEN_RECORDS: Final = "\n\n"
+_AS_IT_IS: Final = "or data.field=false to learn the file as it is"
+
+
+def text_of(content: str, file: str, field: str | None) -> str:
+    """Return a file's text. Of JSON records, that is their ``field``, with an empty line between them.
+
+    Args:
+        content: The file's content.
+        file: Its path.
+        field: The key of the text. None takes ``text``, or else the only key whose values are strings.
+
+    Raises:
+        DataError: If the key is unknown or missing from a record, or a line of JSON Lines is damaged.
+    """
+    records = _records(content.removeprefix("\ufeff"), file)
+    if records is None:
+        return content
+    if all(isinstance(record, str) for record in records):
+        return _BETWEEN_RECORDS.join(records)
+    return _BETWEEN_RECORDS.join(_texts(records, file, field or _only_text_field(records, file)))
+
+
+def _records(content: str, file: str) -> list[Any] | None:
+    """Parse JSON Lines or one JSON value. Return None for other text, unless the file's name says JSON."""
+    is_named_json = Path(file).suffix.lower() in _SUFFIXES
+    if not is_named_json and not content.lstrip().startswith(("{", "[")):
+        return None
+    try:
+        whole = json.loads(content)
+        records = whole if isinstance(whole, list) else [whole]
+    except json.JSONDecodeError:
+        records = []
+        # splitlines() would also split at characters that a JSON string may contain, such as U+2028.
+        for number, line in enumerate(content.split("\n"), 1):
+            try:
+                records += [json.loads(line)] if line.strip() else []
+            except json.JSONDecodeError as error:
+                if not is_named_json:
+                    return None
+                raise DataError(
+                    f"{file}, line {number}: not JSON ({error.msg}). Correct the line, {_AS_IT_IS}."
+                ) from error
+    return records if is_named_json or all(isinstance(record, dict) for record in records) else None
+
+
+def _keys(records: Iterable[Any]) -> list[str]:
+    return list({key: None for record in records if isinstance(record, dict) for key in record})
+
+
+def _only_text_field(records: list[Any], file: str) -> str:
+    keys = _keys(records)
+    if _USUAL_FIELD in keys:
+        return _USUAL_FIELD
+    # Beside a list of messages, the only string would be an id or a title, so lists count as text too.
+    entries = (entry for record in records if isinstance(record, dict) for entry in record.items())
+    candidates: set[str] = {key for key, value in entries if isinstance(value, str | list | dict)}
+    if len(candidates) != 1:
+        raise DataError(
+            f"{file} holds JSON records with the keys {few(keys) or '(none)'}. Which is the text? Set "
+            f"data.field to that key, {_AS_IT_IS}."
+        )
+    return candidates.pop()
+
+
+def _texts(records: list[Any], file: str, field: str) -> Iterator[str]:
+    for number, record in enumerate(records, 1):
+        value = record.get(field, ...) if isinstance(record, dict) else ...
+        if isinstance(value, str):
+            yield value.encode(errors="replace").decode()  # An escape may be half of a surrogate pair.
+        elif value is not None:
+            found = "no such key" if value is ... else f"a {type(value).__name__} there"
+            raise DataError(
+                f"{file}: record {number} has no string under {field!r}, but {found}. Set data.field to the "
+                f"key of the text (the records have {few(_keys(records)) or 'none'}), {_AS_IT_IS}."
+            )

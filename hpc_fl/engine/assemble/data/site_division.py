@@ -1,0 +1,56 @@
+"""Decides whether data that come by site stay apart as the parties, or are pooled and partitioned."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from hpc_fl.config import Config, make_config
+from hpc_fl.data import Dataset, LocalData
+from hpc_fl.errors import ConfigError
+
+
+def is_by_site(config: Config, made: Dataset | LocalData) -> bool:
+    """Return whether the data are a dictionary of sites, to which ``partition`` would apply."""
+    if config.data.local or not isinstance(made, LocalData) or made.named is not None:
+        return False
+    return bool(made.parties) and made.unprepared is None and config.data.name != "files"
+
+
+def with_sites_as_parties(config: Config, made: Dataset | LocalData, unset: Collection[str]) -> Config:
+    """Make each site of a dictionary one party, unless the user has asked for another division.
+
+    Args:
+        config: The configuration of a new run.
+        made: Its data.
+        unset: Which of the keys ``partition`` and ``parties`` the user has left to their defaults.
+    """
+    if not is_by_site(config, made) or "partition" not in unset:
+        return config
+    assert isinstance(made, LocalData)
+    sites = len(made.parties)
+    if "parties" not in unset and config.parties != sites:
+        return config
+    try:
+        return make_config(config.model_dump(mode="json") | {"partition": "natural", "parties": sites})
+    except ConfigError:  # A setting such as cohort.size asks for the default number of parties.
+        return config
+
+
+def pooling_warnings(config: Config, made: Dataset | LocalData, pooled: Dataset) -> tuple[str, ...]:
+    """Return a warning if the parties mix the samples of several sites or files."""
+    if isinstance(made, LocalData):
+        sources = len(made.parties)
+    elif config.data.name == "text" and config.data.options()["train"] and pooled.train.groups is not None:
+        sources = len(set(pooled.train.groups.tolist()))
+    else:
+        return ()
+    kind = "files" if config.data.name in ("files", "text") else "sites"
+    partition, remedy = config.partition.name, f"set partition: natural and parties: {sources}"
+    if sources < 2 or (partition == "natural" and config.parties == sources):
+        return ()
+    if partition == "natural":
+        return (f"the {sources} {kind} are grouped into {config.parties} parties. For one each, {remedy}.",)
+    return (
+        f"warning: the samples of the {sources} {kind} are pooled, and partition {partition} deals them out "
+        f"to {config.parties} parties. To make each of the {kind} one party, {remedy}.",
+    )

@@ -1,0 +1,88 @@
+"""Decides whether and where the parties' own models are scored, and whether they judge the run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import ceil
+from typing import Final
+
+from hpc_fl.config.modes import Mode
+from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.engine.assemble.parts import make_strategy, personal_patterns
+from hpc_fl.engine.rounds.monitor import OWN, SIGNS
+from hpc_fl.training.evaluation.own_models import OwnTest
+
+_CHEAP_PREDICTIONS: Final = 20_000
+"""The own models may make this many predictions in an evaluation, or one for each training sample."""
+_SMALLEST_PART: Final = 256
+
+
+def is_personalised(context: RunContext) -> bool:
+    """Return whether the parties are meant to end with different models."""
+    config = context.config
+    if config.mode is Mode.VERTICAL or config.streams or config.strategy.name == "ensemble":
+        return False
+    if personal_patterns(config) or "local" in config.training.buffers.values():
+        return True
+    if config.mode is Mode.GOSSIP:
+        return False
+    trains_second_model = make_strategy(config).own_hook(context.model.values) is not None
+    return trains_second_model or config.exchange.codec.own_elements
+
+
+def choose_own_test(context: RunContext, *, has_metrics: bool, scores_parties: bool) -> OwnTest | None:
+    """Return the samples on which the own models are scored, or None if they are not.
+
+    Args:
+        context: The run's objects on this rank.
+        has_metrics: Whether the user has given metrics.
+        scores_parties: Whether each party is scored on its own samples anyway.
+    """
+    config, parties = context.config, context.parties
+    monitor, gossips = config.evaluate.monitor or "", config.mode is Mode.GOSSIP
+    # Plain gossip has `model_accuracy` and `model_loss` already, and saves the further message.
+    wanted = is_personalised(context) or (gossips and (has_metrics or monitor.startswith(OWN)))
+    if not wanted or not (scores_parties if gossips else config.evaluate.parties):
+        return None
+    monitored = monitor.startswith(OWN) and monitor not in SIGNS
+    # The rules for what sites may send have counted the samples of the shared test set, if there is one.
+    restricted = (config.data.local or config.exchange.secure is not None) and parties.test is not None
+    if parties.judged.held_out and scores_parties and not restricted:
+        return OwnTest(shared=False, monitored=monitored)
+    if parties.test is None:
+        return None
+    samples, budget = len(parties.test), max(_CHEAP_PREDICTIONS, int(parties.sizes.sum()))
+    parts = min(ceil(config.parties * samples / budget), max(1, samples // _SMALLEST_PART))
+    return OwnTest(shared=True, parts=1 if gossips else parts, monitored=monitored)
+
+
+def judges_by_own_models(context: RunContext, test: OwnTest | None) -> bool:
+    """Return whether early stopping and the best checkpoint use the own models' accuracy or loss.
+
+    The own models have no noise, so choosing a round by their scores would void epsilon.
+    """
+    config = context.config
+    is_default = config.evaluate.monitor is None and not context.before.monitors_mean_model
+    return is_default and test is not None and is_personalised(context) and not is_private(config)
+
+
+def own_model_notices(context: RunContext, test: OwnTest | None) -> Iterator[str]:
+    """Yield what a personalised run is judged by."""
+    config, monitor = context.config, context.config.evaluate.monitor
+    if not is_personalised(context) or (monitor or "").startswith(OWN):
+        return
+    mean = "early stopping and the best checkpoint use the global or mean model, and not the parties' own"
+    if judges_by_own_models(context, test):
+        shared = " on the shared test set (evaluate.holdout gives each party its own)"
+        yield (
+            "early stopping and the best checkpoint use the scores of the parties' own models"
+            + (shared if test is not None and test.shared else "")
+        )
+    elif is_private(config):
+        yield f"{mean}, which have no noise"
+    elif test is not None:
+        name = monitor or ("accuracy" if context.work.loss.classifies else "loss")
+        yield f"{mean}. For those, set evaluate.monitor={OWN}{'loss' if name == 'auroc' else name}."
+    else:
+        yield f"{mean}, which are not scored (evaluate.parties)"

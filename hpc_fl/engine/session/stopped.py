@@ -1,0 +1,84 @@
+"""Remembers that a signal has stopped a run, so that a script's loop does not start the next one.
+
+``train`` handles SIGTERM and Ctrl-C by writing a checkpoint and returning. The signal was meant for the whole
+process, though, and a loop over seeds would take the unfinished model for a result and continue.
+"""
+
+from __future__ import annotations
+
+import builtins
+import sys
+import warnings
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.engine.federation import OTHER_RANK
+from hpc_fl.engine.rundir import newest_run
+from hpc_fl.engine.session.request import Request
+from hpc_fl.engine.session.result import Result
+from hpc_fl.errors import EXIT_RESUME, ConfigError, StoppedRunWarning
+
+
+@dataclass(frozen=True)
+class _Stop:
+    signal: str
+    folder: Path
+
+
+STOPS: Final[list[_Stop]] = []
+"""The runs of this process that a signal has reached, until one of them is resumed."""
+
+
+def note_stop(result: Result, rounds: int, signals: StopSignals, *, own_signals: bool) -> None:
+    """Warn if a signal has left the model unfinished, and remember the signal.
+
+    Args:
+        result: The run's result.
+        rounds: The rounds that the run was to take.
+        signals: The signals that were watched.
+        own_signals: Whether ``train`` has made ``signals``. A caller that passes its own sees the signal
+            there, and decides itself what follows.
+    """
+    outcome = result.outcome
+    signal = signals.received or (OTHER_RANK if own_signals and outcome.stopped == OTHER_RANK else None)
+    if signal is None or result.run_dir is None:
+        return
+    if own_signals and not (signal in ("SIGINT", OTHER_RANK) and _is_interactive()):
+        STOPS.append(_Stop(signal, result.run_dir.resolve()))
+    if outcome.stopped is not None and outcome.rounds_done < rounds and outcome.reached is None:
+        warnings.warn(
+            f"{signal} stopped the run after round {outcome.rounds_done} of {rounds}, so its model is "
+            f"unfinished. Continue it with train(..., run_dir={str(result.run_dir)!r}, resume=True).",
+            StoppedRunWarning,
+            stacklevel=3,
+        )
+
+
+def exit_if_stopped(request: Request) -> None:
+    """Exit with code 75 if a signal has stopped this process, unless ``request`` resumes the stopped run."""
+    stops = STOPS.copy()  # Ranks that are threads share the list.
+    if not stops or _resumed_folder(request) in {stop.folder for stop in stops}:
+        STOPS.clear()
+        return
+    print(
+        f"hpc_fl: {stops[-1].signal} came during the run in {stops[-1].folder}, so this process starts no "
+        "other run. Start the script again, and pass resume=True to continue.",
+        file=sys.stderr,
+    )
+    raise SystemExit(EXIT_RESUME)
+
+
+def _resumed_folder(request: Request) -> Path | None:
+    if not request.resume:
+        return None
+    try:
+        return Path(request.run_dir or newest_run(request.config.runs, request.config.name).path).resolve()
+    except ConfigError:  # There is no run of that name.
+        return None
+
+
+def _is_interactive() -> bool:
+    """Return whether a person is at a prompt or in a notebook, where Ctrl-C ends only the current command."""
+    return hasattr(sys, "ps1") or bool(sys.flags.inspect) or hasattr(builtins, "__IPYTHON__")

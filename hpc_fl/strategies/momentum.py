@@ -1,0 +1,44 @@
+"""The server's momentum step, corrected for the delay with which error feedback delivers an update.
+
+Momentum m averages the last 1 / (1 - beta) updates, and so lags behind them. A further delay removes what
+little damping it has, and the model oscillates. A share of the step therefore follows the newest update u:
+
+    step = (1 - share) m + share u / (1 - beta)
+
+Both terms have the same size for a steady u, so the learning rate keeps its meaning. Their difference is
+proportional to the last change of m, which makes the step an extrapolation. Nesterov's momentum is the case
+share = 1 - beta. Ma, Yarats: Quasi-Hyperbolic Momentum and Adam for Deep Learning, ICLR 2019.
+"""
+
+from typing import Final
+
+from torch import Tensor
+
+_MOST_SHARE: Final = 0.5
+"""A larger share leaves too little momentum."""
+
+
+def newest_share(lookahead: float, beta: float, *, nesterov: bool = False) -> float:
+    """Return the share of a step that follows the newest update, so as to look ``lookahead`` rounds ahead."""
+    own = 1 - beta if nesterov else 0.0
+    return max(own, min(own + lookahead * (1 - beta), _MOST_SHARE)) if beta else 0.0
+
+
+def momentum_step(
+    params: Tensor,
+    update: Tensor,
+    momentum: Tensor,
+    *,
+    lr: float,
+    beta: float,
+    lookahead: float,
+    nesterov: bool = False,
+) -> None:
+    """Set ``momentum`` to beta * momentum + update, and move ``params`` along it. Both change in place."""
+    momentum.mul_(beta).add_(update)
+    if lookahead and (share := newest_share(lookahead, beta, nesterov=nesterov)):
+        params.add_(update, alpha=lr * share / (1 - beta)).add_(momentum, alpha=lr * (1 - share))
+    elif nesterov:
+        params.add_(update, alpha=lr).add_(momentum, alpha=lr * beta)
+    else:
+        params.add_(momentum, alpha=lr)

@@ -1,0 +1,104 @@
+"""Scores the models that the parties really hold, as opposed to their mean, on test samples."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from math import isfinite
+
+import numpy as np
+
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.errors import HpcFlError
+from hpc_fl.training.evaluation.measure import Measure, Values, scores_of
+from hpc_fl.training.evaluation.pooling import Pooling
+from hpc_fl.training.evaluation.scores import Scores
+from hpc_fl.training.evaluation.user_metrics import UserMetrics
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class OwnTest:
+    """The test samples on which the parties' own models are scored.
+
+    Attributes:
+        shared: Whether they are the shared test set, and not each party's own test samples.
+        parts: Each model takes one of this many interleaved parts of the shared test set.
+        monitored: Whether the run watches a user's metric of the own models, which therefore must not fail.
+    """
+
+    shared: bool
+    parts: int = 1
+    monitored: bool = False
+
+
+class OwnModelScores:
+    """Collects the scores of one own model after the other, and then combines those of all ranks.
+
+    On the parties' own test samples, all predictions are pooled, so that a metric is defined even if a party
+    has a single class. On the shared test set, each model gets its metrics separately, and they are averaged.
+    Either way the ranks only add sums, under masks if the run has them. Without ``test``, the sums are
+    returned but not recorded.
+    """
+
+    def __init__(
+        self, test: OwnTest | None, measure: Measure, pooling: Pooling, metrics: UserMetrics | None
+    ) -> None:
+        self._is_recorded, self._test = test is not None, test or OwnTest(shared=True)
+        self._measure, self._pooling = measure, pooling
+        self._metrics = metrics if self._is_recorded and not pooling.withheld else None
+        self._sums, self._by_model = np.zeros((3, 2)), list[dict[str, float]]()
+
+    def on_own_samples(self, store: PartyStore, party: int) -> Values:
+        """Return the loaded model's sums (3, 2) on its party's samples. They count if these are the test."""
+        counts = not self._test.shared
+        observe = self._metrics.observe if counts and self._metrics is not None else None
+        sums: Values = self._measure.by_parties(store, [party], observe)[0]
+        self._sums += sums if counts else 0.0
+        return sums
+
+    def on_shared_test(self, test: PartyStore, party: int) -> Values:
+        """Return the loaded model's sums (3, 2) on its part of the shared test set, which may count."""
+        counts, part = self._test.shared, (party % self._test.parts, self._test.parts)
+        metrics = self._metrics.alone() if counts and self._metrics is not None else None
+        if self._test.parts > 1 and not test.on_demand:
+            x, y = (rows[part[0] :: part[1]].contiguous() for rows in (test.x, test.y))
+            test, part = PartyStore(x, y, (0,), [len(x)], held_out=True), (0, 1)
+        sums = self._measure.total(test, part, None if metrics is None else metrics.observe)
+        self._sums += sums if counts else 0.0
+        with suppress(HpcFlError):  # A metric can be undefined for one model, or on one part.
+            self._by_model += [] if metrics is None else [metrics.compute()]
+        return sums
+
+    def add_to(self, scores: Scores) -> Scores:
+        """Return ``scores`` with those of all own models since the last call. Every rank must call this."""
+        sums, self._sums = self._sums, np.zeros((3, 2))
+        if not self._is_recorded or self._pooling.withholds_all:
+            return scores
+        loss, accuracy, _ = scores_of(self._pooling.add(sums))
+        return replace(scores, own_loss=loss, own_accuracy=accuracy, own_metrics=self._metric_values())
+
+    def _metric_values(self) -> dict[str, float] | None:
+        if self._metrics is None:
+            return None
+        try:
+            return (
+                self._mean_over_models(self._metrics.names) if self._test.shared else self._metrics.compute()
+            )
+        except HpcFlError as error:  # It is raised on every rank.
+            if self._test.monitored:
+                raise
+            _log.warning(f"warning: the metrics are not recorded for the parties' own models: {error}")
+            self._metrics = None
+            return None
+
+    def _mean_over_models(self, names: tuple[str, ...]) -> dict[str, float]:
+        by_model, self._by_model = self._by_model, []
+        values = [[one[name] for one in by_model if isfinite(one.get(name, np.nan))] for name in names]
+        totals = self._pooling.add(np.array([[sum(found), len(found)] for found in values], np.float64))
+        return {
+            name: total / models if models else float("nan")
+            for name, (total, models) in zip(names, totals.tolist(), strict=True)
+        }

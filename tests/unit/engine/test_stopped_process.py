@@ -1,0 +1,64 @@
+"""A signal that stops one run also keeps the process from starting another."""
+
+import os
+import signal
+import sys
+
+import pytest
+from laws.training_laws import config
+
+import hpc_fl
+from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.errors import StoppedRunWarning
+
+
+class Interrupt(hpc_fl.Callback):
+    def __init__(self, act, round_=0):
+        self.act, self.round = act, round_
+
+    def before_round(self, round_):
+        if round_ == self.round:
+            self.act()
+
+
+def signalled(number, round_=0):
+    return [Interrupt(lambda: os.kill(os.getpid(), number), round_)]
+
+
+def exits_with_75(**arguments):
+    with pytest.raises(SystemExit) as raised:
+        hpc_fl.train(config(seed=1), **arguments)
+    return raised.value.code == 75
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1, signal.SIGINT])
+def test_a_stopped_run_warns_and_only_its_resume_may_follow(number, tmp_path):
+    with pytest.warns(StoppedRunWarning, match=f"{number.name} stopped the run after round . of 4"):
+        hpc_fl.train(config(), run_dir=tmp_path / "first", callbacks=signalled(number))
+    assert exits_with_75(run_dir=tmp_path / "second")
+    assert exits_with_75(run_dir=tmp_path / "second", resume=True)
+    assert not (tmp_path / "second").exists()
+    assert hpc_fl.train(config(), run_dir=tmp_path / "first", resume=True).outcome.rounds_done == 4
+    assert hpc_fl.train(config(seed=1), run_dir=tmp_path / "second").outcome.stopped is None
+
+
+@pytest.mark.filterwarnings("error::hpc_fl.errors.StoppedRunWarning")
+def test_a_signal_in_the_last_round_leaves_a_finished_model_and_still_ends_the_loop(tmp_path):
+    hpc_fl.train(config(), run_dir=tmp_path / "first", callbacks=signalled(signal.SIGTERM, 3))
+    assert exits_with_75(run_dir=tmp_path / "second")
+
+
+def test_only_ctrl_c_is_forgotten_in_an_interactive_session(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        with pytest.warns(StoppedRunWarning):
+            hpc_fl.train(config(), run_dir=tmp_path / number.name, callbacks=signalled(number))
+    assert exits_with_75(run_dir=tmp_path / "third")
+
+
+@pytest.mark.filterwarnings("error::hpc_fl.errors.StoppedRunWarning")
+def test_a_stop_that_the_script_asked_for_does_not_end_the_script(tmp_path):
+    signals = StopSignals()
+    ask = [Interrupt(lambda: signals.ask("enough"))]
+    assert hpc_fl.train(config(), run_dir=tmp_path / "a", signals=signals, callbacks=ask).outcome.stopped
+    assert hpc_fl.train(config(), run_dir=tmp_path / "b").outcome.rounds_done == 4
