@@ -148,6 +148,7 @@ nav:
           - hpc_fl.compression.backends: reference/api/hpc_fl.compression.backends.md
   - Benchmarks:
       - benchmarks/README.md
+      - benchmarks/compression.md
       - benchmarks/final-loss.md
       - benchmarks/nodes.md
       - benchmarks/hsdp.md

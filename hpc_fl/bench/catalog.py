@@ -141,6 +141,22 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
             "Schemes to measure.",
         ),
     }),
+    "compression": Benchmark(
+        "The accuracy that 1-bit and top-k cost each strategy, against its dense run.",
+        25, "tasks=regression strategies=fedavgm optimizers=SGD codecs=onebit seeds=0 rounds=30", {
+        "tasks": ("fashion,characters,regression", "Tasks. Only fashion has targets."),
+        "strategies": (
+            "fedavg,fedavgm,fedadam,diloco,fedyogi,fedadagrad,fedprox,fednova,scaffold,feddyn,admm,easgd,"
+            "ditto,fedsgd",
+            "Strategies. The tasks without targets run only the first four.",
+        ),
+        "optimizers": ("SGD,Adam", "Local optimisers."),
+        "codecs": ("onebit,topk", "Codecs to compare with dense. Also fourbit, which the warnings advise."),
+        "rounds": ("120", "Lengths of the runs."),
+        "seeds": _SEEDS,
+        "jobs": (None, "Concurrent runs (default: one for each core)."),
+        "fashion": _FASHION,
+    }),
     "gossip": Benchmark(
         "Gossip's accuracy and exchange time, against FedAvg and Horovod.",
         17, "where=digits,small case=ring seeds=0 rounds=20", {

@@ -196,13 +196,13 @@ def compare(case: Case, results: Mapping[Case, Accuracy]) -> list[Record]:
 
 
 def _train(grid: Grid, case: Case, seed: int) -> Accuracy:
-    config, model, data = grid.config(case, seed), MODELS[case.model][0], _data(grid.root)
+    config, model, data = grid.config(case, seed), MODELS[case.model][0], pooled_fashion(grid.root)
     with tempfile.TemporaryDirectory() as folder:
         return Accuracy.of(train(config, model=model, dataset=data, run_dir=Path(folder, "run")))
 
 
 @cache
-def _data(root: Path) -> Dataset:
+def pooled_fashion(root: Path) -> Dataset:
     """Load the first samples of Fashion-MNIST, with each 2x2 pixels averaged."""
     whole = fashion_mnist(root)
     (x, y), (x_test, y_test) = (

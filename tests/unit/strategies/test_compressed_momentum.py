@@ -1,0 +1,131 @@
+"""Server momentum under error feedback: the lookahead, the guard against oscillation, and the warnings."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from laws.training_laws import config, params_of, run
+
+import hpc_fl
+from hpc_fl.bench.compression import compare
+from hpc_fl.bench.compression.tasks import TASKS, Case, final_score
+from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings
+from hpc_fl.exchange.oscillation import OscillationGuard
+from hpc_fl.strategies.momentum import momentum_step
+
+
+@pytest.mark.parametrize("nesterov", [False, True])
+def test_the_lookahead_keeps_the_step_of_a_steady_update(nesterov):
+    steps = []
+    for lookahead in (0.0, 2.0):
+        params, momentum = torch.zeros(1), torch.tensor([10.0])
+        momentum_step(
+            params, torch.ones(1), momentum, lr=0.7, beta=0.9, lookahead=lookahead, nesterov=nesterov
+        )
+        steps.append(params.item())
+    assert steps == pytest.approx([7.0, 7.0])
+
+
+def test_fedavgm_with_one_bit_ends_near_its_dense_loss_on_unequal_features(capsys):
+    dense, compressed = (
+        final_score(Case("regression", 60, "fedavgm", "SGD", codec), 0, Path())
+        for codec in ("identity", "onebit")
+    )
+    assert compressed < 1.5 * dense
+    assert "residuals are now halved" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("exchange", [{}, {"collective": "allgather"}, {"warmup": 2}])
+def test_a_run_resumes_exactly_before_and_after_the_guard_has_acted(exchange, tmp_path, capsys):
+    task = TASKS["regression"]
+
+    def weights(folder, *ends):
+        for rounds in ends:
+            settings = (
+                Case("regression", rounds, "fedavgm", "SGD", "onebit").config(0).model_dump(mode="json")
+            )
+            settings["exchange"] |= exchange
+            options = {"model": task.model, "dataset": task.data(Path()), "run_dir": folder, "resume": True}
+            asked = hpc_fl.make_config(settings | {"parties": 2})
+            result = run_ranks(2, lambda ranks: hpc_fl.train(asked, transport=ranks, **options))[0]  # noqa: B023
+        return result.model.weight
+
+    whole = weights(tmp_path / "whole", 40)
+    assert "residuals are now halved" in capsys.readouterr().err
+    assert torch.equal(weights(tmp_path / "resumed", 7, 38, 40), whole)
+
+
+@pytest.mark.parametrize(
+    ("lengths", "rates", "detected"),
+    [
+        ([1.0] * 8 + [1.3**step for step in range(8)], None, True),
+        ([1.0] * 8 + [9.0, 9.0] + [1.0] * 8, None, False),
+        ([1.001**step for step in range(2000)], None, False),
+        (list(range(1, 30)), list(range(1, 30)), False),
+    ],
+    ids=["growth", "spike", "drift", "warm-up"],
+)
+def test_the_guard_reacts_only_to_lasting_fast_growth(lengths, rates, detected):
+    calls = []
+    guard = OscillationGuard(lambda: calls.append(None))
+    for length, rate in zip(lengths, rates or [0.1] * len(lengths), strict=True):
+        guard.observe(torch.tensor([float(length)]), rate)
+    assert (guard.detected, len(calls)) == (detected, detected)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "codec", "changes"),
+    [
+        ("fedadam", "topk", True),
+        ({"name": "diloco", "fragments": 2}, "onebit", True),
+        ("fedavg", "onebit", False),
+        ("fedavgm", "bf16", False),
+    ],
+)
+def test_the_compensation_changes_only_momentum_under_a_coarse_codec(strategy, codec, changes, tmp_path):
+    def trained(name, **exchange):
+        settings = {"strategy": strategy, "exchange": {"codec": codec, **exchange}, "training": {"steps": 4}}
+        return run_ranks(2, lambda ranks: params_of(run(ranks, tmp_path / name, **settings)))[0]
+
+    assert torch.equal(trained("default"), trained("off", delay_compensation=False)) != changes
+
+
+def test_one_rank_encodes_nothing_and_so_corrects_nothing(tmp_path):
+    dense = run(solo(), tmp_path / "dense", strategy="fedavgm")
+    idle = run(solo(), tmp_path / "idle", strategy="fedavgm", exchange={"codec": "onebit"})
+    torch.testing.assert_close(params_of(idle), params_of(dense))
+
+
+def test_the_benchmark_accepts_a_warning_only_outside_the_main_strategies_with_one_bit():
+    def holds(strategy, codec, lost):
+        return compare(Case("fashion", 120, strategy, "Adam", codec), [80 - lost] * 3, [80.0] * 3).holds
+
+    assert (holds("fedavgm", "onebit", 1), holds("fedavgm", "onebit", 2)) == (True, False)
+    assert (holds("fedprox", "onebit", 2), holds("fedprox", "onebit", 4)) == (True, False)
+    assert holds("fedavgm", "topk", 9)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "optimizer", "codec", "rounds", "advice"),
+    [
+        ("fedavg", "SGD", "topk", 30, "onebit, or train at least 60 rounds"),
+        ("fedavg", "SGD", "topk", 60, None),
+        ("fedavg", "SGD", {"name": "topk", "ratio": 0.1}, 3, None),
+        ("fedavg", "AdamW", "topk", 120, "at least 480 rounds"),
+        ("fedavgm", "Adam", "topk", 1000, "Use exchange.codec=onebit."),
+        ("fedavgm", "Adam", "onebit", 30, None),
+        ("feddyn", "SGD", "onebit", 120, "rounding: nearest"),
+        ("feddyn", "SGD", {"name": "qsgd", "width": 4, "rounding": "nearest"}, 120, None),
+    ],
+)
+def test_only_the_kinds_of_run_that_lose_accuracy_warn(strategy, optimizer, codec, rounds, advice):
+    training, exchange = {"optimizer": {"name": optimizer}}, {"codec": codec}
+    asked = config(strategy=strategy, training=training, exchange=exchange, rounds=rounds)
+    assert [str(advice) in one for one in accuracy_warnings(asked, 4)] == [True] * (advice is not None)
+    assert not list(accuracy_warnings(asked, 1)), "one rank encodes nothing"
+
+
+def test_the_warning_is_among_the_first_events(tmp_path):
+    run_ranks(2, lambda ranks: run(ranks, tmp_path, exchange={"codec": "topk"}, rounds=1))
+    assert "only every 100 rounds" in (tmp_path / "events.jsonl").read_text().partition("RoundFinished")[0]
