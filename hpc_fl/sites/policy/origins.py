@@ -6,7 +6,8 @@ import json
 import re
 import sys
 import sysconfig
-from functools import cache
+from collections.abc import Mapping
+from functools import cache, lru_cache
 from importlib import metadata
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
@@ -76,13 +77,25 @@ def _origin_at(path: Path, top: str) -> Origin:
 
 def _installed_origin(path: Path, top: str) -> Origin:
     """Classify an installed module by its distributions or, as these may declare nothing, by its imports."""
-    found = [metadata.distribution(name) for name in metadata.packages_distributions().get(top, [])]
+    found = [metadata.distribution(name) for name in _distributions_by_module(_search_path()).get(top, [])]
     if any(_normalised(one.name) in _dependencies() for one in found):
         return "library"
     imports = set(_IMPORT.findall(path.read_text(errors="replace"))) if path.suffix == ".py" else set()
     if _PACKAGE in imports or (found and all(map(_is_own_distribution, found))):
         return "own"
     return "extension" if "torch" in imports.union(*map(_required_by, found)) else "library"
+
+
+def _search_path() -> tuple[tuple[str, int], ...]:
+    """Return the folders of ``sys.path`` with their modification times, which an installation changes."""
+    folders = (Path(entry).absolute() for entry in sys.path)
+    return tuple((str(folder), folder.stat().st_mtime_ns) for folder in folders if folder.exists())
+
+
+@lru_cache(maxsize=1)
+def _distributions_by_module(_path: tuple[tuple[str, int], ...]) -> Mapping[str, list[str]]:
+    """Read the metadata of all installed packages, which takes seconds, once for each state of the path."""
+    return metadata.packages_distributions()
 
 
 def _is_own_distribution(distribution: metadata.Distribution) -> bool:
