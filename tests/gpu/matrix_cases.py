@@ -97,6 +97,11 @@ REPEATED = {
     "sparse-auto",
     "mixer-dense",
     "executor-loop",
+    # Each codec's own case takes these collectives.
+    *(f"collective-{name}" for name in ("halves", "linear", "lowrank", "sharded", "sparse", "vote")),
+    # These differ from another case in one element-wise formula.
+    *("strategy-fedadagrad", "strategy-fedyogi", "strategy-fedprox", "aggregator-multi_krum", "codec-fp16"),
+    *("attack-sign_flip", "attack-inner_product", "cohort-clustered", "cohort-uniform", "transform-clip"),
 }
 """The cases that only the full grid has: defaults, and pairs whose two parts run in other cases."""
 

@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 from ddp_costs import BUCKETS, costs_of
 from gloo_ranks import in_threads
+from grids import full_only
 from laws.ddp_ranks import MAIN, WITH_FEEDBACK, Net, Rank, assert_conserved, with_optimizer
 from standin.nccl import UserProcessGroup
 from torch import nn
@@ -176,7 +177,7 @@ def test_a_bucket_in_two_levels_stays_within_its_budget_of_calls_operations_wait
 @pytest.mark.sampled
 @pytest.mark.usefixtures("gpus_of_their_own")
 @pytest.mark.parametrize("hosts", ["aa", "aabb"])
-@pytest.mark.parametrize("case", FIXED_ROWS)
+@pytest.mark.parametrize("case", ["default", "1/50", *full_only("bounded", "bf16", "1/20")])
 def test_a_scaled_step_waits_twice_and_reads_no_payload(case, hosts):
     costs, *others = costs_of(hosts, FIXED_ROWS[case], scaled=True)
     assert len(costs.activity.syncs) == 2, costs.activity.syncs

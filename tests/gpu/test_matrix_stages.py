@@ -2,7 +2,8 @@
 
 The cases are those of the device matrix that the configuration accepts with two stages. Transports and codecs
 have multi-device tests of their own, and some features differ from others only in scalars on the host. Those
-cases run only with the full grids, as do tensor parallelism and each case's own number of ranks.
+cases run only with the full grids, as do tensor parallelism, each case's own number of ranks, and features
+whose vectors take the path of another.
 """
 
 import gc
@@ -38,8 +39,30 @@ ONLY_IN_FULL = (
         "cohort-weighted",
     ),
     *("aggregator-mean", "aggregator-multi_krum", "attack-label_flip", "attack-nan", "executor-loop"),
-    *("strategy-fedavg", "strategy-fedadagrad", "strategy-fedyogi", "strategy-admm-", "strategy-fedprox-"),
+    *(
+        "strategy-fedavg",
+        "strategy-fedadagrad",
+        "strategy-fedyogi",
+    ),
     *("strategy-fedasync", "transform-clip", "training-asgd", "gossip-clipped-idle"),
+    *("aggregator-trimmed", "aggregator-norm_bound", "attack-gaussian", "attack-inner", "attack-sign"),
+    *(
+        "cohort-ornstein",
+        "cohort-power",
+        "gossip-adam",
+        "gossip-hierarchical",
+        "noise-central",
+        "prune-lottery",
+    ),
+    *(
+        "strategy-admm",
+        "strategy-dpsgd",
+        "strategy-fedprox",
+        "strategy-fednova",
+        "strategy-d2",
+        "strategy-noloco",
+    ),
+    *("strategy-quasi", "strategy-easgd", "training-autocast", "training-best", "training-whole"),
 )
 STAGES = GPU | {"parallel": {"stages": 2, "cuts": ["1"], "balance": "layers", "microbatches": 1}}
 SHARDS = GPU | {"parallel": {"shards": 2, "devices": ["cuda:0", "cuda:1"], "microbatches": 1}}

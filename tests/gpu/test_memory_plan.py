@@ -78,7 +78,9 @@ def checked_peaks(case, folder):
     ("name", "split"),
     [
         *(
-            pytest.param(name, STAGES, marks=pytest.mark.full_grid if name in ("sgd", "scaffold") else ())
+            pytest.param(
+                name, STAGES, marks=pytest.mark.full_grid if name in ("sgd", "scaffold", "bfloat16") else ()
+            )
             for name in FEATURES
         ),
         ("sgd", SHARDS),

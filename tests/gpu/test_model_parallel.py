@@ -38,7 +38,8 @@ def devices_of(module):
 @pytest.mark.parametrize(
     ("name", "how"),
     [
-        *(("transformer", how) for how in SPLITS if how != "stages"),
+        *(("transformer", how) for how in SPLITS if how not in ("stages", "interleaved")),
+        pytest.param("transformer", "interleaved", marks=pytest.mark.full_grid),
         ("unet", "interleaved"),
         ("llama", "stages"),
         pytest.param("llama", "shards", marks=pytest.mark.full_grid),

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from grids import FULL
 from laws import gossip_training_laws, stage_laws, training_laws, vertical_laws
 
 from hpc_fl.comm.control import broadcast_bytes
@@ -28,8 +29,8 @@ OF_GROUPS = {
 def runs_here(law: object) -> bool:
     launch = launched()
     ranks = 1 if launch is None else launch.size
-    if ranks == 1 and law in stage_laws.LAWS:
-        return False
+    if ranks == 1 and (law in stage_laws.LAWS or not FULL):  # The unit tests train on one rank.
+        return law is LAWS[0]
     return ranks == 3 if law in OF_EVERY_CODEC else ranks != 4 or law in OF_GROUPS
 
 

@@ -54,6 +54,7 @@ def compile_once(nvrtc, text, architecture):
     return json.loads((cached_build(inputs, build) / "result.json").read_text())
 
 
+@pytest.mark.wide(times=2)
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "architecture",

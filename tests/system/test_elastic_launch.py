@@ -9,6 +9,7 @@ from pathlib import Path
 
 import jobs
 import pytest
+from grids import full_only
 from system.small_run import SMALL
 
 from hpc_fl.checkpoint.layout import rounds
@@ -258,7 +259,7 @@ def data():
 OF_HEAVY = "data=heavy:data", "model=logistic", "rounds=5", "evaluate.parties=false", "telemetry.report=false"
 
 
-@pytest.mark.parametrize("backend", ["store", "ulfm"])
+@pytest.mark.parametrize("backend", ["store", *full_only("ulfm")])
 def test_a_kill_that_follows_a_party_names_it_and_loses_no_round(desk, backend):
     (desk.folder / "heavy.py").write_text(HEAVY)
     train = "train", *OF_HEAVY, "--run-dir", "run", "-n", "3", "--elastic", "--elastic-backend", backend

@@ -171,7 +171,14 @@ WAITS = {
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("ending", "wait", "ulfm"),
-    [*((ending, "allreduce", False) for ending in ENDINGS), *(("exit", wait, True) for wait in WAITS)],
+    [
+        *((ending, "allreduce", False) for ending in ENDINGS),
+        *(("exit", wait, True) for wait in ("started", "next run", "message")),
+        *(
+            pytest.param("exit", wait, True, marks=pytest.mark.full_grid)
+            for wait in ("allreduce", "barrier", "group", "exchange")
+        ),
+    ],
 )
 def test_a_rank_that_ends_outside_guard_ends_the_job(
     tmp_path: Path, ending: str, wait: str, ulfm: bool

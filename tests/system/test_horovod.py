@@ -30,7 +30,7 @@ def run_ranks(ranks: int, folder: Path, body: str) -> tuple[int, str]:
     return run([sys.executable, "-c", launcher.format(ranks, str(script))])
 
 
-@pytest.mark.parametrize("ranks", [2, 3, *full_only(1, 4)])
+@pytest.mark.parametrize("ranks", [3, *full_only(1, 2, 4)])
 @pytest.mark.horovod
 def test_transport_properties_hold_over_horovod(ranks: int) -> None:
     assert_tests_pass(ranks, "tests/parallel_horovod", HPC_FL_REQUIRE="all")
@@ -45,7 +45,7 @@ def test_our_horovod_api_matches_horovod(ranks: int) -> None:
     assert output.count("OK ") == ranks, output
 
 
-@pytest.mark.parametrize("codec", ["identity", "topk"])
+@pytest.mark.parametrize("codec", ["topk", *full_only("identity")])
 @pytest.mark.horovod
 def test_a_run_equals_the_one_over_mpi(codec: str, tmp_path: Path) -> None:
     """Dense sums and compressed payloads: the same losses to rounding, the same bytes, exit code 0."""

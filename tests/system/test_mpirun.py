@@ -2,6 +2,7 @@
 
 import fork_server
 import pytest
+from grids import FULL
 from jobs import assert_tests_pass
 
 pytestmark = pytest.mark.usefixtures("mpi", "forked")
@@ -26,7 +27,8 @@ def test_all_parallel_tests_pass_on_three_ranks():
 
 @pytest.mark.slow
 def test_collectives_and_parties_of_two_ranks_pass_on_four_ranks():
-    assert_tests_pass(4, *COLLECTIVES, *files_of("training"), seconds=900)
+    collectives = COLLECTIVES if FULL else files_of("dense", "sparse")  # These depend on powers of two.
+    assert_tests_pass(4, *collectives, *files_of("training"), seconds=900)
 
 
 @pytest.mark.slow

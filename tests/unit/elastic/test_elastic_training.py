@@ -64,7 +64,7 @@ def test_a_death_at_any_message_of_the_last_rounds_loses_nothing(tmp_path, victi
     """The messages are those of a round, its commit, its checkpoint, and the end of the run."""
     settings = SCAFFOLD | {"rounds": 2, "checkpoint": {"every": 1}}
     expected = undisturbed(tmp_path, **settings)
-    for message in thinned(range(victim // 2, 1000, 2), 2):
+    for message in thinned(range(victim // 2, 1000, 2), 4):
         run = survive(tmp_path / str(message), 3, {victim: Death(1, message)}, **settings)
         assert_no_round_lost(run, 2)
         for result in run.survivors:

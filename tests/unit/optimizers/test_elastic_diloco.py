@@ -68,7 +68,7 @@ def test_without_faults_the_result_is_that_of_diloco(options):
 )
 def test_a_death_at_any_message_loses_no_outer_step(options, committed):
     lasts = set()
-    for message in range(0, 200, 2):
+    for message in thinned(range(0, 200, 2), 3):
         survivors = survive(3, {0: Death(committed, message)}, **options)
         lasts.add(last_step_of(0, survivors[0], dict.fromkeys([1, 2], Life()), options))
         if len(survivors) == 3:

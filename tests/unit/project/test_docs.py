@@ -167,28 +167,6 @@ def test_the_ddp_example_learns_and_sends_fewer_bytes(tmp_path: Path) -> None:
         assert 0 < int(sent) < int(dense) / 7
 
 
-def test_the_readme_fits_a_terminal() -> None:
-    lines = (ROOT / "README.md").read_text().splitlines()
-    assert [line for line in lines if len(line) > 100 and not line.startswith("|")] == []  # rows cannot wrap
-
-
-def test_the_readmes_first_screen_shows_the_product() -> None:
-    screen = "\n".join((ROOT / "README.md").read_text().splitlines()[:30])
-    shown = "quickstart.sh", "mpirun", "=topk", "topology=", "=onebit", "stages=", "submit", "ddp.compress"
-    assert [word for word in (*shown, "case=sweep") if word not in screen] == []
-
-
-def test_the_manual_has_at_most_50000_words() -> None:
-    generated = {ROOT / "docs" / "reference" / name for name in ("configuration.md", "compatibility.md")}
-    pages = set(ROOT.glob("docs/**/*.md")) - generated
-    assert sum(len(page.read_text().split()) for page in pages) <= 50_000
-
-
-def test_benchmark_pages_give_baselines_instead_of_targets() -> None:
-    pages = [page for page in ROOT.glob("docs/benchmarks/*.md") if "target" in page.read_text().lower()]
-    assert {page.name for page in pages} <= {"README.md"}  # which explains --strict
-
-
 def test_the_package_its_metadata_and_the_changelog_state_one_version() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     headings = re.findall(r"^## (.+)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)

@@ -33,7 +33,7 @@ def cases():
                 yield pytest.param(mode, names, settings, place, id=f"{mode}-{'+'.join(names)}", marks=marks)
 
 
-@pytest.mark.wide("mode", "names", times=2)
+@pytest.mark.wide("mode", "names")
 @pytest.mark.sampled
 @pytest.mark.parametrize(("mode", "names", "settings", "place"), list(cases()))
 def test_recovery_from_memory_equals_a_resume(mode, names, settings, place, tmp_path):

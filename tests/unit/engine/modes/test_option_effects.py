@@ -22,7 +22,10 @@ def cases():
                 number % 3 == 0 and place == number // 3 % len(check.modes)
             ) or check.options & ALWAYS_QUICK
             ranks = 1 if (number + place) % 3 else 2
-            marks = () if quick else pytest.mark.slow
+            marks = [] if quick else [pytest.mark.slow]
+            # The modes share most code. Each check keeps half of its modes, and each mode half of its checks.
+            if not quick and len(check.modes) > 2 and (number + place) % 2:
+                marks.append(pytest.mark.full_grid)
             yield pytest.param(check, mode, ranks, id=f"{check.name}-{mode}", marks=marks)
 
 
