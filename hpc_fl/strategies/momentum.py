@@ -16,6 +16,10 @@ from torch import Tensor
 
 _MOST_SHARE: Final = 0.5
 """A larger share leaves too little momentum."""
+_MOST_GAIN: Final = 1.9
+"""After many local steps, an update undoes the model's whole error. A server step of twice that overshoots
+by more than the error was, and so diverges.
+"""
 
 
 def newest_share(lookahead: float, beta: float, *, nesterov: bool = False) -> float:
@@ -42,3 +46,16 @@ def momentum_step(
         params.add_(update, alpha=lr).add_(momentum, alpha=lr * beta)
     else:
         params.add_(momentum, alpha=lr)
+
+
+def stable_lookahead(lr: float, beta: float, *, nesterov: bool = False) -> float:
+    """Return the most lookahead that is stable on elements which arrive without any delay.
+
+    Such are a bias under a low-rank codec, or an element that top-k selects in every round.
+    """
+    if not beta:
+        return 0.0
+    # An update that alternates in sign makes a step of lr ((1 - share) / (1 + beta) + share / (1 - beta)).
+    of_momentum, of_newest = 1 / (1 + beta), 1 / (1 - beta)
+    share = (_MOST_GAIN / lr - of_momentum) / (of_newest - of_momentum)
+    return max(0.0, share / (1 - beta) - nesterov)

@@ -1,5 +1,6 @@
 """Server momentum under error feedback: the lookahead, the guard against oscillation, and the warnings."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,7 @@ def test_the_lookahead_keeps_the_step_of_a_steady_update(nesterov):
 
 def test_fedavgm_with_one_bit_ends_near_its_dense_loss_on_unequal_features(capsys):
     dense, compressed = (
-        final_score(Case("regression", 60, "fedavgm", "SGD", codec), 0, Path())
+        final_score(Case("regression", 120, "fedavgm", "SGD", codec), 0, Path())
         for codec in ("identity", "onebit")
     )
     assert compressed < 1.5 * dense
@@ -113,7 +114,7 @@ def test_the_benchmark_accepts_a_warning_only_outside_the_main_strategies_with_o
         ("fedavg", "SGD", "topk", 60, None),
         ("fedavg", "SGD", {"name": "topk", "ratio": 0.1}, 3, None),
         ("fedavg", "AdamW", "topk", 120, "at least 480 rounds"),
-        ("fedavgm", "Adam", "topk", 1000, "Use exchange.codec=onebit."),
+        ("diloco", "Adam", "topk", 1000, "Use exchange.codec=onebit."),
         ("fedavgm", "Adam", "onebit", 30, None),
         ("feddyn", "SGD", "onebit", 120, "rounding: nearest"),
         ("feddyn", "SGD", {"name": "qsgd", "width": 4, "rounding": "nearest"}, 120, None),
@@ -129,3 +130,18 @@ def test_only_the_kinds_of_run_that_lose_accuracy_warn(strategy, optimizer, code
 def test_the_warning_is_among_the_first_events(tmp_path):
     run_ranks(2, lambda ranks: run(ranks, tmp_path, exchange={"codec": "topk"}, rounds=1))
     assert "only every 100 rounds" in (tmp_path / "events.jsonl").read_text().partition("RoundFinished")[0]
+
+
+@pytest.mark.parametrize("strategy", ["fedavgm", "diloco"])
+def test_the_lookahead_is_stable_after_many_local_steps_on_elements_without_delay(strategy, tmp_path):
+    """Rank 1 loses nothing of a matrix with one row."""
+    task, losses = TASKS["regression"], {}
+    for codec in ("identity", "lowrank"):
+        settings = Case("regression", 30, strategy, "SGD", "identity").config(0).model_dump(mode="json")
+        settings["training"]["steps"] = 20
+        asked = hpc_fl.make_config(settings | {"parties": 2, "exchange": {"codec": codec}})
+        start = partial(
+            hpc_fl.train, asked, model=task.model, dataset=task.data(Path()), run_dir=tmp_path / codec
+        )
+        losses[codec] = run_ranks(2, lambda ranks, start=start: start(transport=ranks).loss)[0]
+    assert losses["lowrank"] < 2 * losses["identity"]

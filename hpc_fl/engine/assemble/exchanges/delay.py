@@ -12,9 +12,11 @@ from hpc_fl.config import Config
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.exchange.oscillation import OscillationGuard
+from hpc_fl.strategies import DiLoCo, FedAvgM, Strategy
+from hpc_fl.strategies.momentum import stable_lookahead
 
 _LOOKAHEAD: Final = 2.0
-"""In rounds. One leaves DiLoCo with local Adam oscillating, and three overshoots with many local steps."""
+"""In rounds. Less leaves DiLoCo with local Adam oscillating, and more cost FedAvgM accuracy."""
 _REMEDY: Final = "exchange.codec='{name: qsgd, width: 4, rounding: nearest}'"
 
 # The rest are results of `hpc-fl bench compression`, by strategy and local optimiser. Every local optimiser
@@ -31,10 +33,10 @@ _HARMLESS_RATIO: Final = 0.05
 _USUAL_TOP_K_ROUNDS: Final = {"SGD": 60, "Adam": 480}
 _TOP_K_ROUNDS: Final[Mapping[tuple[str, str], float]] = {
     **dict.fromkeys([("easgd", "SGD"), ("easgd", "Adam"), ("feddyn", "Adam")], 0),
-    **dict.fromkeys([("diloco", "SGD"), ("fedsgd", "SGD")], 120),
+    **dict.fromkeys([("fedavgm", "SGD"), ("diloco", "SGD"), ("fedsgd", "SGD")], 120),
     **{(name, "SGD"): 480 for name in ("fedadam", "fedyogi")},
     **{(name, "SGD"): inf for name in ("fedadagrad", "scaffold", "feddyn", "admm")},
-    **{(name, "Adam"): inf for name in ("fedavgm", "diloco", "fedadagrad", "scaffold", "admm")},
+    **{(name, "Adam"): inf for name in ("diloco", "fedadagrad", "scaffold", "admm")},
 }
 """The fewest rounds after which top-k 1% was within 3 points of dense, or infinity if none is known."""
 
@@ -44,12 +46,6 @@ def codec_is_idle(config: Config, ranks: int) -> bool:
     return ranks == 1 and config.exchange.carrier not in ("dense", "allgather", "gossip", "vote")
 
 
-def server_momentum(config: Config) -> float:
-    """Return the momentum of a built-in server optimiser, or 0."""
-    options = {} if config.exchange.topology is not None else config.strategy.options()
-    return float(options.get("momentum", options.get("beta1", 0.0)))
-
-
 def is_delayed(config: Config, ranks: int) -> bool:
     """Return whether error feedback holds back a large part of each update to a global model."""
     section = config.exchange
@@ -57,7 +53,7 @@ def is_delayed(config: Config, ranks: int) -> bool:
     return holds_back and section.topology is None and not codec_is_idle(config, ranks)
 
 
-def compensation_options(context: ExchangeContext, *, tracked: bool) -> dict[str, Any]:
+def compensation_options(context: ExchangeContext, strategy: Strategy, *, tracked: bool) -> dict[str, Any]:
     """Return the arguments of an :class:`Exchange` with which it compensates the delay.
 
     With ``tracked`` buffers, the parties' state relies on every residual being sent in full.
@@ -76,8 +72,21 @@ def compensation_options(context: ExchangeContext, *, tracked: bool) -> dict[str
                 f"{_REMEDY} needs no such damping.",
             )
 
+    has_momentum = getattr(strategy, "momentum", 0) or getattr(strategy, "beta1", 0)
     guard = OscillationGuard(warn, sparse=config.exchange.codec.spec.selects)
-    return {"lookahead": _LOOKAHEAD, "guard": guard if server_momentum(config) and not tracked else None}
+    return {
+        "lookahead": _lookahead(config, strategy),
+        "guard": guard if has_momentum and not tracked else None,
+    }
+
+
+def _lookahead(config: Config, strategy: Strategy) -> float:
+    # 1-bit delays nearly every element, and the steps of an adaptive local optimiser are bounded.
+    is_bounded = config.exchange.codec.name == "onebit" and config.training.optimizer.name != "SGD"
+    if is_bounded or not isinstance(strategy, FedAvgM):
+        return _LOOKAHEAD
+    nesterov = isinstance(strategy, DiLoCo) and strategy.nesterov
+    return min(_LOOKAHEAD, stable_lookahead(strategy.lr, strategy.momentum, nesterov=nesterov))
 
 
 def accuracy_warnings(config: Config, ranks: int) -> Iterator[str]:

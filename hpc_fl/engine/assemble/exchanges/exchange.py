@@ -116,7 +116,7 @@ def make_exchange(
         options["tracked"] = tracked
         options["damping"] = dict.fromkeys(paired_buffers(config, strategy) if damping < 1 else (), damping)
     if config.exchange.secure is None:
-        options |= compensation_options(context, tracked=bool(paired_buffers(config, strategy)))
+        options |= compensation_options(context, strategy, tracked=bool(paired_buffers(config, strategy)))
     if attack is not None and attack.name == "nan" and not model.shared:
         options["failing"] = attack.parties
     build = EXCHANGES["sharded" if config.comm.servers else config.exchange.carrier]
