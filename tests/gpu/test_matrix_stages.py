@@ -45,23 +45,9 @@ ONLY_IN_FULL = (
         "strategy-fedyogi",
     ),
     *("strategy-fedasync", "transform-clip", "training-asgd", "gossip-clipped-idle"),
-    *("aggregator-trimmed", "aggregator-norm_bound", "attack-gaussian", "attack-inner", "attack-sign"),
-    *(
-        "cohort-ornstein",
-        "cohort-power",
-        "gossip-adam",
-        "gossip-hierarchical",
-        "noise-central",
-        "prune-lottery",
-    ),
-    *(
-        "strategy-admm",
-        "strategy-dpsgd",
-        "strategy-fedprox",
-        "strategy-fednova",
-        "strategy-d2",
-        "strategy-noloco",
-    ),
+    *("aggregator-trimmed", "aggregator-norm_bound", "attack-inner", "attack-sign", "noise-central"),
+    *("cohort-ornstein", "cohort-power", "gossip-adam", "gossip-hierarchical", "prune-lottery"),
+    *("strategy-admm", "strategy-dpsgd", "strategy-fedprox", "strategy-fednova", "strategy-d2"),
     *("strategy-quasi", "strategy-easgd", "training-autocast", "training-best", "training-whole"),
 )
 STAGES = GPU | {"parallel": {"stages": 2, "cuts": ["1"], "balance": "layers", "microbatches": 1}}
