@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from copy import copy
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 from typing import Any, Final, TypeAlias
@@ -11,6 +12,7 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import Labelled
 from hpc_fl.errors import DataError
@@ -28,11 +30,13 @@ class Batch:
 
     Attributes:
         inputs: A tensor, a tuple of positional arguments or a dictionary of keyword arguments. Tuples and
-            dictionaries may be nested, and may hold values that are not tensors.
-        targets: The targets (size, ...) as int64 or float32. None if the model computes its loss from the
+            dictionaries may be nested, and may hold values that are not tensors. Objects with a method
+            ``to``, such as PyG's batches of graphs, move between devices with the batch.
+        targets: The targets (rows, ...) as int64 or float32. None if the model computes its loss from the
             inputs alone, or from targets of another form, with which the inputs are :class:`Labelled`.
         size: The number of samples.
-        target_key: The key under which a collated dictionary held the targets.
+        target_key: The key under which a collated dictionary held the targets. If a lone object was
+            collated, this is its attribute with the targets, or "" if it has none.
         flat_targets: Whether floating-point targets were collated as (size,) and became (size, 1).
     """
 
@@ -45,9 +49,21 @@ class Batch:
     def __len__(self) -> int:
         return self.size
 
+    @property
+    def rows(self) -> int:
+        """The targets' rows. A sample may have several, as a graph has nodes, or share one with others."""
+        return self.size if self.targets is None else len(self.targets)
+
+    @property
+    def has_objects(self) -> bool:
+        """Whether the inputs hold an object with a method ``to``, whose tensors are not known."""
+        return any(map(_is_movable, pytree.tree_leaves(self.inputs)))
+
     def as_collated(self) -> Any:
-        """Return the tuple or the dictionary that a DataLoader would have yielded."""
+        """Return the tuple, the dictionary or the object that a DataLoader would have yielded."""
         inputs, targets = self.inputs if isinstance(self.inputs, Labelled) else (self.inputs, self.targets)
+        if type(self.inputs) is tuple and self.target_key is not None:
+            return self.inputs[0]
         if targets is None:
             return inputs
         targets = targets[:, 0] if self.flat_targets else targets
@@ -59,32 +75,35 @@ class Batch:
         """Yield every tensor of the inputs, and then the targets."""
         return _tensors((self.inputs, self.targets))
 
-    def map(self, change: Callable[[Tensor], Tensor]) -> Batch:
-        """Return a batch of the same size with ``change`` applied to every tensor."""
-        inputs, targets = _map(change, self.inputs), _map(change, self.targets)
+    def map(self, change: Callable[[Tensor], Tensor], move: Callable[[Any], Any] = copy) -> Batch:
+        """Apply ``change`` to every tensor of the batch, and ``move`` to every object with ``to``."""
+        inputs, targets = _map(change, self.inputs, move), _map(change, self.targets)
         return Batch(inputs, targets, self.size, self.target_key, self.flat_targets)
 
     def to(self, device: torch.device | str) -> Batch:
         """Return the batch on ``device``. A copy from pinned memory does not wait for the device."""
         to_gpu = torch.device(device).type == "cuda"
-        return self.map(lambda tensor: tensor.to(device, non_blocking=to_gpu and tensor.is_cpu))
+        return self.map(
+            lambda tensor: tensor.to(device, non_blocking=to_gpu and tensor.is_cpu),
+            partial(_moved, device=device),
+        )
 
     def pin_memory(self) -> Batch:
         """Return the batch in page-locked host memory. torch's DataLoader calls this method."""
         return self.map(lambda tensor: tensor.pin_memory() if tensor.is_cpu else tensor)
 
     def split(self, parts: int) -> list[Batch]:
-        """Divide the samples into at most ``parts`` micro-batches, sized as by ``Tensor.tensor_split``.
+        """Divide the :attr:`rows` into at most ``parts`` micro-batches, sized as by ``Tensor.tensor_split``.
 
         Raises:
-            DataError: If a tensor's first dimension does not count the samples.
+            DataError: If a tensor's first dimension does not count these rows.
         """
-        parts = min(parts, self.size)
+        parts = min(parts, self.rows)
         if parts <= 1:
             return [self]
-        whole, rest = divmod(self.size, parts)
+        whole, rest = divmod(self.rows, parts)
         starts = [part * whole + min(part, rest) for part in range(parts + 1)]
-        return [self.narrow(start, stop) for start, stop in pairwise(starts)]
+        return [replace(self, size=self.rows).narrow(start, stop) for start, stop in pairwise(starts)]
 
     def narrow(self, start: int, stop: int) -> Batch:
         """Return views of the samples from ``start`` up to ``stop``. See :meth:`split`."""
@@ -100,6 +119,8 @@ def as_batch(collated: Any, size: int, target_key: str | None = None, *, float64
 
     The last element of a tuple or list is the targets, and the others are the inputs. A mapping holds its
     targets under one of ``TARGET_KEYS`` or else under ``target_key``, or has none. A lone tensor has none.
+    A lone object with a method ``to`` is the model's argument, with its targets in an attribute of such a
+    name.
 
     Args:
         collated: The collated samples. NumPy arrays become tensors.
@@ -111,9 +132,11 @@ def as_batch(collated: Any, size: int, target_key: str | None = None, *, float64
         The batch. Floating-point targets of shape (size,) become (size, 1), to match a model with one output.
 
     Raises:
-        DataError: If ``collated`` has another form, or the targets are neither a tensor with one row per
-            sample nor a dictionary or list of such things as tensors and dictionaries.
+        DataError: If ``collated`` has another form, or the targets are neither a tensor with rows
+            nor a dictionary or list of such things as tensors and dictionaries.
     """
+    if _is_movable(collated) and not isinstance(collated, Mapping | tuple | list):
+        return _of_object(collated, size, target_key)
     inputs, targets = _as_tensors(collated), None
     inputs = inputs if float64 else _map(_without_float64, inputs)
     if isinstance(inputs, tuple | list) and inputs:
@@ -123,7 +146,7 @@ def as_batch(collated: Any, size: int, target_key: str | None = None, *, float64
     elif not isinstance(inputs, Tensor | dict):
         raise DataError(
             f"a batch is a {type(collated).__name__}: collate_fn must return a tuple (inputs, ..., targets), "
-            "a dictionary or a tensor"
+            "a dictionary, a tensor, or an object with a method to(device)"
         )
     found = None
     if targets is None and isinstance(inputs, dict):
@@ -141,6 +164,24 @@ def as_batch(collated: Any, size: int, target_key: str | None = None, *, float64
     return Batch(inputs, converted, size, found, converted.dim() != targets.dim())
 
 
+def _of_object(collated: Any, size: int, target_key: str | None) -> Batch:
+    for name in filter(None, (*TARGET_KEYS, target_key)):
+        if isinstance(targets := getattr(collated, name, None), Tensor):
+            converted = _as_targets(targets, size)
+            return Batch((collated,), converted, size, name, converted.dim() != targets.dim())
+    return Batch((collated,), None, size, "")
+
+
+def _is_movable(value: Any) -> bool:
+    return not isinstance(value, Tensor) and callable(getattr(type(value), "to", None))
+
+
+def _moved(value: Any, device: torch.device | str) -> Any:
+    """Call ``to`` on a copy: PyG moves in place, and a collate_fn may return the data set's own object."""
+    value = copy(value)
+    return value if (moved := value.to(device)) is None else moved
+
+
 def _is_structured(targets: Any, size: int) -> bool:
     """Return whether targets are a dictionary, or a list that is more than a number or text per sample."""
     if isinstance(targets, tuple | list):
@@ -154,11 +195,11 @@ def _per_sample_list(value: Any, size: int) -> Any:
 
 
 def _as_targets(targets: Any, size: int) -> Tensor:
-    if not isinstance(targets, Tensor) or targets.shape[:1] != (size,):
+    if not isinstance(targets, Tensor) or not targets.dim():
         found = f"of shape {tuple(targets.shape)}" if isinstance(targets, Tensor) else f"{targets!r:.60}"
         raise DataError(
-            f"the targets of a batch of {size} samples are {found}: they must be one tensor with a row for "
-            "each sample, and come last in a tuple. Number the classes 0, 1, 2, ..."
+            f"the targets of a batch of {size} samples are {found}: they must be one tensor with at "
+            "least one dimension, and come last in a tuple. Number the classes 0, 1, 2, ..."
         )
     if not targets.is_floating_point():
         return targets.long()
@@ -183,17 +224,17 @@ def _rebuilt(like: tuple[Any, ...] | list[Any], items: Iterator[Any]) -> Any:
     return type(like)(*items) if hasattr(like, "_fields") else type(like)(items)
 
 
-def _map(change: Callable[[Tensor], Tensor], value: Any) -> Any:
+def _map(change: Callable[[Tensor], Tensor], value: Any, move: Callable[[Any], Any] = lambda one: one) -> Any:
     if isinstance(value, torch.nn.utils.rnn.PackedSequence):  # Its batch sizes must stay on the host.
         data, sizes, *orders = value
         return type(value)(change(data), sizes, *_map(change, orders))
     if isinstance(value, Tensor):
         return change(value)
     if isinstance(value, dict):
-        return {name: _map(change, item) for name, item in value.items()}
+        return {name: _map(change, item, move) for name, item in value.items()}
     if isinstance(value, tuple | list):
-        return _rebuilt(value, (_map(change, item) for item in value))
-    return value
+        return _rebuilt(value, (_map(change, item, move) for item in value))
+    return move(value) if _is_movable(value) else value
 
 
 def _tensors(value: Any) -> Iterator[Tensor]:
@@ -219,4 +260,6 @@ def _narrow(value: Any, size: int, rows: slice) -> Any:
         return value[rows]
     if isinstance(value, tuple | list):
         return _rebuilt(value, (_narrow(item, size, rows) for item in value))
+    if _is_movable(value):
+        raise DataError(f"a batch holds a {type(value).__name__}, which cannot be divided into micro-batches")
     return value

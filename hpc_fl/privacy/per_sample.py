@@ -106,7 +106,8 @@ class PerSampleGradients:
     def _stackable_shapes(self, sample: Batch) -> list[torch.Size] | None:
         """Return the shapes of a sample (x, y) for a model that only computes logits, and otherwise None."""
         plain = self._model.call.plain and isinstance(sample.inputs, Tensor) and len(sample.inputs) == 1
-        return [tensor.shape for tensor in sample.tensors()] if plain else None
+        # A sample with several rows, such as crops, is clipped as one, so its rows must not count as samples.
+        return [tensor.shape for tensor in sample.tensors()] if plain and sample.rows == 1 else None
 
     def _checked_forward(self, x: Tensor) -> tuple[Tensor, list[LayerCall]] | None:
         """Return the outputs and the calls of layers, or None if the model needs another method."""
@@ -157,7 +158,7 @@ class PerSampleGradients:
 
     def _loss_alone(self, sample: Batch) -> Tensor:
         model, targets = self._model, sample.targets
-        if model.call.plain and targets is not None:
+        if model.call.plain and targets is not None and sample.rows == 1:
             return self._loss.per_sample(logits_of(model.run(sample.inputs, None)).float(), targets).sum()
         if not loss_weight(model.call, self._loss, sample):
             return torch.zeros((), device=model.device)

@@ -28,9 +28,11 @@ def from_torch(
     """Wrap torch or Hugging Face data sets, whose batches a run then reads on demand.
 
     A few samples of each data set are decoded here, to learn the form of a batch. A collated batch is a
-    tuple ``(inputs, ..., targets)`` or a dictionary with its targets under ``labels`` or ``label``.
+    tuple ``(inputs, ..., targets)`` or a dictionary with its targets under ``labels`` or ``label``. It may
+    also be, or hold, an object with a method ``to``, such as PyG's ``Batch``, whose ``y`` are the targets. A
+    sample may have any number of rows, as with crops, nodes or packed sequences.
 
-    Parties are numbered in the sorted order of their keys, and by default weighted by samples, not by tokens.
+    Parties are numbered in the sorted order of their keys, and weighted as ``strategy.weighting`` says.
     A party's function must always return the same samples.
 
     A resumed run notices other party names, sizes and labels, but compares the inputs of only four samples,

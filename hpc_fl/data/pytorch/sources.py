@@ -68,6 +68,11 @@ class _Probed(BatchSource):
             raise DataError(
                 f"a batch has {self._form}, but one tensor of inputs and one of targets are needed"
             )
+        if not len(batch.inputs) == batch.rows == len(indices):
+            raise DataError(
+                f"a batch of {len(indices)} samples has {batch.rows} rows, but one row for each sample is "
+                "needed: leave on_demand out"
+            )
         return _as_rows(batch.inputs), batch.targets.cpu().numpy()
 
 

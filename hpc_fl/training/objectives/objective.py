@@ -53,12 +53,12 @@ def reads_batches(model: FlatModel, store: PartyStore) -> bool:
 
 
 def loss_weight(call: ModelCall, loss: Loss, batch: Batch) -> int:
-    """Return the number of labels or samples over which a batch's loss is the mean."""
+    """Return the number of labels or rows over which a batch's loss is the mean."""
     if batch.targets is None or isinstance(loss, CustomLoss):
-        return len(batch)
+        return batch.rows
     targets = call.predicted(batch.targets)
     if isinstance(loss, OwnLoss) and not call.per_label:
-        return len(batch) if call.task is None else targets.numel()
+        return batch.rows if call.task is None else targets.numel()
     return int((targets != IGNORED).sum()) if isinstance(loss, OwnLoss | CrossEntropy) else targets.numel()
 
 
@@ -66,7 +66,11 @@ def mean_loss(call: ModelCall, loss: Loss, returned: object, targets: Tensor | N
     """Return the float32 mean loss of a batch, given what the model returned for it."""
     if not isinstance(loss, OwnLoss):
         assert targets is not None, "only a model's own loss needs no targets"
-        return batch_loss(loss, *call.align(logits_of(returned), targets))
+        found = batch_loss(loss, *call.align(logits_of(returned), targets))
+        if isinstance(loss, CrossEntropy) and targets.dim() == 1 and loss.shares(targets) is None:
+            # Unlike a sample, a row such as a graph's node may be ignored. Otherwise the factor is exactly 1.
+            return found * torch.full_like(found, len(targets)).div_((targets != IGNORED).sum().clamp(min=1))
+        return found
     if (own := read_output(returned).loss) is None:
         raise ModelError("the model returned no loss for a batch, although it did for the first samples")
     return own.float()

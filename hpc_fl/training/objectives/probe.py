@@ -185,7 +185,7 @@ def _first_working(module: nn.Module, batch: Batch, candidates: Sequence[ModelCa
 def _without_broadcast(module: nn.Module, call: ModelCall, batch: Batch) -> ModelCall:
     """Return the convention whose shape of targets, (b,) or (b, 1), the module's loss does not broadcast."""
     # In a larger batch too, since another dimension may have the size of the batch.
-    doubled = batch.map(lambda one: torch.cat([one, one]) if one.shape[:1] == (len(batch),) else one)
+    doubled = batch.map(lambda one: torch.cat([one, one]) if one.shape[:1] == (batch.rows,) else one)
     if (found := _broadcast(module, call, batch)) is None or (
         _broadcast(module, call, doubled) is None and _attempt(module, call, doubled).loss is not None
     ):
@@ -288,7 +288,8 @@ class _LossProbe:
     """Describes the own loss of a module that is in evaluation mode."""
 
     def __init__(self, module: nn.Module, call: ModelCall, batch: Batch) -> None:
-        self._module, self._call, self._batch = module, call, batch
+        self._module, self._call, self._batch = module, call, replace(batch, size=batch.rows)
+        self._has_sample_rows = batch.rows == len(batch) and not batch.has_objects
         self._output = _attempt(module, call, batch)
         dtypes = {p.dtype for p in module.parameters() if p.is_floating_point()} or {torch.float32}
         self._tolerance = max(_TOLERANCE, *(_ROUNDINGS * torch.finfo(dtype).eps for dtype in dtypes))
@@ -361,15 +362,25 @@ class _LossProbe:
 
     def _weighted(self, call: ModelCall, targets: Tensor) -> ModelCall:
         """Return ``call`` with the weights that combine the losses of two parts into that of the batch."""
+        if not self._has_sample_rows and self._is_mean_of_labels(call, targets):
+            return replace(call, per_label=True)
         uneven = targets.clone()
         if targets.dim() > 1:
             uneven[0].view(-1)[2:] = IGNORED
         targets = uneven if isfinite(self._loss(uneven)) else targets
         counted = call.predicted(targets) != IGNORED
-        if self._is_mean(targets, [int(counted[:1].sum()), int(counted[1:].sum())]):
+        if len(targets) > 1 and self._is_mean(targets, [int(counted[:1].sum()), int(counted[1:].sum())]):
             return replace(call, per_label=True)
         by_sample = self._is_mean(targets, [1, len(targets) - 1])
         return replace(call, per_label=not by_sample, additive=by_sample)
+
+    def _is_mean_of_labels(self, call: ModelCall, targets: Tensor) -> bool:
+        """Like :meth:`_is_mean`, without cutting the batch: ignore a third of its labels, or all others."""
+        is_third = torch.arange(targets.numel(), device=targets.device).view(targets.shape) % 3 == 1
+        parts = [targets.where(mask, IGNORED) for mask in (is_third, ~is_third)]
+        weights = [int((call.predicted(part) != IGNORED).sum()) for part in parts]
+        total = sum(weight * self._loss(part) for weight, part in zip(weights, parts, strict=True) if weight)
+        return isclose(total / max(1, sum(weights)), self._loss(targets), rel_tol=self._tolerance)
 
     def _is_mean(self, targets: Tensor | None, weights: Sequence[int]) -> bool:
         """Return whether the batch's loss is the weighted mean of the first sample's and the others'."""

@@ -41,7 +41,7 @@ def test_micro_batches_hold_every_sample_once():
         as_batch((X.T, Y), 5).split(2)
 
 
-@pytest.mark.parametrize("collated", [None, (X, list("abcde")), (X, Y[:3])])
+@pytest.mark.parametrize("collated", [None, (X, list("abcde")), (X, Y[0])])
 def test_unusable_batches_are_rejected(collated):
     with pytest.raises(DataError, match="batch"):
         as_batch(collated, 5)

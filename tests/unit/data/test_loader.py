@@ -124,7 +124,7 @@ def test_a_batch_that_a_worker_cannot_send_is_an_error_instead_of_a_hang(tmp_pat
         x, y = torch.utils.data.default_collate(samples)
         return {"input": x, "labels": y, "unsendable": lambda: None}
 
-    with pytest.raises(DataError, match="party 0: a data loader worker cannot send"):
+    with pytest.raises(DataError, match="test set: a data loader worker cannot send"):
         fit(from_torch(Points(9), Points(4), collate_fn=collate, workers=1), tmp_path)
 
 

@@ -52,7 +52,13 @@ def options_needing_random_access(config: Config) -> list[str]:
 def require_splittable_batches(config: Config, source: Source) -> None:
     """Raise ConfigError if the model is to be split, but its trace would be fixed to one batch's samples."""
     if config.parallel.total > 1 and isinstance(source, BatchSource):
-        inputs = example_of(source, 2, torch.device("cpu")).inputs
+        example = example_of(source, 2, torch.device("cpu"))
+        inputs = example.inputs
+        if example.has_objects:
+            raise ConfigError(
+                "parallel: a split model needs batches of tensors, but these hold an object, such as a batch "
+                "of graphs. Do not split the model, or let collate_fn return tensors with the samples first."
+            )
         if isinstance(inputs, Labelled) and isinstance(inputs.targets, list):
             raise ConfigError(
                 "parallel: a split model needs batches of tensors, but these hold a list with each sample's "
@@ -75,8 +81,8 @@ def require_supported_batches(
     strategy, inputs = _strategy(config), example.inputs
     distilling = _chosen({"strategy: distil": isinstance(strategy, Distil), "student": bool(config.student)})
     combining = [*distilling, *_chosen({"strategy: ensemble": isinstance(strategy, Ensemble)})]
-    by_tokens = _chosen({"strategy.weighting: tokens": getattr(strategy, "weighting", None) == "tokens"})
     stacks = isinstance(inputs, Tensor) and (inputs.is_floating_point() or not collated) and not call.shifted
+    stacks = stacks and example.rows == len(example)
     unmet = {
         "a model that does not compute its own loss": options_needing_tensors(config)
         if not call.plain
@@ -86,9 +92,6 @@ def require_supported_batches(
         "logits for a built-in loss, which the model's own loss does not match": (
             combining if call.own_loss and call.task is None else []
         ),
-        "samples of a fixed number of tokens, which collated batches do not have": by_tokens
-        if collated
-        else [],
     }
     for need, options in unmet.items():
         if options:
