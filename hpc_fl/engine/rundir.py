@@ -291,6 +291,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     if config.training.executor == "auto":
         requested["training"]["executor"] = stored["training"]["executor"]
         requested["comm"]["threads"] = requested["comm"]["threads"] or stored["comm"]["threads"]
+    requested["parallel"]["microbatches"] = config.parallel.microbatches or stored["parallel"]["microbatches"]
     if config.training.speeds is None:  # measured at the beginning, if at all
         requested["training"]["speeds"] = stored["training"]["speeds"]
     if config.training.dp is not None and config.training.dp.multiplier is None and stored["training"]["dp"]:

@@ -35,6 +35,26 @@ def check_image(model: str, input_shape: tuple[int, ...]) -> None:
         )
 
 
+def require_no_device_map(module: nn.Module, device: torch.device) -> None:
+    """Raise ModelError if accelerate's hooks would send the module's activations to other devices.
+
+    ``device_map`` installs them, and they stay when the weights move.
+    """
+    hooks = [getattr(layer, "_hf_hook", None) for layer in module.modules()]
+    hooks += [inner for hook in hooks for inner in getattr(hook, "hooks", ())]
+    targets = {
+        torch.device(one) for hook in hooks if (one := getattr(hook, "execution_device", None)) is not None
+    }
+    elsewhere = {one for one in targets if (one.type, one.index or 0) != (device.type, device.index or 0)}
+    if elsewhere or any(getattr(hook, "offload", False) for hook in hooks):
+        places = ", ".join(sorted(map(str, targets)))
+        raise ModelError(
+            f"device_map has placed the model's layers on {places} or offloaded them, but the run places its "
+            f"model itself, on {device}. Load the model without device_map. To spread it over this rank's "
+            "GPUs, set parallel.stages to their number."
+        )
+
+
 @dataclass(frozen=True)
 class TrialResult:
     """The result of a trial forward pass in training mode.

@@ -7,6 +7,7 @@ recomputed, and does not depend on the cuts or on the order in which the stages'
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import cache
+from operator import attrgetter
 from threading import RLock
 from typing import Any, Final
 
@@ -41,7 +42,7 @@ def _may_draw(node: fx.Node) -> bool:
     if isinstance(node.target, HigherOrderOperator):  # such as an autocast or no_grad block
         root = node.graph.owning_module
         assert root is not None
-        bodies = (root.get_submodule(str(one.target)) for one in node.all_input_nodes if one.op == "get_attr")
+        bodies = (attrgetter(str(one.target))(root) for one in node.all_input_nodes if one.op == "get_attr")
         return any(_may_draw(n) for one in bodies if isinstance(one, fx.GraphModule) for n in one.graph.nodes)
     if not isinstance(node.target, OpOverload):
         return "val" not in node.meta  # torch.fx records Python functions, which may do anything.

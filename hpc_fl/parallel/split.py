@@ -19,6 +19,7 @@ from hpc_fl.models.deferred import build_deferred
 from hpc_fl.parallel.capture import Capture
 from hpc_fl.parallel.cut import Layer, compile_stages
 from hpc_fl.parallel.loss_weights import BatchLoss
+from hpc_fl.parallel.microbatches import with_default_microbatches
 from hpc_fl.parallel.operations import DEFERRED_BATCHNORM, DEFERRED_WEIGHT_GRADIENTS
 from hpc_fl.parallel.pipeline import Pipeline
 from hpc_fl.parallel.placement import place_tensors
@@ -300,6 +301,18 @@ def _arguments(x: Any) -> tuple[Any, ...]:
     return x if isinstance(x, tuple) else (x,)
 
 
+def _default_devices(module: object, arguments: Arguments, count: int) -> list[torch.device]:
+    """Return ``count`` devices: the GPUs in turn, from the first that the module or the example is on."""
+    tensors = [
+        *(module.parameters() if isinstance(module, nn.Module) else ()),
+        *pytree.tree_leaves(arguments),
+    ]
+    first = next((one.device.index for one in tensors if isinstance(one, Tensor) and one.is_cuda), None)
+    if first is None:
+        return [torch.device("cpu")] * count
+    return [torch.device("cuda", (first + place) % torch.cuda.device_count()) for place in range(count)]
+
+
 def split(
     module: nn.Module | Callable[[], nn.Module],
     example: Any,
@@ -307,7 +320,7 @@ def split(
     stages: int = 2,
     devices: Sequence[str | torch.device] | None = None,
     shards: int = 1,
-    microbatches: int = 4,
+    microbatches: int | None = None,
     schedule: str = "1f1b",
     checkpointing: Checkpointing = "never",
     balance: str = "time",
@@ -330,9 +343,11 @@ def split(
             parameters stay where they are until :meth:`Split.place` is called.
         example: A typical batch: a tensor (b, ...) or a tuple of arguments.
         stages: The number of stages.
-        devices: This rank's devices, which may repeat; by default one CPU thread per stage.
+        devices: This rank's devices, which may repeat. If the module or the example is on a GPU, the default
+            is the GPUs from that one on, and otherwise one CPU thread per stage.
         shards: The number of consecutive devices that share each layer (tensor parallelism).
-        microbatches: The number of micro-batches per batch.
+        microbatches: The number of micro-batches per batch. By default there are at least 4, and enough that
+            the devices wait for at most 25% of a step, as far as the example's size allows.
         schedule: ``fill_drain``, ``1f1b`` or ``zero_bubble``.
         checkpointing: The micro-batches whose activations are recomputed in the backward pass.
         balance: The quantity to divide evenly: ``time``, ``parameters``, ``memory`` or ``layers``.
@@ -363,12 +378,13 @@ def split(
     if target_dim is not None and (type(target_dim) is not int or target_dim < 0):
         raise ModelError(f"target_dim: got {target_dim!r}, expected a dimension from 0, or None")
     ranks = 1 if party is None else party.size
-    on = map(torch.device, devices or ["cpu"] * (-(-stages // ranks) * shards))
+    arguments = _arguments(example)
+    on = map(torch.device, devices or _default_devices(module, arguments, -(-stages // ranks) * shards))
     workers = Workers.on(on, shards)
     options = PipelineOptions(
         stages,
         workers.devices * ranks,
-        microbatches,
+        PipelineOptions.microbatches if microbatches is None else microbatches,
         schedule,
         checkpointing,
         balance,
@@ -379,18 +395,19 @@ def split(
         target_dim=target_dim,
     )
     groups = [group for group in (peers, party) if group is not None]
-    arguments = _arguments(example)
+
+    def planned(built: nn.Module, arguments: Arguments) -> Split:
+        _for_training(built)
+        chosen = options if microbatches is not None else with_default_microbatches(options, built, arguments)
+        return Split(built, make_plan(built, arguments, chosen, workers, groups), workers, party)
+
     if isinstance(module, nn.Module):
-        return Split(
-            module, make_plan(_for_training(module), arguments, options, workers, groups), workers, party
-        )
+        return planned(module, arguments)
     built, reason = build_deferred(module, workers.devices[0])
     if reason is not None:
         warnings.warn(host_memory_warning(reason), RuntimeWarning, stacklevel=2)
     device = planning_device(built, workers.devices[0], workers.sharded)
     arguments = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(device), arguments)
-    model = Split(
-        built, make_plan(_for_training(built.to(device)), arguments, options, workers, groups), workers, party
-    )
+    model = planned(built.to(device), arguments)
     model.place()
     return model

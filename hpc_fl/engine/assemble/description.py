@@ -20,7 +20,11 @@ from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings, codec_is_idle
 from hpc_fl.engine.assemble.models.devices import why_unsharded
-from hpc_fl.engine.assemble.models.stages import options_with_partial_norms, unsharded_warning
+from hpc_fl.engine.assemble.models.stages import (
+    options_with_partial_norms,
+    pipeline_notice,
+    unsharded_warning,
+)
 from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.models.frozen_norms import held_norms
@@ -116,6 +120,8 @@ def _on_model_parallelism(context: RunContext) -> Iterator[str]:
         yield f"warning: parallel.shards has no effect, because {reason}"
     if context.stages is not None and (warning := unsharded_warning(context.stages.plan)):
         yield warning
+    if context.stages is not None and (notice := pipeline_notice(config, context.parties, context.stages)):
+        yield notice
     for option in options_with_partial_norms(config):
         yield (
             f"warning: with parallel.party_ranks, {option} acts on each rank's layers separately, so the "

@@ -33,7 +33,7 @@ from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.parts import component, empty_batch, personal_patterns
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.models import hidden_matrices
-from hpc_fl.models.checks import TrialResult, trial_forward
+from hpc_fl.models.checks import TrialResult, require_no_device_map, trial_forward
 from hpc_fl.models.deferred import build_deferred, host_memory_reason, materialize
 from hpc_fl.models.frozen_norms import hold_frozen_norms
 from hpc_fl.models.preserve import ModuleState
@@ -141,7 +141,7 @@ def make_module(
         )
     with GLOBAL_GENERATORS:
         torch.manual_seed(key(config.seed, Stream.MODEL))
-        factory, dtype = partial(_call_factory, config, dataset, user), config.training.dtype
+        factory, dtype = partial(_call_factory, config, dataset, user, device), config.training.dtype
         if deferred:
             module, fallback = build_deferred(factory, device, dtype and getattr(torch, dtype))
             module.to(device := planning_device(module, device, sharded))
@@ -261,7 +261,9 @@ def _muon_parameters(config: Config, module: nn.Module, batch: Batch, call: Mode
     return frozenset(trained) if alone else hidden_matrices(module, batch.inputs, batch.targets, call)
 
 
-def _call_factory(config: Config, dataset: data.Dataset, user: Callable[[], nn.Module] | None) -> nn.Module:
+def _call_factory(
+    config: Config, dataset: data.Dataset, user: Callable[[], nn.Module] | None, device: torch.device
+) -> nn.Module:
     if user is not None:
         module = user()
     elif isinstance(config.model, Custom):
@@ -283,4 +285,5 @@ def _call_factory(config: Config, dataset: data.Dataset, user: Callable[[], nn.M
             f"the model function returned a {type(module).__name__}, expected a torch.nn.Module: does it end "
             "with return?"
         )
+    require_no_device_map(module, device)
     return module

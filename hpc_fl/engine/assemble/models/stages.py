@@ -30,6 +30,7 @@ from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, init
 from hpc_fl.errors import ConfigError, DataError, MicrobatchError
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.memory import Footprint
+from hpc_fl.parallel.microbatches import idle_notice, with_default_microbatches
 from hpc_fl.parallel.plan import PipelineOptions, Plan
 from hpc_fl.parallel.planner import free_per_group, make_plan
 from hpc_fl.parallel.workers import Workers
@@ -168,25 +169,39 @@ def plan_split(
     free = [min(theirs[place % len(theirs)] for theirs in by_party) for place in range(len(options.devices))]
     with single_layers_fit(workers.devices[0]):
         example = example_batch(config, built, parties)
+        if config.parallel.microbatches is None and options.stages > 1:
+            options = with_default_microbatches(options, module.train(), example)
         return make_plan(module.train(), example, options, workers, groups, free=free)
 
 
 def example_batch(config: Config, built: BuiltModule, parties: Parties) -> Arguments:
     """Return the module's arguments for a batch of the size that a party trains on, on its device."""
-    count = max(config.training.batch_size or int(parties.sizes.max()), config.parallel.microbatches)
+    count = max(_batch_size(config, parties), config.parallel.microbatches or PipelineOptions.microbatches)
     first = next(built.module.parameters())
     # Copies, because a trace would treat labels that are the inputs' own tensor as the same argument.
     batch = example_of(parties.dataset.train, count, first.device).map(torch.clone)
     return built.trial.call.arguments(batch.inputs, batch.targets, first.dtype)
 
 
+def _batch_size(config: Config, parties: Parties) -> int:
+    return config.training.batch_size or int(parties.sizes.max())
+
+
+def pipeline_notice(config: Config, parties: Parties, stages: Split) -> str | None:
+    """Return what to change if the stages will often wait for each other, and otherwise None."""
+    options, samples = stages.plan.options, min(_batch_size(config, parties), int(parties.sizes.max()))
+    if options.schedule == "zero_bubble":  # It fills the waits with weight gradients.
+        return None
+    return idle_notice(stages.module, samples, options.microbatches, options.stages, len(options.devices))
+
+
 def _options(config: Config, workers: Workers) -> PipelineOptions:
-    section = config.parallel
+    section, devices = config.parallel, workers.devices * config.parallel.party_ranks
     names = {field.name for field in fields(PipelineOptions)} & type(section).model_fields.keys()
     given = {name: getattr(section, name) for name in names - {"stages", "devices"}}
-    if section.total == 1:  # a single stage never waits for another
-        given["microbatches"] = 1
-    return PipelineOptions(section.total, workers.devices * section.party_ranks, **given)
+    # A single stage never waits for another.
+    given["microbatches"] = 1 if section.total == 1 else section.microbatches or PipelineOptions.microbatches
+    return PipelineOptions(section.total, devices, **given)
 
 
 def require_separable_loss(config: Config, model: FlatModel, loss: Loss, dataset: Dataset) -> None:
@@ -236,7 +251,7 @@ def _backward_batches(
 ) -> Tensor:
     """Like :func:`_backward`, for batches of any form and for a model's own loss."""
     options = stages.plan.options
-    parts = [part for one in batches for part in one.split(min(options.microbatches, len(one) // smallest))]
+    parts = [part for one in batches for part in one.split(min(options.microbatches, one.rows // smallest))]
     shares = loss_shares(model.call, loss, parts)
     counted = [(part, share) for part, share in zip(parts, shares, strict=True) if share]
     if not counted:

@@ -138,10 +138,10 @@ def optimizer_of(section: Training) -> OptimizerSpec:
 
 
 def require_usable_groups(optimizer: OptimizerSpec, model: FlatModel) -> None:
-    """Raise ConfigError for a group without parameters, and ModelError for options that torch rejects."""
-    if not optimizer.groups:
-        return
-    optimizer.of_groups()
+    """Raise ConfigError for an unusable group or option, and ModelError for options that torch rejects."""
+    specs = [*optimizer.of_groups(), *([] if optimizer.rest is None else [optimizer.rest])]
+    if model.device.type == "cpu" and any(one.options.get("capturable") for one in specs):
+        raise ConfigError("training.optimizer: capturable needs a GPU. Remove it, or set device=cuda.")
     names = [name for name, parameter in model.module.named_parameters() if parameter.requires_grad]
     for pattern in optimizer.groups:
         if not any(optimizer.options_of(name) for name in names if fnmatchcase(name, pattern)):

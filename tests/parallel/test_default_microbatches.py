@@ -1,0 +1,64 @@
+"""By default a pipeline waits for at most a quarter of a step, where the batch allows that."""
+
+import copy
+
+import pytest
+import torch
+from laws.training_laws import run
+from torch import nn
+
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.parallel import split
+from hpc_fl.parallel.microbatches import with_default_microbatches
+from hpc_fl.parallel.plan import PipelineOptions
+from hpc_fl.parallel.schedule import TaskKind, bubble, make_schedule, timeline
+
+
+class Squeezes(nn.Linear):
+    def forward(self, x):
+        return super().forward(x).squeeze()
+
+
+def chosen(module, samples, stages, devices=None):
+    options = PipelineOptions(stages, (torch.device("cpu"),) * (devices or stages))
+    return with_default_microbatches(options, module, (torch.zeros(samples, 3),)).microbatches
+
+
+@pytest.mark.parametrize(("stages", "devices"), [(2, 2), (3, 3), (4, 4), (8, 8)])
+@pytest.mark.parametrize("samples", [21, 32, 100])
+def test_equal_stages_wait_for_at_most_a_quarter_of_a_step(stages, devices, samples):
+    number = chosen(nn.Linear(3, 2), samples, stages, devices)
+    sizes = [len(part) for part in torch.arange(samples).tensor_split(number)]
+    schedule = make_schedule("1f1b", stages, devices, number)
+    step = timeline(schedule, lambda task: sizes[task.microbatch] * (1 + (task.kind != TaskKind.FORWARD)))
+    assert bubble(step, devices) <= 0.25 + 1e-9
+    assert 4 <= number <= max(4, 6 * (devices - 1))
+
+
+def test_micro_batches_are_not_made_smaller_than_the_model_allows():
+    assert chosen(nn.Linear(3, 2), 32, 8) == 32
+    assert chosen(Squeezes(3, 2), 32, 8) == 16
+    assert chosen(nn.BatchNorm1d(3), 64, 8) == 8
+    assert chosen(nn.BatchNorm1d(3), 16, 8) == 4
+
+
+def test_split_takes_the_default_and_gives_the_gradients_of_the_whole_batch():
+    module = nn.Sequential(*(nn.Linear(3, 3) for _ in range(4)))
+    whole, x, y = copy.deepcopy(module), torch.randn(36, 3), torch.randint(3, (36,))
+    stages = split(module, x, stages=4)
+    stages.backward(x, y, nn.functional.cross_entropy)
+    nn.functional.cross_entropy(whole(x), y).backward()
+    assert stages.plan.options.microbatches == 9
+    torch.testing.assert_close(module[0].weight.grad, whole[0].weight.grad)
+
+
+@pytest.mark.parametrize(("batch_size", "stored", "expected"), [(18, None, 9), (4, None, 4), (18, 4, 4)])
+def test_a_run_keeps_its_number_and_says_if_its_devices_wait(batch_size, stored, expected, tmp_path):
+    settings = {
+        "model": {"name": "mlp", "hidden": [4] * 4},
+        "training": {"steps": 1, "batch_size": batch_size},
+    }
+    run(solo(), tmp_path, rounds=1, parallel={"stages": 4, "microbatches": stored}, **settings)
+    resumed = run(solo(), tmp_path, resume=True, rounds=2, parallel={"stages": 4}, **settings)
+    assert resumed.site.stages.plan.options.microbatches == expected
+    assert ("4 devices wait for about 4" in (tmp_path / "events.jsonl").read_text()) == (expected == 4)
