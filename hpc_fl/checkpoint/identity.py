@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from hashlib import sha256
 from math import isclose, prod
 from typing import Any, Final, Self
 
@@ -67,6 +68,16 @@ class ModelIdentity:
             trained, frozen = trained | of_rank[0], frozen | of_rank[1]
         in_order = {_plain(name): trained[name] for name in named_tensors(model.module) if name in trained}
         return cls(in_order, dict(sorted(frozen.items())), frozenset(frozen) & set(map(_plain, buffers)))
+
+    def is_frozen(self, name: str) -> bool:
+        """Return whether the module's tensor of this name is frozen or constant."""
+        return _plain(name) in self.frozen
+
+    def frozen_label(self, keys: Sequence[str]) -> str:
+        """Return 16 hexadecimal digits that tell these frozen weights, under these keys, from any others."""
+        # The sums over a buffer vary in their last digits from machine to machine.
+        digests = [one if isinstance(one, int) else f"{one[0]:.4g}" for one in self.frozen.values()]
+        return sha256(repr((list(keys), digests)).encode()).hexdigest()[:16]
 
     def meta(self) -> dict[str, Any]:
         """Return the entry of a checkpoint's metadata."""

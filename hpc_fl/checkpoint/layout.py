@@ -3,6 +3,7 @@
 root/round-00000012/             one checkpoint
 root/round-00000013.tmp-1f2e/    one being written or removed, or what a killed run left of one
 root/round-00000012.replaced/    for a moment, while round 12 is written a second time
+root/round-00000014/timed        an empty file: only the clock has asked for this checkpoint
 root/best.json                   the round of the best checkpoint
 """
 
@@ -20,6 +21,10 @@ from numpy.typing import NDArray
 from hpc_fl.checkpoint.files import sync_folder
 
 BEST: Final = "best.json"
+TIMED: Final = "timed"
+"""The name of that empty file, and the key of a snapshot's metadata that asks for it."""
+_TIMED_KEPT: Final = 2
+"""A timed checkpoint is kept among the two newest, so that a damaged newest one costs a single interval."""
 _ROUND = re.compile(r"round-(\d{8,})")
 _REPLACED = ".replaced"
 Int64Array = NDArray[np.int64]
@@ -90,9 +95,11 @@ def discard(folder: Path) -> None:
 def prune(root: Path, newest: int, keep: int, among: Collection[int] | None = None) -> list[int]:
     """Remove all but the last `keep` checkpoints and the best one; return the removed rounds above `newest`.
 
-    Those come from a run that was since resumed from an earlier round. Without them the newest checkpoint is
-    always the one written last. Only rounds `among` the given ones are considered, so that a writer that was
-    suspended leaves its successor's checkpoints alone. Raises OSError.
+    Timed checkpoints do not count towards `keep`, so that the others do not depend on the clock.
+
+    Later rounds come from a run that was since resumed from an earlier round. Without them the newest
+    checkpoint is always the one written last. Only rounds `among` the given ones are considered, so that a
+    writer that was suspended leaves its successor's checkpoints alone. Raises OSError.
     """
     present = [round for round in rounds(root) if among is None or round in among]
     kept = [round for round in present if round <= newest]
@@ -100,7 +107,9 @@ def prune(root: Path, newest: int, keep: int, among: Collection[int] | None = No
     best_round = best(root)
     if best_round in superseded:
         (root / BEST).unlink()
-    for round in superseded + [round for round in kept[:-keep] if round != best_round]:
+    untimed = [round for round in kept if not (root / folder_name(round) / TIMED).exists()]
+    needed = {best_round, *untimed[-keep:], *kept[-min(keep, _TIMED_KEPT) :]}
+    for round in superseded + [round for round in kept if round not in needed]:
         discard(root / folder_name(round))
     return superseded
 

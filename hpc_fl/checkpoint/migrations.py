@@ -250,6 +250,8 @@ class From6(Migration):
         if isinstance(exchange := tree.get("exchange"), dict):
             is_dense = exchange.get("codec") == {"name": "identity"}
             _add_missing(exchange, delay_compensation=None if is_dense else False)
+        _add_missing(tree.get("checkpoint"), seconds="auto", frozen=True)
+        _add_missing(tree.get("evaluate"), samples=None)
 
 
 STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5, From6)

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from hpc_fl.checkpoint import layout
 from hpc_fl.checkpoint.files import DamagedError, write_tensors
+from hpc_fl.checkpoint.frozen import FROZEN, frozen_file, open_frozen
 from hpc_fl.checkpoint.lazy import Range, concatenated, materialize_all
 from hpc_fl.checkpoint.store import MODEL, read_folder, read_manifest
 from hpc_fl.checkpoint.tensor_file import open_tensors
@@ -83,17 +84,27 @@ def read_model(folder: Path, *, lazy: bool = False) -> dict[str, Tensor] | None:
     """Read the global model's `state_dict` from a checkpoint, leaving large tensors on disk if `lazy`.
 
     Returns:
-        The tensors. The result is empty if each party has its own layers, and None for format 1.
+        The tensors, with the frozen weights unless the run has left them out (``checkpoint.frozen``). The
+        result is empty if each party has its own layers, and None for format 1.
 
     Raises:
         CheckpointError: If the checkpoint was altered.
         ConfigError: If a later release wrote it.
     """
     with _reading(folder):
-        if (record := read_manifest(folder).files.get(MODEL)) is None:
+        manifest = read_manifest(folder)
+        if (record := manifest.files.get(MODEL)) is None:
             return None
-        state = open_tensors(folder / MODEL, record)
+        state = open_frozen(folder, manifest.meta) | open_tensors(folder / MODEL, record)
+        state = dict(sorted(state.items()))
         return state if lazy else materialize_all(state)
+
+
+def lacks_frozen_weights(folder: Path) -> bool:
+    """Return whether a checkpoint was written with ``checkpoint.frozen=false``, and has left weights out."""
+    with _reading(folder):
+        meta = read_manifest(folder).meta
+    return FROZEN in meta and frozen_file(folder, meta) is None
 
 
 @contextmanager

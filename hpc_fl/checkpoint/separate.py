@@ -112,6 +112,14 @@ class SeparateStores:
         )
         return written[0]
 
+    def write_frozen(
+        self, name: str, tensors: Mapping[str, Tensor], transport: Transport, turn: Turn = nullcontext
+    ) -> None:
+        """See :meth:`CheckpointStore.write_frozen`. Each folder gets the file."""
+        on_every(
+            declare(transport, CHECKPOINTS), lambda: self._store.write_frozen(name, tensors, self._near, turn)
+        )
+
     def read(self, transport: Transport, party_ids: Sequence[int], *, lazy: bool = False) -> Snapshot | None:
         """Like :meth:`CheckpointStore.read`, for the newest round that is intact in all folders.
 

@@ -14,7 +14,7 @@ from hpc_fl.errors import CheckpointError
 
 
 def require_space(
-    folder: Path, nbytes: int, keep: int, transport: Transport, note: Callable[[str], None]
+    folder: Path, nbytes: int, keep: int, transport: Transport, note: Callable[[str], None], frozen: int = 0
 ) -> None:
     """Check the free disk space in each rank's ``folder``. Every rank must call this.
 
@@ -24,6 +24,7 @@ def require_space(
         keep: The number of checkpoints that are kept.
         transport: All ranks of the run.
         note: Called with a warning if there is no room for ``keep`` checkpoints and the one being written.
+        frozen: The size of the frozen weights, of which the final model has a second copy.
 
     Raises:
         CheckpointError: On every rank, if any folder has no room for one checkpoint.
@@ -38,10 +39,10 @@ def require_space(
     summary = f"rank {transport.rank} has no room for a checkpoint"
     if found := all_problems(transport, full if free[0] < nbytes else "", summary):
         raise CheckpointError(found)
-    needed = (keep + 1) * nbytes
+    needed = (keep + 1) * nbytes + 2 * frozen
     short = (
         f"{room} {keep + 1} checkpoints take at least {format_bytes(needed)}: make room, or set "
-        "checkpoint.keep=1"
+        f"checkpoint.{'frozen=false' if 4 * frozen > needed else 'keep=1'}"
     )
     summary = f"rank {transport.rank} has no room for {keep + 1} checkpoints"
     if found := all_problems(transport, short if free[0] < needed else "", summary):

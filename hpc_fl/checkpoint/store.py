@@ -1,7 +1,8 @@
 """Checkpoints written by any number of ranks and read by any other number.
 
     root/round-00000012/server.safetensors         the state that all ranks share; written by rank 0
-                        model.safetensors          the module's state, for its users (see export)
+                        model.safetensors          the module's state, for its users (see export), without
+                                                   the frozen weights that all checkpoints share (see frozen)
                         parties-0000.safetensors   the parties of rank 0; tensors are named "PARTY/NAME"
                         parties-0001.safetensors   the parties of rank 1; none if they have no state
                         manifest.json              round, meta, SHA-256 of the files, the file of each party,
@@ -15,7 +16,7 @@ leaves the earlier checkpoints and never a partial new one. State is stored by p
 import json
 import shutil
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -37,6 +38,7 @@ from hpc_fl.checkpoint.files import (
     write_durably,
     write_tensors,
 )
+from hpc_fl.checkpoint.frozen import write_frozen
 from hpc_fl.checkpoint.lazy import materialize_all
 from hpc_fl.checkpoint.migrations import FORMAT
 from hpc_fl.checkpoint.tensor_file import open_tensors
@@ -161,6 +163,25 @@ class CheckpointStore:
         on_root(transport, lambda: self._prune(snapshot.round, best, present))
         return Path(folder)
 
+    def write_frozen(
+        self, name: str, tensors: Mapping[str, Tensor], transport: Transport, turn: Turn = nullcontext
+    ) -> None:
+        """Write rank 0's frozen weights as the file `name`, unless it exists. Every rank must call this.
+
+        Raises:
+            CheckpointError: On every rank, if the file cannot be written.
+        """
+        transport = declare(transport, CHECKPOINTS)
+        try:
+            on_every(
+                transport, lambda: None if transport.rank else write_frozen(self.root, name, tensors), turn
+            )
+        except CheckpointError as error:
+            raise CheckpointError(
+                f"the frozen weights were not written: {error}. Check space and permissions, or leave them "
+                "out of the run folder with checkpoint.frozen=false"
+            ) from error
+
     def read(
         self, transport: Transport, party_ids: Sequence[int], *, round: int | None = None, lazy: bool = False
     ) -> Snapshot | None:
@@ -209,6 +230,8 @@ class CheckpointStore:
 
     def _install(self, temporary: Path, snapshot: Snapshot, parts: list[dict[str, Any]]) -> Path:
         write_durably(temporary / MANIFEST, [_manifest_of(snapshot, parts).encode()])
+        if snapshot.meta.get(layout.TIMED):
+            (temporary / layout.TIMED).touch()
         sync_folder(temporary)
         final = self.root / layout.folder_name(snapshot.round)
         layout.install(temporary, final)

@@ -44,7 +44,13 @@ def export(
     A state dict is for module.load_state_dict. Unless --small is given, loading it does not need hpc_fl.
     """
     from hpc_fl.checkpoint.int8_export import quantize_lazily
-    from hpc_fl.checkpoint.model_file import find_checkpoint, read_model, read_party, write_model
+    from hpc_fl.checkpoint.model_file import (
+        find_checkpoint,
+        lacks_frozen_weights,
+        read_model,
+        read_party,
+        write_model,
+    )
     from hpc_fl.engine.rundir import RunDir
 
     run, checkpoint = RunDir(run_dir), find_checkpoint(run_dir, round_)
@@ -74,6 +80,12 @@ def export(
     else:
         written = write_model(state, output, kind)
     typer.echo(written)
+    if lacks_frozen_weights(checkpoint):
+        typer.echo(
+            f"note: {written} has no frozen weights (checkpoint.frozen=false). Load it into your own model "
+            "with strict=False.",
+            err=True,
+        )
     if run.recipe.exists():
         recipe = written.with_name(f"{written.stem}-preparation.json")
         recipe.write_text(run.recipe.read_text())

@@ -43,8 +43,8 @@ UNRESTRICTED: Final = frozenset(
     # This only switches a correction off.
     | {"exchange.delay_compensation"}
     | choices("partition", "dirichlet shards quantity shuffle natural")
-    | keys("evaluate", "every parties metrics monitor mode")
-    | keys("checkpoint", "every keep best")
+    | keys("evaluate", "every parties metrics monitor mode samples")
+    | keys("checkpoint", "every keep best seconds frozen")
     | keys("telemetry", "progress tensorboard report mlflow wandb audit")
     | keys("comm", "transport threads timeout key interface")
     # compatibility/elastic.py names the few runs that could not recover.

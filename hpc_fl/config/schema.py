@@ -18,7 +18,7 @@ from hpc_fl.config.section import FunctionName, Section
 from hpc_fl.config.strategies import FedAvg, Strategy
 from hpc_fl.config.timing import Attack, Pace, Simulate
 from hpc_fl.config.training import Cnn, Model, Training
-from hpc_fl.core.limits import MOST_ROUNDS, Count, Parts, Positive, Share
+from hpc_fl.core.limits import MOST_ROUNDS, Count, NotNegative, Parts, Positive, Share
 from hpc_fl.strategies.specs import DiLoCoSpec
 
 
@@ -36,6 +36,8 @@ class Evaluate(Section):
             models. None means the accuracy, or else the loss: in a personalised run without noise, of the
             own models.
         mode: Whether the monitored score is better when higher or lower. None asks the metric.
+        samples: The most samples on which a party's model is scored, or ``all``. None scores all in a small
+            run, and otherwise half as many as the rounds train on. The test scores always use all.
     """
 
     every: Count | None = None
@@ -44,20 +46,27 @@ class Evaluate(Section):
     metrics: dict[str, FunctionName] = Field(default_factory=dict)
     monitor: Text | None = None
     mode: Literal["max", "min"] | None = None
+    samples: Count | Literal["all"] | None = None
 
 
 class CheckpointSection(Section):
     """When checkpoints are written, and which are kept.
 
     Attributes:
-        every: Write one after this many rounds, and at the end. None writes only the last.
+        every: Write one after this many rounds, and at the end. None writes only the last and timed ones.
         keep: How many of the newest checkpoints are kept.
         best: Also keep the checkpoint with the best score; see ``evaluate.monitor``.
+        seconds: Also write one after a round once this many seconds have passed since the last. ``auto`` is
+            5 minutes, or longer if checkpoints would take over 5% of the time. None writes no timed ones.
+        frozen: Whether the run folder holds the frozen weights: once for all checkpoints, and in the final
+            model.
     """
 
     every: Count | None = 10
     keep: Count = 3
     best: bool = True
+    seconds: NotNegative | Literal["auto"] | None = "auto"
+    frozen: bool = True
 
 
 class Stop(Section):
@@ -138,13 +147,14 @@ class Parallel(Section):
         party_ranks: How many consecutive ranks share one party's stages.
         devices: The devices of each rank. None uses ``device``.
         shards: How many consecutive devices share each layer of a stage.
+        microbatches: The number of parts of a batch. None takes enough for 25% idle time, and at least 4.
     """
 
     stages: Parts | None = None
     party_ranks: Count = 1
     devices: Annotated[tuple[Device, ...], Field(min_length=1)] | None = None
     shards: Count = 1
-    microbatches: Parts = 4
+    microbatches: Parts | None = None
     schedule: Literal["fill_drain", "1f1b", "zero_bubble"] = "1f1b"
     checkpointing: Literal["never", "except_last", "always"] = "never"
     balance: Literal["time", "parameters", "memory", "layers"] = "time"

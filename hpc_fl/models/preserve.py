@@ -4,7 +4,7 @@ import zlib
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +16,8 @@ from hpc_fl.models.deferred import DeferredTensor, materialize
 
 Digest = tuple[tuple[int, ...], torch.dtype, int]
 """A tensor's shape, dtype and checksum."""
+_SUMMED_WORDS: Final = 1 << 22
+"""A GPU sums this many words at once, which takes two temporaries of 32 MB."""
 
 
 @contextmanager
@@ -59,6 +61,27 @@ def digest(tensor: Tensor) -> Digest:
     for part in parts_of(tensor) if _has_values(tensor) else ():
         checksum = zlib.crc32(_bytes_on_host(part).numpy().data, checksum)
     return tuple(tensor.shape), tensor.dtype, checksum
+
+
+def digest_in_place(tensor: Tensor) -> Digest:
+    """Like :func:`digest`, but sum a GPU's tensor there, since a frozen base takes seconds to download."""
+    if not _has_values(tensor) or tensor.layout != torch.strided or tensor.is_quantized:
+        return digest(tensor)
+    parts = parts_of(tensor)
+    if not all(part.is_cuda for part in parts):
+        return digest(tensor)
+    return tuple(tensor.shape), tensor.dtype, hash(tuple(map(_weighted_sum, parts)))
+
+
+def _weighted_sum(tensor: Tensor) -> int:
+    """Sum a tensor's bits as integers that wrap around, with odd weights that depend on the position."""
+    values = as_bytes(materialize(tensor))
+    words = values.view(torch.int16) if tensor.element_size() > 1 else values
+    weights = torch.arange(1, 2 * min(len(words), _SUMMED_WORDS) + 1, 2, device=words.device)
+    total = torch.zeros((), dtype=torch.int64, device=words.device)
+    for chunk in torch.split(words, _SUMMED_WORDS):
+        total = 3 * total + (chunk * weights[: len(chunk)]).sum()
+    return int(total)
 
 
 class ModuleState:

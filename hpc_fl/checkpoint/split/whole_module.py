@@ -51,11 +51,16 @@ def whole_state(module: nn.Module, share: ModelShare, remote: RemoteTensors) -> 
 
 
 def host_tensors(
-    module: nn.Module, share: ModelShare, file: Path, world: Transport, party: Transport | None
+    module: nn.Module,
+    share: ModelShare,
+    file: Path,
+    world: Transport,
+    party: Transport | None,
+    frozen: Path | None = None,
 ) -> dict[str, Tensor]:
     """Return all parameters and buffers of a split module on the CPU, by first name (collective).
 
-    They are memory maps of ``file``. Only those that the ``state_dict`` omits are copied from their ranks.
+    They are memory maps of the files. Only those that both files omit are copied from their ranks.
 
     Args:
         module: This rank's module.
@@ -63,13 +68,14 @@ def host_tensors(
         file: The module's current ``state_dict``, as safetensors.
         world: All ranks. None returns before all have mapped the file.
         party: The ranks that share the module, or None if this rank has all of it.
+        frozen: The file of the frozen weights that ``file`` lacks, if there is one.
 
     Raises:
         CheckpointError: On every rank, if one cannot map the file.
     """
     mapped: dict[str, Tensor] = {}
-    on_every(world, lambda: mapped.update(map_tensors(file)))
-    tensors = {name: mapped[key] for key, name in first_names(module).items()}
+    on_every(world, lambda: mapped.update((map_tensors(frozen) if frozen else {}) | map_tensors(file)))
+    tensors = {name: mapped[key] for key, name in first_names(module).items() if key in mapped}
     remote = RemoteTensors(party)
     omitted = remote.offer(
         {

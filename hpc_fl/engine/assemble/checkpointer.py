@@ -10,21 +10,25 @@ from typing import Any
 from torch import Tensor, nn
 
 from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot
+from hpc_fl.checkpoint.frozen import FROZEN, open_frozen
 from hpc_fl.checkpoint.model_file import write_model
 from hpc_fl.checkpoint.split.remote import RemoteTensors
 from hpc_fl.checkpoint.split.resharding import EARLY
 from hpc_fl.checkpoint.split.split_state import SplitState
 from hpc_fl.checkpoint.split.whole_module import first_names, host_tensors, whole_state
-from hpc_fl.checkpoint.store import MODEL
+from hpc_fl.checkpoint.store import MODEL, read_manifest
 from hpc_fl.checkpoint.tensor_file import open_tensors
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import CHECKPOINTS
+from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import tensors_of
 from hpc_fl.core.slots import named_tensors, replace_tensors
 from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.frozen_weights import FrozenWeights, frozen_keys
 from hpc_fl.engine.rounds import Rounds, RoundState
 from hpc_fl.errors import listed
+from hpc_fl.strategies import Ensemble
 from hpc_fl.strategies.streams import split_into_fragments
 
 
@@ -56,17 +60,36 @@ class Checkpointer:
         self._spread = context.stages is not None and any(allgather_json(self._world, spread))
         self._model_file: Path | None = None
         self._host_tensors: dict[str, Tensor] = {}
+        # These runs end with another module than the one that they train.
+        assembles = config.mode is Mode.VERTICAL or isinstance(getattr(rounds, "strategy", None), Ensemble)
+        self._frozen = FrozenWeights(context, {} if assembles else frozen_keys(context))
+        self._has_stored_frozen = False
+
+    def store_frozen(self) -> None:
+        """Write the frozen weights that all checkpoints share, unless the folder has them.
+
+        The loop does this before the first round, so that a checkpoint at the time limit is quick.
+        """
+        frozen, model = self._frozen, self._context.model
+        if frozen.file is not None and not self._has_stored_frozen:
+            remote = RemoteTensors(self._context.party)
+            state = whole_state(model.module, model.share, remote)
+            tensors = {key: state[key] for key in frozen.stored}
+            self._store.write_frozen(frozen.file, tensors, self._world, remote.turn)
+            self._has_stored_frozen = True
 
     def write(self, round_: int, meta: dict[str, Any], *, best: bool = False) -> Path:
         """Write the checkpoint of a round with the given metadata, and return its folder."""
+        self.store_frozen()
         remote = RemoteTensors(self._context.party)
-        snapshot = self._lazy_snapshot(round_, meta, remote)
+        snapshot = self._lazy_snapshot(round_, meta | self._frozen.meta(), remote)
+        snapshot.model = self._frozen.without(snapshot.model)
         folder = self._store.write(snapshot, self._world, best=best, turn=remote.turn)
         self._model_file = folder / MODEL if self._spread else None
         return folder
 
     def snapshot(self, round_: int, meta: dict[str, Any]) -> Snapshot:
-        """Return what :meth:`write` would write, with the other ranks' tensors copied to this one."""
+        """Return a checkpoint's content and the frozen weights, with other ranks' tensors copied here."""
         remote = RemoteTensors(self._context.party)
         snapshot = self._lazy_snapshot(round_, meta, remote)
         with remote.turn():
@@ -132,22 +155,33 @@ class Checkpointer:
         self.module = module = self._global_module(self._rounds.params)
         if self._model_file is not None:
             self._host_tensors = host_tensors(
-                module, context.model.share, self._model_file, self._world, context.party
+                module, context.model.share, self._model_file, self._world, context.party, self._frozen_file
             )
             absent = [name for name, tensor in named_tensors(module).items() if tensor.is_meta]
             replace_tensors(module, {name: self._host_tensors[name] for name in absent})
 
     def _find_model_file(self, round_: int, meta: dict[str, Any]) -> None:
         """Use the stored model if it is intact. Writing it again would also replace the stored state."""
-        self._model_file = self._store.model_file(round_)
-        if not all(allgather_json(self._world, self._model_file is not None)):
+        self._model_file = file = self._store.model_file(round_)
+        stored = {} if file is None else read_manifest(file.parent).meta
+        is_whole_again = FROZEN not in stored or stored[FROZEN] == self._frozen.meta().get(FROZEN)
+        if not all(allgather_json(self._world, file is not None and is_whole_again)):
             self.write(round_, meta)
+
+    @property
+    def _frozen_file(self) -> Path | None:
+        """The shared file beside the checkpoint of a split model."""
+        file, name = self._model_file, self._frozen.file
+        return None if file is None or name is None else file.parent.parent / name
 
     def write_model(self, path: Path) -> None:
         """Write the finished module's ``state_dict``. A single rank may call this."""
-        write_model(
-            tensors_of(self.module) if self._model_file is None else open_tensors(self._model_file), path
-        )
+        if self._model_file is not None:
+            state = open_frozen(self._model_file.parent, self._frozen.meta()) | open_tensors(self._model_file)
+        else:
+            state = tensors_of(self.module)
+            state = state if self._context.config.checkpoint.frozen else self._frozen.without(state)
+        write_model(state, path)
 
     def release(self) -> None:
         """Detach :attr:`module` from the run. A module that was split is then on the CPU."""

@@ -63,7 +63,9 @@ def open_storage(
     # A checkpoint holds at least the flat parameters and the model file.
     checkpoint_bytes = 2 * int(site.model.share.together(torch.tensor([4 * site.model.n])))
     if not recovery.repeated:  # A run that is in progress pauses if the disk is full.
-        require_space(path, checkpoint_bytes, keep, transport, note)
+        frozen = sum(one.nbytes for one in site.model.module.parameters() if not one.requires_grad)
+        is_unwritten = site.config.checkpoint.frozen and not resume
+        require_space(path, checkpoint_bytes, keep, transport, note, frozen if is_unwritten else 0)
     folder = RunDir(path)
     store = CheckpointStore(folder.checkpoints, keep, warn=note)
     checkpoints = store if same_folder is transport else SeparateStores(store, same_folder)

@@ -9,7 +9,7 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.checkpoint import CheckpointStore
-from hpc_fl.checkpoint.tensor_file import open_tensors
+from hpc_fl.checkpoint.model_file import read_model
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.errors import CheckpointError
 
@@ -85,14 +85,11 @@ def blocks(frozen=0, base=0.0, wide=False, table=1.0):
 
 
 def as_format_6(folder):
-    """Remove the description of the model from the newest checkpoint."""
+    """Give the newest checkpoint a whole model, and no description of it."""
     store = CheckpointStore(folder / "checkpoints")
     snapshot = store.read(solo(), range(2))
-    snapshot.model = {
-        name: one.clone() for name, one in open_tensors(store.model_file(snapshot.round)).items()
-    }
-    snapshot.format = 6
-    del snapshot.meta["model"]
+    snapshot.model, snapshot.format = read_model(store.model_file(snapshot.round).parent), 6
+    del snapshot.meta["model"], snapshot.meta["frozen"]
     store.write(snapshot, solo())
 
 
