@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
+from math import ceil
 from statistics import fmean
 from typing import Any, Final
 
@@ -12,9 +13,10 @@ from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import EXCLUSIONS
 from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
 from hpc_fl.core.telemetry.events import Notice, PartyLeftOut
 from hpc_fl.core.telemetry.totals import describe_gossip
-from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.elastic.replicas import RECOVERY, REPLICATION
 from hpc_fl.exchange import ExchangeResult
 
@@ -24,6 +26,9 @@ _LEAST_SHARE: Final = 0.1
 _ACCURACY_GAP: Final = 0.02
 _LOSS_GAP: Final = 0.05
 """The own models differ from their mean if their accuracy, or in proportion their loss, is this far off."""
+_SLOW_EVALUATION: Final = 0.25
+_SLOW_EVALUATIONS: Final = 2.0
+"""The seconds of one evaluation and of all so far, below which their cost is not worth a notice."""
 
 
 def gather_causes(transport: Transport, causes: Mapping[int, str]) -> dict[int, str]:
@@ -106,4 +111,30 @@ class ReplicationWatch:
                 f"warning: the replicas of the parties' state took {format_bytes(self._replicated)}, and the "
                 f"exchange only {format_bytes(self._exchanged)}. On a slow link, lower elastic.replicas, "
                 "keep elastic.residuals=drop, or rely on checkpoints instead of --elastic."
+            )
+
+
+class EvaluationWatch:
+    """Says once what to set if evaluation takes longer than training."""
+
+    def __init__(self, config: Config) -> None:
+        self._last_round, self._rounds, self._evaluations = config.rounds, 0, 0
+        self._training = self._evaluating = 0.0
+        self._has_warned = False
+
+    def notices(self, record: Mapping[str, Any]) -> Iterator[Notice]:
+        """Count a round's record, and yield the notice when it is due."""
+        self._rounds += 1
+        self._training += record["seconds"]["train"]
+        self._evaluating += record["seconds"]["evaluate"]
+        if self._has_warned or "loss" not in record or record["round"] == self._last_round:
+            return
+        self._evaluations += 1
+        each, round_ = self._evaluating / self._evaluations, self._training / self._rounds
+        if round_ and each >= _SLOW_EVALUATION and self._evaluating > max(self._training, _SLOW_EVALUATIONS):
+            self._has_warned = True
+            yield Notice(
+                f"an evaluation takes {format_seconds(each)}, and a round's training "
+                f"{format_seconds(round_)}. With evaluate.every={ceil(4 * each / round_)} it would cost a "
+                "quarter of the training. A smaller test set helps too, and so may evaluate.parties=false."
             )

@@ -9,8 +9,11 @@ from typing import ClassVar, Final, Literal
 
 from hpc_fl.core.limits import Count, Fraction, NonNegativeInt, NotNegative, Positive, Share
 
-Weighting = Literal["samples", "equal", "tokens"]
-"""A party's weight in the mean: its number of samples, 1, or its number of labelled tokens."""
+Weighting = Literal["samples", "equal", "tokens"] | tuple[Positive, ...] | dict[str | int, Positive]
+"""A party's weight in the mean: its number of samples, 1, its number of labelled tokens, or a given number.
+
+Numbers are listed in the order of the parties, or mapped to from the parties' names or ids.
+"""
 
 
 @dataclass(frozen=True)

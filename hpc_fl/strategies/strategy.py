@@ -61,8 +61,8 @@ class Averaging(AgreedNames, ABC):
         return False
 
     def weights(self, samples: NDArray[np.int64 | np.float64]) -> NDArray[np.float32]:
-        """Return each party's weight (B,) in the mean, given its number of samples or tokens."""
-        return (samples if self.weighting in ("samples", "tokens") else samples > 0).astype(np.float32)
+        """Return each party's weight (B,) in the mean, given its samples, its tokens or its given weight."""
+        return (samples > 0 if self.weighting == "equal" else samples).astype(np.float32)
 
     def discount(self, staleness: int) -> float:
         """Return the factor by which :meth:`report` scales an update that is ``staleness`` versions old."""

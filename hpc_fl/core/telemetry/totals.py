@@ -75,7 +75,7 @@ class Totals:
 
     ``phase_seconds`` sums each round's maximum over ranks. ``last`` and ``best`` use the keys of
     :data:`SCORES`; NaN and estimates can be the last value but never the best. ``estimated`` holds the keys
-    whose last value is an estimate.
+    whose last value is an estimate, and ``sampled`` those of which it comes from a sample.
 
     ``bytes_sent`` maps each kind of traffic to the bytes sent per rank. Ranks are renumbered when some die,
     so one entry may then hold the bytes of several processes. ``bytes_training`` sums
@@ -94,6 +94,7 @@ class Totals:
     bytes_training: int = 0
     simulated: bool = False
     gossip: str = ""
+    sampled: set[str] = field(default_factory=set)
 
     def add(self, record: Mapping[str, Any]) -> None:
         """Add one round's record to the totals. Missing keys are skipped."""
@@ -110,6 +111,9 @@ class Totals:
         self.gossip = describe_gossip(record) or self.gossip
         if "loss" in record:
             self.estimated = set(record.get("estimated", ()))
+            self.sampled = set(record.get("sampled", ()))
+            if "party_accuracy" in self.sampled:
+                self.sampled.update(("party_test_accuracy", "party_train_accuracy"))
             if "metrics" in self.estimated:
                 self.estimated.update(METRICS + name for name in record.get("metrics") or ())
         for key in SCORES:
@@ -233,7 +237,7 @@ def _score_text(totals: Totals, key: str) -> str:
     if last is None:
         return ""
     text = f"{last.value:{'.3g' if key == 'consensus_distance' else '.4f'}} (round {last.round})"
-    text += ", estimated" if key in totals.estimated else ""
+    text += ", estimated" if key in totals.estimated else ", of a sample" if key in totals.sampled else ""
     return text if best in (None, last) else f"{text}, best {best.value:.4f} (round {best.round})"
 
 

@@ -107,6 +107,19 @@ class OnDemandStore(PartyStore):
         changed._relabel = relabel
         return changed
 
+    def subset(self, rows_of: Callable[[int, int], Int64Array]) -> Self:
+        counts = zip(self.party_ids, self.counts.tolist(), strict=True)
+        rows = {party: rows_of(party, count) for party, count in counts}
+
+        def locate(party: int) -> tuple[LoadedSource, Int64Array]:
+            loaded, own = self._locate(party)
+            return loaded, rows[party] if own is None else own[rows[party]]
+
+        some = copy(self)
+        some._locate = locate
+        some._set_parties(self.party_ids, list(map(len, rows.values())), self.names, held_out=self.held_out)
+        return some
+
     def batches(self, requests: Iterable[Request]) -> Iterator[Batch]:
         for job, batch in self._loader.read(self._jobs(requests)):
             yield self._deliver(job.party, batch)

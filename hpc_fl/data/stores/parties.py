@@ -201,6 +201,16 @@ class PartyStore:
             own.copy_(relabel(party, own))
         return PartyStore(self.x, y, self.party_ids, self.counts, self.names)
 
+    def subset(self, rows_of: Callable[[int, int], Int64Array]) -> PartyStore:
+        """Return a store of some samples: ``rows_of(party, count)`` gives the indices into a party's own."""
+        import torch
+
+        rows = [rows_of(*one) for one in zip(self.party_ids, self.counts.tolist(), strict=True)]
+        joined = np.concatenate([np.empty(0, np.int64), *map(np.add, rows, self.starts)])
+        index = torch.from_numpy(joined).to(self.x.device)
+        x, y = self.x.index_select(0, index), self.y.index_select(0, index)
+        return PartyStore(x, y, self.party_ids, list(map(len, rows)), self.names, held_out=self.held_out)
+
     def become(self, other: PartyStore) -> None:
         """Replace this store's contents with those of ``other`` in place, so that all references see them."""
         vars(self).update(vars(other))

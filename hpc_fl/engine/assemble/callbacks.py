@@ -32,6 +32,7 @@ from hpc_fl.engine.callbacks.distillation import Distillation
 from hpc_fl.engine.callbacks.early_stopping import EarlyStopping
 from hpc_fl.engine.callbacks.failed_rounds import FailedRoundLimit
 from hpc_fl.engine.callbacks.function_metrics import FunctionMetrics
+from hpc_fl.engine.callbacks.initial_scores import InitialScores
 from hpc_fl.engine.callbacks.online_data import OnlineData
 from hpc_fl.engine.callbacks.party_names import PartyNames
 from hpc_fl.engine.callbacks.pruning import Pruning
@@ -75,6 +76,7 @@ def make_loop_callbacks(
     may_join = config.cohort.within is not None or allows_absent_sites(config)
     yield PartyNames(list(parties.store.names), parties.dataset.classes, parties.sizes, may_join)
     yield EarlyStopping(config.stop or Stop(), classifies, monitor, own_models=own_models)
+    yield InitialScores(rounds.initial_scores)
     if config.training.local is not None:
         among = None if keeps_metrics_private(config) else transport
         yield FunctionMetrics(rounds.buffers.function_metrics, parties.sizes, among)

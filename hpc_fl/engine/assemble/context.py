@@ -114,6 +114,7 @@ class RunContext:
         model_notices: Warnings from the model's trial passes.
         before: What a resumed run keeps from its beginning.
         identity: Describes the model, so that a resumed run can recognise it.
+        continues: Whether the run continues from a checkpoint or a commit, and not from the model as built.
     """
 
     config: Config
@@ -142,6 +143,7 @@ class RunContext:
     model_notices: tuple[str, ...] = ()
     before: ResumeInfo = NEW_RUN
     identity: ModelIdentity = field(default_factory=lambda: ModelIdentity({}, {}))
+    continues: bool = False
 
     @property
     def record(self) -> PrivacyRecord:
@@ -332,6 +334,9 @@ def _place_model(
                 party=party,
             )
         parties = data_on(parties, flat.device)
+        if config.parallel.total > 1:  # A resumed run keeps the number, which affects the rounding.
+            chosen = config.parallel.model_copy(update={"microbatches": stages.plan.options.microbatches})
+            config = config.model_copy(update={"parallel": chosen})
     require_writable(flat.state_dict())
     return _PlacedModel(
         config, why_codec, parties, built, flat, stages, ModelIdentity.of(flat, party), before.unguarded

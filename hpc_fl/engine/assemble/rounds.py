@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from math import prod
 from typing import Any
 
-from hpc_fl import data
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import PARTY_MODELS, SELECTION_SCORES
 from hpc_fl.config.modes import Mode
@@ -20,7 +18,8 @@ from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange
 from hpc_fl.engine.assemble.exchanges.link_saving import warn_of_full_link
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties, warn_of_few_sites
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
-from hpc_fl.engine.assemble.parts import empty_batch, make_decentralised, make_strategy
+from hpc_fl.engine.assemble.parts import make_decentralised, make_strategy
+from hpc_fl.engine.assemble.party_weights import weighting_arguments
 from hpc_fl.engine.assemble.privacy import as_trial
 from hpc_fl.engine.assemble.scheduler import make_scheduler
 from hpc_fl.engine.assemble.selection import make_selection
@@ -128,6 +127,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         context.executors, context.cohort, context.executor, model, context.work, context.buffers
     )
     arguments = _common_arguments(context, metrics) | {"cohort": cohort, "executor": executor}
+    arguments |= weighting_arguments(context, strategy)
     if isinstance(exchange, PayloadExchange) and isinstance(exchange.encoders["update"], PersonalSparsifier):
         arguments["local_models"] = exchange.encoders["update"]
     if strategy.whole_gradient:
@@ -154,13 +154,15 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         exchange=exchange,
         evaluator=evaluator,
         own_test=evaluator.own_test,
+        initial_scores=evaluator.initial,
         scheduler=scheduler,
-        selection=make_selection(config, strategy, parties, model, context.buffers, measure),
+        selection=make_selection(
+            config, strategy, parties, model, context.buffers, measure, arguments.get("amounts")
+        ),
         callbacks=CallbackGroup(_model_callbacks(context, strategy, opened)),
         # The dual methods scale by the cohort's share themselves.
         additive=isinstance(context.executor, Cocoa)
         or (scheduler.additive and not isinstance(strategy, Dual)),
-        tokens=_tokens_per_sample(strategy, parties.dataset),
         **arguments,
     )
 
@@ -201,6 +203,7 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
         exchange=exchange,
         evaluator=evaluator,
         own_test=evaluator.own_test,
+        initial_scores=evaluator.initial,
         mean_model=EstimatedMeanModel(evaluator) if estimates else None,
         probe=None if takes_full_step else MixingProbe(models, context.ledger, context.parties.placement),
         transforms=make_transforms(exchange_context, context.model.shared_segments),
@@ -237,20 +240,9 @@ def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | Non
         work=context.work,
         streams=Streams(strategy, steps, model.values.clone(), fragments, local=local),
         evaluator=evaluator,
+        initial_scores=evaluator.initial,
         ledger=context.ledger,
         last=context.config.rounds,
-        tokens=_tokens_per_sample(strategy, context.parties.dataset),
+        **weighting_arguments(context, strategy),
         **_common_arguments(context, metrics),
     )
-
-
-def _tokens_per_sample(strategy: Strategy, dataset: data.Dataset) -> int:
-    """Return the number of tokens in a sample if the strategy weights parties by tokens, and 1 otherwise."""
-    if getattr(strategy, "weighting", None) != "tokens":
-        return 1
-    shape = empty_batch(dataset)[1].shape[1:]
-    if dataset.classes is None or not shape:
-        raise ConfigError(
-            f"strategy.weighting: got 'tokens', which {dataset.name} does not have; expected samples or equal"
-        )
-    return prod(shape)

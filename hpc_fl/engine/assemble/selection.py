@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpc_fl.config import Config
 from hpc_fl.core.flat import FlatModel
@@ -20,8 +21,12 @@ def make_selection(
     model: FlatModel,
     buffers: LocalBuffers,
     measure: Measure,
+    amounts: NDArray[np.float64] | None = None,
 ) -> Selection:
-    """Build the selection of ``config.cohort``. For a cohort that is only drawn, it selects every party."""
+    """Build the selection of ``config.cohort``. For a cohort that is only drawn, it selects every party.
+
+    ``amounts`` are those of :class:`Rounds`.
+    """
     options = config.cohort.options()
     match config.cohort.name:
         case "power_of_choice":
@@ -37,7 +42,9 @@ def make_selection(
         case "ornstein_uhlenbeck":
             return Predicted(size=options["size"], measure=measure)
         case "lazy":
-            weights = strategy.weights(parties.sizes).astype(np.float64)
+            weights = strategy.weights(
+                parties.sizes if amounts is None else amounts * (parties.sizes > 0)
+            ).astype(np.float64)
             shares = weights / weights.sum()
             return Lazy(
                 threshold=options["threshold"], memory=options["memory"], shares=shares, measure=measure

@@ -29,7 +29,8 @@ class PendingCheckpoint:
     """The loop's plan for a checkpoint. Callbacks may set ``due`` and ``stop``, alike on all ranks.
 
     Attributes:
-        due: Whether the checkpoint is written. A callback can add one, but cannot cancel a scheduled one.
+        due: Whether the checkpoint is written. A callback can add one, but cannot cancel a scheduled one. The
+            loop may write a timed checkpoint (``checkpoint.seconds``) although none is due.
         best: Whether the checkpoint was due from the outset and has the best score so far.
         continues: Whether the run would train another round.
         is_start: Whether the loop has only just started or resumed, and has not trained yet.

@@ -136,7 +136,8 @@ class GlobalModelRounds(Rounds):
 
     def renew(self, cohort: Cohort) -> None:
         super().renew(cohort)
-        self._total_weight = float(self.strategy.weights(self.samples * self.tokens).sum())
+        amounts = self._amounts_of(range(len(self.samples)), self.samples * self.tokens)
+        self._total_weight = float(self.strategy.weights(amounts).sum())
 
     def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
         """Run one round: draw the cohort, train its parties, exchange their updates, and step the server."""
@@ -227,7 +228,8 @@ class GlobalModelRounds(Rounds):
 
     def _weights(self, round_: int, parties: Sequence[int], samples: NDArray[Any]) -> NDArray[np.float32]:
         """Return the strategy's weights of the parties, adjusted for how they were sampled and scheduled."""
-        return self.cohort.weights(round_, parties, self.strategy.weights(samples * self.tokens))
+        amounts = self._amounts_of(parties, samples * self.tokens)
+        return self.cohort.weights(round_, parties, self.strategy.weights(amounts))
 
     def _without_gradient(self, mixed: Mapping[str, Tensor]) -> list[Tensor]:
         """Return the values and server state of parameters that had no gradient in any party."""

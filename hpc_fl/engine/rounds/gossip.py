@@ -82,7 +82,9 @@ class GossipRounds(Rounds):
 
     def _register_state(self) -> None:
         registry, model, exchange = self.registry, self.model, self.exchange
-        registry.add_tensor("params", self._mean, partial(copy_into, self.params), derived=True)
+        # A checkpoint may be timed, so it must not restart the estimate of the mean.
+        saved_mean = partial(self._mean, restart=False)
+        registry.add_tensor("params", saved_mean, partial(copy_into, self.params), derived=True)
         registry.add_tensor(
             "gone", lambda: torch.tensor(sorted(self._gone), dtype=torch.int64), self._restore_gone
         )
@@ -215,11 +217,12 @@ class GossipRounds(Rounds):
             strategy.before_mixing(own, local)
             yield party, local, float(trained.loss[place])
 
-    def _mean(self) -> Tensor:
-        """Return the exact mean (n,) of all parties' models (collective)."""
+    def _mean(self, *, restart: bool = True) -> Tensor:
+        """Return the exact mean (n,) of all models, and ``restart`` any estimate from it (collective)."""
         if self.mean_model is None:
             return self.evaluator.mean(self._models())
-        return place_like(self.mean_model.exact(self._models()), self.params)
+        exact = self.mean_model.exact if restart else self.mean_model.exact_aside
+        return place_like(exact(self._models()), self.params)
 
     def evaluate(self) -> Scores:
         return self._score(self._mean())

@@ -46,6 +46,10 @@ class EstimatedMeanModel:
             self._is_exact = True
         return self._estimate.value
 
+    def exact_aside(self, rows: Tensor) -> Tensor:
+        """Like :meth:`exact`, but leave the estimate as it is, so that no later score changes."""
+        return self._estimate.value if self._is_exact else self._evaluator.mean(rows).cpu()
+
     def estimate(self, rows: Tensor) -> Tensor | None:
         """Update and return the estimate, or return None if a model has diverged."""
         self._is_exact = False

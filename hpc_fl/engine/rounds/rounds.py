@@ -7,6 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
 from torch import nn
 
 from hpc_fl.core.flat import FlatModel
@@ -32,6 +34,8 @@ class Rounds(ABC):
         callbacks: The callbacks that act inside a round. The round loop calls their other methods.
         metrics: The user's evaluation metrics, if there are any.
         own_test: The samples on which the parties' own models are scored, if they are.
+        initial_scores: The test scores of the model as it was built, if it was scored.
+        amounts: Every party's tokens or given weight, where these replace its samples in the weights.
         params: The global model (n,) that was evaluated last, bitwise identical on every rank.
         causes: The reason for each hosted party that was excluded from the last round.
         registry: All state that outlives a round. A subclass registers its components when it is built.
@@ -46,6 +50,8 @@ class Rounds(ABC):
     callbacks: CallbackGroup = field(default_factory=CallbackGroup)
     metrics: UserMetrics | None = None
     own_test: OwnTest | None = None
+    initial_scores: Scores | None = None
+    amounts: NDArray[np.float64] | None = None
 
     def __post_init__(self) -> None:
         self.params = self.model.values.clone()
@@ -68,6 +74,10 @@ class Rounds(ABC):
     def _register_guard(self, exchange: Exchange, prefix: str = "guard") -> None:
         if exchange.guard is not None:
             self.registry.add_shared(prefix, exchange.guard.state, exchange.guard.restore)
+
+    def _amounts_of(self, parties: Sequence[int], samples: NDArray[Any]) -> NDArray[Any]:
+        """Return what the parties with these ``samples`` are weighted by. Without samples, that is 0."""
+        return samples if self.amounts is None else self.amounts[list(parties)] * (samples > 0)
 
     def renew(self, cohort: Cohort) -> None:
         """Switch to a new cohort sampler after the parties' data have been reloaded."""

@@ -78,7 +78,7 @@ class StreamingRounds(Rounds):
 
     def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
         cohort, here, strategy = self.cohort(round_), frozenset(self.hosted), self.streams.strategy
-        counts = self.samples * self.tokens
+        counts = self._amounts_of(range(len(self.samples)), self.samples * self.tokens)
         weights = self.cohort.weights(round_, cohort, strategy.weights(counts[list(cohort)]))
         total_weight = strategy.weights(counts).sum()
         context = round_of(self.work, round_, cohort, self.samples, weights, float(total_weight))
@@ -113,7 +113,9 @@ class StreamingRounds(Rounds):
         for trained in self.executor.train(list(self._own), models, round_):
             own = self._own[trained.party_ids[0]]
             own.model += trained.update[0]
-            base = self.streams.strategy.weights(trained.samples * self.tokens)
+            base = self.streams.strategy.weights(
+                self._amounts_of(trained.party_ids, trained.samples * self.tokens)
+            )
             own.weights = self.cohort.weights(round_, list(trained.party_ids), base)
             own.losses = trained.loss.clone()
 

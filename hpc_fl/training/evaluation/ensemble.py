@@ -38,6 +38,12 @@ class EnsembleEvaluator(Evaluator):
     def _held_out_share(self) -> tuple[PartyStore, tuple[int, int]]:
         return self._all_held_out, (0, 1)
 
+    def score_initial(self) -> None:
+        # Before there are members, each rank scores its share of the test samples.
+        self._share, self._part = super()._held_out_share()
+        super().score_initial()
+        self._share, self._part = self._held_out_share()
+
     def _predictions(self) -> tuple[Tensor, Tensor]:
         """Return the loaded model's outputs for all test samples, and their targets."""
         if not reads_batches(self.model, self._share):
@@ -79,11 +85,13 @@ class EnsembleEvaluator(Evaluator):
         losses = np.array([loss for loss, _ in scores])
         accuracies = np.array([accuracy for _, accuracy in scores if accuracy is not None])
         total_sums, spreads = self._measure.together(sums.ravel(), [ratios(own), accuracies, losses])
-        by_party = self._measure.by_party(self.store, own) if self.spread else None
+        by_party = self._measure.by_party(self._scored, own) if self.spread else None
         loss, accuracy, f1 = scores_of(total_sums.reshape(sums.shape))
         of_own = spreads[0] if self.loss.classifies else None
         on = self.party_scores_on
-        return Scores(loss, accuracy, of_own, None, spreads[1], spreads[2], f1, by_party, None, on, metrics)
+        return self._marked(
+            Scores(loss, accuracy, of_own, None, spreads[1], spreads[2], f1, by_party, None, on, metrics)
+        )
 
     def _members(self) -> Values:
         """Return an array over all parties that is 1 for those that have trained (collective)."""

@@ -26,6 +26,7 @@ from hpc_fl.training.evaluation.binary_metrics import Integers
 from hpc_fl.training.evaluation.measure import Measure, Values, rank_sample_indices, ratios, scores_of
 from hpc_fl.training.evaluation.own_models import OwnModelScores, OwnTest
 from hpc_fl.training.evaluation.pooling import Pooling, ScoreMasking
+from hpc_fl.training.evaluation.sampling import ScoreSample
 from hpc_fl.training.evaluation.scores import LocalScores, PartyScores, Scores
 from hpc_fl.training.evaluation.targets import (
     Target,
@@ -39,6 +40,7 @@ from hpc_fl.training.objectives.objective import reads_batches
 
 __all__ = ["ConsensusEvaluator", "Evaluator", "Scores"]
 
+_OF_OWN_MODELS: Final = ("own_loss", "own_accuracy", "own_metrics")
 _MIN_CHUNK: Final = 1 << 14
 _MAX_CHUNKS: Final = 64
 
@@ -65,6 +67,8 @@ class Evaluator:
         local: Also compute :attr:`Scores.local`.
         masking: Set if the sites hide their data from each other. No party's scores are then sent.
         own_test: Set to score the parties' own models on test samples, as ``Scores.own_loss`` and so on.
+        sample: Limits the samples on which the parties' models are scored. None scores all.
+        initial: The scores of :meth:`score_initial`, if it has found any.
         own: The state of parties that keep a whole ``model`` (n,) beside the global one.
         pooling: Combines the ranks' sums.
     """
@@ -85,6 +89,8 @@ class Evaluator:
     local: bool = False
     masking: ScoreMasking | None = None
     own_test: OwnTest | None = None
+    sample: ScoreSample | None = None
+    initial: Scores | None = field(default=None, init=False)
     own: PartyStates = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
@@ -100,6 +106,29 @@ class Evaluator:
             self._target_share, self._people = self._share_by_person()
             self.pooling.count(self._target_share, self._people)
         self._own_scorer = OwnModelScores(self.own_test, self._measure, self.pooling, self.metrics)
+        self._sampled_from: tuple[object, PartyStore] = None, self.store
+        self._by_party: Values | None = None
+        """The sums (B, 3, 2) of all hosted parties, if the last test of the shared model has given them."""
+
+    @property
+    def _scored(self) -> PartyStore:
+        """The samples on which each hosted party is scored."""
+        if self.sample is None:
+            return self.store
+        if self._sampled_from[0] is not self.store.counts:  # Online data have been replaced.
+            self._sampled_from = self.store.counts, self.sample.of(self.store)
+        return self._sampled_from[1]
+
+    def _marked(self, scores: Scores) -> Scores:
+        """Return ``scores`` with the names of those that come from a sample."""
+        sample, test, names = self.sample, self.own_test, list[str]()
+        if sample is not None and sample.of_own_samples:
+            names += ["party_accuracy", "by_party"]
+        if sample is not None and sample.of_test_set:
+            names += ["model_accuracy", "model_loss"]
+        if test is not None and (test.parts > 1 or ("model_loss" if test.shared else "by_party") in names):
+            names += _OF_OWN_MODELS
+        return scores.as_sampled(names) if names else scores
 
     @property
     def party_scores_on(self) -> Literal["train", "test"]:
@@ -144,15 +173,43 @@ class Evaluator:
             return copy(self.store)
         return store_of(self.test, np.arange(len(self.test)), self.model.device)
 
+    @property
+    def _tests_each_party(self) -> bool:
+        """Whether the test set is the parties' own samples, so that one pass over it also scores them."""
+        is_same = self.test is None and self._share.counts is self._scored.counts
+        return is_same and reads_batches(self.model, self._share)
+
     def _shared_sums(self) -> tuple[Values, dict[str, float] | None]:
         """Return this rank's sums (3, 2) for the loaded model, and the user's metrics over all ranks."""
-        metrics = self.metrics
-        if metrics is None or self.pooling.withheld:
+        metrics = None if self.pooling.withheld else self.metrics
+        if self._tests_each_party:
+            observe = None if metrics is None else metrics.observe
+            self._by_party = self._measure.by_parties(self._share, self._share.party_ids, observe)
+            return self._by_party.sum(0), None if metrics is None else metrics.compute()
+        if metrics is None:
             return self._measure.total(self._share, self._part), None
         if metrics.replicated:
             self._measure.total(self._all_held_out, observe=metrics.observe)
         sums = self._measure.total(self._share, self._part, None if metrics.replicated else metrics.observe)
         return sums, metrics.compute()
+
+    @torch.no_grad()
+    def score_initial(self) -> None:
+        """Set :attr:`initial` to the test scores of the model as it is. Every rank must call this.
+
+        This also tries the user's metrics, as :meth:`try_metrics` does.
+        """
+        module, values = self.model.module, self.model.values.clone()
+        modes = {layer: layer.training for layer in module.modules()}
+        module.eval()
+        sums, metrics = self._shared_sums()
+        if not self.pooling.withholds_all:
+            loss, accuracy, f1 = scores_of(self.pooling.add(sums))
+            self.initial = Scores(loss, accuracy, None, f1=f1, metrics=metrics)
+        module.train(modes[module])
+        for layer, training in modes.items():
+            layer.training = training
+        self.model.load(values)  # A forward pass may write to weights, as nn.Embedding(max_norm=...) does.
 
     @torch.no_grad()
     def try_metrics(self) -> None:
@@ -176,19 +233,18 @@ class Evaluator:
         sums, metrics = self._shared_sums()
         rows, table, parties = self._own_scores(self.own_test)
         if self.masking is None:
-            scores = self.pooling.open_scores(sums, rows, self.store, table, parties)
+            scores = self.pooling.open_scores(sums, rows, self._scored, table, parties)
         else:
             scores = self.pooling.masked_scores(sums, rows)
-        return self._with_local(
-            replace(self._own_scorer.add_to(scores), metrics=metrics), sums, rows, parties
-        )
+        scores = self._marked(replace(self._own_scorer.add_to(scores), metrics=metrics))
+        return self._with_local(scores, sums, rows, parties)
 
     @torch.no_grad()
     def unpooled(self) -> Scores:
         """Score the model on this rank's samples, and sum no score over the ranks (collective)."""
         self.model.module.eval()
         self.buffers.enter_mean(self.transport)
-        sums = self._measure.total(self._share, self._part)
+        sums, self._by_party = self._measure.total(self._share, self._part), None
         rows, _, parties = self._own_scores(None)
         return self._with_local(Scores(float("nan"), None, None, repeated=True), sums, rows, parties)
 
@@ -200,10 +256,13 @@ class Evaluator:
         rows = self._rows(self._target_share.x, self._target_share.y, self._people) if self.targets else []
         table = None
         if test is not None and test.shared:
-            for party in self._each_own_model():
+            for party in self._each_own_model(self.store):
                 self._own_scorer.on_shared_test(self._all_held_out, party)
         elif test is not None:
-            found = [self._own_scorer.on_own_samples(self.store, party) for party in self._each_own_model()]
+            found = [
+                self._own_scorer.on_own_samples(self.store, party)
+                for party in self._each_own_model(self.store)
+            ]
             table = np.array(found).reshape(-1, 3, 2)
         if not (self.spread and (self.loss.classifies or self.store.names)):
             return rows, None, []
@@ -222,7 +281,9 @@ class Evaluator:
     def _party_scores(self, table: Values) -> list[PartyScores]:
         """Score each hosted party that has a name and samples with its own model, given its sums."""
         found = []
-        for party, sums in zip(self._each_own_model(), table, strict=True) if self.store.names else ():
+        for party, sums in (
+            zip(self._each_own_model(self._scored), table, strict=True) if self.store.names else ()
+        ):
             people = self._people_of(party, self.store)
             rows = self._rows(*self.store[party], people) if self.targets else []
             found.append(PartyScores.of(self.store.names[party], sums, self.targets, rows, people))
@@ -236,9 +297,9 @@ class Evaluator:
         name = ", ".join(share.names[party] for party in share.party_ids)
         return [PartyScores.of(name, sums, self.targets, rows, self._people)]
 
-    def _each_own_model(self) -> Iterator[int]:
-        """Yield each hosted party that has samples while its model is loaded, then restore the shared one."""
-        parties = np.asarray(self.store.party_ids, int)[self.store.counts > 0].tolist()
+    def _each_own_model(self, store: PartyStore) -> Iterator[int]:
+        """Yield each party with samples in ``store`` while its model is loaded, then load the shared one."""
+        parties = np.asarray(store.party_ids, int)[store.counts > 0].tolist()
         if not (self.model.has_local_state or self.own):
             yield from parties
             return
@@ -265,12 +326,14 @@ class Evaluator:
 
     def _own_table(self) -> Values:
         """Return the sums (B, 3, 2) of each hosted party that has samples, with its own model."""
-        store, occupied = self.store, self.store.counts > 0
+        store, occupied = self._scored, self._scored.counts > 0
         if not (self.model.has_local_state or self.own) and occupied.any():
+            if self._by_party is not None and self._tests_each_party:
+                return self._by_party[occupied]
             if reads_batches(self.model, store):
-                return self._measure.by_parties(store, list(self._each_own_model()))
+                return self._measure.by_parties(store, list(self._each_own_model(store)))
             return np.add.reduceat(self._measure.samples(store.x, store.y), store.starts[occupied])
-        found = [self._measure.by_parties(store, [party])[0] for party in self._each_own_model()]
+        found = [self._measure.by_parties(store, [party])[0] for party in self._each_own_model(store)]
         return np.array(found).reshape(-1, 3, 2)
 
 
@@ -278,8 +341,8 @@ class Evaluator:
 class ConsensusEvaluator(Evaluator):
     """Evaluates the consensus model of a gossip run: the mean of all parties' models.
 
-    With ``spread``, each party's own model is also scored on its own samples and on all test samples that its
-    rank knows. Per rank, the mean sends 2(P-1)/P * 4n bytes as "measuring",
+    With ``spread``, each party's own model is also scored on its own samples and on the test samples that its
+    rank knows, or on a ``sample`` of both. Per rank, the mean sends 2(P-1)/P * 4n bytes as "measuring",
     and the sums of the scores count as "control".
 
     Attributes:
@@ -319,8 +382,8 @@ class ConsensusEvaluator(Evaluator):
         sums, (own, model_accuracy, model_loss) = self._measure.together(sums, groups)
         loss, accuracy, f1 = scores_of(sums[:-1].reshape(3, 2))
         distance = float(np.sqrt(sums[-1] / self.parties))
-        by_party = self._measure.by_party(self.store, sums_of_own) if self.spread else None
-        return replace(
+        by_party = self._measure.by_party(self._scored, sums_of_own) if self.spread else None
+        result = replace(
             result,
             loss=loss,
             accuracy=accuracy,
@@ -333,6 +396,7 @@ class ConsensusEvaluator(Evaluator):
             model_accuracy=model_accuracy,
             model_loss=model_loss,
         )
+        return self._marked(result)
 
     @torch.no_grad()
     def mean(self, rows: Tensor) -> Tensor:
@@ -366,14 +430,17 @@ class ConsensusEvaluator(Evaluator):
         """
         own, groups = np.zeros((0, 2)), ([], [])  # type: tuple[Values, tuple[list[float], list[float]]]
         which = int(self.loss.classifies)
-        for party, count, row in zip(self.store.party_ids, self.store.counts, rows, strict=True):
-            if not self.spread:
-                break
+        sample, store, test, parts = self.sample, self._scored, self._all_held_out if self.spread else None, 1
+        if test is not None and sample is not None and sample.of_test_set:
+            parts = max(1, -(-int(test.counts.sum()) // sample.size))
+        for party, count, row in zip(store.party_ids, store.counts, rows, strict=True):
+            if test is None or not (sample is None or sample.includes(party)):
+                continue
             self.model.load(row)
             self.buffers.enter(party)
             if count:
-                own = np.vstack([own, self._own_scorer.on_own_samples(self.store, party)[which]])
-            loss, accuracy, _ = scores_of(self._own_scorer.on_shared_test(self._all_held_out, party))
+                own = np.vstack([own, self._own_scorer.on_own_samples(store, party)[which]])
+            loss, accuracy, _ = scores_of(self._own_scorer.on_shared_test(test, party, parts))
             for group, value in zip(groups, (accuracy, loss), strict=True):
                 if value is not None:
                     group.append(value)

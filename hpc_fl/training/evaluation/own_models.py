@@ -13,6 +13,7 @@ from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import HpcFlError
 from hpc_fl.training.evaluation.measure import Measure, Values, scores_of
 from hpc_fl.training.evaluation.pooling import Pooling
+from hpc_fl.training.evaluation.sampling import part_of_test_set
 from hpc_fl.training.evaluation.scores import Scores
 from hpc_fl.training.evaluation.user_metrics import UserMetrics
 
@@ -25,7 +26,7 @@ class OwnTest:
 
     Attributes:
         shared: Whether they are the shared test set, and not each party's own test samples.
-        parts: Each model takes one of this many interleaved parts of the shared test set.
+        parts: Each model takes one of this many parts of the shared test set.
         monitored: Whether the run watches a user's metric of the own models, which therefore must not fail.
     """
 
@@ -59,14 +60,15 @@ class OwnModelScores:
         self._sums += sums if counts else 0.0
         return sums
 
-    def on_shared_test(self, test: PartyStore, party: int) -> Values:
-        """Return the loaded model's sums (3, 2) on its part of the shared test set, which may count."""
-        counts, part = self._test.shared, (party % self._test.parts, self._test.parts)
+    def on_shared_test(self, test: PartyStore, party: int, parts: int = 1) -> Values:
+        """Return the loaded model's sums (3, 2) on its part of the shared test set, which may count.
+
+        The test set has at least ``parts`` parts.
+        """
+        counts, parts = self._test.shared, max(parts, self._test.parts)
         metrics = self._metrics.alone() if counts and self._metrics is not None else None
-        if self._test.parts > 1 and not test.on_demand:
-            x, y = (rows[part[0] :: part[1]].contiguous() for rows in (test.x, test.y))
-            test, part = PartyStore(x, y, (0,), [len(x)], held_out=True), (0, 1)
-        sums = self._measure.total(test, part, None if metrics is None else metrics.observe)
+        own_part = part_of_test_set(test, party % parts, parts)
+        sums = self._measure.total(own_part, observe=None if metrics is None else metrics.observe)
         self._sums += sums if counts else 0.0
         with suppress(HpcFlError):  # A metric can be undefined for one model, or on one part.
             self._by_model += [] if metrics is None else [metrics.compute()]

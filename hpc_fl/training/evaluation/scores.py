@@ -100,6 +100,7 @@ class Scores:
         own_loss: The test loss of the parties' own models, in a personalised or gossip run.
         own_accuracy: Their test accuracy.
         own_metrics: The values of the user's metrics for them, by name.
+        sampled: The names of the parties' scores that come from a fixed sample (``evaluate.samples``).
     """
 
     loss: float
@@ -121,6 +122,7 @@ class Scores:
     own_loss: float | None = None
     own_accuracy: float | None = None
     own_metrics: Mapping[str, float] | None = None
+    sampled: Sequence[str] | None = None
 
     def record(self) -> dict[str, Any]:
         """Return the scores as keys of a metrics record, without those that do not apply."""
@@ -130,6 +132,10 @@ class Scores:
     def as_estimate(self) -> Scores:
         """Return these scores with those of the consensus model marked as estimated."""
         return replace(self, estimated=[name for name in _OF_CONSENSUS if getattr(self, name) is not None])
+
+    def as_sampled(self, names: Sequence[str]) -> Scores:
+        """Return these scores with those of ``names`` that they have marked as sampled."""
+        return replace(self, sampled=[name for name in names if getattr(self, name) is not None] or None)
 
     def party_labels(self) -> dict[str, Any]:
         """Return the record keys that say whether the parties' scores are training or test scores."""

@@ -26,7 +26,7 @@ MINIMUM_COUNT: Final = MessageKind(
 )
 SAMPLE_SIZE: Final = MessageKind(
     "sample size",
-    "for data that are read on demand, the bytes of one sample, to decide whether to score the parties",
+    "for data that are read on demand, the size of one sample, to decide how to score the parties",
     "the size of one sample of each site",
 )
 SITE_SCORES: Final = MessageKind(

@@ -54,6 +54,11 @@ CLASS_COUNTS: Final = MessageKind(
     "the numbers over all sites",
     confidential=True,
 )
+TOKEN_COUNTS: Final = MessageKind(
+    "token counts",
+    "under `strategy.weighting: tokens`, if a function collates the batches: each party's number of labels",
+    "each site's weight",
+)
 LABELS_KNOWN: Final = MessageKind(
     "labels known",
     "under `training.balance_classes`: whether the site's labels can be counted",

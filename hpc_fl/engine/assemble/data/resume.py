@@ -24,6 +24,7 @@ _FILLS_MERGED_CELLS_SINCE: Final = 6
 _AVERAGES_ALL_STATISTICS_SINCE: Final = 6
 _KEEPS_FLOAT64_SINCE: Final = 7
 _MONITORS_OWN_MODELS_SINCE: Final = 7
+_SAMPLES_SCORES_SINCE: Final = 7
 
 
 def read_resume_info(
@@ -72,6 +73,7 @@ def read_resume_info(
         rounds_float64=since < _KEEPS_FLOAT64_SINCE,
         monitors_mean_model=since < _MONITORS_OWN_MODELS_SINCE,
         trains_all_norms=trains_all_norms,
+        scores_all_samples=since < _SAMPLES_SCORES_SINCE,
     )
 
 

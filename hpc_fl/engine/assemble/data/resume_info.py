@@ -28,6 +28,7 @@ class ResumeInfo:
         monitors_mean_model: The run began in a release that, by default, stopped a personalised run and chose
             its best checkpoint by the mean of the parties' models.
         trains_all_norms: The run began without a normalisation layer that stays in evaluation mode.
+        scores_all_samples: The run began in a release that scored a party on all its samples or on none.
     """
 
     recipe: Preprocessing | None = None
@@ -43,6 +44,7 @@ class ResumeInfo:
     rounds_float64: bool = False
     monitors_mean_model: bool = False
     trains_all_norms: bool = False
+    scores_all_samples: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:

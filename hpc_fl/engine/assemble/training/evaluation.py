@@ -8,23 +8,19 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from inspect import signature
 from typing import Any, Final, TypeVar
 
-import torch
-
-from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.kinds.scores import METRIC_STATES, SAMPLE_SIZE
-from hpc_fl.comm.measurement_cache import max_over_ranks
+from hpc_fl.comm.gate.kinds.scores import METRIC_STATES
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import ModelCall
 from hpc_fl.core.telemetry.units import format_bytes
-from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.parts import import_function
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.engine.assemble.training.own_models import choose_own_test
+from hpc_fl.engine.assemble.training.score_sample import plan_party_scoring
 from hpc_fl.engine.assemble.training.work import targets_of
 from hpc_fl.errors import ConfigError, few
 from hpc_fl.strategies import Ensemble, Strategy
@@ -42,7 +38,6 @@ E = TypeVar("E", bound=Evaluator)
 _log = logging.getLogger(__name__)
 _FULL_BATCH_PART: Final = 256
 """The size of an evaluation batch that is read on demand, if training has no batch size."""
-_LARGE_BYTES: Final = 256 << 20
 """Parties are not scored on more training data than this if a round reads less than half of them."""
 
 
@@ -102,13 +97,14 @@ def evaluation_batch(context: RunContext) -> int:
 
 
 def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | None, **options: Any) -> E:
-    """Build an evaluator, and try its metrics on the initial model. Every rank must call this.
+    """Build an evaluator, and try it on the initial model. Every rank must call this.
 
     Raises:
         ConfigError: If the run watches a score that it does not have.
         HpcFlError: If a metric fails.
     """
-    parties, spread = context.parties, _scores_parties(context)
+    parties, scoring = context.parties, plan_party_scoring(context)
+    spread, sampled = scoring.enabled, None if scoring.sample is None else scoring.sample.size
     evaluator = kind(
         context.model,
         evaluation_loss(context.work.loss),
@@ -123,7 +119,10 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         people=parties.people,
         local=context.config.data.local,
         masking=_masking(context),
-        own_test=choose_own_test(context, has_metrics=metrics is not None, scores_parties=spread),
+        own_test=choose_own_test(
+            context, has_metrics=metrics is not None, scores_parties=spread, sampled=sampled
+        ),
+        sample=scoring.sample,
         **options,
     )
     _require_auroc(context.config, () if metrics is None else metrics.names, evaluator.targets)
@@ -131,7 +130,12 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         _require_watched_score(context.config, evaluator)
         if context.world.rank == 0:
             _log.warning(f"warning: the run withholds {evaluator.pooling.withheld}")
-    evaluator.try_metrics()
+    # Sites send nothing about their own test samples before the first round, whose sum their rules record.
+    is_confidential = parties.test is None and (context.config.data.local or evaluator.masking is not None)
+    if context.continues or is_confidential:
+        evaluator.try_metrics()
+    else:
+        evaluator.score_initial()
     return evaluator
 
 
@@ -207,28 +211,12 @@ def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: User
     return make_evaluator(EnsembleEvaluator, context, metrics, **options)
 
 
-def _scores_parties(context: RunContext) -> bool:
-    """Return whether each party is scored on its own samples. Every rank must call this."""
-    config, parties, judged = context.config, context.parties, context.parties.judged
-    if not config.evaluate.parties or not judged.on_demand:
-        return config.evaluate.parties and judged.whole
-    if judged.held_out or parties.store.sequential:
-        return judged.held_out
-    steps, total = context.work.steps, int(parties.sizes.sum())
-    read = total if steps.steps is None else steps.steps * (steps.batch_size or total) * config.parties
-    if 2 * min(read, total) * context.drawn.expected() >= total * config.parties:
-        return True
-    sample = example_of(parties.dataset.train, 1, torch.device("cpu"))
-    nbytes = sum(one.nbytes for one in sample.tensors())
-    return total * max_over_ranks(declare(context.transport, SAMPLE_SIZE), nbytes) <= _LARGE_BYTES
-
-
 def evaluation_notices(context: RunContext) -> Iterator[str]:
     """Yield a sentence for each way of calling or scoring the model that the user may not expect.
 
     Every rank must exhaust the iterator.
     """
-    config, call, loss, judged = context.config, context.model.call, context.work.loss, context.parties.judged
+    config, call, loss = context.config, context.model.call, context.work.loss
     if call.dropped:
         yield f"the model does not take the batch entries {few(sorted(call.dropped))}, which are left out"
     if call.unused_loss:
@@ -249,14 +237,21 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
         yield from _own_loss_notices(call)
     elif call.shifted:
         yield "the model shifts its labels, so training.loss gets logits and labels that are already aligned"
-    if config.evaluate.parties and judged.on_demand:
-        if not _scores_parties(context):
-            yield "parties are not scored on their training samples (evaluate.parties): rounds read few"
-        elif not judged.held_out and (loss.classifies or judged.names):
-            yield (
-                "each evaluation also reads all training samples to score every party: set "
-                "evaluate.parties=false to save that time"
-            )
+    yield from _party_score_notices(context)
+
+
+def _party_score_notices(context: RunContext) -> Iterator[str]:
+    config, judged, scoring = context.config, context.parties.judged, plan_party_scoring(context)
+    # Unnamed parties of a regression have no score, unless they have models of their own.
+    has_scores = context.work.loss.classifies or judged.names or config.mode is Mode.GOSSIP
+    if config.evaluate.parties and judged.on_demand and not scoring.enabled:
+        yield "parties are not scored on their training samples (evaluate.parties): rounds read few"
+    elif (sample := scoring.sample) is not None and has_scores:
+        which = "each party" if sample.parties is None else f"{len(sample.parties)} parties, each"
+        yield (
+            f"the parties' scores come from a fixed sample: {which} on at most {sample.size} samples. "
+            "evaluate.samples sets another number, or all."
+        )
 
 
 def _own_loss_notices(call: ModelCall) -> Iterator[str]:

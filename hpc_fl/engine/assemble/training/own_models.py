@@ -31,13 +31,16 @@ def is_personalised(context: RunContext) -> bool:
     return trains_second_model or config.exchange.codec.own_elements
 
 
-def choose_own_test(context: RunContext, *, has_metrics: bool, scores_parties: bool) -> OwnTest | None:
+def choose_own_test(
+    context: RunContext, *, has_metrics: bool, scores_parties: bool, sampled: int | None = None
+) -> OwnTest | None:
     """Return the samples on which the own models are scored, or None if they are not.
 
     Args:
         context: The run's objects on this rank.
         has_metrics: Whether the user has given metrics.
         scores_parties: Whether each party is scored on its own samples anyway.
+        sampled: The most samples on which a party is scored there, if that is limited.
     """
     config, parties = context.config, context.parties
     monitor, gossips = config.evaluate.monitor or "", config.mode is Mode.GOSSIP
@@ -54,6 +57,10 @@ def choose_own_test(context: RunContext, *, has_metrics: bool, scores_parties: b
         return None
     samples, budget = len(parties.test), max(_CHEAP_PREDICTIONS, int(parties.sizes.sum()))
     parts = min(ceil(config.parties * samples / budget), max(1, samples // _SMALLEST_PART))
+    if sampled is not None:  # Together, the models still see the whole test set.
+        parts = min(ceil(samples / sampled), config.parties)
+    elif config.evaluate.samples == "all":
+        parts = 1
     return OwnTest(shared=True, parts=1 if gossips else parts, monitored=monitored)
 
 

@@ -191,11 +191,7 @@ def test_a_party_without_test_samples_trains_and_is_left_out_of_the_scores(tmp_p
     [
         (on_demand, {"training": {"executor": "vmap"}}, "training.executor: vmap"),
         (dictionaries, {"strategy": "distil"}, "strategy: distil"),
-        (
-            dictionaries,
-            {"strategy": {"name": "diloco", "weighting": "tokens"}, "training": {"steps": 2}},
-            "tokens",
-        ),
+        (streams, {"strategy": {"weighting": "tokens"}, "training": {"steps": 2}, "parties": 2}, "tokens"),
         (streams, {"training": {"steps": 2, "dp": NO_NOISE}, "parties": 2}, "training.dp"),
         (streams, {"training": {"steps": 2}, "parties": 2, "student": {"model": "logistic"}}, "student"),
     ],
@@ -255,6 +251,6 @@ def test_one_stream_serves_all_parties_of_a_round_batch_by_batch(tmp_path, monke
 
     monkeypatch.setattr(OnDemandStore, "batches", recording)
     train(tmp_path, mlp, on_demand, rounds=1, evaluate={"parties": False})
-    training, _evaluation = streams_read
+    _initial_evaluation, training, _evaluation = streams_read
     assert [request.party for request in training] == [0] * 4 + [1] * 4 + [2] * 4
     assert max(len(request.rows) for request in training) == 4

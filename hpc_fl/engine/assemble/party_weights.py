@@ -1,0 +1,91 @@
+"""The amounts by which ``strategy.weighting`` weights the parties, if they are not the samples."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import prod
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.updates import TOKEN_COUNTS
+from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.parts import empty_batch
+from hpc_fl.errors import ConfigError, few
+from hpc_fl.strategies import Strategy
+from hpc_fl.training.objectives.losses import IGNORED
+
+
+def weighting_arguments(context: RunContext, strategy: Strategy) -> dict[str, Any]:
+    """Return the ``tokens`` or the ``amounts`` of a run's rounds. Every rank must call this.
+
+    Raises:
+        ConfigError: If the weights do not match the parties, or if the tokens cannot be counted.
+    """
+    weighting = getattr(strategy, "weighting", "samples")
+    if not isinstance(weighting, str):
+        return {"amounts": _given(weighting, context)}
+    if weighting != "tokens":
+        return {}
+    return (
+        {"amounts": _counted_tokens(context)}
+        if context.parties.store.collated
+        else {"tokens": _length(context)}
+    )
+
+
+def _given(weights: Sequence[float] | Mapping[str | int, float], context: RunContext) -> NDArray[np.float64]:
+    count, names = context.config.parties, context.parties.store.names
+    if not isinstance(weights, Mapping):
+        if len(weights) != count:
+            raise ConfigError(f"strategy.weighting: got {len(weights)} weights for {count} parties")
+        return np.array(weights, np.float64)
+    by_name, names = {str(key): one for key, one in weights.items()}, names or tuple(map(str, range(count)))
+    unknown = (
+        [] if context.config.data.local else sorted(by_name.keys() - set(names))
+    )  # A site may be absent.
+    if wrong := unknown or [name for name in names if name not in by_name]:
+        raise ConfigError(
+            f"strategy.weighting: {'there is no party' if unknown else 'it has no weight for'} {few(wrong)}. "
+            f"Give one weight for each of {few(names)}."
+        )
+    return np.array([by_name[name] for name in names], np.float64)
+
+
+def _length(context: RunContext) -> int:
+    """Return the number of tokens of samples that all have one shape."""
+    dataset = context.parties.dataset
+    shape = empty_batch(dataset)[1].shape[1:]
+    if dataset.classes is None or not shape:
+        raise ConfigError(
+            f"strategy.weighting: got 'tokens', which {dataset.name} does not have; expected samples or equal"
+        )
+    return prod(shape)
+
+
+def _counted_tokens(context: RunContext) -> NDArray[np.float64]:
+    """Return every party's number of labels that are not ignored, which reads all samples once."""
+    config, store = context.config, context.parties.store
+    example = example_of(context.parties.dataset.train, 1, torch.device("cpu"))
+    obstacles = {
+        "an iterable data set has no end": store.sequential,
+        "data.online changes them": config.data.online is not None,
+        "their number would have no noise under training.dp": config.training.dp is not None,
+        "the batches have no targets in one tensor": example.targets is None,
+    }
+    if reason := next((text for text, applies in obstacles.items() if applies), None):
+        raise ConfigError(
+            f"strategy.weighting: the parties' tokens cannot be counted, because {reason}. Give the weights "
+            "as numbers by party, or use samples."
+        )
+    counts = np.zeros(config.parties)
+    # One sample at a time, since padding need not be labelled as ignored.
+    for party, batch in store.to("cpu").scan(store.party_ids, 1):
+        assert batch.targets is not None
+        counts[party] += int((context.model.call.predicted(batch.targets) != IGNORED).sum())
+    declare(context.transport, TOKEN_COUNTS).allreduce(counts)
+    return counts

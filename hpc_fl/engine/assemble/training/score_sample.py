@@ -1,0 +1,116 @@
+"""Decides whether the parties are scored on their own samples, and on how many."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+import torch
+
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.scores import SAMPLE_SIZE
+from hpc_fl.comm.measurement_cache import max_over_ranks
+from hpc_fl.config.modes import Mode
+from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.training.own_models import is_personalised
+from hpc_fl.training.evaluation.sampling import ScoreSample
+
+_SHARE_OF_TRAINED: Final = 0.5
+"""The parties' scores take this many forward passes for each sample that has trained since the last
+evaluation. A training pass costs two to three of them, so that is at most a quarter of the training.
+"""
+_LEAST_SAMPLES: Final = 8
+_LEAST_PARTIES: Final = 10
+_LEAST_AT_SITES: Final = 128
+"""A site's score goes to other sites, and says more about single samples the fewer there are."""
+_SMALL_ELEMENTS: Final = 1 << 22
+_SMALL_PRODUCTS: Final = 1 << 34
+"""Scoring is cheap if it reads so few numbers and takes so few multiplications: a second on one core."""
+_LARGE_BYTES: Final = 256 << 20
+"""Runs up to format 6 did not score parties on more data than this, unless their rounds read half of it."""
+
+
+@dataclass(frozen=True)
+class PartyScoring:
+    """Whether each party's model is scored, and the limit on its samples, if there is one."""
+
+    enabled: bool
+    sample: ScoreSample | None = None
+
+
+def plan_party_scoring(context: RunContext) -> PartyScoring:
+    """Return how the parties are scored. It depends on no clock. Every rank must call this."""
+    config, parties, judged = context.config, context.parties, context.parties.judged
+    is_readable = judged.whole or (judged.on_demand and (judged.held_out or not parties.store.sequential))
+    if not config.evaluate.parties or not is_readable or config.mode is Mode.VERTICAL:
+        return PartyScoring(config.evaluate.parties and is_readable)
+    if config.evaluate.samples is None and context.before.scores_all_samples:
+        return PartyScoring(judged.held_out or not judged.on_demand or _scored_by_format_6(context))
+    # A table's scores need all of a party's people, and its models are small.
+    if config.evaluate.samples == "all" or parties.recipe is not None:
+        return PartyScoring(True)
+    return PartyScoring(True, _sample(context))
+
+
+def _sample(context: RunContext) -> ScoreSample | None:
+    config, parties, sizes = context.config, context.parties, context.parties.sizes
+    # The parties' test samples are scored whole if there is no other test set, or if they judge own models.
+    is_test_set = parties.judged.held_out and (parties.test is None or is_personalised(context))
+    # Only its rank knows the number of a party's test samples, which the training samples then stand for.
+    own = np.zeros_like(sizes) if is_test_set else sizes
+    gossips = config.mode is Mode.GOSSIP
+    tested = 0 if not gossips else int(sizes.sum()) if parties.test is None else len(parties.test)
+    size, chosen = config.evaluate.samples, None
+    if not isinstance(size, int):
+        budget = _SHARE_OF_TRAINED * _trained_per_round(context) * (config.evaluate.every or 1)
+        passes = int(own.sum()) + config.parties * tested
+        if passes <= budget or _is_cheap(context, passes):
+            return None
+        for_each_set = int(budget / (bool(own.any()) + bool(tested)))
+        least = _LEAST_AT_SITES if config.data.local else _LEAST_SAMPLES
+        size, scored = max(least, for_each_set // config.parties), max(_LEAST_PARTIES, for_each_set // least)
+        if scored < config.parties and not (parties.store.names or is_test_set):
+            chosen = frozenset(
+                np.random.default_rng(0).choice(config.parties, scored, replace=False).tolist()
+            )
+    of_own, of_test = (
+        count > size or (count > 0 and chosen is not None) for count in (int(own.max()), tested)
+    )
+    return ScoreSample(size, chosen, of_own, of_test) if of_own or of_test else None
+
+
+def _trained_per_round(context: RunContext) -> float:
+    """Return the expected number of samples that pass through training in a round."""
+    sizes, steps = context.parties.sizes, context.work.steps
+    if context.work.gradient_only or steps.steps is not None:
+        batches = np.minimum(sizes, steps.batch_size or sizes)
+        each = batches * (1 if context.work.gradient_only else steps.steps or 1)
+    else:
+        each = sizes * (steps.epochs or 1)
+    return float(each.mean()) * context.drawn.expected()
+
+
+def _is_cheap(context: RunContext, passes: int) -> bool:
+    """Return whether so many forward passes of a sample are too few to matter (collective)."""
+    tensors = list(example_of(context.parties.dataset.train, 1, torch.device("cpu")).tensors())
+    # Each token passes through all weights. This underestimates convolutions, which the elements then limit.
+    tokens = max([1, *(one.numel() for one in tensors if not one.is_floating_point())])
+    weights = sum(one.numel() for one in context.model.module.parameters())
+    elements = sum(one.numel() for one in tensors)
+    is_costly = passes * elements > _SMALL_ELEMENTS or passes * tokens * weights > _SMALL_PRODUCTS
+    if not context.parties.judged.on_demand:  # All ranks have samples of one shape.
+        return not is_costly
+    return not max_over_ranks(declare(context.transport, SAMPLE_SIZE), int(is_costly))
+
+
+def _scored_by_format_6(context: RunContext) -> bool:
+    config, parties = context.config, context.parties
+    steps, total = context.work.steps, int(parties.sizes.sum())
+    read = total if steps.steps is None else steps.steps * (steps.batch_size or total) * config.parties
+    if 2 * min(read, total) * context.drawn.expected() >= total * config.parties:
+        return True
+    sample = example_of(parties.dataset.train, 1, torch.device("cpu"))
+    nbytes = sum(one.nbytes for one in sample.tensors())
+    return total * max_over_ranks(declare(context.transport, SAMPLE_SIZE), nbytes) <= _LARGE_BYTES

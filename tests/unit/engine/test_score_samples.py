@@ -1,0 +1,170 @@
+"""Evaluation costs a share of the training, small runs stay exact, and the initial model is scored."""
+
+import json
+from collections import Counter
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from laws.training_laws import QUIET, config, run
+from torch import nn
+
+import hpc_fl
+from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.notices import EvaluationWatch
+from hpc_fl.engine.session import Session
+
+GOSSIP = {"exchange": {"topology": "ring"}}
+TOKENS = torch.from_numpy(np.random.default_rng(0).integers(0, 4, (10_200, 512)))
+TOKENS[:, 0] = torch.arange(len(TOKENS))  # Each sequence begins with its number, and 200 are the test set.
+
+
+class Counting(nn.Module):
+    def __init__(self, seen):
+        super().__init__()
+        self.table, self.note = nn.Embedding(4, 4), seen.update
+
+    def forward(self, tokens):
+        self.note([(self.training, number) for number in tokens[:, 0].long().tolist()])
+        return self.table(tokens.long() % 4)
+
+
+def data(form):
+    if form == "arrays":
+        x, y = TOKENS.float().numpy(), TOKENS.numpy() % 4
+        return hpc_fl.from_arrays("tokens", x[200:], y[200:], x[:200], y[:200])
+    samples = torch.utils.data.TensorDataset(TOKENS, TOKENS % 4)
+    train, test = (torch.utils.data.Subset(samples, rows) for rows in (range(200, 10_200), range(200)))
+    return hpc_fl.from_torch(train, test, on_demand=True)
+
+
+def train(transport, folder, form="arrays", *, resume=False, **changes):
+    """Return the records, and how often each sequence was evaluated and trained on in the rounds."""
+    training, cohort = {"steps": 10, "batch_size": 16, "executor": "loop"}, {"name": "uniform", "size": 2}
+    settings = {"rounds": 2, "parties": 20, "partition": "shuffle", "cohort": cohort, "training": training}
+    settings, seen = hpc_fl.make_config(settings | {"telemetry": QUIET} | changes), Counter()
+    model = partial(Counting, seen)
+    session = Session(settings, transport, model=model, dataset=data(form), run_dir=folder, resume=resume)
+    seen.clear()
+    session.run()
+    evaluated, trained = (
+        Counter({n: k for (mode, n), k in seen.items() if mode is on}) for on in (False, True)
+    )
+    return read_jsonl(folder / "metrics.jsonl"), evaluated, trained
+
+
+@pytest.mark.parametrize(
+    ("form", "changes", "marked"),
+    [
+        ("arrays", {}, ["party_accuracy"]),
+        ("on demand", {"parties": 100}, ["party_accuracy"]),
+        ("arrays", {"evaluate": {"holdout": 0.2}}, ["party_accuracy"]),
+        ("arrays", GOSSIP, ["party_accuracy", "model_accuracy", "model_loss"]),
+        ("on demand", GOSSIP, ["party_accuracy", "model_accuracy", "model_loss"]),
+    ],
+)
+def test_evaluation_costs_at_most_half_of_the_training(form, changes, marked, tmp_path):
+    records, evaluated, trained = train(solo(), tmp_path, form, **changes)
+    assert evaluated.total() <= 0.5 * 3 * trained.total()  # A training pass costs three forward passes.
+    assert all(evaluated[number] >= 2 for number in range(200)), "the test set is scored whole"
+    assert {times for number, times in evaluated.items() if number >= 200} == {2}, "the sample is fixed"
+    assert [record["sampled"] for record in records] == [marked] * 2
+    assert "fixed sample" in (tmp_path / "events.jsonl").read_text()
+
+
+@pytest.mark.parametrize("changes", [{}, GOSSIP])
+def test_the_sample_does_not_depend_on_the_ranks_and_the_records_keep_their_keys(changes, tmp_path):
+    alone = train(solo(), tmp_path / "alone", **changes)[0][-1]
+    together = run_ranks(3, partial(train, folder=tmp_path / "three", **changes))[0][0][-1]
+    whole, evaluated, _ = train(solo(), tmp_path / "all", rounds=1, evaluate={"samples": "all"}, **changes)
+    for name in alone["sampled"]:
+        assert together[name] == pytest.approx(alone[name], abs=1e-4)
+    assert alone.keys() - {"sampled"} == whole[-1].keys() - {"initial_scores"}
+    assert len(evaluated) == len(TOKENS)
+
+
+def test_a_given_number_of_samples_holds_for_every_party(tmp_path):
+    _, evaluated, _ = train(solo(), tmp_path, rounds=1, evaluate={"samples": 3})
+    assert len(evaluated) == 200 + 20 * 3
+
+
+def test_a_small_run_stays_exact(tmp_path):
+    run(solo(), tmp_path, training={"steps": 1, "batch_size": 2}, **GOSSIP)
+    assert not any("sampled" in record for record in read_jsonl(tmp_path / "metrics.jsonl"))
+
+
+def test_a_run_of_an_earlier_release_keeps_scoring_all_samples(tmp_path):
+    train(solo(), tmp_path, rounds=1)
+    facts = json.loads((tmp_path / "versions.json").read_text())
+    (tmp_path / "versions.json").write_text(json.dumps(facts | {"format": 6}))
+    records, evaluated, _ = train(solo(), tmp_path, resume=True)
+    assert "sampled" not in records[-1]
+    assert len(evaluated) == len(TOKENS)
+
+
+def test_the_parties_test_sets_are_scored_whole_in_one_pass(tmp_path):
+    samples, seen = [(row, row % 4) for row in TOKENS[:60]], Counter()
+    sites = hpc_fl.from_torch(
+        {"a": samples[:20], "b": samples[20:40]}, {"a": samples[40:47], "b": samples[47:]}
+    )
+    settings = hpc_fl.make_config({"rounds": 1, "telemetry": QUIET, "evaluate": {"samples": 2}})
+    session = Session(settings, solo(), model=partial(Counting, seen), dataset=sites, run_dir=tmp_path)
+    seen.clear()
+    result = session.run()
+    assert {key: times for key, times in seen.items() if not key[0]} == {(False, n): 1 for n in range(40, 60)}
+    right = (result.model(TOKENS[40:60]).argmax(-1) == TOKENS[40:60] % 4).numpy()
+    assert result.outcome.scores.by_party == pytest.approx({"a": right[:7].mean(), "b": right[7:].mean()})
+
+
+def test_a_slow_test_set_gets_one_notice_with_an_interval():
+    def notices(train_seconds, evaluate_seconds):
+        watch, seconds = (
+            EvaluationWatch(config(rounds=9)),
+            {"train": train_seconds, "evaluate": evaluate_seconds},
+        )
+        records = ({"round": number, "loss": 1.0, "seconds": seconds} for number in range(1, 10))
+        return [notice.text for record in records for notice in watch.notices(record)]
+
+    (text,) = notices(10.0, 30.0)
+    assert "evaluate.every=12" in text
+    assert notices(30.0, 10.0) == notices(0.01, 0.03) == []
+
+
+@pytest.mark.parametrize("changes", [{}, GOSSIP, {"strategy": "ensemble"}])
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_the_model_is_scored_before_the_first_round(ranks, changes, tmp_path):
+    torch.manual_seed(0)
+    x, y, weight = torch.randn(61, 3), torch.randint(2, (61,)), torch.randn(2, 3)
+    arrays = hpc_fl.from_arrays("random", x[20:].numpy(), y[20:].numpy(), x[:20].numpy(), y[:20].numpy())
+
+    def model():
+        layer = nn.Linear(3, 2, bias=False)
+        layer.weight.data.copy_(weight)
+        return layer
+
+    def rank(transport, rounds):
+        settings = config(rounds=rounds, parties=3, partition="shuffle", **changes)
+        metrics = {"count": lambda _, targets: len(targets)}
+        arguments = {"model": model, "dataset": arrays, "metrics": metrics, "resume": True}
+        return Session(settings, transport, run_dir=tmp_path, **arguments).run()
+
+    first, resumed = (run_ranks(ranks, partial(rank, rounds=rounds))[-1] for rounds in (1, 2))
+    assert first.initial_scores.loss == pytest.approx(nn.functional.cross_entropy(x[:20] @ weight.T, y[:20]))
+    assert first.initial_scores.metrics == {"count": 20}
+    assert resumed.initial_scores == first.initial_scores
+    recorded = [record.get("initial_scores") for record in read_jsonl(tmp_path / "metrics.jsonl")]
+    assert recorded == [first.initial_scores.record(), None]
+
+
+def test_the_initial_scores_leave_the_weights_equal_on_all_ranks(tmp_path):
+    x, y = np.arange(40)[:, None], np.arange(40) % 2
+    arrays = hpc_fl.from_arrays("tokens", x[:20], y[:20], x[20:], y[20:])
+
+    def rank(transport):
+        model = lambda: nn.Sequential(nn.Embedding(40, 2, max_norm=0.1), nn.Flatten())  # noqa: E731
+        settings = config(parties=2, partition="shuffle")
+        return Session(settings, transport, model=model, dataset=arrays, run_dir=tmp_path).federation.params
+
+    assert torch.equal(*run_ranks(2, rank))
