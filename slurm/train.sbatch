@@ -2,6 +2,7 @@
 # Train on CPU nodes, one or many. The run resumes automatically after the time limit.
 #
 #   cd CHECKOUT && sbatch slurm/train.sbatch configs/digits.yaml rounds=500
+#   sbatch slurm/train.sbatch SCRIPT.py [ARGUMENTS]    (a script that takes --run-dir DIR and --resume)
 #   sbatch -N 4 --ntasks-per-node=8 --time=08:00:00 -p PARTITION slurm/train.sbatch CONFIG.yaml [key.sub=value ...]
 #
 # Submit from the checkout, on a file system that all nodes see, after `bash scripts/setup.sh` there. All templates
@@ -21,8 +22,7 @@
 #   It ends with 2      the configuration is wrong: one line in slurm-JOBID.out says which key.
 #   It ends with 1, 137 a rank failed, or was killed (for memory, often): slurm-JOBID.out names it. It is not
 #                       requeued; once the cause is gone, resume by hand from the newest checkpoint.
-#   TIMEOUT, no requeue the round and its checkpoint took more than the 120 s below: raise them, or make rounds
-#                       shorter. Only the rounds since the last checkpoint are lost: resume by hand as above.
+#   It does not fit     a whole job was too short for one round: raise --time, and resume by hand as above.
 
 #SBATCH --job-name=hpc-fl
 #SBATCH --nodes=1

@@ -1,8 +1,9 @@
-"""A note of the parties that this process trains, which its launcher reads if the process is killed."""
+"""What this process trains: for the progress display, and for its launcher if the process is killed."""
 
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import cache
 from typing import Final
 
@@ -10,6 +11,33 @@ from hpc_fl.errors import listed
 
 ACTIVITY_FILE: Final = "HPC_FL_ACTIVITY_FILE"
 """The environment variable with the local file for the note. Only the file's first line counts."""
+
+
+@dataclass(slots=True)
+class Training:
+    """The parties that this process is training, and the local step that they have begun, from 1."""
+
+    parties: Sequence[int] = ()
+    step: int = 0
+    steps: int = 0
+
+    def __str__(self) -> str:
+        parties, step, steps = self.parties, self.step, self.steps  # Another thread writes them.
+        if not parties:
+            return ""
+        return f"training {_named(parties)}" + (f", step {step}/{steps}" if step else "")
+
+
+TRAINING: Final = Training()
+
+
+def note_step(step: int, steps: int) -> None:
+    """Note that the local step ``step`` of ``steps`` begins, counted from 0."""
+    TRAINING.step, TRAINING.steps = step + 1, steps
+
+
+def _named(parties: Sequence[int]) -> str:
+    return f"{'party' if len(parties) == 1 else 'parties'} {listed(parties)}"
 
 
 @cache
@@ -28,9 +56,10 @@ def note_activity(clause: str) -> None:
 def training(parties: Sequence[int], round_: int) -> Iterator[None]:
     """Note that these parties train during the block, in a round that is counted from 0."""
     if ACTIVITY_FILE in os.environ:
-        noun = "party" if len(parties) == 1 else "parties"
-        note_activity(f"while it trained {noun} {listed(parties)} in round {round_ + 1}")
+        note_activity(f"while it trained {_named(parties)} in round {round_ + 1}")
+    TRAINING.parties, TRAINING.step = parties, 0
     try:
         yield
     finally:
+        TRAINING.parties = ()
         note_activity("")

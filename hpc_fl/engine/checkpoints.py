@@ -7,11 +7,13 @@ import time
 from typing import Any, Final
 
 from hpc_fl.checkpoint import Snapshot
+from hpc_fl.checkpoint.layout import TIMED
 from hpc_fl.core.telemetry.events import CheckpointWritten, Recorder
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.checkpointer import Checkpointer
 from hpc_fl.engine.callbacks.base import Callback, PendingCheckpoint
 from hpc_fl.engine.metrics import RoundRecords
+from hpc_fl.engine.round_clock import RoundClock
 from hpc_fl.engine.rounds.monitor import Monitor
 from hpc_fl.errors import CheckpointError
 from hpc_fl.training.evaluation.evaluate import Scores
@@ -30,6 +32,7 @@ class RoundCheckpoints:
         records: Supplies the run's elapsed time and its bytes.
         recorder: Receives an event for each checkpoint.
         monitor: The score that ``evaluate.monitor`` names, or None for the accuracy or else the loss.
+        clock: Times the checkpoints.
     """
 
     def __init__(
@@ -40,8 +43,10 @@ class RoundCheckpoints:
         records: RoundRecords,
         recorder: Recorder,
         monitor: Monitor | None,
+        clock: RoundClock | None = None,
     ) -> None:
         self._settings, self._spans = site.config.checkpoint, site.spans
+        self._clock = clock or RoundClock(site.world, self._settings.seconds)
         self._checkpointer, self._callbacks = checkpointer, callbacks
         self._records, self._recorder = records, recorder
         self._default_monitor = Monitor.built_in("accuracy" if site.work.loss.classifies else "loss")
@@ -62,11 +67,16 @@ class RoundCheckpoints:
         return self._save(rounds_done, None, due=due, best=best, continues=continues, is_start=True)
 
     def save_round(
-        self, rounds_done: int, scores: Scores | None, *, due: bool, continues: bool
+        self, rounds_done: int, scores: Scores | None, *, due: bool, continues: bool, timed: bool = False
     ) -> str | None:
-        """Write the round's checkpoint if it is due or a callback asks. Return a callback's stop reason."""
+        """Write the round's checkpoint if it is due or a callback asks. Return a callback's stop reason.
+
+        A checkpoint that is only ``timed`` never becomes the best one, which would then depend on the clock.
+        """
         best = due and self._update_best(scores)
-        return self._save(rounds_done, scores, due=due, best=best, continues=continues, is_start=False)
+        return self._save(
+            rounds_done, scores, due=due, best=best, continues=continues, is_start=False, timed=timed
+        )
 
     def _save(
         self,
@@ -77,6 +87,7 @@ class RoundCheckpoints:
         best: bool,
         continues: bool,
         is_start: bool,
+        timed: bool = False,
     ) -> str | None:
         def prepare_commit() -> tuple[Snapshot, int]:
             self._callbacks.before_commit()
@@ -91,6 +102,8 @@ class RoundCheckpoints:
             pending.due = due or pending.due or stop is not None
             if pending.due:
                 self._write(rounds_done, best=best if due else self._update_best(scores))
+            elif timed:
+                self._write(rounds_done, best=False, timed=True)
         return stop
 
     def _update_best(self, scores: Scores | None) -> bool:
@@ -102,10 +115,11 @@ class RoundCheckpoints:
         self._best = value if best else self._best
         return best
 
-    def _write(self, rounds_done: int, *, best: bool) -> None:
+    def _write(self, rounds_done: int, *, best: bool, timed: bool = False) -> None:
         began = time.perf_counter()
-        with self._spans("checkpoint"):
-            path = self._checkpointer.write(rounds_done, self.meta(), best=best)
+        with self._spans("checkpoint"), self._clock.timing("checkpoint"):
+            meta = self.meta() | ({TIMED: True} if timed else {})
+            path = self._checkpointer.write(rounds_done, meta, best=best)
         self._recorder.emit(CheckpointWritten(rounds_done, path, best, time.perf_counter() - began))
 
     def meta(self) -> dict[str, Any]:

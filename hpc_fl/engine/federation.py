@@ -10,7 +10,6 @@ import time
 import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final
 
 from torch import Tensor, nn
 
@@ -26,17 +25,16 @@ from hpc_fl.engine.assemble.training.own_models import judges_by_own_models
 from hpc_fl.engine.callbacks.audit import AuditLogging
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.callbacks.group import CallbackGroup
+from hpc_fl.engine.callbacks.initial_scores import InitialScores
 from hpc_fl.engine.callbacks.privacy import PrivacyCallback
 from hpc_fl.engine.checkpoints import RoundCheckpoints
 from hpc_fl.engine.metrics import make_records
-from hpc_fl.engine.notices import MixingWatch, ReplicationWatch, gather_causes, round_notices
+from hpc_fl.engine.notices import EvaluationWatch, MixingWatch, ReplicationWatch, gather_causes, round_notices
+from hpc_fl.engine.round_clock import Due, RoundClock
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rounds.monitor import Monitor, make_monitor
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.training.evaluation.evaluate import Scores
-
-OTHER_RANK: Final = "a signal to another rank"
-"""The reason for a stop on the ranks that were not asked to stop themselves."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +43,7 @@ class Outcome:
 
     Attributes:
         rounds_done: The number of completed rounds, including those before a resume.
-        stopped: The signal that ended the run early, or None.
+        stopped: The signal or the time limit that ended the run early, or None.
         scores: The last evaluation.
         seconds: The wall time since the run was started or resumed.
         failure: Why the run could not continue, or None.
@@ -53,6 +51,7 @@ class Outcome:
         elapsed: The wall time of all rounds, including those before a resume.
         bytes_sent: The bytes that all ranks sent, including those before a resume.
         placement: The placement with which the run is to continue, if load balancing moves parties.
+        initial_scores: The test scores of the model before the first round, or None if it was not scored.
     """
 
     rounds_done: int
@@ -64,6 +63,7 @@ class Outcome:
     elapsed: float = 0.0
     bytes_sent: int = 0
     placement: PartyPlacement | None = None
+    initial_scores: Scores | None = None
 
     @property
     def reason(self) -> str:
@@ -131,10 +131,11 @@ class Federation:
         self._spans, self._recorder = site.spans, recorder
         if by_own_models:
             monitor = Monitor.built_in("accuracy" if classifies else "loss", own=True)
+        self._clock = RoundClock(site.world, site.config.checkpoint.seconds)
         self._checkpoints = RoundCheckpoints(
-            site, self.checkpointer, self.callbacks, self.records, recorder, monitor
+            site, self.checkpointer, self.callbacks, self.records, recorder, monitor, self._clock
         )
-        self._elapsed, self._watches = 0.0, (ReplicationWatch(), MixingWatch())
+        self._elapsed, self._watches = 0.0, (ReplicationWatch(), MixingWatch(), EvaluationWatch(site.config))
 
     @property
     def params(self) -> Tensor:
@@ -153,12 +154,13 @@ class Federation:
         return None if callback is None else callback.log
 
     def run(self, signals: StopSignals) -> Outcome:
-        """Run the remaining rounds, or stop earlier if a callback or a signal asks for it.
+        """Run the remaining rounds, unless a callback, a signal or the job's time limit stops the run.
 
-        The last round is always saved in a checkpoint. It is also evaluated, unless the stop came from
-        :meth:`Callback.around_checkpoint`.
+        The last round is always saved in a checkpoint. Its record also has its scores, unless the stop came
+        after the round's training.
         """
         began, failure, placement = time.perf_counter(), None, None
+        self.checkpointer.store_frozen()
         self.begin()
         stopped = self._checkpoints.save_start(self.round, continues=not self._complete)
         done = self._complete or stopped is not None
@@ -166,37 +168,60 @@ class Federation:
 
         while not done and placement is None:
             # 1. Train.
-            cohort, mixed = self.step(stop=signals.requested is not None)
-            stopped = (signals.requested or OTHER_RANK) if mixed.stop else None
+            with self._clock.timing("train"):
+                cohort, mixed = self.step(stop=False)
             failure = self.callbacks.failure()
-            done = self._complete or stopped is not None or failure is not None
+            due = self._due(signals, failure)
+            done = self._complete or failure is not None or due > Due.CHECKPOINT
+            scheduled = self._checkpoints.is_scheduled(self.round)
 
             # 2. Evaluate. The scores may complete the run by reaching its target.
             round_scores = None
             if done or self.round % (self._config.evaluate.every or 1) == 0:
-                exact = done or self._checkpoints.is_scheduled(self.round)
+                exact = done or scheduled
                 scores = round_scores = self._evaluate_round(exact=exact, failed=failure is not None)
-                done = done or self._complete
+                due = self._due(signals, failure)  # An evaluation can take minutes.
+            stopped = due.stop_reason(signals)
+            done = done or self._complete or stopped is not None
 
             # 3. Record. This precedes the checkpoint, so that no saved round lacks its record.
             self.report(cohort, mixed, round_scores)
 
             # 4. Checkpoint.
-            due = done or self._checkpoints.is_scheduled(self.round)
-            reason = self._checkpoints.save_round(self.round, round_scores, due=due, continues=not done)
+            timed = due is Due.CHECKPOINT
+            reason = self._checkpoints.save_round(
+                self.round, round_scores, due=done or scheduled, continues=not done, timed=timed
+            )
+            if not done and reason is None and (scheduled or timed):  # So can a checkpoint.
+                reason = self._due(signals, failure).stop_reason(signals)
+                if reason is not None and round_scores is None:
+                    scores = self._evaluate()
             stopped, done = reason or stopped, done or reason is not None
-            placement = self.callbacks.after_checkpoint() if due and not done else None
+            placement = self.callbacks.after_checkpoint() if scheduled and not done else None
 
-        if scores is not None and scores.estimated:  # A callback has stopped the run after its record.
+        if scores is not None and scores.estimated:  # The stop has come after the round's evaluation.
             scores = self._evaluate()
         self.rounds.halt()
         self.callbacks.after_run()
         self.checkpointer.finish(self.round, self._checkpoints.meta())
         self.module = self.checkpointer.module
         seconds, reached = time.perf_counter() - began, self.callbacks.stop_reason()
+        initial = self.callbacks.find(InitialScores)
         return Outcome(
-            self.round, stopped, scores, seconds, failure, reached, *self.records.cost(), placement
+            self.round,
+            stopped,
+            scores,
+            seconds,
+            failure,
+            reached,
+            *self.records.cost(),
+            placement,
+            None if initial is None else initial.scores,
         )
+
+    def _due(self, signals: StopSignals, failure: str | None) -> Due:
+        """Return what has to happen before the next round, if there is one (collective)."""
+        return Due.NOTHING if self._complete or failure is not None else self._clock.due(signals)
 
     @property
     def _complete(self) -> bool:
@@ -232,7 +257,7 @@ class Federation:
         return self.callbacks.final_scores(scores) if self._complete and not failed else scores
 
     def _evaluate(self, *, exact: bool = True) -> Scores:
-        with self._spans("evaluate"):
+        with self._spans("evaluate"), self._clock.timing("evaluate"):
             return self.rounds.evaluate() if exact else self.rounds.estimate()
 
     def report(self, cohort: tuple[int, ...], mixed: ExchangeResult, scores: Scores | None) -> None:

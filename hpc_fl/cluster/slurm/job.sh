@@ -9,12 +9,17 @@
 #   launcher   array: the command that starts a process for each task    mpirun, or srun if there is none
 #   doctor     if set, the job runs `hpc-fl doctor --cluster` instead of training
 #   own_ranks  if set, the arguments are another hpc-fl command, which starts its ranks itself and is not resumed
+# If the first argument is a .py file, the job runs that script in place of `hpc-fl train`. The script gets
+# --run-dir DIR, and --resume from its second start on, and passes both to hpc_fl.train.
 # With --elastic among the arguments, the default is no launcher: hpc-fl starts a job step for each task itself.
 set -euo pipefail
 
 # Exit codes of hpc-fl train: invalid configuration, and stopped by a signal after writing a checkpoint.
 readonly EXIT_CONFIG=2 EXIT_RESUME=75
 readonly KILLED_BY_USR1=138
+# The seconds before the time limit at which a round that is still running is given up. Past the limit, Slurm
+# would end the job as TIMEOUT, and not requeue it.
+readonly LAST_MOMENT=10
 
 say() { echo "hpc-fl job $job_id: $*"; }
 
@@ -25,6 +30,8 @@ job_id="$SLURM_JOB_ID"
 [[ -v python ]] || python=("$PWD/.venv/bin/python")
 # Without -P, a checkout in the working directory would hide the installed package, such as a container's.
 hpc_fl=("${python[@]}" -P -m hpc_fl)
+train=("${hpc_fl[@]}" train)
+[[ "${1:-}" != *.py ]] || train=("${python[@]}")
 [[ ! -v own_ranks ]] || launcher=(env)
 for argument in "$@"; do
     if [[ "$argument" == --elastic && ! -v launcher ]]; then
@@ -71,6 +78,8 @@ export OMPI_MCA_mpi_abort_delay="${OMPI_MCA_mpi_abort_delay:-1}"
 # Many clusters kill the ranks as soon as the job is preempted, and Slurm would count that exit as a failure.
 preempted() { [[ "$(scontrol show job "$job_id")" == *PreemptTime=[0-9]* ]]; }
 ended_by_slurm() { [[ "$(scontrol show job "$job_id")" =~ JobState=([A-Z]+) && "${BASH_REMATCH[1]}" != RUNNING ]]; }
+# Print the job's end as Unix time, or nothing if it has no limit.
+end_time() { SLURM_TIME_FORMAT=%s scontrol show job "$job_id" | sed -n 's/.* EndTime=\([0-9][0-9]*\) .*/\1/p' || true; }
 
 # mpirun reports every stop as a crash, with advice on debugging. Copy the launcher's errors, but hold such reports
 # back until the line "$LAST_LINE EXIT-CODE", and drop them if the job was stopped.
@@ -113,12 +122,12 @@ wait_for() { while kill -0 "$1" 2>/dev/null; do wait "$1" 2>/dev/null || true; d
 ranks='' early=''
 signal_ranks() { if [[ -n "$ranks" ]]; then kill "-$1" "$ranks" 2>/dev/null || true; else early="$1"; fi; }
 
-# Run an hpc-fl command under the launcher, and set $code to its exit code.
+# Run a command under the launcher, and set $code to its exit code.
 launch() {
     local errors relay
     exec {errors}> >(relay_errors >&2)
     relay=$!
-    "${launcher[@]}" "${hpc_fl[@]}" "$@" 2>&"$errors" {errors}>&- &
+    "${launcher[@]}" "$@" 2>&"$errors" {errors}>&- &
     ranks=$!
     [[ -z "$early" ]] || signal_ranks "$early"
     wait_for "$ranks"
@@ -126,6 +135,7 @@ launch() {
     wait "$ranks" || code=$?
     # SIGUSR1 kills ranks that do not handle it yet, or no longer. Neither have anything to save.
     if [[ -v asked_to_stop ]] && ((code == KILLED_BY_USR1)); then code=$EXIT_RESUME; fi
+    if [[ -v out_of_time ]] && ((code != EXIT_CONFIG)); then code=$EXIT_RESUME; fi
     ranks=''
     # Closing the pipe would not end the relay, because the srun of a lost node may still hold it.
     (echo "$LAST_LINE $code" >&"$errors") || true
@@ -143,7 +153,7 @@ done
 if [[ -v doctor || -v own_ranks ]]; then
     [[ ! -v doctor ]] || set -- doctor --cluster --json "$run_dir/doctor.json"
     trap 'signal_ranks TERM' TERM
-    launch "$@"
+    launch "${hpc_fl[@]}" "$@"
     if preempted; then # whatever the code, because mpirun can exit with 0 after Slurm has killed its ranks
         say "preempted; requeueing"
         exec scontrol requeue "$job_id"
@@ -160,13 +170,52 @@ ask_to_stop() {
     asked_to_stop=yes
     signal_ranks USR1
 }
-trap 'ask_to_stop USR1' USR1
+
+# The warning of the time limit also starts a watch, which sends SIGUSR2 if the round outlasts the job. It asks
+# Slurm again after each sleep, because the limit may have been extended.
+watch_time_limit() {
+    local end
+    trap '' USR1
+    while end="$(end_time)" && [[ -n "$end" ]]; do
+        if ((end - $(date +%s) <= LAST_MOMENT)); then
+            kill -USR2 $$
+            break
+        fi
+        sleep $((end - $(date +%s) - LAST_MOMENT))
+    done
+}
+watch=''
+warned() {
+    ask_to_stop USR1
+    [[ -z "$watch" ]] || return 0
+    watch_time_limit >/dev/null 2>&1 &
+    watch=$!
+}
+trap warned USR1
+
+# On SIGTERM, mpirun and srun kill the ranks on all nodes. Killing the launcher instead could leave ranks that
+# still write to the run. An elastic job's launcher only asks its workers to stop, and the requeue ends their steps.
+give_up_round() {
+    [[ -n "$ranks" ]] || return 0
+    say "the time limit has come in the middle of a round"
+    out_of_time=yes
+    signal_ranks TERM
+    (sleep $((LAST_MOMENT / 2)) && signal_ranks KILL) >/dev/null 2>&1 &
+    watch=$!
+}
+trap give_up_round USR2
 
 # Until the ranks have written to the run there is nothing to save, and SIGUSR1 would kill them or be lost.
 last_writes() { stat -c %y -- "$run_dir/config.yaml" "$run_dir/metrics.jsonl" 2>/dev/null || true; }
 writes_before="$(last_writes)"
+last_round() { tail -n 1 -- "$run_dir/metrics.jsonl" 2>/dev/null | sed -n 's/^{"round": *\([0-9]*\).*/\1/p' || true; }
+round_before="$(last_round)"
 again=yes
 cancel() {
+    if [[ "$(scontrol show job "$job_id")" == *Reason=TimeLimit* ]]; then # without a warning, or a lowered limit
+        give_up_round
+        return
+    fi
     again=no
     # Slurm also sends SIGTERM to a job that it requeues, which must stay in the queue.
     if [[ "$(last_writes)" == "$writes_before" && "$(scontrol show job "$job_id")" == *JobState=RUNNING* ]] &&
@@ -182,7 +231,8 @@ trap cancel TERM
 run() {
     code=$EXIT_RESUME
     [[ -z "$early" ]] || return 0
-    launch train "$@" --run-dir "$run_dir"
+    # The ranks start no round that would outlast the job. Slurm sets this variable only since 23.02.
+    SLURM_JOB_END_TIME="$(end_time)" launch "${train[@]}" "$@" --run-dir "$run_dir"
 
     local last_event
     last_event="$(tail -n 1 "$run_dir/events.jsonl" 2>/dev/null || true)"
@@ -190,6 +240,8 @@ run() {
     if ((code == 0)) && [[ "$last_event" != *RunFinished* ]]; then
         say "the ranks are gone, but the run is not finished"
         code=1
+    elif ((code == 0)) && [[ "$last_event" == *'"reason": "stopped by'* ]]; then # a script that has ended normally
+        code=$EXIT_RESUME
     elif ((code == EXIT_RESUME)) && [[ "$last_event" == *'"reason": "completed'* ]] &&
         [[ "$(last_writes)" != "$writes_before" ]]; then
         say "the run was complete before the signal"
@@ -217,6 +269,13 @@ while ((code != 0 && code != EXIT_CONFIG && code != EXIT_RESUME)) && [[ "$again"
     run "$@" --resume
 done
 
+[[ -z "$watch" ]] || kill "$watch" 2>/dev/null || true
+round_now="$(last_round)"
+if [[ -v out_of_time ]] && ((code == EXIT_RESUME && ${round_now:-0} <= ${round_before:-0})); then
+    say "round $((${round_now:-0} + 1)) does not fit into the time limit, so the job is not requeued. Ask for more" \
+        "time (--time), or shorten the rounds (training.steps, cohort.size), and submit it with --run-dir $run_dir" >&2
+    exit 1
+fi
 if ((code == EXIT_RESUME)) && [[ "$again" == yes ]] || { ((code != 0 && code != EXIT_CONFIG)) && preempted; }; then
     say "requeueing (exit code $code is not a failure); it resumes from the newest checkpoint in $run_dir"
     exec scontrol requeue "$job_id"

@@ -2,12 +2,15 @@
 
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from hpc_fl.core import activity
 from hpc_fl.core.telemetry import events
+from hpc_fl.core.telemetry.heartbeat import Heartbeat
 from hpc_fl.core.telemetry.jsonl import JsonlFile
 from hpc_fl.core.telemetry.messages import (
     describe_checkpoint,
@@ -30,6 +33,8 @@ class PlainView:
 
     interval = 1.0
     """The minimum number of seconds between two calls of :meth:`show`."""
+    pulse = 30.0
+    """The seconds between two calls of :meth:`show_running`."""
 
     def __init__(self, console: "Console") -> None:
         self._console = console
@@ -37,6 +42,10 @@ class PlainView:
     def show(self, number: int, rounds: int, texts: Sequence[str]) -> None:
         """Print the status ``texts`` after round ``number`` of ``rounds``."""
         self.line("  ".join([f"round {number:>{len(str(rounds))}}/{rounds}", *texts]))
+
+    def show_running(self, number: int, rounds: int, status: str) -> None:
+        """Print the ``status`` of the round ``number``, which has not ended yet."""
+        self.line(f"  in round {number}/{rounds} {status}")
 
     def line(self, text: str) -> None:
         """Print permanent text, without wrapping, above any progress bar."""
@@ -55,7 +64,9 @@ class LiveView(PlainView):
     """A bar in the last line of a terminal; other lines scroll by above it."""
 
     interval = 0.1
+    pulse = 1.0
     _progress: "Progress | None" = None
+    _texts: Sequence[str] = ()
 
     def show(self, number: int, rounds: int, texts: Sequence[str]) -> None:
         """Draw the bar."""
@@ -63,6 +74,13 @@ class LiveView(PlainView):
             self._progress = self._start(rounds)
         self._progress.update(self._progress.task_ids[0], completed=number, status="  ".join(texts))
         self._progress.refresh()
+        self._texts = texts
+
+    def show_running(self, number: int, rounds: int, status: str) -> None:
+        """Draw the bar with the ``status`` before the last round's texts."""
+        texts = self._texts
+        self.show(number - 1, rounds, [f"next {status}", *texts])
+        self._texts = texts
 
     def stop(self) -> None:
         """Stop updating the progress bar, and leave it as last drawn."""
@@ -117,6 +135,8 @@ class ProgressSink:
     counts as a file. A launcher on a real terminal sets HPC_FL_LIVE=1, and COLUMNS to the width.
     HPC_FL_LIVE=0 forces lines.
 
+    A round that takes long also shows which of this rank's parties trains, and at which step.
+
     Args:
         console: The output. None is standard output.
         live: True redraws a bar up to ten times a second. False prints at most one round a second, but always
@@ -139,9 +159,34 @@ class ProgressSink:
         self._next_show = float("-inf")
         self._latest: events.RoundFinished | None = None
         self._origin: tuple[float, int] | None = None
+        self._heartbeat: Heartbeat | None = None
+        self._drawing = threading.Lock()
 
     def handle(self, event: events.Event) -> None:
         """Display one event. Rounds are rate-limited, but always added to the totals."""
+        if isinstance(event, events.RunStarted | events.RunFinished):
+            self._stop_heartbeat()
+        with self._drawing:
+            self._display(event)
+        if isinstance(event, events.RunStarted):
+            self._heartbeat = Heartbeat(self._show_running, self._view.pulse)
+        elif isinstance(event, events.RoundFinished | events.CheckpointWritten) and self._heartbeat:
+            self._heartbeat.restart()
+
+    def _stop_heartbeat(self) -> None:
+        if self._heartbeat is not None:
+            self._heartbeat.stop()
+            self._heartbeat = None
+
+    def _show_running(self, seconds: float) -> None:
+        with self._drawing:
+            assert self._started is not None
+            number = self._started.first_round if self._latest is None else self._latest.round + 1
+            if number <= self._started.rounds:
+                doing = str(activity.TRAINING) or "exchanging, evaluating or waiting for other ranks"
+                self._view.show_running(number, self._started.rounds, f"for {format_clock(seconds)}: {doing}")
+
+    def _display(self, event: events.Event) -> None:
         match event:
             case events.RoundFinished():
                 self._round_finished(event)
@@ -161,6 +206,7 @@ class ProgressSink:
 
     def close(self) -> None:
         """Leave the terminal as it was; closing twice is allowed."""
+        self._stop_heartbeat()
         self._view.stop()
 
     def _outcome(self, finished: events.RunFinished) -> "Table":
@@ -213,7 +259,7 @@ class ProgressSink:
         score = self._totals.last.get(key)
         if score is None:
             return ""
-        about = "~" if key in self._totals.estimated else ""
+        about = "~" if key in self._totals.estimated | self._totals.sampled else ""
         return (
             f"{name} {about}{score.value:{digits}}{'' if score.round == self._shown else f' @{score.round}'}"
         )

@@ -50,9 +50,10 @@ def train(
 ) -> Result:
     """Run federated training. Under a launcher, every rank must call this with equal arguments.
 
-    SIGTERM, SIGUSR1 or Ctrl-C stops the run with a checkpoint. It then warns, and returns the unfinished
-    model. The process may resume that run, but starting another one exits with code 75, except after Ctrl-C
-    in an interactive session.
+    SIGTERM, SIGUSR1 or Ctrl-C stops the run after its current round, with a checkpoint. So does a Slurm time
+    limit that the next round would exceed. The run then warns, and returns the unfinished model. The process
+    may resume that run, but starting another one exits with code 75, except after Ctrl-C in an interactive
+    session.
 
     Each metric gets logits and targets as CPU tensors, and returns a number or a mapping. Token sequences are
     flattened without the positions labelled -100, while masks keep their shape and those positions.

@@ -8,6 +8,7 @@ from pathlib import Path
 from torch import nn
 
 from hpc_fl.engine.federation import Outcome
+from hpc_fl.training.evaluation.scores import Scores
 
 
 @dataclass(frozen=True)
@@ -22,6 +23,7 @@ class Result:
         student: The distilled model, if one was configured.
         site_report: Under ``data.local``, this site's own report, or the folder with its records if no page
             was written. None on a rank without data.
+        rank: This process's rank in the run, so that a script can let rank 0 alone write or print.
     """
 
     model: nn.Module
@@ -29,6 +31,7 @@ class Result:
     run_dir: Path | None
     student: nn.Module | None = None
     site_report: Path | None = None
+    rank: int = 0
 
     @property
     def accuracy(self) -> float | None:
@@ -39,6 +42,11 @@ class Result:
     def loss(self) -> float:
         """The final test loss."""
         return float("nan") if self.outcome.scores is None else self.outcome.scores.loss
+
+    @property
+    def initial_scores(self) -> Scores | None:
+        """The test scores before the first round. None in a vertical run, and for sites' own test sets."""
+        return self.outcome.initial_scores
 
     @property
     def metrics(self) -> dict[str, float]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -41,6 +42,7 @@ from hpc_fl.engine.assemble.training.student import Student
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.callbacks.commits import SENT
 from hpc_fl.engine.callbacks.group import CallbackGroup
+from hpc_fl.engine.callbacks.initial_scores import InitialScores
 from hpc_fl.engine.federation import Federation, Outcome
 from hpc_fl.engine.metrics import peak_megabytes
 from hpc_fl.engine.rounds import Rounds
@@ -151,7 +153,7 @@ class Session:
         site, agreement, recovery = self.site, self._agreement, self._recovery
         self._student = None if site.config.student is None else Student.of(site, site.config.student)
         if not recovery.repeated:
-            self._notes += [*run_notices(site), *site.model_notices, *evaluation_notices(site)]
+            self._notes += [*run_notices(site), *site.model_notices]
             self._notes += cluster_notices(site)
         storage = open_storage(
             site, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
@@ -159,9 +161,10 @@ class Session:
         self._folder, self.keeps_files = storage.folder, storage.keeps_files
         if storage.snapshot is not None:
             require_same_model(site.identity, storage.snapshot, storage.checkpoints, site.world)
+            self.site = site = replace(site, continues=True)
         rounds = make_rounds(site, metrics)
         if not recovery.repeated:
-            self._notes += own_model_notices(site, rounds.own_test)
+            self._notes += [*evaluation_notices(site), *own_model_notices(site, rounds.own_test)]
         if elastic is not None:
             elastic.attempt.cleanup.callback(self._discard, rounds)
         self.federation = self._make_federation(storage, rounds, given, resume=resume)
@@ -308,7 +311,7 @@ class Session:
         if outcome.failure is not None:
             raise HpcFlError(outcome.failure)
         student = None if self._student is None else self._student.model.module
-        return Result(self.federation.module, outcome, self._folder.path, student, own_report)
+        return Result(self.federation.module, outcome, self._folder.path, student, own_report, transport.rank)
 
     def _summary(self, outcome: Outcome) -> dict[str, str]:
         """Train the student, if any, and return the rows of the final table. Every rank must call this."""
@@ -361,6 +364,8 @@ class Session:
                 self._recovery.repeated,
             )
         )
+        if not done and (initial := self.federation.callbacks.find(InitialScores)) and initial.scores:
+            self._notes.append(f"before the first round: {initial.describe()}")
         for note in self._notes:
             self._recorder.emit(Notice(note))
         recipe = self.parties.recipe

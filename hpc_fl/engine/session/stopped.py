@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from hpc_fl.comm.runtime import StopSignals
-from hpc_fl.engine.federation import OTHER_RANK
+from hpc_fl.engine.round_clock import OTHER_RANK, TIME_LIMIT
 from hpc_fl.engine.rundir import newest_run
 from hpc_fl.engine.session.request import Request
 from hpc_fl.engine.session.result import Result
@@ -32,7 +32,7 @@ STOPS: Final[list[_Stop]] = []
 
 
 def note_stop(result: Result, rounds: int, signals: StopSignals, *, own_signals: bool) -> None:
-    """Warn if a signal has left the model unfinished, and remember the signal.
+    """Warn if a signal or the time limit has left the model unfinished, and remember which.
 
     Args:
         result: The run's result.
@@ -42,7 +42,8 @@ def note_stop(result: Result, rounds: int, signals: StopSignals, *, own_signals:
             there, and decides itself what follows.
     """
     outcome = result.outcome
-    signal = signals.received or (OTHER_RANK if own_signals and outcome.stopped == OTHER_RANK else None)
+    unseen = outcome.stopped == TIME_LIMIT or (own_signals and outcome.stopped == OTHER_RANK)
+    signal = signals.received or (outcome.stopped if unseen else None)
     if signal is None or result.run_dir is None:
         return
     if own_signals and not (signal in ("SIGINT", OTHER_RANK) and _is_interactive()):

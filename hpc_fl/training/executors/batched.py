@@ -127,6 +127,7 @@ class VmapExecutor:
             batches = GroupBatches(store, self._steps, starts, plan, width)
             losses = Losses(self._steps, batches, width, device)
             for step in range(batches.steps):
+                activity.note_step(step, batches.steps)
                 batch = batches[step]
                 if batch.width < group.width:
                     group.narrow(batch.width)

@@ -10,12 +10,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.core import activity
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.rng import key
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ConfigError, ModelError, few
 from hpc_fl.models.object_state import ObjectState
-from hpc_fl.models.preserve import Digest, digest
+from hpc_fl.models.preserve import Digest, digest_in_place
 from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import LocalBuffers, LocalWork, Received, StepHook, Trained
@@ -93,6 +94,7 @@ class Batches:
         batch_of = feed.steps(self._party, feed.plan(self._party))
         for step in range(self._length):
             self._before_step()
+            activity.note_step(step, self._length)
             self.taken += 1
             batch = batch_of(step)
             yield batch[0][0].as_collated() if isinstance(feed, BatchFeed) else batch
@@ -192,7 +194,7 @@ class FunctionExecutor(LoopExecutor):
 
     def _digests(self) -> dict[str, Digest]:
         """Summarise the frozen parameters and constant buffers, so that writes through ``.data`` show."""
-        return {name: digest(tensor) for name, tensor in self._model.frozen().items()}
+        return {name: digest_in_place(tensor) for name, tensor in self._model.frozen().items()}
 
 
 def _as_metrics(returned: Any) -> dict[str, float]:

@@ -114,6 +114,7 @@ class LoopExecutor:
         total = torch.zeros((), device=model.device)
         for step in steps:
             self.before_step()
+            activity.note_step(step, int(plan.steps[0]))
             total += take_step(stepper, step)
         # A party without samples has not trained, and is not in the mean of those that have.
         valid = not plan.steps[0] or self._buffers.leave(party_id)

@@ -308,8 +308,7 @@ def test_a_signal_ends_the_round_and_leaves_a_checkpoint(tmp_path: Path, signum:
     session.federation.step = interrupted  # type: ignore[method-assign]
     outcome = session.run().outcome
     assert outcome.stopped == signum.name
-    # The signal came during the third round: it is noticed at the exchange of the fourth.
-    assert outcome.rounds_done == 4
+    assert outcome.rounds_done == 3
     whole = run(solo(), tmp_path / "whole", rounds=6)
     resumed = run(solo(), tmp_path / "run", rounds=6, resume=True)
     assert torch.equal(params_of(resumed), params_of(whole))

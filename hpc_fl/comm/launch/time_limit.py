@@ -1,0 +1,47 @@
+"""The time limit of the Slurm job around this process."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import time
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+END_TIME: Final = "SLURM_JOB_END_TIME"
+"""The job's end as Unix time. Slurm sets it since 23.02, and ``job.sh`` does for older versions."""
+_ANSWER_SECONDS: Final = 10.0
+
+
+class TimeLimit:
+    """Tells whether the job has time for more work. Outside of Slurm it always has."""
+
+    def __init__(self) -> None:
+        given = os.environ.get(END_TIME, "")
+        # A shell that has outlived its job still has the variable, and so has a job in overtime.
+        self._end = float(given) if given.isdecimal() and int(given) > time.time() else inf
+
+    def allows(self, seconds: float) -> bool:
+        """Return whether the job lasts for this many more seconds."""
+        if time.time() + seconds > self._end:  # The limit may have been extended since the job began.
+            self._end = max(self._end, _current_end())
+        return time.time() + seconds <= self._end
+
+
+def _current_end() -> float:
+    """Ask Slurm for the job's end. Return 0 without an answer, as in a container that lacks squeue."""
+    with suppress(KeyError, OSError, ValueError, subprocess.SubprocessError):
+        job = os.environ["SLURM_JOB_ID"]
+        listing = subprocess.run(
+            ["squeue", "--noheader", f"--jobs={job}", "--format=%A %e"],
+            env=os.environ | {"SLURM_TIME_FORMAT": "%s"},
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=_ANSWER_SECONDS,
+        )
+        # The id of one task of an array also lists all the others.
+        end = dict(line.split() for line in listing.stdout.splitlines())[job]
+        return float(end) if end.isdecimal() else inf
+    return 0.0

@@ -1,0 +1,107 @@
+"""Decides between rounds whether the run writes a timed checkpoint or stops.
+
+These decisions rest on clocks and signals, which differ between ranks. Each rank therefore says what it
+wants, and all follow the most urgent wish.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import IntEnum
+from math import inf
+from typing import Final, Literal
+
+import numpy as np
+
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import SYNCHRONISATION
+from hpc_fl.comm.launch.time_limit import TimeLimit
+from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.comm.transport import Transport
+
+OTHER_RANK: Final = "a signal to another rank"
+"""The reason for a stop on the ranks that were not asked to stop themselves."""
+TIME_LIMIT: Final = "the job's time limit"
+"""The reason for a stop before a round that would not end in time."""
+
+_INTERVAL: Final = 300.0
+_CHECKPOINT_SHARE: Final = 0.05
+"""By default, a timed checkpoint follows after ``_INTERVAL`` seconds, or takes this share of the time."""
+_REMEMBERED: Final = 3
+"""A phase is expected to take as long as the longest of its last three times."""
+_HEADROOM: Final = 1.1
+_CLOSING_SECONDS: Final = 15.0
+"""The time that a job needs after its last checkpoint. ``job.sh`` ends the ranks 10 s before the limit."""
+
+Phase = Literal["train", "evaluate", "checkpoint"]
+
+
+class Due(IntEnum):
+    """What has to happen before the next round, in rising urgency. Each implies a checkpoint."""
+
+    NOTHING = 0
+    CHECKPOINT = 1
+    OUT_OF_TIME = 2
+    SIGNAL = 3
+
+    def stop_reason(self, signals: StopSignals) -> str | None:
+        """Return why the run stops, or None if it continues."""
+        if self is Due.SIGNAL:
+            return signals.requested or OTHER_RANK
+        return TIME_LIMIT if self is Due.OUT_OF_TIME else None
+
+
+class RoundClock:
+    """Times the phases of the rounds, and tells what is due.
+
+    A job always tries its first round, because an earlier job's times may be those of other hardware.
+
+    Args:
+        transport: All ranks of the run.
+        interval: The value of ``checkpoint.seconds``.
+        now: Returns the time in seconds.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        interval: float | Literal["auto"] | None,
+        now: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._transport, self._interval, self._now = declare(transport, SYNCHRONISATION), interval, now
+        self._limit, self._saved_at = TimeLimit(), now()
+        phases: tuple[Phase, ...] = "train", "evaluate", "checkpoint"
+        self._seconds = {phase: deque([0.0], maxlen=_REMEMBERED) for phase in phases}
+
+    @contextmanager
+    def timing(self, phase: Phase) -> Iterator[None]:
+        """Measure one phase of a round. A checkpoint also restarts the interval."""
+        began = self._now()
+        yield
+        self._seconds[phase].append(self._now() - began)
+        if phase == "checkpoint":
+            self._saved_at = self._now()
+
+    def due(self, signals: StopSignals) -> Due:
+        """Return the most urgent wish of any rank. Every rank must call this."""
+        wish = np.array([self._wish(signals)], np.int64)
+        if self._transport.size > 1:
+            self._transport.allreduce(wish, "max")
+        return Due(int(wish[0]))
+
+    def _wish(self, signals: StopSignals) -> Due:
+        if signals.requested is not None:
+            return Due.SIGNAL
+        # A round is only kept if its evaluation and a checkpoint fit in as well.
+        next_round = sum(map(max, self._seconds.values()))
+        if not self._limit.allows(_HEADROOM * next_round + _CLOSING_SECONDS):
+            return Due.OUT_OF_TIME
+        return Due.CHECKPOINT if self._now() - self._saved_at >= self._seconds_apart() else Due.NOTHING
+
+    def _seconds_apart(self) -> float:
+        if self._interval == "auto":
+            return max(_INTERVAL, self._seconds["checkpoint"][-1] / _CHECKPOINT_SHARE)
+        return inf if self._interval is None else self._interval
