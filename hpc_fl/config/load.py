@@ -6,6 +6,7 @@ import json
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
 from pathlib import Path
 from typing import Any, Final, TypeVar, get_args
 
@@ -59,14 +60,19 @@ def load_config(path: Path | str | None = None, overrides: Sequence[str] = ()) -
 
 def apply_overrides(tree: dict[str, Any], overrides: Sequence[str]) -> Config:
     """Apply ``key.sub=value`` overrides to ``tree`` in place, and validate it as :func:`load_config` does."""
-    for override in overrides:
-        key, value = parse_override(override)
-        set_key(tree, key.split("."), value)
-    if not tree.keys() & {"data", "model"}:
+    if not _overridden(tree, overrides).keys() & {"data", "model"}:
         # The example divides its data as the defaults do. Data from Python may come divided already.
         example = {key: value for key, value in read_yaml(DIGITS).items() if key not in DIVISION}
         tree = example | {key: _merged(example.get(key), value) for key, value in tree.items()}
     return make_config(tree)
+
+
+def _overridden(tree: dict[str, Any], overrides: Sequence[str]) -> dict[str, Any]:
+    """Apply the overrides to ``tree`` in place, and return it."""
+    for override in overrides:
+        key, value = parse_override(override)
+        set_key(tree, key.split("."), value)
+    return tree
 
 
 def parse_override(override: str) -> tuple[str, Any]:
@@ -87,11 +93,12 @@ def _parse_value(key: str, text: str) -> Any:
         return text
 
 
-def make_config(tree: Mapping[str, Any]) -> Config:
+def make_config(tree: Mapping[str, Any], overrides: Sequence[str] = ()) -> Config:
     """Validate a nested mapping as a run's configuration.
 
     Args:
         tree: The keys and values, as in a YAML file. Missing keys have the defaults of :class:`Config`.
+        overrides: Settings of the form ``key.sub=value``, as for :func:`load_config`.
 
     Returns:
         The validated configuration.
@@ -104,6 +111,7 @@ def make_config(tree: Mapping[str, Any]) -> Config:
         config = make_config({"rounds": 10, "strategy": {"name": "fedprox", "mu": 0.1}})
         ```
     """
+    tree = _overridden(deepcopy(dict(tree)), overrides) if overrides else tree
     return with_private_partition(make_section(Config, upgrade_config(tree)))
 
 

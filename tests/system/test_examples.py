@@ -6,6 +6,7 @@ import re
 from math import log2
 from pathlib import Path
 
+import instruction_example
 import pytest
 import torch
 from jobs import ROOT, mpirun
@@ -127,25 +128,18 @@ def make_writer(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_pretrained_language_model_whole_and_by_lora(tmp_path: Path) -> None:
-    """Whole, all of it is trained, and tied weights stay tied; by LoRA it stays as it was."""
-    folder = tmp_path / "writer"
-    make_writer(folder)
-    whole = f"{EXAMPLES / 'language.py'},{folder}"
-    output = start([str(RELEASED / "run_examples.py"), whole, f"{whole},--lora"], tmp_path, ranks=2)
-    before, sent = load_file(folder / "model.safetensors"), {}
-    for run_dir in (tmp_path / "runs").iterdir():
-        trained = load_file(run_dir / "model.safetensors")
-        after = {re.sub(r"^base_model\.model\.|base_layer\.", "", k): v for k, v in trained.items()}
-        lora = len(after) > len(before) + 1
-        assert {torch.equal(tensor, after[name]) for name, tensor in before.items()} == {lora}
-        assert torch.equal(after["lm_head.weight"], after["transformer.wte.weight"])
-        records = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
-        assert records[-1]["bits_per_byte"] < records[0]["bits_per_byte"]
-        sent[lora] = sum(record["bytes_total"] for record in records)
-    said = re.findall(r"whole tuning sends ([0-9.]+) MB", output)
-    assert len(said) == 2, output
-    assert float(said[0]) == pytest.approx(sent[False] / 1e6, rel=0.1)
+def test_instruction_tuning_ends_with_an_adapter_that_has_the_reported_loss(tmp_path: Path) -> None:
+    words = [str(instruction_example.SCRIPT), *instruction_example.prepare(tmp_path)]
+    gossip = ["exchange.topology=ring", "exchange.codec=onebit"]
+    variants = {"loop": [], "trainer": ["--trainer"], "gossip": gossip}
+    calls = {name: ",".join([*words, *more, f"--run-dir={name}"]) for name, more in variants.items()}
+    output = start([str(RELEASED / "run_examples.py"), *calls.values()], tmp_path, ranks=2)
+    reported = re.findall(r"held-out loss ([0-9.]+) -> ([0-9.]+)", output)
+    base = instruction_example.held_out_loss(tmp_path)
+    for name, (before, after) in zip(variants, reported, strict=True):
+        tuned = instruction_example.held_out_loss(tmp_path, tmp_path / name)
+        assert (float(before), float(after)) == pytest.approx((base, tuned), abs=2e-4)
+        assert tuned < 0.9 * base
 
 
 def without_prose(file):

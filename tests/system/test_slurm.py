@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import instruction_example
 import pytest
 import tutorial
 from jobs import finish, free_ports, start
@@ -42,6 +43,26 @@ def loss(outputs, targets):
         time.sleep(0.02 * next(calls))
     return cross_entropy(outputs, targets, reduction="none")
 """
+SLOW_METRIC = """\
+import time
+from pathlib import Path
+
+def metric(outputs, targets):
+    time.sleep(0 if Path("hurry").exists() else 2)
+    return 0.0
+"""
+STUCK = """\
+import time
+from pathlib import Path
+
+def local(model, batches, context):
+    while context.round == 3 and not Path("hurry").exists():
+        Path("stuck").touch()
+        time.sleep(0.1)
+    for parameter in model.parameters():
+        parameter.data.mul_(0.9).add_(0.01 * (context.round + context.party))
+"""
+"""A local function whose fourth round lasts until there is a file "hurry"."""
 LOOPBACK_STORE = """\
 import os, socket
 import torch.distributed.run
@@ -144,6 +165,16 @@ class Job:
         over = "COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL"
         job = self.cluster.wait(self.number, *over, within=LIMIT)
         return job["JobState"], job["ExitCode"]
+
+    def reach_time_limit(self) -> None:
+        """Let the job end in 12 s and warn it, which Slurm does only every 30 s."""
+        self.cluster.call("scontrol", "update", f"JobId={self.number}", "EndTime=now+12")
+        self.cluster.call("scancel", "--batch", "--signal=USR1", self.number)
+
+    def requeued(self) -> None:
+        """Wait until it is back in the queue, and let it start again with a long limit."""
+        self.until(lambda: self.cluster.job(self.number)["Restarts"] != "0", "not requeued")
+        self.cluster.call("scontrol", "update", f"JobId={self.number}", "TimeLimit=10")
 
     def assert_no_crash_report(self) -> None:
         for noise in ("\0", "prterun", "--debug-daemons", "signal 10", "ctrl-c"):
@@ -273,6 +304,48 @@ def test_the_tutorials_job_requeues_itself_and_then_trains_further(desk: Desk) -
     assert longer.ended() == ("COMPLETED", "0:0"), longer.output
     assert longer.rounds() == list(range(1, 31))
     assert "4 parties on 4 ranks" in longer.output
+
+
+def test_a_round_that_outlasts_the_job_is_requeued_once_and_then_fails(new_desk: Callable[[], Desk]) -> None:
+    words = [*QUICK, "training.local=stuck:local", "checkpoint.seconds=0", "rounds=6", "--ntasks-per-node=2"]
+    desks = {name: new_desk() for name in ("whole", "slow", "endless")}
+    for desk in desks.values():
+        (desk.folder / "stuck.py").write_text(STUCK)
+    (desks["whole"].folder / "hurry").touch()
+    whole, slow, endless = (desk.template("train.sbatch", *words) for desk in desks.values())
+    for job in (slow, endless):
+        job.until((job.desk.folder / "stuck").exists, "the fourth round has not begun")
+        job.reach_time_limit()
+    for job in (slow, endless):
+        job.requeued()
+    (slow.desk.folder / "hurry").touch()
+    endless.until(lambda: "rounds      4 to 6" in endless.output, "it has not resumed")
+    endless.reach_time_limit()
+
+    assert whole.ended() == slow.ended() == ("COMPLETED", "0:0"), slow.output
+    assert "rounds      4 to 6" in slow.output
+    assert slow.rounds() == list(range(1, 7))
+    assert (slow.run / "model.safetensors").read_bytes() == (whole.run / "model.safetensors").read_bytes()
+    slow.assert_no_crash_report()
+    assert endless.ended() == ("FAILED", "1:0"), endless.output
+    assert "round 4 does not fit into the time limit" in endless.output
+
+
+def test_the_language_example_is_requeued_and_ends_with_the_same_adapter(desk: Desk) -> None:
+    (desk.folder / "slow.py").write_text(SLOW_METRIC)
+    words = ["--ntasks-per-node=1", str(ROOT / "slurm" / "train.sbatch"), str(instruction_example.SCRIPT)]
+    words += [*instruction_example.prepare(desk.folder), "rounds=8", "evaluate.metrics.slow=slow:metric"]
+    job = desk.sbatch(f"--export=ALL,PYTHONPATH={desk.folder}", *words)
+    job.reach(1)
+    desk.cluster.call("scancel", "--batch", "--signal=USR1", job.number)
+    job.until(lambda: desk.cluster.job(job.number)["Restarts"] != "0", "not requeued")
+    assert not (job.run / "adapter").exists()
+    (desk.folder / "hurry").touch()
+    whole = desk.sbatch(f"--export=ALL,PYTHONPATH={desk.folder}", *words)
+    assert job.ended() == whole.ended() == ("COMPLETED", "0:0"), job.output
+    assert desk.cluster.job(job.number)["Restarts"] == "1"
+    first, second = ((one.run / "adapter" / "adapter_model.safetensors").read_bytes() for one in (job, whole))
+    assert first == second
 
 
 def test_a_job_that_is_cancelled_at_once_leaves_its_checkpoint(desk: Desk) -> None:
