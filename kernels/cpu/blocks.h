@@ -53,6 +53,27 @@ struct RoundedTerms {
     float factor, weight;
 };
 
+// The elements that share a scale in lookahead gossip.
+constexpr int SIGN_BLOCK = 64;
+
+// The arguments of the kernel mix_lookahead. Each of the payloads has `nbytes` of bits and `blocks` scales.
+struct Lookahead {
+    const uint8_t* rows;
+    const float* scales;
+    int64_t nbytes, blocks;
+    const int32_t* sources;
+    const float* weights;
+    int64_t count;
+    float step, gain, in_model, kept;
+    float *x, *shared, *pull, *trend, *residual;
+};
+
+// A buffer of n elements that are dealt out to `blocks` rotated blocks, and the 256 factors of the rotation.
+struct Dealt {
+    int64_t n, blocks;
+    const float* factors;
+};
+
 // With `streams`, a function writes its floats with streaming stores, which do not read each cache line first.
 struct Blocks {
     const char* name;
@@ -109,6 +130,20 @@ struct Blocks {
     void (*to_halves)(const float* x, float weight, const uint16_t* y, bool bf16, uint16_t* out, float* rounded,
                       int64_t n);
     void (*from_halves)(const uint16_t* x, bool bf16, float* out, int64_t n, bool streams);
+
+    // The kernels of lookahead gossip for the elements from `begin`, the start of a block, up to `end`.
+    void (*encode_difference)(const float* x, const float* shared, const float* residual, int64_t begin, int64_t end,
+                              uint8_t* bits, float* scales, float* squares);
+    void (*mix_lookahead)(const Lookahead& terms, int64_t begin, int64_t end);
+
+    // The kernel rotate_blocks for n elements in whole blocks.
+    void (*rotate_blocks)(const float* x, const float* factors, bool inverse, float* out, int64_t n);
+
+    // The kernels of the same names for the blocks from `begin` up to `end`.
+    void (*encode_rotated)(const Dealt& dealt, int64_t begin, int64_t end, const float* x, float* sent, uint8_t* bits,
+                           uint16_t* scales);
+    void (*add_rotated)(const Dealt& dealt, int64_t begin, int64_t end, const uint8_t* rows, const uint16_t* scales,
+                        int64_t m, float* out);
 };
 
 extern const Blocks blocks_portable, blocks_avx2, blocks_avx512;

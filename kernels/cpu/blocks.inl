@@ -287,12 +287,15 @@ uint32_t add(const float* g, const float* e, float* total, int64_t n) {
 #include "dense.inl"
 #include "quantize.inl"
 #include "rounding.inl"
+#include "lookahead.inl"
+#include "rotation.inl"
 
 namespace {
 
 constexpr Blocks table(const char* name, bool (*supported)()) {
     return {name, supported, select,     count,         sign,        unsign,    add_signs, write_signs,
-            add,  quantize,  dequantize, round_nearest, sum_rounded, scale_add, to_halves, from_halves};
+            add,  quantize,  dequantize, round_nearest, sum_rounded, scale_add, to_halves, from_halves,
+            encode_difference, mix_lookahead, rotate_blocks, encode_rotated, add_rotated};
 }
 
 }  // namespace

@@ -43,7 +43,7 @@ struct Run {
 // The errors that kernels detect in data. hpc_fl/compression/backends/refusal.py has the messages, in the same order.
 enum Refusal {
     NOT_FINITE = 1, SPARSE_INDEX, SPARSE_VALUE, GAPS_MANY, GAPS_LONG, GAPS_END, MASK_BITS,
-    BOUNDS, DESCENDING, BEYOND_MASK, RESIDUAL_WRITTEN,
+    BOUNDS, DESCENDING, BEYOND_MASK, RESIDUAL_WRITTEN, SOURCES,
 };
 struct Refused {
     Refusal refusal;
@@ -80,6 +80,17 @@ void add_rounded(const Run& run, Array<const float> g, Maybe<const float> e, May
 void sum_rounded(const Run& run, Array<const uint8_t, 2> rows, Array<const uint16_t, 2> scales,
                  Maybe<const float> shares, int64_t width, double factor, Maybe<const float> base, double weight,
                  Array<float> out);
+void encode_difference(const Run& run, Array<const float> x, Array<const float> shared, Array<const float> residual,
+                       Array<uint8_t> bits, Array<float> scales, Array<float> squares);
+void mix_lookahead(const Run& run, Array<const uint8_t, 2> rows, Array<const float, 2> scales,
+                   Array<const int32_t> sources, Array<const float> weights, double step, double gain, double in_model,
+                   double kept, Array<float> x, Array<float> shared, Array<float> pull, Array<float> trend,
+                   Array<float> residual);
+void rotate_blocks(const Run& run, Array<const float> x, Array<const uint8_t> flips, int64_t inverse, Array<float> out);
+void encode_rotated(const Run& run, Array<const float> x, Array<const uint8_t> flips, Array<float> sent,
+                    Array<uint8_t> bits, Array<uint16_t> scales);
+void add_rotated(const Run& run, Array<const uint8_t, 2> rows, Array<const uint16_t, 2> scales,
+                 Array<const uint8_t> flips, Array<float> out);
 int64_t scale_add(const Run& run, Array<const float> x, double weight, Maybe<const float> y, Maybe<float> out,
                   int64_t streams);
 void to_halves(const Run& run, Array<const float> x, double weight, Maybe<const uint16_t> y, int64_t bf16,

@@ -133,6 +133,11 @@ NB_MODULE(_cpu, module) {
     module.def("scale_add", Entry<scale_add>::call);
     module.def("to_halves", Entry<to_halves>::call);
     module.def("from_halves", Entry<from_halves>::call);
+    module.def("encode_difference", Entry<encode_difference>::call);
+    module.def("mix_lookahead", Entry<mix_lookahead>::call);
+    module.def("rotate_blocks", Entry<rotate_blocks>::call);
+    module.def("encode_rotated", Entry<encode_rotated>::call);
+    module.def("add_rotated", Entry<add_rotated>::call);
     module.def("add_chunks", Entry<add_chunks>::call);
     module.def("decode_chunks", Entry<decode_chunks>::call);
     module.def("scatter_add", Entry<scatter_add>::call);

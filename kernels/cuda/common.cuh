@@ -98,6 +98,24 @@ DEVICE T warp_scan(T x) {  // inclusive
     return x;
 }
 
+// The unnormalised Hadamard transform of a warp's 256 elements. The butterflies of distance 1 to 4 stay in a lane,
+// and those of 8 to 128 pair two lanes.
+DEVICE void hadamard(float (&x)[8]) {
+#pragma unroll
+    for (int d = 1; d < 8; d <<= 1) {
+#pragma unroll
+        for (int q = 0; q < 8; ++q) {
+            if (q & d) continue;
+            const float first = x[q], second = x[q | d];
+            x[q] = __fadd_rn(first, second), x[q | d] = __fsub_rn(first, second);
+        }
+    }
+    for (int d = 1; d < 32; d <<= 1) {
+#pragma unroll
+        for (int q = 0; q < 8; ++q) x[q] = __fadd_rn(__shfl_xor_sync(ALL, x[q], d), lane() & d ? -x[q] : x[q]);
+    }
+}
+
 // -- across blocks: decoupled look-back ----------------------------------------------------------------------
 // (Merrill and Garland, Single-pass parallel prefix scan with decoupled look-back, 2016.) A tile publishes its own
 // sum, then adds up its predecessors' sums until it reaches one with a complete prefix. Tiles are numbered by an

@@ -30,23 +30,6 @@ DEVICE void flip(float (&x)[8]) {
     for (int q = 0; q < 8; ++q) x[q] = __fmul_rn(x[q], flips >> q & 1 ? -0.0625f : 0.0625f);
 }
 
-// The butterflies of distance 1 to 4 stay in a lane, and those of 8 to 128 pair two lanes.
-DEVICE void hadamard(float (&x)[8]) {
-#pragma unroll
-    for (int d = 1; d < 8; d <<= 1) {
-#pragma unroll
-        for (int q = 0; q < 8; ++q) {
-            if (q & d) continue;
-            const float first = x[q], second = x[q | d];
-            x[q] = __fadd_rn(first, second), x[q | d] = __fsub_rn(first, second);
-        }
-    }
-    for (int d = 1; d < 32; d <<= 1) {
-#pragma unroll
-        for (int q = 0; q < 8; ++q) x[q] = __fadd_rn(__shfl_xor_sync(ALL, x[q], d), lane() & d ? -x[q] : x[q]);
-    }
-}
-
 // -- levels --------------------------------------------------------------------------------------------------
 // Both functions set the levels of a lane's elements, and return the bits of the block's scale.
 

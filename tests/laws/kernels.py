@@ -19,6 +19,7 @@ from hpc_fl.compression.backends.chunks import code_bytes, selected_count
 from hpc_fl.errors import NotFiniteError, WireError
 from laws import fused_kernels, rounding_laws
 from laws.fixed_point_laws import FIXED_POINT_LAWS
+from laws.gossip_kernel_laws import GOSSIP_LAWS
 from laws.kernel_checks import (
     GREATEST,
     REFERENCE,
@@ -296,6 +297,7 @@ LAWS: Final[dict[str, Law]] = {
     "write": law_write,
     "not_finite": law_not_finite,
     **FIXED_POINT_LAWS,
+    **GOSSIP_LAWS,
 }
 """Name -> law; a test runs each at each of ``SIZES``."""
 

@@ -80,6 +80,19 @@ def _bit_calls(g: Any, e: Any) -> Iterator[Call]:
         yield "sum_rounded", *terms, np.array([0.3, 2], "float32"), width, 0.7, e, 0.3, _zeros(_N)
 
 
+def _gossip_calls(g: Any, e: Any) -> Iterator[Call]:
+    bits, scales = _zeros(_BYTES, "uint8"), _zeros(-(-_N // 64))
+    yield "encode_difference", g, e, g * e, bits, scales, scales.copy()
+    payloads = np.stack([bits, bits[::-1]]), np.stack([scales, scales[::-1]])
+    terms, state = (np.array([1, 0], "int32"), np.array([0.3, 0.7], "float32")), (g * k + e for k in range(5))
+    yield "mix_lookahead", *payloads, *terms, 0.9, 0.25, 0.6, 0.5, *state
+    flips, blocks = bits[:32], -(-_N // 256)
+    yield "rotate_blocks", g, flips, 0, _zeros(_N)
+    rotated = _zeros(32 * blocks, "uint8"), _zeros(blocks, "uint16")
+    yield "encode_rotated", g, flips, e.copy(), *rotated
+    yield "add_rotated", *(np.stack([part, part[::-1]]) for part in rotated), flips, e.copy()
+
+
 def _dense_calls(g: Any, e: Any) -> Iterator[Call]:
     yield "scale_add", g, 0.3, e, _zeros(_N), 0
     for bf16 in (0, 1):
@@ -100,7 +113,7 @@ def _dense_calls(g: Any, e: Any) -> Iterator[Call]:
 def reference_calls() -> list[tuple[str, list[Any], list[Any], Any]]:
     """Return each call's kernel, its arguments before and after the reference has run, and its result."""
     (g, e), found = np.random.default_rng(0).standard_normal((2, _N), np.float32), []
-    for calls in (_sparse_calls, _bit_calls, _dense_calls):
+    for calls in (_sparse_calls, _bit_calls, _gossip_calls, _dense_calls):
         for name, *arguments in calls(g, e):  # A call's inputs may be the outputs of the calls before it.
             before = deepcopy(arguments)
             result = getattr(Backend(), name)(*arguments)

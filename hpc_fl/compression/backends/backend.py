@@ -10,13 +10,24 @@ from hpc_fl.compression.backends.bits import BitKernels
 from hpc_fl.compression.backends.chunks import ChunkKernels
 from hpc_fl.compression.backends.dense import DenseKernels
 from hpc_fl.compression.backends.fixed_point import FixedPointKernels
+from hpc_fl.compression.backends.lookahead import LookaheadKernels
+from hpc_fl.compression.backends.rotation import RotationKernels
 from hpc_fl.compression.backends.rounding import RoundingKernels
 from hpc_fl.compression.backends.signature import Array, AsBackendArray, Signature
 from hpc_fl.compression.backends.sparse import SparseKernels
 from hpc_fl.errors import NotFiniteError
 
 
-class Backend(SparseKernels, BitKernels, RoundingKernels, ChunkKernels, DenseKernels, FixedPointKernels):
+class Backend(
+    SparseKernels,
+    BitKernels,
+    RoundingKernels,
+    ChunkKernels,
+    DenseKernels,
+    FixedPointKernels,
+    LookaheadKernels,
+    RotationKernels,
+):
     """The compression kernels on the arrays of one device. This class is the slow NumPy reference.
 
     The ``native`` and ``cuda`` backends are bitwise identical to the reference, except for mean magnitudes,
@@ -65,7 +76,7 @@ class Backend(SparseKernels, BitKernels, RoundingKernels, ChunkKernels, DenseKer
 
 SIGNATURES: Final = {
     name: Signature(definition)
-    for kernels in (SparseKernels, BitKernels, RoundingKernels, ChunkKernels, DenseKernels, FixedPointKernels)
+    for kernels in Backend.__bases__
     for name, definition in vars(kernels).items()
     if not name.startswith("_")
 }

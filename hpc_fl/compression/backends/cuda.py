@@ -15,6 +15,7 @@ from hpc_fl.compression.backends.cupy_launcher import CupyLauncher
 from hpc_fl.compression.backends.fixed_point import BLOCK
 from hpc_fl.compression.backends.refusal import refusal
 from hpc_fl.compression.backends.signature import Array
+from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK
 
 THREADS: Final = 256
 """The threads per block. common.cuh defines the same constants."""
@@ -141,6 +142,29 @@ class Cuda:
 
     def write_signs(self, bits: Array, bounds: Array, scales: Array, out: Array) -> None:
         self.add_signs(bits, bounds, scales, 1.0, out, adds=False)
+
+    def encode_difference(self, x: Array, *rest: Array) -> None:
+        self._run(
+            "lookahead", "lookahead_encode", _parts(x.size, CHUNK * WARPS), (np.int64(x.size), x, *rest)
+        )
+
+    def mix_lookahead(self, rows: Array, scales: Array, sources: Array, weights: Array, *rest: Any) -> None:
+        numbers, (x, *state) = map(_float32, rest[:4]), rest[4:]
+        payloads = rows, scales, np.int64(rows.shape[0]), sources, weights, np.int64(sources.size)
+        args = (*payloads, *numbers, np.int64(x.size), x, *state)
+        self._run("lookahead", "lookahead_mix", _parts(x.size, ITEMS), args)
+
+    def rotate_blocks(self, x: Array, flips: Array, inverse: int, out: Array) -> None:
+        args = (x, np.int64(x.size), flips, np.int32(inverse), out)
+        self._run("rotation", "rotation_blocks", _parts(x.size, ROTATED_BLOCK * WARPS), args)
+
+    def encode_rotated(self, x: Array, flips: Array, sent: Array, bits: Array, scales: Array) -> None:
+        args = (x, np.int64(x.size), flips, sent, bits, scales)
+        self._run("rotation", "rotation_encode", _parts(scales.size, WARPS), args)
+
+    def add_rotated(self, rows: Array, scales: Array, flips: Array, out: Array) -> None:
+        args = (rows, scales, np.int64(rows.shape[0]), flips, np.int64(out.size), out)
+        self._run("rotation", "rotation_add", _parts(scales.shape[1], WARPS), args)
 
     def majority(self, rows: Array, out: Array) -> None:
         args = (rows, np.uint32(rows.shape[0]), np.int64(out.size), out)

@@ -5,7 +5,7 @@ devices. All other arguments are NumPy arrays: a device receives or produces onl
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import pairwise
 from typing import Any, Final
@@ -23,7 +23,8 @@ from hpc_fl.compression.backends.refusal import Refusal
 from hpc_fl.compression.backends.signature import Array
 from hpc_fl.compression.backends.sparse import check_bounds, check_indices
 from hpc_fl.compression.backends.tensor_array import TensorArray, split_indices
-from hpc_fl.compression.nearest_blocks import nearest_block
+from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, nearest_block
+from hpc_fl.compression.specs import SIGN_BLOCK
 
 BackendOn = Callable[[torch.device], Backend]
 Output = Callable[[Run, Array], Array]
@@ -238,6 +239,31 @@ class _SpanKernels:
             arguments = *upload([*parts, shares], run.device), width, factor, run.read(base), weight
             with run.write(out) as target:
                 self._on(run.device).sum_rounded(*[*arguments, target])
+
+    def encode_difference(
+        self, x: Array, public: Array, residual: Array, bits: Array, *by_block: Array
+    ) -> None:
+        with self._outputs() as output:
+            for run in runs_of(x, SIGN_BLOCK):
+                sums = (output(run, one[run.blocks(SIGN_BLOCK)]) for one in by_block)
+                inputs = map(run.read, (x, public, residual))
+                self._on(run.device).encode_difference(*[*inputs, output(run, bits[run.blocks(8)]), *sums])
+
+    def mix_lookahead(self, rows: Array, scales: Array, sources: Array, weights: Array, *rest: Any) -> None:
+        numbers, buffers = rest[:4], rest[4:]
+        for run in runs_of(buffers[0], SIGN_BLOCK):
+            taken = rows[sources, run.blocks(8)], scales[sources, run.blocks(SIGN_BLOCK)]
+            payloads = upload([*taken, np.arange(len(sources), dtype=np.int32), weights], run.device)
+            with ExitStack() as written:
+                own = [written.enter_context(run.write(one)) for one in buffers]
+                self._on(run.device).mix_lookahead(*[*payloads, *numbers, *own])
+
+    def rotate_blocks(self, x: Array, flips: Array, inverse: int, out: Array) -> None:
+        for run in runs_of(x, ROTATED_BLOCK):
+            with run.write(out) as target:
+                self._on(run.device).rotate_blocks(
+                    run.read(x), upload([flips], run.device)[0], inverse, target
+                )
 
     def block_exponents(self, x: Array, exponents: Array) -> None:
         with self._outputs() as output:

@@ -14,6 +14,13 @@ import torch
 from torch import Tensor
 
 from hpc_fl.compression.backends.backend import SIGNATURES, Backend
+from hpc_fl.compression.backends.plain_torch_gossip import (
+    encode_difference,
+    mix_lookahead,
+    pack_signs,
+    rotate_blocks,
+    with_signs,
+)
 from hpc_fl.compression.backends.plain_torch_rounding import add_rounded, sum_rounded
 from hpc_fl.compression.backends.refusal import Refusal
 from hpc_fl.compression.backends.signature import Array
@@ -97,10 +104,6 @@ def _spread(scales: Tensor, bounds: Tensor, n: int) -> Tensor:
     return scales.repeat_interleave(bounds.diff(), output_size=n)
 
 
-def _bit_values(like: Tensor) -> Tensor:
-    return torch.tensor([1 << bit for bit in range(8)], dtype=torch.uint8, device=like.device)
-
-
 def _add_sign(
     g: Tensor, e: Array, e_scales: Array, c: Array, bounds: Tensor, bits: Tensor, scales: Tensor
 ) -> None:
@@ -108,9 +111,7 @@ def _add_sign(
     if len(scales):
         sums = torch.segment_reduce(total.abs().double(), "sum", lengths=bounds.diff(), initial=0)
         scales.copy_(sums / bounds.diff().clamp(min=1))
-    signs = bits.new_zeros(8 * len(bits))
-    signs[: len(g)] = total.signbit()
-    bits.copy_((signs.view(-1, 8) * _bit_values(bits)).sum(1, dtype=torch.uint8))
+    pack_signs(total, bits)
     if c is not None:
         c.copy_(total)
 
@@ -127,9 +128,7 @@ def _sign_residual(c: Tensor, bounds: Tensor, scales: Tensor, out: Tensor) -> No
 
 
 def _add_signs(bits: Tensor, bounds: Tensor, scales: Tensor, weight: float, out: Tensor) -> None:
-    step = _spread(scales * weight, bounds, len(out))
-    negative = (bits[:, None] & _bit_values(bits)).view(-1)[: len(out)] != 0
-    out += torch.where(negative, -step, step)
+    out += with_signs(_spread(scales * weight, bounds, len(out)), bits)
 
 
 def _write_signs(bits: Tensor, bounds: Tensor, scales: Tensor, out: Tensor) -> None:
@@ -147,5 +146,8 @@ KERNELS: Final[dict[str, Any]] = {
     "write_signs": _write_signs,
     "add_rounded": add_rounded,
     "sum_rounded": sum_rounded,
+    "encode_difference": encode_difference,
+    "mix_lookahead": mix_lookahead,
+    "rotate_blocks": rotate_blocks,
 }
 """The kernels by their names in :class:`Backend`, which defines their results."""

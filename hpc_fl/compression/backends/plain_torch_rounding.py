@@ -19,7 +19,7 @@ def add_rounded(
     total, block = g if e is None else g + e, nearest_block(width)
     y = pad(total, (0, -len(total) % block)).view(len(scales), block)
     if width == ROTATED_WIDTH:
-        y = _hadamard(y * _factors(y.device))
+        y = hadamard(y * _factors(y.device))
     sizes = y.abs()
     top = sizes.amax(1, keepdim=True)
     if not (top < MAGNITUDE_LIMIT).all():
@@ -75,7 +75,7 @@ def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int) ->
         q = code & 2 ** (width - 1) - 1
         level = (2 * q + 1 if width == ROTATED_WIDTH else q).float()
         total += torch.where(code > q, -level, level).mul_(step[:, None])
-    return (_hadamard(total) * _factors(total.device) if width == ROTATED_WIDTH else total).view(-1)
+    return (hadamard(total) * _factors(total.device) if width == ROTATED_WIDTH else total).view(-1)
 
 
 def _regrouped(numbers: Tensor, bits: int, new_bits: int) -> Tensor:
@@ -86,7 +86,8 @@ def _regrouped(numbers: Tensor, bits: int, new_bits: int) -> Tensor:
     return (pieces.view(-1, new_bits // unit) << shifts[: new_bits // unit]).sum(1, dtype=torch.uint8)
 
 
-def _hadamard(blocks: Tensor) -> Tensor:
+def hadamard(blocks: Tensor) -> Tensor:
+    """Return the unnormalised Hadamard transform of each row of 256 elements."""
     for stage in range(8):
         first, second = blocks.view(-1, 2, 1 << stage).unbind(1)
         blocks = torch.stack([first + second, first - second], 1)

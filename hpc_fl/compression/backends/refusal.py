@@ -23,6 +23,7 @@ class Refusal(Enum):
     DESCENDING = CodecError, "indices must ascend from 0"
     BEYOND_MASK = CodecError, "indices beyond a mask of {} bytes"
     RESIDUAL_WRITTEN = CodecError, "c: shares memory with the residual e, which must stay unchanged"
+    SOURCES = CodecError, "sources must be 1 or more numbers of the {} rows"
 
     def __call__(self, *numbers: int) -> HpcFlError:
         error: type[HpcFlError] = self.value[0]

@@ -85,7 +85,7 @@ class RoundingKernels:
         y = np.zeros((len(scales), block), np.float32)
         y.reshape(-1)[: len(total)] = total
         with np.errstate(over="ignore", invalid="ignore"):
-            y = _hadamard(y * _FACTORS) if width == ROTATED_WIDTH else y
+            y = hadamard(y * _FACTORS) if width == ROTATED_WIDTH else y
         top = np.abs(y).max(1, keepdims=True)
         if not (top < MAGNITUDE_LIMIT).all():
             raise Refusal.NOT_FINITE()
@@ -148,10 +148,10 @@ def _decoded(rows: Array, scales: Array, shares: Array | None, width: int) -> Ar
         level = 2 * q + 1 if width == ROTATED_WIDTH else q
         step = _float_of(bits)[:, None] * (np.float32(1) if shares is None else shares[number])
         total += np.where(code >> np.uint8(width - 1), -level, level) * step
-    return (_hadamard(total) * _FACTORS if width == ROTATED_WIDTH else total).reshape(-1)
+    return (hadamard(total) * _FACTORS if width == ROTATED_WIDTH else total).reshape(-1)
 
 
-def _hadamard(blocks: Array) -> Array:
+def hadamard(blocks: Array) -> Array:
     """Return the unnormalised Hadamard transform of each row of 256 elements."""
     for distance in 1 << np.arange(8):
         first, second = np.moveaxis(blocks.reshape(-1, 2, distance), 1, 0)

@@ -48,7 +48,7 @@ def test_native_backend_is_built_and_selected() -> None:
 
 def test_cuda_sources_have_their_includes_inlined() -> None:
     files = [path.stem for path in (kernels_folder() / "cuda").glob("*.cu")]
-    assert len(files) == 10
+    assert len(files) == 12
     for file in files:
         assert "#include" not in source(file)
         assert "KERNEL(THREADS)" in source(file)

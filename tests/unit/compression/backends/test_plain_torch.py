@@ -33,12 +33,13 @@ def test_top_k_and_signs_equal_the_reference(pairs, share):
     np.testing.assert_allclose(scales, expected_scales, 1e-6)
 
 
-@pytest.mark.parametrize("law", ["rounded", "rounded_sums"])
-def test_nearest_rounding_equals_the_reference(law):
+@pytest.mark.parametrize("law", ["rounded", "rounded_sums", "lookahead", "rotation"])
+def test_nearest_rounding_and_gossip_equal_the_reference(law):
     subject = Subject(PLAIN, torch.from_numpy, torch.Tensor.numpy)
     for n in (0, 1, 255, 257, 1000):
         LAWS[law](subject, n)
-    HOSTILE[law](subject)
+    if law in HOSTILE:
+        HOSTILE[law](subject)
 
 
 def test_bad_input_is_refused_as_by_the_other_backends():

@@ -32,7 +32,7 @@ def calls() -> dict[str, Arguments]:
     ints, few = np.array([1, 4, 6], np.int32), np.ones(3, np.float32)
     codes, blocks = np.ones(5 * N // 8, np.uint8), np.ones(N // 8, np.float32)
     bits, out, mask = np.ones(N // 8, np.uint8), floats(N), np.array([82, 0, 0], np.uint8)
-    halves = np.full(N, 0x3C00, np.uint16)
+    halves, flips = np.full(N, 0x3C00, np.uint16), np.arange(32, dtype=np.uint8)
     return {
         "add_topk": update(indices=ints, values=few, hint=0.5),
         "add_threshold": update(tau=0.5, indices=np.zeros(N, np.int32), values=floats(N)),
@@ -44,6 +44,23 @@ def calls() -> dict[str, Arguments]:
             "g": floats(N), "weight": 0.5, "rows": np.full((2, N // 8), 5, np.uint8),
             "steps": np.ones((2, 2), np.float32), "e": floats(N)[::-1].copy(), "e_scales": scales.copy(),
             "c": np.zeros(N, np.float32), "bounds": bounds, "bits": bits, "scales": scales,
+        },
+        "encode_difference": {
+            "x": floats(N), "public": out * 2, "residual": out * 3, "bits": bits, "scales": few[:1].copy(),
+            "squares": few[:1].copy(),
+        },
+        "mix_lookahead": {
+            "rows": np.full((2, N // 8), 5, np.uint8), "scales": np.ones((2, 1), np.float32),
+            "sources": np.array([1, 0], np.int32), "weights": scales / 2, "step": 1.0, "gain": 0.25,
+            "in_model": 0.5, "kept": 0.5,
+            **{name: floats(N) for name in ("x", "public", "pull", "trend", "residual")},
+        },
+        "rotate_blocks": {"x": out * 2, "flips": flips, "inverse": 1, "out": out},
+        "encode_rotated": {
+            "x": out * 2, "flips": flips, "sent": out, "bits": flips * 2, "scales": halves[:1].copy(),
+        },
+        "add_rotated": {
+            "rows": np.stack([flips, flips]), "scales": halves[:2, None].copy(), "flips": flips, "out": out,
         },
         "write_signs": {"bits": bits, "bounds": bounds, "scales": scales, "out": out},
         "write_dequantized": {"codes": codes, "scales": blocks, "width": 5, "block": 8, "out": out},

@@ -1,0 +1,97 @@
+"""Reference kernels for the two passes of lookahead gossip with 1-bit (:mod:`hpc_fl.gossip.lookahead`).
+
+Both work on the difference d = (residual + x) - public, in blocks of 64 elements that share a scale.
+"""
+
+from typing import Annotated
+
+import numpy as np
+
+from hpc_fl.compression.backends.refusal import Refusal
+from hpc_fl.compression.backends.signature import Array, In, Out, Sizes, Sum, Update, bitmask_bytes
+from hpc_fl.compression.specs import SIGN_BLOCK
+
+
+def _blocks(size: Sizes) -> int:
+    return -(-size["n"] // SIGN_BLOCK)
+
+
+ByBlock = Annotated[Array, Out("float32", _blocks)]
+
+
+class LookaheadKernels:
+    """The kernels of lookahead gossip. All backends give the same bits."""
+
+    def encode_difference(
+        self,
+        x: Update,
+        public: Update,
+        residual: Update,
+        bits: Annotated[Array, Out("uint8", bitmask_bytes)],
+        scales: ByBlock,
+        squares: ByBlock,
+    ) -> None:
+        """Compress d to the parts of a 1-bit payload, and change no state.
+
+        ``scales`` receives each block's mean magnitude, and ``squares`` its sum of squares. A difference that
+        is not finite raises nothing, but gives a scale that is not finite.
+        """
+        with np.errstate(over="ignore", invalid="ignore"):
+            d = (residual + x) - public
+            blocks = np.pad(d, (0, -len(d) % SIGN_BLOCK)).reshape(-1, SIGN_BLOCK)
+            lengths = np.minimum(len(d) - SIGN_BLOCK * np.arange(len(blocks)), SIGN_BLOCK)
+            scales[:] = sum_by_halves(np.abs(blocks)) / lengths.astype(np.float32)
+            squares[:] = sum_by_halves(blocks * blocks)
+        bits[:] = np.packbits(np.signbit(d), bitorder="little")
+
+    def mix_lookahead(
+        self,
+        rows: Annotated[Array, In("uint8", bitmask_bytes, dimensions=2)],
+        scales: Annotated[Array, In("float32", _blocks, dimensions=2)],
+        sources: Annotated[Array, In("int32", "sources")],
+        weights: Annotated[Array, In("float32", "sources")],
+        step: float,
+        gain: float,
+        in_model: float,
+        kept: float,
+        x: Sum,
+        public: Sum,
+        pull: Sum,
+        trend: Sum,
+        residual: Sum,
+    ) -> None:
+        """Apply a node's own payload and its neighbours' payloads to its row and its state.
+
+        Payload j has the signs ``rows[j]`` and the scales ``scales[j]``. ``sources`` lists the payloads that
+        the node takes, with its own first, and ``weights`` their mixing weights w_j. With the decoded q_j::
+
+            rest = d - q_0
+            public = public + q_0
+            pull = pull + (w_0 - 1) q_0 + w_1 q_1 + ...
+            trend = trend / 2 + w_0 q_0 + w_1 q_1 + ...
+            x = public + step pull + gain trend + in_model rest
+            residual = kept rest
+
+        A CPU raises :class:`CodecError` unless there is a source and all are rows. A GPU then does nothing.
+        """
+        if not len(sources) or sources.min() < 0 or sources.max() >= len(rows):
+            raise Refusal.SOURCES(len(rows))
+        n, rest = len(x), (residual + x) - public
+        trend *= np.float32(0.5)
+        for place, (source, weight) in enumerate(zip(sources, weights, strict=True)):
+            sizes = np.repeat(scales[source], SIGN_BLOCK)[:n]
+            sent = np.where(np.unpackbits(rows[source], count=n, bitorder="little"), -sizes, sizes)
+            if not place:
+                rest -= sent
+                public += sent
+            pull += (weight if place else weight - np.float32(1)) * sent
+            trend += weight * sent
+        x[:] = public + np.float32(step) * pull + np.float32(gain) * trend + np.float32(in_model) * rest
+        residual[:] = np.float32(kept) * rest
+
+
+def sum_by_halves(blocks: Array) -> Array:
+    """Sum each row by adding its second half to its first, again and again, as vectors and warps do."""
+    while (half := blocks.shape[1] // 2) > 0:
+        blocks = blocks[:, :half] + blocks[:, half:]
+    return blocks[:, 0]

@@ -1,0 +1,73 @@
+"""The kernels of lookahead gossip as torch operations. :mod:`.plain_torch` says when they run."""
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from hpc_fl.compression.backends.lookahead import sum_by_halves
+from hpc_fl.compression.backends.plain_torch_rounding import hadamard
+from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK
+from hpc_fl.compression.specs import SIGN_BLOCK
+
+
+def pack_signs(values: Tensor, bits: Tensor) -> None:
+    """Write the sign bits of ``values`` (n,) to ``bits`` (ceil(n / 8),)."""
+    signs = bits.new_zeros(8 * len(bits))
+    signs[: len(values)] = values.signbit()
+    bits.copy_((signs.view(-1, 8) * _bit_values(bits)).sum(1, dtype=torch.uint8))
+
+
+def with_signs(sizes: Tensor, bits: Tensor) -> Tensor:
+    """Return ``sizes`` (n,), negated where their bit is set."""
+    return torch.where((bits[:, None] & _bit_values(bits)).view(-1)[: len(sizes)] != 0, -sizes, sizes)
+
+
+def _bit_values(like: Tensor) -> Tensor:
+    return torch.tensor([1 << bit for bit in range(8)], dtype=torch.uint8, device=like.device)
+
+
+def encode_difference(
+    x: Tensor, public: Tensor, residual: Tensor, bits: Tensor, scales: Tensor, squares: Tensor
+) -> None:
+    """Compute :meth:`~.lookahead.LookaheadKernels.encode_difference`."""
+    difference = (residual + x).sub_(public)
+    blocks = pad(difference, (0, -len(x) % SIGN_BLOCK)).view(-1, SIGN_BLOCK)
+    lengths = (len(x) - SIGN_BLOCK * torch.arange(len(blocks), device=x.device)).clamp_(max=SIGN_BLOCK)
+    scales.copy_(sum_by_halves(blocks.abs()) / lengths)
+    squares.copy_(sum_by_halves(blocks * blocks))
+    pack_signs(difference, bits)
+
+
+def mix_lookahead(
+    rows: Tensor,
+    scales: Tensor,
+    sources: Tensor,
+    weights: Tensor,
+    step: float,
+    gain: float,
+    in_model: float,
+    kept: float,
+    *buffers: Tensor,
+) -> None:
+    """Compute :meth:`~.lookahead.LookaheadKernels.mix_lookahead`."""
+    x, public, pull, trend, residual = buffers
+    rest = (residual + x).sub_(public)
+    trend.mul_(0.5)
+    payloads = zip(rows.index_select(0, sources), scales.index_select(0, sources), weights, strict=True)
+    for place, (bits, sizes, weight) in enumerate(payloads):
+        sent = with_signs(sizes.repeat_interleave(SIGN_BLOCK)[: len(x)], bits)
+        if not place:
+            rest -= sent
+            public += sent
+        pull += (weight if place else weight - 1) * sent
+        trend += weight * sent
+    x.copy_(public + step * pull + gain * trend + in_model * rest)
+    residual.copy_(kept * rest)
+
+
+def rotate_blocks(x: Tensor, flips: Tensor, inverse: int, out: Tensor) -> None:
+    """Compute :meth:`~.rotation.RotationKernels.rotate_blocks`."""
+    whole, factors = len(x) - len(x) % ROTATED_BLOCK, with_signs(x.new_full((ROTATED_BLOCK,), 1 / 16), flips)
+    blocks = x[:whole].view(-1, ROTATED_BLOCK)
+    out[:whole] = (hadamard(blocks) * factors if inverse else hadamard(blocks * factors)).view(-1)
+    out[whole:] = x[whole:].clone()

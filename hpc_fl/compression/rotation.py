@@ -1,0 +1,73 @@
+"""A random rotation of a buffer that all ranks derive from the same numbers."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl.compression.arrays import as_array, as_tensor, move_like
+from hpc_fl.compression.backends import Array, backend_of
+from hpc_fl.compression.backends.rotation import SIGN_BYTES, factors_of
+from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK
+from hpc_fl.compression.reading import Reading
+from hpc_fl.core.multidevice.tensor import gather
+
+
+def random_flips(*key: int) -> Array:
+    """Return the signs of a rotation, as the kernels take them, in host memory."""
+    return np.frombuffer(np.random.default_rng(key).bytes(SIGN_BYTES), np.uint8)
+
+
+class Rotation:
+    """Rotates each block of 256 elements, so that large and small values share every coordinate.
+
+    The elements after the last whole block are rotated with those before them, in a second, overlapping
+    block. A buffer of fewer than 256 elements is covered by two shorter blocks in that way.
+
+    Args:
+        n: The length of the buffers.
+        key: Selects the signs.
+    """
+
+    def __init__(self, n: int, key: int) -> None:
+        self._flips = random_flips(key)
+        self._size = size = min(ROTATED_BLOCK, 1 << max(0, n.bit_length() - 1))
+        first = [slice(size)] if 0 < n < ROTATED_BLOCK else []
+        self._ends = first + ([slice(n - size, n)] if n % size else [])
+
+    def rotated(self, x: Tensor) -> Tensor:
+        """Return the rotation of ``x`` (n,) as a new tensor."""
+        out, array = torch.empty_like(x), as_array(x)
+        backend_of(array).rotate_blocks(array, move_like(self._flips, array), 0, as_array(out))
+        for end in self._ends:
+            self._multiply(out[end], self._matrix)
+        return out
+
+    def rotated_back(self, reading: Reading, like: Tensor) -> Reading:
+        """Return a reading of the buffer whose rotation ``reading`` decodes to. It holds one (n,) tensor."""
+        dense = torch.empty_like(like)
+        reading.into(array := as_array(dense))
+        for end in reversed(self._ends):
+            self._multiply(dense[end], self._matrix.T)
+        backend_of(array).rotate_blocks(array, move_like(self._flips, array), 1, array)
+
+        def add(weight: float, out: Array) -> None:
+            as_tensor(out).add_(dense, alpha=weight)
+
+        return Reading(add)
+
+    @cached_property
+    def _matrix(self) -> Tensor:
+        """The orthogonal matrix of the blocks that the kernel does not cover."""
+        hadamard = np.ones((1, 1))
+        while len(hadamard) < self._size:
+            hadamard = np.block([[hadamard, hadamard], [hadamard, -hadamard]])
+        return torch.from_numpy(hadamard * np.sign(factors_of(self._flips)[: self._size]) / self._size**0.5)
+
+    @staticmethod
+    def _multiply(block: Tensor, matrix: Tensor) -> None:
+        # In float64, because a float32 product may be set to use TF32's 10 bits.
+        block.copy_((matrix.to(block.device) @ gather(block, block.device).double()).float())

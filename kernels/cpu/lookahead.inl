@@ -1,0 +1,100 @@
+// The part of blocks.inl with the two passes of lookahead gossip. hpc_fl/compression/backends/lookahead.py has the
+// formulas. A last block that is not whole is copied to a padded one.
+namespace {
+
+constexpr int SIGN_VECTORS = SIGN_BLOCK / W;
+
+inline float sum_by_halves(F (&x)[SIGN_VECTORS]) {
+#pragma GCC unroll 4
+    for (int half = SIGN_VECTORS / 2; half; half /= 2)
+#pragma GCC unroll 8
+        for (int i = 0; i < half; ++i) x[i] += x[i + half];
+#pragma GCC unroll 4
+    for (int distance = W / 2; distance; distance /= 2) x[0] += exchanged(x[0], distance);
+    return x[0][0];
+}
+
+// Returns the block's sign bits.
+[[gnu::always_inline]] inline uint64_t encode_block(const float* x, const float* shared, const float* residual,
+                                                    float length, float* scale, float* square) {
+    F sizes[SIGN_VECTORS], squares[SIGN_VECTORS];
+    uint64_t word = 0;
+#pragma GCC unroll 16
+    for (int k = 0; k < SIGN_VECTORS; ++k) {
+        const F d = (load(residual + k * W) + load(x + k * W)) - load(shared + k * W);
+        sizes[k] = float_of(magnitude(d)), squares[k] = d * d;
+        word |= static_cast<uint64_t>(negative(d)) << k * W;
+    }
+    *scale = sum_by_halves(sizes) / length, *square = sum_by_halves(squares);
+    return word;
+}
+
+void encode_difference(const float* x, const float* shared, const float* residual, int64_t begin, int64_t end,
+                       uint8_t* bits, float* scales, float* squares) {
+    int64_t i = begin;
+    for (; i + SIGN_BLOCK <= end; i += SIGN_BLOCK) {
+        for (int64_t j = i; j < i + SIGN_BLOCK; j += LINE) prefetch(x + j), prefetch(shared + j), prefetch(residual + j);
+        const int64_t block = i / SIGN_BLOCK;
+        const uint64_t word = encode_block(x + i, shared + i, residual + i, SIGN_BLOCK, scales + block, squares + block);
+        __builtin_memcpy(bits + i / 8, &word, 8);
+    }
+    if (i == end) return;
+    float last[3][SIGN_BLOCK] = {};
+    const float* const inputs[] = {x, shared, residual};
+    for (int k = 0; k < 3; ++k) __builtin_memcpy(last[k], inputs[k] + i, 4 * (end - i));
+    const int64_t block = i / SIGN_BLOCK;
+    const uint64_t word = encode_block(last[0], last[1], last[2], static_cast<float>(end - i), scales + block, squares + block);
+    __builtin_memcpy(bits + i / 8, &word, (end - i + 7) / 8);
+}
+
+// Mixes four vectors from element i of `terms`, whose signs and scales are those of element `at` of the payloads.
+// Only `nbytes` bytes of signs are read.
+[[gnu::always_inline]] inline void mix_vectors(const Lookahead& terms, int64_t i, int64_t at, int64_t nbytes) {
+    F rest[4], shared[4], pull[4], trend[4];
+    for (int k = 0; k < 4; ++k) {
+        shared[k] = load(terms.shared + i + k * W), pull[k] = load(terms.pull + i + k * W);
+        trend[k] = load(terms.trend + i + k * W) * 0.5f;
+        rest[k] = (load(terms.residual + i + k * W) + load(terms.x + i + k * W)) - shared[k];
+    }
+    const auto take = [&](int64_t place, auto is_own) {
+        const int64_t source = terms.sources[place];
+        const float weight = terms.weights[place], scale = terms.scales[source * terms.blocks + at / SIGN_BLOCK];
+        uint64_t word = 0;
+        __builtin_memcpy(&word, terms.rows + source * terms.nbytes + at / 8, nbytes);
+        for (int k = 0; k < 4; ++k) {
+            const F sent = flipped(scale - F{}, static_cast<uint32_t>(word >> k * W)), weighted = weight * sent;
+            if (is_own) rest[k] -= sent, shared[k] += sent;
+            pull[k] += is_own ? (weight - 1) * sent : weighted;
+            trend[k] += weighted;
+        }
+    };
+    take(0, true);
+    for (int64_t place = 1; place < terms.count; ++place) take(place, false);
+    for (int k = 0; k < 4; ++k) {
+        const int64_t j = i + k * W;
+        store(terms.x + j, shared[k] + terms.step * pull[k] + terms.gain * trend[k] + terms.in_model * rest[k]);
+        store(terms.shared + j, shared[k]), store(terms.pull + j, pull[k]), store(terms.trend + j, trend[k]);
+        store(terms.residual + j, terms.kept * rest[k]);
+    }
+}
+
+void mix_lookahead(const Lookahead& given, int64_t begin, int64_t end) {
+    constexpr int64_t FOUR = 4 * W;
+    const Lookahead terms = given;  // No store can change a copy, so it stays in registers.
+    float* const buffers[] = {terms.x, terms.shared, terms.pull, terms.trend, terms.residual};
+    int64_t i = begin;
+    for (; i + FOUR <= end; i += FOUR) {
+        for (float* buffer : buffers)
+            for (int64_t j = 0; j < FOUR; j += LINE) prefetch_for_signs<STORED>(buffer + i + j);
+        mix_vectors(terms, i, i, FOUR / 8);
+    }
+    if (i == end) return;
+    float last[5][FOUR] = {};
+    for (int k = 0; k < 5; ++k) __builtin_memcpy(last[k], buffers[k] + i, 4 * (end - i));
+    Lookahead padded = terms;
+    padded.x = last[0], padded.shared = last[1], padded.pull = last[2], padded.trend = last[3], padded.residual = last[4];
+    mix_vectors(padded, 0, i, (end - i + 7) / 8);
+    for (int k = 0; k < 5; ++k) __builtin_memcpy(buffers[k] + i, last[k], 4 * (end - i));
+}
+
+}  // namespace

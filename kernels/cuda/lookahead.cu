@@ -1,0 +1,59 @@
+// The two passes of lookahead gossip with 1-bit. hpc_fl/compression/backends/lookahead.py defines the arithmetic.
+//
+//   lookahead_encode  12.25 B an element
+//   lookahead_mix     40 + 3 k / 16 B, for k payloads
+#include "common.cuh"
+
+constexpr int SIGN_BLOCK = 64;
+constexpr int CHUNK = 1024;  // the elements of a warp
+
+// Lane l holds the elements l and l + 32 of a block, so that two ballots are the block's sign bits.
+KERNEL(THREADS)
+lookahead_encode(i64 n, const float* x, const float* shared, const float* residual, u8* bits, float* scales,
+                 float* squares) {
+    const i64 first = ((i64)blockIdx.x * WARPS + warp()) * CHUNK;
+#pragma unroll 4
+    for (i64 start = first; start < first + CHUNK && start < n; start += SIGN_BLOCK) {
+        float d[2];
+        u32 words[2];
+        for (int half = 0; half < 2; ++half) {
+            const i64 i = start + 32 * half + lane();
+            d[half] = i < n ? __fsub_rn(__fadd_rn(residual[i], x[i]), shared[i]) : 0.0f;
+        }
+        for (int half = 0; half < 2; ++half) words[half] = __ballot_sync(ALL, __float_as_uint(d[half]) >> 31);
+        const float sum = warp_sum(__fadd_rn(fabsf(d[0]), fabsf(d[1])));
+        const float square = warp_sum(__fadd_rn(__fmul_rn(d[0], d[0]), __fmul_rn(d[1], d[1])));
+        const i64 byte = start / 8 + 4 * lane();
+        if (lane() < 2) store_word(bits + byte, (n + 7) / 8 - byte, lane() ? words[1] : words[0]);
+        if (lane() == 0) {
+            scales[start / SIGN_BLOCK] = __fdiv_rn(sum, (float)(n - start < SIGN_BLOCK ? n - start : SIGN_BLOCK));
+            squares[start / SIGN_BLOCK] = square;
+        }
+    }
+}
+
+KERNEL(THREADS)
+lookahead_mix(const u8* rows, const float* scales, i64 m, const int* sources, const float* weights, i64 count,
+              float step, float gain, float in_model, float kept, i64 n, float* x, float* shared, float* pull,
+              float* trend, float* residual) {
+    for (i64 k = 0; k < count; ++k)
+        if (sources[k] < 0 || sources[k] >= m) return;
+    const i64 nbytes = (n + 7) / 8, blocks = (n + SIGN_BLOCK - 1) / SIGN_BLOCK;
+#pragma unroll
+    for (int run = 0; run < QUADS; ++run) {
+        const i64 i = ((i64)blockIdx.x * QUADS + run) * THREADS + threadIdx.x;
+        if (i >= n || !count) return;
+        float h = shared[i], p = pull[i], t = __fmul_rn(trend[i], 0.5f);
+        float rest = __fsub_rn(__fadd_rn(residual[i], x[i]), h);
+        for (i64 k = 0; k < count; ++k) {
+            const float scale = scales[sources[k] * blocks + i / SIGN_BLOCK];
+            const float sent = rows[sources[k] * nbytes + i / 8] >> (i & 7) & 1 ? -scale : scale;
+            if (!k) rest = __fsub_rn(rest, sent), h = __fadd_rn(h, sent);
+            p = __fadd_rn(p, __fmul_rn(k ? weights[k] : __fsub_rn(weights[k], 1.0f), sent));
+            t = __fadd_rn(t, __fmul_rn(weights[k], sent));
+        }
+        const float mixed = __fadd_rn(__fadd_rn(h, __fmul_rn(step, p)), __fmul_rn(gain, t));
+        x[i] = __fadd_rn(mixed, __fmul_rn(in_model, rest));
+        shared[i] = h, pull[i] = p, trend[i] = t, residual[i] = __fmul_rn(kept, rest);
+    }
+}
