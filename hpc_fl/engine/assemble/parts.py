@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from inspect import signature
 from types import ModuleType
@@ -17,6 +18,7 @@ from hpc_fl.comm.missing_gpus import usable_gpus, why_no_gpu
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.data import unset_division
+from hpc_fl.config.exchange import FromFile
 from hpc_fl.config.functions import import_function as import_function  # noqa: PLC0414 - re-exported
 from hpc_fl.config.section import Custom, Named
 from hpc_fl.config.strategies import DECENTRALISED
@@ -218,19 +220,37 @@ def make_schedule(config: Config, transport: Transport, placement: Placement) ->
     """
     if config.exchange.topology is None:
         return None
-    strategy = make_decentralised(config)
+    section = config.exchange.topology
     try:
-        found = _topology(config.exchange.topology, config, transport, placement)
-        if found.size != config.parties:
-            raise TopologyError(f"{found.name} has {found.size} nodes, parties are {config.parties}")
-        weights = config.exchange.gossip.weights
-        rule = None if weights == "auto" else getattr(topology, weights)
-        schedule = strategies.schedule_of(strategy, found, rule)
-        if strategy.pairwise and (schedule.directed or not schedule.static):
-            raise TopologyError(f"{found.name}: strategy adpsgd needs an undirected one that does not change")
-        return schedule
+        return _schedule(config, _topology(section, config, transport, placement))
     except TopologyError as error:
+        if isinstance(section, FromFile) and section.directed is None:
+            with suppress(
+                TopologyError
+            ):  # A file is directed by default only if the run can use it that way.
+                return _schedule(
+                    config, topology.from_file(section.path, directed=False, size=config.parties)
+                )
         raise ConfigError(f"exchange.topology: {error}") from error
+
+
+def _schedule(config: Config, graphs: topology.Topology) -> topology.Schedule:
+    if graphs.size != config.parties:
+        raise TopologyError(f"{graphs.name} has {graphs.size} nodes, parties are {config.parties}")
+    strategy, weights = make_decentralised(config), config.exchange.gossip.weights
+    try:
+        schedule = strategies.schedule_of(
+            strategy, graphs, None if weights == "auto" else getattr(topology, weights)
+        )
+    except TopologyError as error:
+        if graphs.given is None or weights != "auto" or not isinstance(config.exchange.topology, FromFile):
+            raise
+        raise TopologyError(
+            f"{error}. To ignore the file's weights, set exchange.gossip.weights=metropolis"
+        ) from None
+    if strategy.pairwise and (schedule.directed or not schedule.static):
+        raise TopologyError(f"{graphs.name}: strategy adpsgd needs an undirected one that does not change")
+    return schedule
 
 
 def _topology(
@@ -238,7 +258,7 @@ def _topology(
 ) -> topology.Topology:
     options = section.options()
     if "path" in options:
-        return topology.from_file(options["path"])
+        return topology.from_file(options["path"], directed=options["directed"], size=config.parties)
     if "group" in options:
         groups = GROUPS[options["group"]](transport, placement)
         between = getattr(topology, options["between"])

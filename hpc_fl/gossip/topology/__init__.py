@@ -5,8 +5,9 @@ and returns each round's :class:`MixingMatrix`. The weight w_ij multiplies the v
 node j.
 """
 
-from hpc_fl.gossip.topology.files import from_edges, from_file, from_matrix, from_networkx
+from hpc_fl.gossip.topology.files import from_file
 from hpc_fl.gossip.topology.finite import base
+from hpc_fl.gossip.topology.given import from_edges, from_matrix, from_networkx
 from hpc_fl.gossip.topology.graph import Graph
 from hpc_fl.gossip.topology.hierarchy import hierarchical
 from hpc_fl.gossip.topology.matrix import MixingMatrix

@@ -1,146 +1,48 @@
-"""User-defined topologies from a matrix, an edge list, a file or a networkx graph."""
+"""Reads a topology from a file: a matrix, an edge list, or a format of networkx."""
 
+import codecs
 import json
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from math import inf
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from numpy.typing import NDArray
 
 from hpc_fl.errors import TopologyError, listed
-from hpc_fl.gossip.topology.graph import Graph
-from hpc_fl.gossip.topology.matrix import MixingMatrix
-from hpc_fl.gossip.topology.topology import Topology, fixed
+from hpc_fl.gossip.topology.edge_list import (
+    Line,
+    is_number,
+    lines_of,
+    numbered_edges,
+    numbers_of,
+    without_heading,
+)
+from hpc_fl.gossip.topology.given import from_edges, from_matrix, from_networkx
+from hpc_fl.gossip.topology.matrix import TOLERANCE
+from hpc_fl.gossip.topology.topology import Topology
+
+__all__ = ["from_edges", "from_file", "from_matrix", "from_networkx"]
 
 
-def from_matrix(matrix: Sequence[Sequence[float]] | NDArray[Any], name: str = "matrix") -> Topology:
-    """Build a static topology from a mixing matrix. :class:`Schedule` validates the weights later.
-
-    Args:
-        matrix: A square matrix whose row i holds the weights w_ij that node i gives to each node j.
-        name: The name used in messages and reports.
-
-    Returns:
-        A topology with these weights, and an edge from j to i for each non-zero off-diagonal w_ij.
-
-    Raises:
-        TopologyError: If the matrix is empty, not square or not numeric.
-    """
-    try:
-        dense = np.asarray(matrix, np.float64)
-    except (TypeError, ValueError) as error:
-        raise TopologyError(
-            f"{name}: not a numeric matrix ({error}); rows of equal length expected"
-        ) from None
-    if dense.ndim != 2 or dense.shape[0] != dense.shape[1] or not dense.size:
-        raise TopologyError(f"{name}: a matrix of shape {dense.shape}; a square one expected")
-    given = MixingMatrix.from_dense(dense)
-    return fixed(name, given.graph(), given)
-
-
-def from_edges(
-    edges: Iterable[Sequence[float]],
-    size: int | None = None,
-    *,
-    undirected: bool = False,
-    name: str = "edges",
-) -> Topology:
-    """Build a static topology from an edge list.
-
-    Args:
-        edges: Pairs (j, i), meaning that node j sends to node i, or triples (j, i, w_ij). The two forms
-            cannot be mixed. If there are weights but no triple (i, i, w_ii), each self-weight is chosen so
-            that its row sums to one.
-        size: The number of nodes, by default the largest node number plus one.
-        undirected: Whether to add the reverse of each edge.
-        name: The name used in messages and reports.
-
-    Returns:
-        The topology. If the edges have no weights, :class:`Schedule` computes them by a rule.
-
-    Raises:
-        TopologyError: If the list is empty, or has invalid or duplicate edges, which the error names.
-
-    Example:
-        >>> line = from_edges([(0, 1), (1, 2)], undirected=True)
-    """
-    rows = _rows(edges, name)
-    graph_rows = rows + [(i, j, *w) for j, i, *w in rows if undirected and i != j]
-    end = inf if size is None else size
-    invalid = [row for row in rows if not all(0 <= node < end and node.is_integer() for node in row[:2])]
-    invalid += [row for row in rows if len(row) == 2 and row[0] == row[1]]
-    if invalid:
-        raise TopologyError(
-            f"{name}: edges {listed(invalid)}; nodes of 0, 1, ... below {end} expected, and self-loops "
-            "only with weights"
-        )
-    weights = {(int(row[0]), int(row[1])): row[2:] for row in graph_rows}
-    if len(weights) < len(graph_rows):
-        counts = Counter((int(row[0]), int(row[1])) for row in graph_rows)
-        duplicates = [edge for edge, count in counts.items() if count > 1]
-        raise TopologyError(f"{name}: edges {listed(duplicates)} are listed more than once")
-    nodes = max(map(max, weights)) + 1 if size is None else size
-    if not any(weights.values()):
-        return fixed(name, Graph(nodes, frozenset(weights)))
-    weight_rows: list[dict[int, float]] = [{} for _ in range(nodes)]
-    for (j, i), (weight,) in weights.items():
-        weight_rows[i][j] = weight
-    has_self_weights = any(i in row for i, row in enumerate(weight_rows))
-    given = MixingMatrix(tuple(weight_rows)) if has_self_weights else MixingMatrix.from_others(weight_rows)
-    return fixed(name, Graph(nodes, frozenset((j, i) for j, i in weights if j != i)), given)
-
-
-def from_networkx(graph: Any, *, weight: str | None = "weight", name: str = "networkx") -> Topology:
-    """Build a static topology from a networkx graph, numbering its nodes 0, 1, ... in sorted order.
-
-    Args:
-        graph: A ``Graph``, or a ``DiGraph`` in which the edge (a, b) means that a sends to b.
-        weight: The edge attribute that holds the mixing weight, used as in :func:`from_edges` if all edges
-            have it. None ignores all attributes.
-        name: The name used in messages and reports.
-
-    Returns:
-        The topology.
-
-    Raises:
-        TopologyError: If only some edges have a weight, the graph is a multigraph, or its nodes cannot be
-            sorted.
-    """
-    if graph.is_multigraph():
-        raise TopologyError(f"{name}: a multigraph; Graph or DiGraph expected")
-    try:
-        number = {node: i for i, node in enumerate(sorted(graph.nodes))}
-    except TypeError as error:
-        raise TopologyError(f"{name}: nodes that cannot be sorted ({error}); relabel them") from None
-    edges = list(graph.edges(data=True))
-    unweighted = [(a, b) for a, b, attributes in edges if weight is None or attributes.get(weight) is None]
-    if unweighted and len(unweighted) < len(edges):
-        raise TopologyError(
-            f"{name}: edges {listed(unweighted)} have no {weight!r} but others have; all or none"
-        )
-    if not edges:
-        return fixed(name, Graph(len(number), frozenset()))
-    rows = [
-        (number[a], number[b], *([] if unweighted else [attributes[weight]])) for a, b, attributes in edges
-    ]
-    return from_edges(rows, len(number), undirected=not graph.is_directed(), name=name)
-
-
-def from_file(path: str | Path) -> Topology:
+def from_file(path: str | Path, *, directed: bool | None = None, size: int | None = None) -> Topology:
     """Read a static topology from a file, in the format that its extension selects.
 
-    - ``.csv``, ``.txt``: a square mixing matrix, one row per line, separated by commas or spaces.
-    - ``.edges``: one edge per line, as ``j i`` or ``j i weight``.
+    - ``.edges``, ``.edgelist``: one edge per line, as ``j i`` or ``j i weight``, or as networkx writes it. A
+      first line may hold counts or column names. Nodes are numbered in the order of their numbers or names.
+    - ``.csv``, ``.tsv``, ``.txt``: such a list, a square mixing matrix, or an adjacency matrix of 0 and 1.
     - ``.json``: ``{"matrix": [[...], ...]}``, or ``{"edges": [[j, i], ...]}`` with optional ``"size"`` and
-      ``"undirected"``.
+      ``"undirected"``, or the node-link or adjacency data of networkx.
+    - ``.adjlist``, ``.gexf``, ``.gml``, ``.graphml``, ``.net``: read by networkx.
 
-    Except in JSON, ``#`` starts a comment.
+    In lists and matrices, ``#`` starts a comment.
 
     Args:
         path: The file.
+        directed: Whether an edge goes only from its first node to its second. With None it goes both ways,
+            unless the format says otherwise, or the file has only numbers and is connected as it stands.
+        size: The expected number of nodes, which tells a first line of counts from an edge.
 
     Returns:
         The topology, named after the file.
@@ -149,60 +51,163 @@ def from_file(path: str | Path) -> Topology:
         TopologyError: If the file cannot be read or parsed. The error names the file.
     """
     path = Path(path)
-    if path.suffix not in _READERS:
+    if (suffix := path.suffix.lower()) not in _READERS:
         raise TopologyError(f"{path.name}: a file that ends in {' '.join(_READERS)} expected")
     try:
-        text = path.read_text()
+        content = path.read_bytes()
+        is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        text = content.decode("utf-16" if is_wide else "utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:
         raise TopologyError(f"{path}: cannot be read: {error}") from None
-    return _READERS[path.suffix](text, path.name)
+    return _READERS[suffix](_GraphFile(path, text, directed, size))
 
 
-def _rows(edges: Iterable[Sequence[float]], name: str) -> list[tuple[float, ...]]:
-    """Convert the edges to tuples of floats, checking that they are all pairs or all triples."""
-    try:
-        rows = [tuple(map(float, edge)) for edge in edges]
-    except (TypeError, ValueError) as error:
-        raise TopologyError(f"{name}: invalid edge list: {error}; j i or j i weight expected") from None
-    malformed = [row for row in rows if len(row) not in (2, 3) or len(row) != len(rows[0])]
-    if malformed or not rows:
-        raise TopologyError(
-            f"{name}: edges {listed(malformed) or 'none'}; expected all j i, or all j i weight"
-        )
-    return rows
+@dataclass(frozen=True)
+class _GraphFile:
+    """A file's text, and what the user says about it; see :func:`from_file`."""
 
+    path: Path
+    text: str
+    directed: bool | None
+    size: int | None
 
-def _numbers(text: str, name: str) -> list[list[float]]:
-    """Parse each line into a list of floats, skipping comments and blank lines."""
-    rows = []
-    for number, line in enumerate(text.splitlines(), 1):
-        fields = line.split("#")[0].replace(",", " ").split()
+    @property
+    def name(self) -> str:
+        return self.path.name
+
+    def table(self) -> Topology:
+        """Read a matrix, or else an edge list."""
+        lines = lines_of(self.text)
+        is_labelled = len(lines) > 2 and [line.fields[0] for line in lines[1:]] == lines[0].fields
+        if is_labelled and all(len(line.fields) == len(lines) for line in lines[1:]):
+            lines = [Line(number, fields[1:]) for number, fields in lines[1:]]
+        if self._has_attributes or _is_edge_list(lines):
+            return self.edge_list()
+        rows = numbers_of(lines, self.name)
+        given, matrix = from_matrix(rows, self.name), np.array(rows)
+        # A permutation is a mixing matrix too.
+        if np.isin(matrix, (0, 1)).all() and (self.directed is False or matrix.sum(1).max() > 1):
+            return self._oriented(sorted(given.graph(0).edges), given.size, may_be_directed=True)
+        return given
+
+    @property
+    def _has_attributes(self) -> bool:
+        return any(line.split("#")[0].rstrip().endswith("}") for line in self.text.splitlines())
+
+    def edge_list(self) -> Topology:
+        """Read one edge from each line."""
+        if self._has_attributes:
+            return self.by_networkx(self._parse_with_attributes)
+        lines = lines_of(self.text)
+        listing = without_heading(lines, self.name, self.size)
+        edges = numbered_edges(listing, self.name)
+        is_plain = all(is_number(field) for line in lines for field in line.fields)
+        return self._oriented(edges, None, may_be_directed=is_plain and numbers_of(lines, self.name) == edges)
+
+    def _parse_with_attributes(self, networkx: Any) -> Any:
+        delimiter = next((mark for mark in ",;|\t" if f"{mark}{{" in self.text), None)
+        kind = networkx.DiGraph if self.directed else networkx.Graph
+        return networkx.parse_edgelist(self.text.splitlines(), delimiter=delimiter, create_using=kind)
+
+    def _oriented(
+        self, edges: Sequence[Sequence[float]], size: int | None, *, may_be_directed: bool
+    ) -> Topology:
+        """Return the topology of ``edges``, with their reverses unless they are to be taken as they stand."""
+        as_listed = from_edges(edges, size, name=self.name)
+        stands = self.directed is None and may_be_directed and as_listed.graph(0).strongly_connected()
+        if not (self.directed or stands):
+            pairs = {(edge[0], edge[1]) for edge in edges}
+            edges = [*edges, *((i, j, *weight) for j, i, *weight in edges if (i, j) not in pairs)]
+        marks_edges = all(tuple(edge[2:]) == (1,) for edge in edges)
+        if marks_edges and not (stands and len(edges) == as_listed.size):  # A cycle of ones is a permutation.
+            edges = [edge[:2] for edge in edges]
+        return from_edges(edges, size, name=self.name)
+
+    def json(self) -> Topology:
+        """Read a matrix, an edge list, or the node-link or adjacency data of networkx."""
         try:
-            rows.append([float(field) for field in fields])
-        except ValueError as error:
-            raise TopologyError(f"{name}, line {number}: {error}; numbers expected") from None
-    return [row for row in rows if row]
+            content = json.loads(self.text)
+        except json.JSONDecodeError as error:
+            raise TopologyError(f"{self.name}: invalid JSON: {error}") from None
+        keys = set(content) if isinstance(content, dict) else set()
+        if keys == {"matrix"}:
+            return from_matrix(content["matrix"], self.name)
+        if keys - {"size", "undirected"} == {"edges"} and isinstance(content.get("size", 1), int):
+            as_listed = from_edges(**content, name=self.name)
+            if "undirected" in keys:
+                return as_listed
+            return self._oriented(content["edges"], as_listed.size, may_be_directed=True)
+        if {"nodes", "adjacency"} <= keys:
+            return self.by_networkx(lambda networkx: networkx.adjacency_graph(content))
+        if "nodes" in keys and (links := next(iter(keys & {"links", "edges"}), None)):
+            return self.by_networkx(lambda networkx: networkx.node_link_graph(content, edges=links))
+        raise TopologyError(
+            f"{self.name}: keys {listed(sorted(keys)) or 'none'}; expected either matrix alone, or edges "
+            "with the optional keys size (an integer) and undirected, or nodes and links"
+        )
+
+    def gml(self) -> Topology:
+        """Read GML. Its nodes are ordered by their labels, or by their ids unless labels are unique."""
+
+        def parse(networkx: Any) -> Any:
+            graph = networkx.parse_gml(self.text, label=None)
+            labels = networkx.get_node_attributes(graph, "label")
+            return networkx.relabel_nodes(graph, labels) if len(set(labels.values())) == len(graph) else graph
+
+        return self.by_networkx(parse)
+
+    def adjacency_list(self) -> Topology:
+        """Read one node and its neighbours from each line."""
+        kind = "DiGraph" if self.directed else "Graph"
+        lines = self.text.splitlines()
+        return self.by_networkx(lambda nx: nx.parse_adjlist(lines, create_using=getattr(nx, kind)))
+
+    def by_networkx(self, read: Callable[[Any], Any]) -> Topology:
+        """Return the graph that ``read`` gets from networkx, without parallel edges and unweighted loops."""
+        networkx = import_module("networkx")  # torch depends on it.
+        try:
+            graph = read(networkx)
+        except Exception as error:  # Its parsers raise many kinds.
+            raise TopologyError(
+                f"{self.name}: networkx cannot read it: {' '.join(str(error).split())}"
+            ) from None
+        if not graph:
+            raise TopologyError(f"{self.name}: networkx finds no nodes in it")
+        graph = (networkx.DiGraph if graph.is_directed() and self.directed is not False else networkx.Graph)(
+            graph
+        )
+        if all(str(node).isdecimal() for node in graph):
+            graph = networkx.relabel_nodes(graph, int)
+        is_weighted = any(weight not in (None, 1) for _, _, weight in graph.edges(data="weight"))
+        if not is_weighted:
+            graph.remove_edges_from(list(networkx.selfloop_edges(graph)))
+        return from_networkx(graph, weight="weight" if is_weighted else None, name=self.name)
 
 
-def _json_text(text: str, name: str) -> Topology:
-    try:
-        content = json.loads(text)
-    except json.JSONDecodeError as error:
-        raise TopologyError(f"{name}: invalid JSON: {error}") from None
-    keys = set(content) if isinstance(content, dict) else set()
-    if keys == {"matrix"}:
-        return from_matrix(content["matrix"], name)
-    if keys - {"size", "undirected"} == {"edges"} and isinstance(content.get("size", 1), int):
-        return from_edges(**content, name=name)
-    raise TopologyError(
-        f"{name}: keys {listed(sorted(keys)) or 'none'}; expected either matrix alone, or edges with the "
-        "optional keys size (an integer) and undirected"
-    )
+def _is_edge_list(lines: Sequence[Line]) -> bool:
+    """Return whether the lines are rather edges than the rows of a matrix."""
+    widths = {len(line.fields) for line in lines[1:]}
+    if len(widths) != 1 or not widths <= {2, 3}:
+        return False
+    if len(lines) not in widths or len(lines[0].fields) not in widths:
+        return True
+    if not all(is_number(field) for line in lines for field in line.fields):  # names, or a typing error
+        return not any(map(is_number, lines[0].fields[:2]))
+    matrix = np.array([line.fields for line in lines], np.float64)
+    is_stochastic = any(np.allclose(matrix.sum(axis), 1, atol=TOLERANCE) for axis in (0, 1))
+    return not (is_stochastic or np.isin(matrix, (0, 1)).all() or (matrix[:, :2] % 1).any())
 
 
-_READERS: Final[dict[str, Callable[[str, str], Topology]]] = {
-    ".csv": lambda text, name: from_matrix(_numbers(text, name), name),
-    ".txt": lambda text, name: from_matrix(_numbers(text, name), name),
-    ".edges": lambda text, name: from_edges(_numbers(text, name), name=name),
-    ".json": _json_text,
+_READERS: Final[dict[str, Callable[[_GraphFile], Topology]]] = {
+    ".csv": _GraphFile.table,
+    ".txt": _GraphFile.table,
+    ".edges": _GraphFile.edge_list,
+    ".json": _GraphFile.json,
+    ".tsv": _GraphFile.table,
+    ".edgelist": _GraphFile.edge_list,
+    ".adjlist": _GraphFile.adjacency_list,
+    ".gml": _GraphFile.gml,
+    ".gexf": lambda file: file.by_networkx(lambda networkx: networkx.read_gexf(file.path)),
+    ".graphml": lambda file: file.by_networkx(lambda networkx: networkx.read_graphml(file.path)),
+    ".net": lambda file: file.by_networkx(lambda networkx: networkx.read_pajek(file.path)),
 }

@@ -8,10 +8,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
 from itertools import chain, combinations, zip_longest
-from math import factorial, gcd
+from math import ceil, factorial, gcd, log
 
 from hpc_fl.errors import TopologyError
-from hpc_fl.gossip.topology.graph import Edge
+from hpc_fl.gossip.topology.graph import Edge, require_edges_fit
 from hpc_fl.gossip.topology.matrix import MixingMatrix
 from hpc_fl.gossip.topology.topology import Topology, periodic
 from hpc_fl.gossip.topology.weights import rounded
@@ -38,6 +38,7 @@ def base(size: int, degree: int = 1) -> Topology:
     if size < 1 or degree < 1:
         raise TopologyError(f"base: {size} nodes of degree {degree}; 1 or more of both expected")
     radix, nodes = min(degree + 1, max(size, 2)), range(size)
+    require_edges_fit("base", size, size * (radix - 1), ceil(log(size, radix)))  # the shortest period
     # size = smooth * rest, where ``smooth`` holds all prime factors up to ``radix``.
     smooth = gcd(size, pow(factorial(radix), size.bit_length(), size))
     rest = size // smooth

@@ -11,14 +11,15 @@ from hpc_fl.errors import TopologyError, listed
 Edge = tuple[int, int]
 """(source j, target i): node j sends to node i."""
 _EDGE_BYTES: Final = 350
-"""The measured peak bytes for each edge while a complete graph and its mixing matrix are built."""
+_NODE_BYTES: Final = 500
+"""The measured peak bytes for each edge and each node while a graph and its mixing matrix are built."""
 
 
-def require_edges_fit(name: str, size: int, edges: float) -> None:
-    """Raise TopologyError if a graph of ``size`` nodes and that many edges cannot fit into memory."""
+def require_edges_fit(name: str, size: int, edges: float, period: int = 1) -> None:
+    """Raise TopologyError if ``period`` graphs of ``size`` nodes and that many edges cannot fit."""
     require_memory(
-        f"{name}: {size:,} nodes with {edges:,.0f} edges",
-        _EDGE_BYTES * edges,
+        f"{name}: {size:,} nodes with {period * edges:,.0f} edges",
+        period * (_EDGE_BYTES * edges + _NODE_BYTES * size),
         "use fewer parties, a sparser graph such as exponential, or allreduce for the exact mean",
         TopologyError,
     )

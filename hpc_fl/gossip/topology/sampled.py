@@ -172,7 +172,9 @@ def random_matching(size: int, seed: int = 0) -> Topology:
         order = np.argsort(_random_words(size, seed, _MATCHING, round_), kind="stable").tolist()
         return Graph.undirected(size, zip(order[0::2], order[1::2], strict=False))
 
-    return varying(size, pairs, name="random_matching")
+    made = varying(size, pairs, name="random_matching")
+    require_edges_fit(made.name, size, size, made.window)
+    return made
 
 
 def _draw_regular(size: int, degree: int, seed: int, stream: int, attempt: int) -> Graph:

@@ -103,6 +103,7 @@ def varying(
 
 def ring(size: int) -> Topology:
     """Build an undirected ring of ``size`` nodes, in which node i is joined to i - 1 and i + 1."""
+    require_edges_fit("ring", size, 2 * size)
     return fixed("ring", Graph.undirected(size, circulant(size, [1]).edges))
 
 
@@ -119,6 +120,7 @@ def complete(size: int) -> Topology:
 
 def star(size: int) -> Topology:
     """Build an undirected star of ``size`` nodes, with node 0 at the centre."""
+    require_edges_fit("star", size, 2 * size)
     return fixed("star", Graph.undirected(size, ((0, b) for b in range(size))))
 
 
@@ -136,6 +138,7 @@ def grid(size: int, rows: int | None = None) -> Topology:
         TopologyError: If ``rows`` does not divide ``size``, or is None and ``size`` is a prime above 3. Pass
             ``rows=1`` for a line.
     """
+    require_edges_fit("grid", size, 4 * size)
     rows, columns = _rectangle("grid", size, rows)
     pairs = [(i, i + 1) for i in range(size) if (i + 1) % columns]
     pairs += [(i, i + columns) for i in range(size - columns)]
@@ -156,6 +159,7 @@ def torus(size: int, rows: int | None = None) -> Topology:
         TopologyError: If ``rows`` does not divide ``size``, or is None and ``size`` is a prime above 3. Pass
             ``rows=1`` for a ring.
     """
+    require_edges_fit("torus", size, 4 * size)
     rows, columns = _rectangle("torus", size, rows)
     right = [(i, i - i % columns + (i + 1) % columns) for i in range(size)]
     below = [(i, (i + columns) % size) for i in range(size)]
@@ -168,6 +172,7 @@ def hypercube(size: int) -> Topology:
     Raises:
         TopologyError: If ``size`` is not a power of two.
     """
+    require_edges_fit("hypercube", size, size * _doublings(size))
     first, *others = _dimensions("hypercube", size)
     return fixed("hypercube", first.union(others))
 
@@ -187,6 +192,7 @@ def one_peer_exponential(size: int) -> Topology:
     power of two, one period gives the exact mean.
     """
     steps = [2**k for k in range(_doublings(size))] or [1]
+    require_edges_fit("one_peer_exponential", size, size, len(steps))
     return periodic("one_peer_exponential", size, [circulant(size, [step]) for step in steps])
 
 
@@ -199,6 +205,7 @@ def one_peer_hypercube(size: int) -> Topology:
     Raises:
         TopologyError: If ``size`` is not a power of two.
     """
+    require_edges_fit("one_peer_hypercube", size, size, _doublings(size))
     return periodic("one_peer_hypercube", size, _dimensions("one_peer_hypercube", size))
 
 

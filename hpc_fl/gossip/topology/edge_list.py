@@ -1,0 +1,106 @@
+"""Reads the table of a graph file, and finds the edges in it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from hpc_fl.errors import TopologyError
+
+_SEPARATORS: Final = re.compile(r"[,;|\t]")
+_COLUMN_NAMES: Final = re.compile(
+    r"(source|target|from|to|src|dst|dest|node|vertex|u|v)[ _]?(id|node)?[ab12]?"
+)
+
+
+class Line(NamedTuple):
+    """A line of a file that has content, with its number from 1."""
+
+    number: int
+    fields: list[str]
+
+
+def is_number(field: str) -> bool:
+    """Return whether the text is a number."""
+    try:
+        float(field)
+    except ValueError:
+        return False
+    return True
+
+
+def lines_of(text: str) -> list[Line]:
+    """Split the lines at the usual separators. Spaces separate names only if nothing else does."""
+    lines = []
+    for number, line in enumerate(text.splitlines(), 1):
+        content = "" if line.startswith("%") else line.split("#")[0]
+        fields = _SEPARATORS.sub(" ", content).split()
+        if not all(map(is_number, fields)) and _SEPARATORS.search(content):
+            fields = _SEPARATORS.split(content)
+        if fields := [stripped for field in fields if (stripped := field.strip(" \"'"))]:
+            lines.append(Line(number, fields))
+    return lines
+
+
+def numbers_of(lines: Iterable[Line], name: str) -> list[list[float]]:
+    """Return the fields as numbers, or raise a :class:`TopologyError` that names the line."""
+    rows = []
+    for number, fields in lines:
+        try:
+            rows.append([float(field) for field in fields])
+        except ValueError as error:
+            raise TopologyError(f"{name}, line {number}: {error}; numbers expected") from None
+    return rows
+
+
+def without_heading(lines: Sequence[Line], name: str, size: int | None) -> Sequence[Line]:
+    """Return the lines of the edges, without a first line of column names or of counts.
+
+    Args:
+        lines: The lines of an edge list.
+        name: The file's name, for messages.
+        size: The number of nodes, if it is known.
+
+    Raises:
+        TopologyError: If a count is wrong, or the first line could be an edge as well as two counts.
+    """
+    if len(lines) < 2:
+        return lines
+    (number, first), rest = lines[0], lines[1:]
+    nodes = {node for line in rest for node in line.fields[:2]}
+    if not any(map(is_number, first)) and nodes.isdisjoint(first):
+        has_usual_names = all(_COLUMN_NAMES.fullmatch(field.lower()) for field in first[:2])
+        return rest if has_usual_names or all(map(is_number, nodes)) else lines
+    if len(first) == 1 and first[0].isdecimal():
+        if int(first[0]) not in (len(nodes), len(rest)):
+            raise TopologyError(
+                f"{name}, line {number}: a count of {first[0]}, but {len(rest)} edges between {len(nodes)} "
+                "nodes follow; every node needs an edge"
+            )
+        return rest
+    if first != [str(len(nodes)), str(len(rest))]:
+        return lines
+    with_first = len(nodes | set(first))
+    if size == with_first != len(nodes):
+        return lines
+    if len(rest) >= len(nodes) or size == len(nodes) != with_first:
+        return rest
+    raise TopologyError(
+        f"{name}, line {number}: {' '.join(first)} could be an edge, or the numbers of nodes and edges. Put "
+        "# before counts, or begin with another edge."
+    )
+
+
+def numbered_edges(lines: Sequence[Line], name: str) -> list[list[float]]:
+    """Return the edges with their nodes numbered from 0, in the order of their numbers or names."""
+    nodes = {node for line in lines for node in line.fields[:2]}
+    if all(map(is_number, nodes)):
+        edges = numbers_of(lines, name)
+        values = sorted({node for edge in edges for node in edge[:2]})
+        if not all(value >= 0 and value.is_integer() for value in values):
+            return edges  # from_edges names the invalid ones.
+        place = {value: float(number) for number, value in enumerate(values)}
+        return [[*map(place.__getitem__, edge[:2]), *edge[2:]] for edge in edges]
+    places = {node: str(number) for number, node in enumerate(sorted(nodes))}
+    return numbers_of((Line(at, [*map(places.__getitem__, row[:2]), *row[2:]]) for at, row in lines), name)
