@@ -38,6 +38,7 @@ from hpc_fl.engine.assemble.data.data_privacy import is_private, privacy_claim, 
 from hpc_fl.engine.assemble.data.in_memory import require_splittable_batches
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
 from hpc_fl.engine.assemble.data.parties import Parties, make_partition, text_size, tokens_per_byte
+from hpc_fl.engine.assemble.data.placing import place_parties
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import pooling_warnings
 from hpc_fl.engine.assemble.data.stores import Stores, is_seldom_needed
@@ -154,7 +155,7 @@ def _load_parties(
     if config.data.local:
         return data_hooks().site_parties(config, made, transport, stores, before)
     if isinstance(made, data.LocalData) and made.named is not None:
-        return _named_parties(config, made.named, transport, stores, placement)
+        return _named_parties(config, made.named, transport, stores, placement, before)
     recipe = None
     if before.recipe is not None or (isinstance(made, data.LocalData) and (made.waits or made.recipe)):
         made, recipe = data_hooks().preprocess_tables(config, made, transport, before)
@@ -166,7 +167,7 @@ def _load_parties(
         dataset = replace(dataset, columns=partition.columns)
     stores.on_demand("training", [dataset.train])  # Rejects options before the hold-out reads any sample.
     partition, tested = _with_party_tests(config, dataset, partition)
-    placement = placement or _place(config, partition.sizes, transport.size)
+    placement = placement or place_parties(config, partition.sizes, transport, before)
     hosted, seldom = placement[transport.rank], is_seldom_needed(config, dataset.train, partition)
     store = judged = stores.of_partition("training", dataset.train, partition, hosted, seldom=seldom)
     if tested is not None:
@@ -197,20 +198,13 @@ def _people_by_party(
     return {} if people is None else {party: people[partition.rows[party]] for party in hosted}
 
 
-def _place(config: Config, sizes: Sequence[int] | Int64Array, ranks: int) -> tuple[Sequence[int], ...]:
-    """Balance the parties over the ranks that are not servers."""
-    servers = config.comm.servers
-    if 2 * servers > ranks:
-        raise ConfigError(f"comm.servers: got {servers}, expected at most half of {ranks} ranks")
-    return data.place(sizes, ranks - servers) + ((),) * servers
-
-
 def _named_parties(
     config: Config,
     named: NamedParties,
     transport: Transport,
     stores: Stores,
     placement: tuple[Sequence[int], ...] | None,
+    before: ResumeInfo,
 ) -> Parties:
     """Place parties that every rank knows by name, and open those of this rank."""
     if config.partition.name in ("features", "vertical"):
@@ -228,7 +222,7 @@ def _named_parties(
     facts = {NAMED_PARTIES: few(named.names), "checksum of their names": crc32(repr(named.names).encode())}
     sizes = ANY if named.sizes is None else checksum(np.array(named.sizes))
     _check_same("from_torch", facts | {"checksum of their sizes": sizes}, transport)
-    placement = placement or _place(config, named.sizes or [1] * len(named.names), transport.size)
+    placement = placement or place_parties(config, named.sizes or [1] * len(named.names), transport, before)
     hosted = [named.names[party] for party in placement[transport.rank]]
     mine = named.open(hosted or named.names[:1])  # A rank without parties needs an example for its model.
     example = next(iter(mine.parties.values())).train

@@ -25,6 +25,7 @@ _AVERAGES_ALL_STATISTICS_SINCE: Final = 6
 _KEEPS_FLOAT64_SINCE: Final = 7
 _MONITORS_OWN_MODELS_SINCE: Final = 7
 _SAMPLES_SCORES_SINCE: Final = 7
+_FOLLOWS_GRAPH_SINCE: Final = 7
 
 
 def read_resume_info(
@@ -74,6 +75,7 @@ def read_resume_info(
         monitors_mean_model=since < _MONITORS_OWN_MODELS_SINCE,
         trains_all_norms=trains_all_norms,
         scores_all_samples=since < _SAMPLES_SCORES_SINCE,
+        earlier_gossip=since < _FOLLOWS_GRAPH_SINCE,
     )
 
 

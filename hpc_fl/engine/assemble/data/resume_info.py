@@ -29,6 +29,8 @@ class ResumeInfo:
             its best checkpoint by the mean of the parties' models.
         trains_all_norms: The run began without a normalisation layer that stays in evaluation mode.
         scores_all_samples: The run began in a release that scored a party on all its samples or on none.
+        earlier_gossip: The run began in a release that placed parties without regard to the graph, and whose
+            top-k gossip did not rotate.
     """
 
     recipe: Preprocessing | None = None
@@ -45,6 +47,7 @@ class ResumeInfo:
     monitors_mean_model: bool = False
     trains_all_norms: bool = False
     scores_all_samples: bool = False
+    earlier_gossip: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:

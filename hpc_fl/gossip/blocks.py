@@ -1,0 +1,80 @@
+"""Places neighbouring parties on one rank, where that saves traffic and keeps the load balanced."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from itertools import pairwise
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpc_fl.gossip.routes import Placement
+from hpc_fl.gossip.topology import Schedule
+
+Integers = NDArray[np.int64]
+
+_IMBALANCE: Final = 1.05
+"""The busiest rank may have this many times the load that it has without blocks."""
+_ROUNDS: Final = 16
+"""The number of rounds to compare when the graphs never repeat."""
+
+
+def with_neighbours_together(
+    balanced: Placement, loads: Integers, schedule: Schedule, machines: Sequence[Hashable]
+) -> Placement:
+    """Return contiguous blocks if they send fewer models between machines, or else between ranks.
+
+    Args:
+        balanced: The placement that only balances the load. It is the result if blocks are no better.
+        loads: Each party's work in a round.
+        schedule: The mixing matrices.
+        machines: The machine of each rank.
+    """
+    first_ranks: dict[Hashable, int] = {}
+    machine = np.array([first_ranks.setdefault(name, rank) for rank, name in enumerate(machines)])
+    blocks = _blocks(loads, machine)
+    if _most_load(blocks, loads) > _IMBALANCE * _most_load(balanced, loads):
+        return balanced
+    rounds = [edges_of(schedule, round_) for round_ in range(schedule.period or _ROUNDS)]
+
+    def traffic(placement: Placement) -> tuple[int, int]:
+        sent = [models_sent(placement, edges) for edges in rounds]
+        senders, receivers = np.concatenate(sent, axis=1)
+        return int(np.count_nonzero(machine[senders] != machine[receivers])), len(senders)
+
+    return blocks if traffic(blocks) < traffic(balanced) else balanced
+
+
+def edges_of(schedule: Schedule, round_: int, present: frozenset[int] | None = None) -> Integers:
+    """Return the sources and the targets (2, edges) of a round."""
+    return np.array(list(schedule.matrix(round_, present).graph().edges), np.int64).reshape(-1, 2).T
+
+
+def models_sent(placement: Placement, edges: Integers) -> Integers:
+    """Return the sending and the receiving rank (2, messages) of each model, which a rank receives once."""
+    host = np.empty(sum(map(len, placement)), np.int64)
+    for rank, parties in enumerate(placement):
+        host[list(parties)] = rank
+    sources, targets = edges
+    model, receiver = np.divmod(np.unique(sources * len(placement) + host[targets]), len(placement))
+    return np.stack([host[model], receiver])[:, host[model] != receiver]
+
+
+def _blocks(loads: Integers, machine: Integers) -> Placement:
+    """Cut the parties into a run for each rank, of about equal load. A machine's runs are adjacent."""
+    parties, ranks = len(loads), len(machine)
+    if parties <= ranks:  # The same ranks stay idle as without blocks.
+        machine, cuts = machine[:parties], list(range(parties + 1))
+    else:
+        middles = np.cumsum(loads) - loads / 2
+        cuts = [0]
+        for rank, cut in enumerate(np.searchsorted(middles, np.arange(1, ranks) * loads.sum() / ranks), 1):
+            cuts.append(min(max(int(cut), cuts[-1] + 1), parties - ranks + rank))  # No run is empty.
+        cuts.append(parties)
+    runs = dict(zip(np.argsort(machine, kind="stable").tolist(), pairwise(cuts), strict=True))
+    return tuple(range(*runs.get(rank, (0, 0))) for rank in range(ranks))
+
+
+def _most_load(placement: Placement, loads: Integers) -> int:
+    return max(int(loads[list(parties)].sum()) for parties in placement)
