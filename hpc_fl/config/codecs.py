@@ -15,6 +15,9 @@ from hpc_fl.core.limits import Count
 from hpc_fl.errors import CodecError
 
 S = TypeVar("S", bound=Spec)
+USUAL_RATIO: Final = 0.01
+GOSSIP_RATIO: Final = 0.05
+"""The default ``ratio`` of a sparsifier, and that of top-k under gossip."""
 _PERSONAL: Final = "personal"
 
 
@@ -47,7 +50,7 @@ class CodecSection(Named):
     @classmethod
     def _default_ratio(cls, given: Any) -> Any:
         lacks_k = "ratio" in cls.model_fields and isinstance(given, dict) and given.get("k") is None
-        return {"ratio": 0.01, **given} if lacks_k else given
+        return {"ratio": USUAL_RATIO, **given} if lacks_k else given
 
     @model_validator(mode="after")
     def _check_options(self) -> Self:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import BeforeValidator, Field, field_validator
+from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from hpc_fl.compression.specs import SIGN_BLOCK
 from hpc_fl.config.aggregators import Aggregator, Mean
-from hpc_fl.config.codecs import SECTIONS, Codec, CustomCodec
+from hpc_fl.config.codecs import GOSSIP_RATIO, SECTIONS, Codec, CustomCodec
 from hpc_fl.config.privacy import AdaptiveClipSection, ClipSection, NoiseSection, Secure
-from hpc_fl.config.section import Custom, Named, Section, one_of
+from hpc_fl.config.section import Custom, Named, Section, expand, one_of
 from hpc_fl.core.limits import Count, Fraction, Positive, Share
 
 if TYPE_CHECKING:
@@ -109,10 +109,16 @@ class Hierarchical(Named):
 
 
 class FromFile(Named):
-    """A matrix or a list of edges in a file."""
+    """A matrix, a list of edges, or a graph that networkx has written.
+
+    Attributes:
+        directed: Whether an edge goes only from its first node to its second. None takes an edge that is
+            listed once as undirected, unless the file is a valid directed graph as it stands.
+    """
 
     name: Literal["file"] = "file"
     path: Path
+    directed: bool | None = None
 
 
 if TYPE_CHECKING:
@@ -208,6 +214,16 @@ class ExchangeSection(Section):
     topology: Topology | None = None
     gossip: GossipSection = GossipSection()
     secure: Secure | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_ratio(cls, given: Any) -> Any:
+        """Give top-k a higher ratio under gossip, where the usual one loses several points of accuracy."""
+        if not isinstance(given, dict) or given.get("topology") is None:
+            return given
+        codec = expand(given.get("codec"))
+        is_open = isinstance(codec, dict) and codec.get("name") == "topk" and codec.get("k") is None
+        return given | {"codec": {"ratio": GOSSIP_RATIO, **codec}} if is_open else given
 
     @field_validator("codec")
     @classmethod

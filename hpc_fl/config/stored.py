@@ -16,6 +16,7 @@ from pydantic import ValidationError
 from hpc_fl.checkpoint.migrations import FORMAT, migrate_config
 from hpc_fl.compression.specs import SIGN_BLOCK
 from hpc_fl.config.aggregators import Counting, Robust
+from hpc_fl.config.codecs import GOSSIP_RATIO, USUAL_RATIO
 from hpc_fl.config.compatibility.exchange import compares_too_few_updates, ignores_global_k
 from hpc_fl.config.compatibility.strategy import votes_over_tracked_updates
 from hpc_fl.config.exchange import ExchangeSection
@@ -77,6 +78,12 @@ def keep_earlier_defaults(requested: dict[str, Any], stored: Mapping[str, Any]) 
     if had_one_scale and requested["codec"] == codec | {"block": SIGN_BLOCK}:
         requested["codec"] = dict(codec)
         logger.warning("exchange.codec: the run began with one scale for all signs, and continues with it")
+    had_usual_ratio = (
+        stored["topology"] is not None and codec["name"] == "topk" and codec["ratio"] == USUAL_RATIO
+    )
+    if had_usual_ratio and requested["codec"] == codec | {"ratio": GOSSIP_RATIO}:
+        requested["codec"] = dict(codec)
+        logger.warning("exchange.codec: the run began with a ratio of %g, and continues with it", USUAL_RATIO)
 
 
 def _name_gossip_method(tree: dict[str, Any]) -> None:

@@ -6,42 +6,53 @@ owners send their sums to all ranks in the same way. That is 3.3% of the bytes o
 The 1-bit codec of training would not do. It shrinks the few large changes, so the estimate would trail the
 mean by several rounds. Here each block is rotated at random, and its signs are scaled to keep the component
 along the block. The error is then noise in all directions, which hardly changes a model's scores. Vargaftik
-et al.: DRIVE: One-bit Distributed Mean Estimation, NeurIPS 2021.
+et al.: DRIVE: One-bit Distributed Mean Estimation, NeurIPS 2021. The elements are dealt out to the blocks, so
+that a small layer's error spreads over the model.
 
 The consensus distance is estimated from 16 random projections.
 """
 
 from __future__ import annotations
 
-from functools import reduce
 from typing import Final
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.nn.functional import pad
 
 from hpc_fl.comm.transport import Transport
+from hpc_fl.compression.arrays import as_array, move_all_like
+from hpc_fl.compression.backends import Array, backend_of
+from hpc_fl.compression.backends.device import download
+from hpc_fl.compression.backends.rotation import SIGN_BYTES
+from hpc_fl.compression.backends.tensor_array import TensorArray
+from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK
+from hpc_fl.compression.rotation import random_flips
+from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.training.evaluation.measure import ring_bytes
 
 Message = NDArray[np.uint8]
 """Encoded blocks (M, _WIDTH): each has a bfloat16 scale and the packed signs."""
 
-_SIDE: Final = 16
-_BLOCK: Final = _SIDE * _SIDE
-_WIDTH: Final = 2 + _BLOCK // 8
-_HADAMARD: Final = torch.tensor(reduce(np.kron, [np.array([[1, 1], [1, -1]], np.float32)] * 4)) / 4
-"""An orthogonal and symmetric matrix (_SIDE, _SIDE)."""
+_WIDTH: Final = 2 + SIGN_BYTES
+_EXPONENT: Final = 0x7F80
+"""The exponent bits of a bfloat16, which are all set unless it is finite."""
+_PROJECTIONS: Final = 16
+
+
+def estimate_device(values: Tensor) -> torch.device:
+    """Return the device of a model's ``values``, or the host if they are split or their GPU lacks CuPy."""
+    return torch.device("cpu") if isinstance(as_array(values), TensorArray) else values.device
 
 
 class MeanEstimate:
     """Follows a sum over the ranks by a 1-bit allreduce of its changes, with error feedback.
 
     The estimate starts from an exact sum, and starts again from each later one. It therefore needs no state
-    in a checkpoint that holds the exact sum. All tensors (n,) are in host memory. Every rank must make the
-    same calls.
+    in a checkpoint that holds the exact sum. All tensors (n,) are on one :func:`estimate_device`, and only
+    the messages pass through host memory. Every rank must make the same calls.
 
     Args:
         transport: The ranks.
@@ -56,17 +67,16 @@ class MeanEstimate:
 
     def __init__(self, transport: Transport, ledger: Ledger, *, compressed: int, exact: slice) -> None:
         self._transport, self._ledger, self._compressed, self._exact = transport, ledger, compressed, exact
-        self._blocks, self._updates = -(-compressed // _BLOCK), 0
-        bounds = np.arange(transport.size + 1) * self._blocks // transport.size
-        self._shard = slice(*bounds[transport.rank : transport.rank + 2])
+        bounds = np.arange(transport.size + 1) * -(-compressed // ROTATED_BLOCK) // transport.size
         self._counts: list[int] = (np.diff(bounds) * _WIDTH).tolist()
-        self._unsent_sum = torch.zeros(self._counts[transport.rank] // _WIDTH, _BLOCK)
-        self._sent = self.value = torch.empty(0)
+        self._updates = 0
+        self._sent = self.value = self._shard = torch.empty(0)
 
     def restart(self, total: Tensor, term: Tensor) -> None:
         """Take ownership of the exact ``total`` and of this rank's ``term`` in it, and drop all errors."""
         self.value, self._sent, self._updates = total, term[: self._compressed], 0
-        self._unsent_sum.zero_()
+        # The changes that this rank's shard has received, and those that it has passed on.
+        self._shard = total.new_zeros(2, self._counts[self._transport.rank] // _WIDTH * ROTATED_BLOCK)
 
     def update(self, term: Tensor) -> bool:
         """Move ``value`` to about the sum of all ranks' new terms, given this rank's ``term``.
@@ -76,29 +86,26 @@ class MeanEstimate:
         """
         transport, n, own = self._transport, self._compressed, self._counts[self._transport.rank]
         self._updates += 1
+        received_sum, sent_sum = self._shard
 
         # Reduce-scatter what the owners have not received yet.
-        flips = self._flips(self._blocks, stage=0)
-        message = _encode(_to_blocks(term[:n] - self._sent), flips)
-        self._sent += _from_blocks(_decode(message, flips), n)
+        flips = random_flips(self._updates, 0)
+        message = _encode(term[:n], flips, self._sent)
         received = np.empty((transport.size, own // _WIDTH, _WIDTH), np.uint8)
         transport.alltoallv(message.ravel(), self._counts, received.ravel(), [own] * transport.size)
-        for of_rank in received:
-            self._unsent_sum += _decode(of_rank, flips[self._shard])
+        _add(received, flips, received_sum)
 
-        # Allgather the sums.
-        flips = self._flips(self._blocks, stage=1)
-        of_shard = _encode(self._unsent_sum, flips[self._shard])
-        transport.allgatherv(of_shard.ravel(), message.ravel(), self._counts)
-        change = _decode(message, flips)
-        self._unsent_sum -= change[self._shard]
-        self.value[:n] += _from_blocks(change, n)
+        # Allgather the sums. They are sent in the owners' blocks, so each block keeps its place.
+        flips = random_flips(self._updates, 1)
+        transport.allgatherv(_encode(received_sum, flips, sent_sum).ravel(), message.ravel(), self._counts)
+        _add(message[None], flips, self.value[:n])
 
         if len(exact := self.value[self._exact]):
-            transport.allreduce(exact.copy_(term[self._exact]))
+            transport.allreduce(on_host := term[self._exact].to("cpu", copy=True))
+            exact.copy_(on_host)
         sent = message.nbytes + (transport.size - 2) * own + ring_bytes(exact.nbytes, transport.size)
         self._ledger.add("measuring", sent)
-        return bool(_scales(message).isfinite().all())
+        return bool((_scales(message) & _EXPONENT != _EXPONENT).all())
 
     def distance(self, rows: Tensor, count: int) -> float:
         """Estimate the root mean squared distance of ``count`` vectors from their exact mean.
@@ -110,53 +117,61 @@ class MeanEstimate:
             rows: This rank's vectors (B, n), on any devices.
             count: The number of vectors on all ranks.
         """
-        flips = self._flips(-(-len(self.value) // _BLOCK), stage=2)
-        sums = torch.zeros(_SIDE + 1, dtype=torch.float64)
-        for row in rows:
-            sketch = _to_blocks(row.cpu() - self.value).mul_(flips).sum(0).view(_SIDE, -1).sum(0).double()
-            sums += torch.cat([sketch, sketch.square().sum(0, keepdim=True)]) / count
+        sketches = _sketches(rows, np.random.default_rng((self._updates, 2)))
+        sums = torch.cat([sketches.sum(0), sketches.square().sum().view(1)]) / count
         self._transport.allreduce(sums)
         self._ledger.add("measuring", ring_bytes(sums.nbytes, self._transport.size))
         return float((sums[-1] - sums[:-1].square().sum()).clamp_min(0).sqrt())
 
-    def _flips(self, blocks: int, stage: int) -> Tensor:
-        """Return random signs (blocks, _BLOCK), equal on all ranks and new in each update and stage."""
-        drawn = np.random.default_rng((self._updates, stage)).bytes(blocks * _BLOCK // 8)
-        return _signs(np.frombuffer(drawn, np.uint8).reshape(blocks, _BLOCK // 8))
+
+def _encode(x: Tensor, flips: Array, sent: Tensor) -> Message:
+    """Encode ``x - sent`` in the basis that ``flips`` selects, and add what the message holds to ``sent``."""
+    array, blocks = as_array(x), -(-len(x) // ROTATED_BLOCK)
+    backend = backend_of(array)
+    scales, bits = backend.empty(blocks, "uint16"), backend.empty(blocks * SIGN_BYTES, "uint8")
+    backend.encode_rotated(array, move_all_like([flips], array)[0], as_array(sent), bits, scales)
+    scales, bits = download([scales.view("uint8"), bits])
+    return np.hstack([scales.reshape(blocks, 2), bits.reshape(blocks, SIGN_BYTES)])
 
 
-def _to_blocks(vector: Tensor) -> Tensor:
-    """Deal the elements out to blocks (M, _BLOCK), so that a small layer's error spreads over the model."""
-    return pad(vector, (0, -len(vector) % _BLOCK)).view(_BLOCK, -1).T.contiguous()
+def _add(messages: Message, flips: Array, out: Tensor) -> None:
+    """Add the sum of some results (m, M, _WIDTH) of :func:`_encode` to ``out``."""
+    array, (count, blocks, _) = as_array(out), messages.shape
+    bits = np.ascontiguousarray(messages[..., 2:]).reshape(count, blocks * SIGN_BYTES)
+    backend_of(array).add_rotated(*[*move_all_like([bits, _scales(messages), flips], array), array])
 
 
-def _from_blocks(blocks: Tensor, n: int) -> Tensor:
-    return blocks.T.reshape(-1)[:n]
+def _scales(messages: Message) -> NDArray[np.uint16]:
+    return np.ascontiguousarray(messages[..., :2]).view(np.uint16)[..., 0]
 
 
-def _encode(blocks: Tensor, flips: Tensor) -> Message:
-    """Encode ``blocks`` (M, _BLOCK) in the random basis that ``flips`` selects."""
-    rotated = _transform(blocks * flips)
-    # With the scale ||y||^2 / ||y||_1, the error is orthogonal to y. For a block of zeros it is 0.
-    length = torch.linalg.vector_norm(rotated, ord=1, dim=1).clamp_min(torch.finfo(torch.float32).tiny)
-    scales = (torch.linalg.vector_norm(rotated, dim=1).square() / length).bfloat16()
-    return np.hstack([scales.view(torch.uint8).reshape(-1, 2).numpy(), np.packbits(rotated.numpy() > 0, 1)])
+def _sketches(rows: Tensor, generator: np.random.Generator) -> Tensor:
+    """Return 16 sums of each row's elements with random signs, as (B, 16) in float64 on the host.
+
+    A row is read as a matrix of 256 lines, and an element's sign is that of its line times that of its
+    column. Such signs are pairwise independent, which is all that the expectation needs.
+    """
+    width = -(-rows.shape[1] // ROTATED_BLOCK)
+    of_columns, of_lines = (
+        torch.from_numpy(1 - 2 * generator.integers(2, size=size).astype(np.float32))
+        for size in (width, ROTATED_BLOCK)
+    )
+    lines, start = torch.zeros(len(rows), ROTATED_BLOCK, dtype=torch.float64), 0
+    for part in parts_of(rows):
+        lines += _line_sums(part, start, of_columns.to(part.device))
+        start += part.shape[1]
+    return (lines * of_lines).view(len(rows), -1, _PROJECTIONS).sum(1)
 
 
-def _decode(message: Message, flips: Tensor) -> Tensor:
-    """Return the blocks (M, _BLOCK) of a result of :func:`_encode`."""
-    return _transform(_signs(message[:, 2:]).float()).mul_(flips).mul_(_scales(message)[:, None])
-
-
-def _scales(message: Message) -> Tensor:
-    return torch.from_numpy(message[:, :2].flatten().view(np.int16)).view(torch.bfloat16).float()
-
-
-def _signs(packed: NDArray[np.uint8]) -> Tensor:
-    """Unpack the bits of each row to -1 and 1, as int8."""
-    return torch.from_numpy(np.unpackbits(packed, 1).view(np.int8)).mul_(2).sub_(1)
-
-
-def _transform(blocks: Tensor) -> Tensor:
-    """Return the Hadamard transform of each block, which is its own inverse."""
-    return (_HADAMARD @ blocks.view(-1, _SIDE, _SIDE) @ _HADAMARD).view(-1, _BLOCK)
+def _line_sums(part: Tensor, start: int, signs: Tensor) -> Tensor:
+    """Return each line's signed sum (B, 256) over ``part``, the rows' elements from ``start`` on."""
+    width, sums = len(signs), part.new_zeros(len(part), ROTATED_BLOCK + 1)
+    line, column = divmod(start, width)
+    head = min(part.shape[1], width - column)
+    whole, tail = divmod(part.shape[1] - head, width)
+    for row, of_row in zip(part, sums, strict=True):
+        # Products of a matrix and a vector never use TF32.
+        of_row[line] = row[:head] @ signs[column : column + head]
+        of_row[line + 1 : line + 1 + whole] = row[head : head + whole * width].view(whole, width) @ signs
+        of_row[line + 1 + whole] = row[len(row) - tail :] @ signs[:tail]
+    return sums[:, :ROTATED_BLOCK].cpu()

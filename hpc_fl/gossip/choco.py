@@ -88,6 +88,10 @@ class ChocoMixer(EncodedMixer):
         self._matrix: MixingMatrix | None = None
         self._difference = torch.empty(0)
 
+    @property
+    def measures_step(self) -> bool:
+        return self._requested_step is None
+
     def _prepare(self, rows: Tensor, routes: Routes, round_: int) -> Codec:
         n = rows.shape[1]
         self._require_public_copies(n, self._matrix, routes.matrix)

@@ -76,8 +76,7 @@ class EncodedMixer(Mixer):
         """The number of rounds from one call to the next."""
 
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
-        # This check ensures that no payload exceeds its receive buffer.
-        self._agree_once({"codec": self.codec, "elements of a row": rows.shape[1]})
+        self._agree_on_rows(rows)
         codec, columns = self._prepare(rows, routes, round_), self._columns(rows.shape[1])
         ranks = {sent.row: sent.ranks for sent in routes.sent}
         # A row in several segments is sent whole or not at all, which the first segment cannot tell.
@@ -108,6 +107,10 @@ class EncodedMixer(Mixer):
                     ahead.extend(map(send, columns[number : number + 1]))
             wait_all(*sends)
         return self._left_out(finite)
+
+    def _agree_on_rows(self, rows: Tensor) -> None:
+        """In the first call, ensure that no rank's payload exceeds its receive buffer on another."""
+        self._agree_once({"codec": self.codec, "elements of a row": rows.shape[1]})
 
     def _prepare(self, rows: Tensor, routes: Routes, round_: int) -> Codec:
         """Set up state, raise any error that can be detected before sending, and return this call's codec."""
@@ -227,10 +230,10 @@ class IncomingPayloads:
             arrival = PendingPayload.expect(self._transport, source.rank, n, room_for(self.codec, n))
             self._posted.append((column, source, arrival))
 
-    def readings(self) -> Iterator[tuple[Receivers, Reading | None]]:
-        """Yield the receivers and the :class:`Reading` of each payload of the next segment as it arrives.
+    def payloads(self) -> Iterator[tuple[slice, Received, Payload | None]]:
+        """Yield the columns, the source and the unvalidated payload of each row's next segment as it arrives.
 
-        The reading is None if the sender's row was not finite. An invalid payload raises :class:`WireError`.
+        The payload is None if the sender's row was not finite. A corrupt message raises :class:`WireError`.
         """
         for _ in range(self._sources):
             column, source, arrival = self._posted[0]
@@ -238,12 +241,18 @@ class IncomingPayloads:
             payload = arrival.payload(rows_device(self._rows))
             self._posted.popleft()
             self._post_receive()
-            if payload is None:
-                yield source.targets, None
-                continue
+            if payload is not None:
+                with sent_by(source.rank):
+                    require_id(payload, self.codec.id, self.codec.name)
+            yield column, source, payload
+
+    def readings(self) -> Iterator[tuple[Receivers, Reading | None]]:
+        """Like :meth:`payloads`, but yield each payload's receivers and its validated :class:`Reading`."""
+        for column, source, payload in self.payloads():
             with sent_by(source.rank):
-                require_id(payload, self.codec.id, self.codec.name)
-                yield source.targets, self.codec.read(payload, as_array(self._rows[0, column]))
+                row = as_array(self._rows[0, column])
+                reading = None if payload is None else self.codec.read(payload, row)
+            yield source.targets, reading
 
 
 def detached(payload: Payload, x: Tensor) -> Payload:

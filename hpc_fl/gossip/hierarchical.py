@@ -104,6 +104,10 @@ class HierarchicalMixer(Mixer):
         """The consensus step size between the groups, or None."""
         return self._inner.step_size
 
+    @property
+    def measures_step(self) -> bool:
+        return self._inner.measures_step
+
     def bytes_between_nodes(self, matrix: MixingMatrix, row_bytes: int) -> int:
         between, present = self._levels(matrix)
         # In a group of g nodes, a ring allreduce sends 2 (g - 1) rows and the leader's broadcast g - 1.

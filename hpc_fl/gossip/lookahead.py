@@ -15,31 +15,49 @@ Here it waits outside the model, in a residual e_i that decays::
 The decay drops part of each update, and the lookahead a_i m_i makes up for it. The gain a_i grows with
 l_i, so a lossless codec gives plain gossip. An element that starts to oscillate soon dominates the payloads,
 which lowers l_i and damps it. On a periodic graph, part of d_i - q_i stays in x_i (see :class:`Damping`).
+
+Because the residual decays, a sparsifier would never send an element whose updates are small, and the
+element would never train. It may therefore select in a random basis that changes in every round.
+
+1-bit with its default blocks takes two fused passes over a node's buffers, one before the payloads are sent
+and one after they have arrived. All other cases take the general steps of :class:`EncodedMixer`.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import ClassVar, Final, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import Codec, Identity, Payload
-from hpc_fl.compression.arrays import all_finite, as_array
+from hpc_fl.collectives.dense.algorithm import keep_alive_on_error, wait_all
+from hpc_fl.collectives.messages import progress, send_gossip
+from hpc_fl.comm.staging import takes_device_memory
+from hpc_fl.comm.transport import Request, Transport
+from hpc_fl.compression import Codec, Identity, OneBit, Payload
+from hpc_fl.compression.arrays import all_finite, as_array, move_all_like
+from hpc_fl.compression.backends import Array, backend_of, on_device
 from hpc_fl.compression.reading import Reading
+from hpc_fl.compression.rotation import Rotation
+from hpc_fl.compression.specs import SIGN_BLOCK
 from hpc_fl.core.multidevice import parts_of, place_like
 from hpc_fl.core.state import PartyStates
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, NotFiniteError
 from hpc_fl.gossip.encoded import EncodedMixer, IncomingPayloads, Step, detached
 from hpc_fl.gossip.routes import Placement, Routes
+from hpc_fl.gossip.sign_table import SignTable
 from hpc_fl.gossip.topology import MixingMatrix
 
+_ROTATES_EVERY: Final = 3
+"""Rotated calls send the small updates. The others send the large ones, which a rotation would blur."""
 _TREND_KEPT: Final = 0.5
 _GAIN_SLOPE: Final = 0.7
 """The gain is this times l_i, up to its bound: about 0.25 for signs and 0.45 for top-k 1%."""
+_MOST_FUSED_SOURCES: Final = 16
+"""The fused passes hold all of a node's payloads at once. So many take 3/4 of the memory of its row."""
 
 
 class Damping(NamedTuple):
@@ -88,10 +106,11 @@ class LookaheadMixer(EncodedMixer):
     without :meth:`agree`, and after :meth:`reset`, the next call sends them uncompressed. A node whose row is
     not finite keeps its row and its public copy.
 
-    The arguments are those of :class:`EncodedMixer`, where the step size is 1 by default, and ``damping``.
-    Mixing raises :class:`CodecError` if the codec is not contractive or the row
-    length changes, :class:`TransportError` if the matrix changes without a reset, and :class:`NotFiniteError`
-    if a row that is to be sent uncompressed is not finite.
+    The arguments are those of :class:`EncodedMixer`, where the step size is 1 by default, ``damping``, and
+    ``rotates``, which makes the codec work in a new basis in every third call, with one more temporary (n,).
+    Mixing raises :class:`CodecError` if the codec is not contractive or the row length changes,
+    :class:`TransportError` if the matrix changes without a reset, and :class:`NotFiniteError` if a row that
+    is to be sent uncompressed is not finite.
     """
 
     name: ClassVar[str] = "lookahead"
@@ -105,11 +124,73 @@ class LookaheadMixer(EncodedMixer):
         step: Step = None,
         *,
         damping: Damping = CAUTIOUS,
+        rotates: bool = False,
     ) -> None:
         super().__init__(transport, ledger, placement, codec, step if isinstance(step, float | int) else 1.0)
         self._kept: dict[int, _NodeState] = {}
         self._matrix: MixingMatrix | None = None
         self._introduces, self._damping = False, damping
+        self._rotates = rotates
+        self._rotation: Rotation | None = None
+
+    def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
+        if self._can_fuse(rows, routes):
+            self._agree_on_rows(rows)
+            self._prepare(rows, routes, round_)
+            arrays = [as_array(row) for row in rows]
+            with on_device(arrays[0]):
+                if self._mix_fused(rows, arrays, routes):
+                    return ()
+        return super()._mix(rows, routes, round_)
+
+    def _can_fuse(self, rows: Tensor, routes: Routes) -> bool:
+        is_default = type(self.codec) is OneBit and self.codec.block == SIGN_BLOCK and not self._rotates
+        if not (is_default and self._kept and rows.numel() and max(routes.own) < 1):
+            return False
+        return all(len(routes.matrix.sources(node)) <= _MOST_FUSED_SOURCES for node in self._nodes)
+
+    def _mix_fused(self, rows: Tensor, arrays: Sequence[Array], routes: Routes) -> bool:
+        """Mix with the fused kernels. Return False, with nothing changed or sent, if a row is not finite."""
+        backend, table = backend_of(arrays[0]), SignTable(arrays[0], len(rows), len(routes.received))
+        states = [[*map(as_array, vars(self._kept[node]).values())] for node in self._nodes]
+        for row, (x, (public, _, _, residual)) in enumerate(zip(arrays, states, strict=True)):
+            backend.encode_difference(
+                x, public, residual, table.bits[row], table.scales[row], table.squares[row]
+            )
+        if (lost := table.lost_shares()) is None:
+            return False
+        self.payload_bytes = [self.codec.nbytes(rows.shape[1])] * len(rows)
+
+        sends: list[Request] = []
+        arrivals = IncomingPayloads(self._transport, self.codec, routes, rows)
+        with keep_alive_on_error(sends, arrivals):
+            on_host = not takes_device_memory(self._transport)
+            outgoing = table.payloads([sent.row for sent in routes.sent], on_host=on_host)
+            for sent, payload in zip(routes.sent, outgoing, strict=True):
+                sends += send_gossip(self._transport, self._ledger, payload, sent.ranks)
+                progress(sends)
+            places = {node: row for row, node in enumerate(self._nodes)} | dict(table.receive(arrivals))
+            wait_all(*sends)
+
+        terms = move_all_like(
+            [one for node in self._nodes for one in _terms(routes, node, places)], arrays[0]
+        )
+        damping = self._damping
+        for row, (x, state) in enumerate(zip(arrays, states, strict=True)):
+            numbers = (
+                self.step or 1.0,
+                self._gain(lost[row]),
+                damping.in_model,
+                damping.kept * (1 - damping.in_model),
+            )
+            backend.mix_lookahead(
+                *[table.bits, table.scales, *terms[2 * row : 2 * row + 2], *numbers, x, *state]
+            )
+        return True
+
+    def _gain(self, lost: float) -> float:
+        """Return a_i, given l_i. Rounding hides the order of l_i's sums, which depends on the devices."""
+        return min(self._damping.max_gain, _GAIN_SLOPE * round(lost, 3))
 
     def _prepare(self, rows: Tensor, routes: Routes, round_: int) -> Codec:
         self._require_public_copies(rows.shape[1], self._matrix, routes.matrix)
@@ -125,13 +206,16 @@ class LookaheadMixer(EncodedMixer):
                     f"{kept.public.numel()}: use one mixer for each buffer, or call reset() on all ranks"
                 )
             self._kept[node] = _NodeState(*(place_like(tensor, rows) for tensor in vars(kept).values()))
+        rotates = self._rotates and not self._introduces and (round_ // self.period + 1) % _ROTATES_EVERY == 0
+        self._rotation = Rotation(rows.shape[1], round_) if rotates else None
         return Identity() if self._introduces else self.codec
 
     def _encode(self, codec: Codec, node: int, x: Tensor, round_: int) -> Payload:
         kept = self._kept[node]
         difference = kept.residual.add_(x).sub_(kept.public)
         try:
-            return detached(codec.encode(difference), difference)
+            encoded = difference if self._rotation is None else self._rotation.rotated(difference)
+            return detached(codec.encode(encoded), encoded)
         except NotFiniteError:
             difference.zero_()
             raise
@@ -143,6 +227,9 @@ class LookaheadMixer(EncodedMixer):
         for one in kept:
             one.trend.mul_(_TREND_KEPT)
 
+        def unrotated(reading: Reading) -> Reading:
+            return reading if self._rotation is None else self._rotation.rotated_back(reading, rows[0])
+
         def take(reading: Reading, row: int, weight: float, own_weight: float = 0.0) -> None:
             reading.add(weight - own_weight, as_array(kept[row].pull))
             if not self._introduces:  # A whole model is no trend.
@@ -150,15 +237,16 @@ class LookaheadMixer(EncodedMixer):
 
         for row, payload in enumerate(own):
             if payload is not None:
-                reading = arrivals.codec.read(payload, as_array(rows[row]))
-                gains[row] = min(self._damping.max_gain, _GAIN_SLOPE * _publish(reading, kept[row]))
+                reading = unrotated(arrivals.codec.read(payload, as_array(rows[row])))
+                gains[row] = self._gain(_publish(reading, kept[row]))
                 take(reading, row, routes.own[row], 1.0)
                 for receiver, weight in routes.inside[row]:
                     take(reading, receiver, weight)
         for receivers, arrived in arrivals.readings():
             if arrived is not None:
+                reading = unrotated(arrived)
                 for receiver, weight in receivers:
-                    take(arrived, receiver, weight)
+                    take(reading, receiver, weight)
         for row, gain in gains.items():
             if routes.own[row] >= 1:  # A node without neighbours has no reason to drop any of its update.
                 kept[row].residual.zero_()
@@ -192,13 +280,22 @@ class LookaheadMixer(EncodedMixer):
         self._kept, self._matrix = {}, None
 
 
+def _terms(routes: Routes, node: int, places: Mapping[int, int]) -> tuple[Array, Array]:
+    """Return the table rows of the payloads that a node takes, and their weights.
+
+    Its own comes first and the others by node, so that no bit of the result depends on the placement.
+    """
+    sources = sorted((source, weight) for source, weight in routes.matrix.sources(node) if source in places)
+    nodes, weights = zip((node, routes.matrix.self_weight(node)), *sources, strict=True)
+    return np.array([places[one] for one in nodes], np.int32), np.array(weights, np.float32)
+
+
 def _publish(sent: Reading, kept: _NodeState) -> float:
     """Move the ``sent`` part of the residual to the public copy, and return l_i."""
     before = _squared_norm(kept.residual)
     sent.add(-1.0, as_array(kept.residual))
     sent.add(1.0, as_array(kept.public))
-    # Rounding hides the order of the norms' sums, which depends on the devices.
-    return round(_squared_norm(kept.residual) / before, 3) if 0 < before < math.inf else 0.0
+    return _squared_norm(kept.residual) / before if 0 < before < math.inf else 0.0
 
 
 def _squared_norm(x: Tensor) -> float:

@@ -63,6 +63,11 @@ class Mixer(ABC):
         """The consensus step size of the last call, or None if the mixer has none."""
         return self.step
 
+    @property
+    def measures_step(self) -> bool:
+        """Whether some calls may wait for all ranks, to measure the step size."""
+        return False
+
     def bytes_between_nodes(self, matrix: MixingMatrix, row_bytes: int) -> int:
         """Return the payload bytes that the hosted nodes would have sent in the last call from a rank each.
 
@@ -133,6 +138,12 @@ class Mixer(ABC):
     def _left_out(self, finite: list[bool]) -> tuple[int, ...]:
         """Return the hosted nodes whose rows are not finite."""
         return tuple(node for node, good in zip(self._nodes, finite, strict=True) if not good)
+
+    def settle(self, rows: Tensor) -> None:  # noqa: B027 - most have completed the rows in mix()
+        """Add to ``rows`` what other ranks' steps have changed since this rank's last :meth:`mix`.
+
+        Call this when all ranks are known to have ended their steps. It does not communicate.
+        """
 
     def agree(self, values: Tensor) -> None:  # noqa: B027 - most are stateless
         """Declare that all nodes now hold bitwise identical ``values`` (n,). Every rank must call this."""

@@ -242,7 +242,7 @@ class PairwiseMixer(Mixer):
 
     Only the graph of the first call's matrix is used, and it must be undirected; the weights are ignored. The
     sum of all rows is preserved up to rounding. A request sends 4n bytes, and so does an answer unless two
-    requests cross. The mixer holds 16n bytes, and needs MPI_THREAD_MULTIPLE.
+    requests cross. The mixer holds 20n bytes, and needs MPI_THREAD_MULTIPLE.
 
     Args:
         transport: The ranks. The mixer uses a duplicate.
@@ -250,6 +250,8 @@ class PairwiseMixer(Mixer):
         placement: The node that each rank hosts.
         seed: Seeds the random choice of peers.
         timeout: The time limit of one average in seconds, or None.
+        waits: Whether a call waits for all ranks. Otherwise a rank also answers between its calls, and its
+            next call or :meth:`settle` adds these changes to its row. Only then is the sum preserved.
 
     Raises:
         TransportError: If some rank does not host exactly one node.
@@ -265,6 +267,7 @@ class PairwiseMixer(Mixer):
         *,
         seed: int = 0,
         timeout: float | None = None,
+        waits: bool = True,
     ) -> None:
         for rank, nodes in enumerate(placement):
             if len(nodes) != 1:
@@ -274,11 +277,14 @@ class PairwiseMixer(Mixer):
                 )
         super().__init__(transport, ledger, placement)
         self._host = {nodes[0]: rank for rank, nodes in enumerate(placement)}
-        self._seed, self._timeout = seed, timeout
+        self._seed, self._timeout, self._waits = seed, timeout, waits
+        self._seen = torch.empty(0)
+        """The averager's buffer as it was when it last equalled the row."""
         self._averager: PairwiseAverager | None = None
 
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
         if self._averager is None:  # n and the graph are not known before the first call
+            self._seen = rows[0].clone()
             self._averager = PairwiseAverager(
                 self._transport,
                 self._ledger,
@@ -287,16 +293,24 @@ class PairwiseMixer(Mixer):
                 seed=self._seed,
                 timeout=self._timeout,
             )
-        averager = self._averager
-        with averager.locked() as buffer:
+        self.settle(rows)
+        if self._waits:
+            self._transport.barrier()  # no request may reach a buffer of the previous round
+        averaged = self._averager.average_with()
+        if self._waits:
+            self._transport.barrier()  # every request has been answered
+        self.settle(rows)
+        return self._nodes if averaged.not_finite == self._transport.rank else ()
+
+    def settle(self, rows: Tensor) -> None:
+        if self._averager is None:
+            return
+        with self._averager.locked() as buffer:
+            # Where the caller has not changed the row it takes the buffer's values, without rounding.
+            answered = torch.sub(buffer, self._seen).nan_to_num_(0.0)
+            rows[0].copy_(torch.where(rows[0] == self._seen, buffer, answered.add_(rows[0])))
             buffer.copy_(rows[0])
-        self._transport.barrier()  # no request may reach a buffer of the previous round
-        averaged = averager.average_with()
-        self._transport.barrier()  # every request has been answered
-        own = averaged.not_finite == self._transport.rank
-        with averager.locked() as buffer:
-            rows[0].copy_(buffer)
-        return self._nodes if own else ()
+            self._seen.copy_(rows[0])
 
     def close(self) -> None:
         if self._averager is not None:

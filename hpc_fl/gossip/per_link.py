@@ -47,9 +47,15 @@ class PerLinkMixer(Mixer):
         """The name of the method of each link."""
         return self._links["link0"].method
 
+    @property
+    def measures_step(self) -> bool:
+        return self._links["link0"].measures_step
+
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
         link = self._links[f"link{round_ % len(self._links)}"]
         excluded = link.mix(rows, routes.matrix, round_)
+        for other in self._links.values():  # One check of all ranks serves every link.
+            other._agreed = other._agreed or link._agreed
         self.step, self.payload_bytes = link.step, link.payload_bytes
         return excluded
 

@@ -34,10 +34,14 @@ class Sent:
 
 @dataclass(frozen=True)
 class Received:
-    """An incoming row from ``rank``, with the (row, weight) pairs of the hosted rows that use it."""
+    """An incoming row from ``rank``, with the (row, weight) pairs of the hosted rows that use it.
+
+    ``node`` is the node whose row it is, or -1 where rows are sent between ranks and not between nodes.
+    """
 
     rank: int
     targets: tuple[tuple[int, float], ...]
+    node: int = -1
 
 
 @dataclass(frozen=True)
@@ -105,7 +109,7 @@ class Routes:
         return cls(
             matrix,
             tuple(sent),
-            tuple(Received(host[node], tuple(taken[node])) for node in sources),
+            tuple(Received(host[node], tuple(taken[node]), node) for node in sources),
             tuple(map(matrix.self_weight, nodes)),
             tuple(tuple((row[to], w) for to, w in matrix.targets(node) if to in row) for node in nodes),
         )

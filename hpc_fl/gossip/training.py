@@ -51,6 +51,7 @@ class TrainingMixers:
             DeepSqueeze in place of the methods with public copies.
         step: The consensus step size, as in :func:`hpc_fl.gossip.mixing`.
         damping: The damping of lookahead.
+        rotates: Whether lookahead's codec also works in rotated bases; see :func:`rotation_helps`.
     """
 
     codec: Codec | None
@@ -58,6 +59,7 @@ class TrainingMixers:
     period: int | None = 1
     step: Step = None
     damping: Damping = CAUTIOUS
+    rotates: bool = False
 
     def __call__(self, transport: Transport, ledger: Ledger, placement: Placement) -> Mixer:
         has_copies = self.method in (ChocoMixer.name, LookaheadMixer.name)
@@ -81,7 +83,9 @@ class TrainingMixers:
     ) -> EncodedMixer:
         if self.method == ChocoMixer.name:
             return ChocoMixer(transport, ledger, placement, codec, self.step)
-        return LookaheadMixer(transport, ledger, placement, codec, self.step, damping=self.damping)
+        return LookaheadMixer(
+            transport, ledger, placement, codec, self.step, damping=self.damping, rotates=self.rotates
+        )
 
 
 def default_mixers(
@@ -104,7 +108,7 @@ def default_mixers(
             return replace(own, step=1.0)  # Signs are stable with any step on an undirected graph.
         is_safe = True
     else:  # A linear codec does not select the elements that matter, so it would drop most of them.
-        least = _MILD_SHARE if _is_fragile(schedule) else _LEAST_SHARE
+        least = _MILD_SHARE if is_fragile(schedule) else _LEAST_SHARE
         is_safe = not (lasting_momentum or codec.linear) and gaussian_energy_share(codec, n) >= least
     if exact_mean or not schedule.doubly_stochastic or not is_safe:
         return own
@@ -118,7 +122,7 @@ def damping_for(codec: Codec, n: int, schedule: Schedule, *, lasting_momentum: b
         # A link's trend is the move of a whole period, and each round adds a link's trend.
         gain = _GAIN_PER_PERIOD / max(period, _SHORT_PERIOD)
         return CAUTIOUS._replace(max_gain=gain, in_model=_IN_MODEL if isinstance(codec, OneBit) else 0.0)
-    if _is_fragile(schedule):
+    if is_fragile(schedule):
         return CAUTIOUS
     if lasting_momentum:  # With a gain of 0.25, AdamW already oscillates.
         return _USUAL._replace(max_gain=CAUTIOUS.max_gain)
@@ -128,7 +132,15 @@ def damping_for(codec: Codec, n: int, schedule: Schedule, *, lasting_momentum: b
     return _PATIENT if schedule.symmetric and low_degree and is_mild else _USUAL
 
 
-def _is_fragile(schedule: Schedule) -> bool:
+def rotation_helps(codec: Codec, n: int) -> bool:
+    """Return whether lookahead should select in a changing basis, so that no small update stalls.
+
+    A rotation makes a difference look Gaussian, and a sparsifier that is not mild would lose most of it.
+    """
+    return codec.selects and not codec.linear and n > 0 and gaussian_energy_share(codec, n) >= _MILD_SHARE
+
+
+def is_fragile(schedule: Schedule) -> bool:
     """Return whether the graph needs cautious damping: it changes, or it is close to a long directed ring."""
     matrix = schedule.between(0) if schedule.groups else schedule.matrix(0)
     return not schedule.static or phase_margin(matrix) < _LEAST_MARGIN

@@ -165,6 +165,7 @@ class RunContext:
             cohort=self.drawn,
             buffers=self.buffers,
             min_sites=self.min_sites,
+            unrotated_gossip=self.before.earlier_gossip,
         )
 
 

@@ -19,6 +19,7 @@ from hpc_fl.core.slots import running_statistics
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings, codec_is_idle
+from hpc_fl.engine.assemble.exchanges.gossip import stall_notices
 from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.models.stages import (
     options_with_partial_norms,
@@ -83,6 +84,11 @@ def run_notices(context: RunContext) -> Iterator[str]:
     yield from _on_exchange(context)
     if config.training.local is not None and keeps_metrics_private(config):
         yield "training.local: only the loss is recorded, because other metrics would describe single parties"
+    if config.evaluate.estimate and not config.estimates_mean:
+        yield (
+            "evaluate.estimate has no effect: the scores are exact without a topology, and with "
+            "exchange.gossip.radius, data.local or elastic ranks"
+        )
     if config.evaluate.parties and not (parties.judged.whole or parties.judged.on_demand):
         yield (
             f"samples of {config.parties} parties are read when these train, so accuracy is not measured "
@@ -175,6 +181,8 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
         )
     if context.schedule is not None and strategy not in DECENTRALISED:
         yield f"{strategy} without a server is D-PSGD: all parties have equal weight, whatever their size"
+    if context.schedule is not None:
+        yield from stall_notices(context.exchange_context(), context.schedule)
     if context.schedule is not None and exchange.method == "squeeze":
         yield (
             "exchange.gossip.method=squeeze brings the models close, but not to consensus. choco reaches "

@@ -7,7 +7,8 @@ from torch import Tensor
 
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.scores import CONSENSUS_MODEL
-from hpc_fl.exchange.mean_estimate import MeanEstimate
+from hpc_fl.core.multidevice.tensor import gather
+from hpc_fl.exchange.mean_estimate import MeanEstimate, estimate_device
 from hpc_fl.training.evaluation.evaluate import ConsensusEvaluator
 
 
@@ -15,8 +16,8 @@ class EstimatedMeanModel:
     """The mean of all parties' models, as a running estimate that each exact mean corrects.
 
     An exact mean is a dense allreduce, so a round's evaluation and its checkpoint share one. The methods take
-    the hosted parties' models ``rows`` (B, n), and return means (n,) in host memory that the caller must
-    not change. Every rank must make the same calls.
+    the hosted parties' models ``rows`` (B, n), and return means (n,) that the caller must not change. These
+    are on the model's device, or on the host for a split model. Every rank must make the same calls.
 
     Args:
         evaluator: Computes the exact mean.
@@ -28,11 +29,12 @@ class EstimatedMeanModel:
         self._estimate = MeanEstimate(
             transport, evaluator.ledger, compressed=model.shared, exact=slice(model.trainable, None)
         )
-        self._is_exact = False
+        self._device, self._is_exact = estimate_device(model.values), False
+        self._own_term = torch.zeros_like(model.values)  # Fresh pages would double an estimate's time.
 
     def start_from(self, mean: Tensor, rows: Tensor) -> None:
         """Start the estimate from the known ``mean`` (n,) of the models, without communicating."""
-        self._estimate.restart(mean.cpu().clone(), self._evaluator.term_of_mean(rows).cpu())
+        self._estimate.restart(gather(mean, self._device).clone(), self._term(rows).clone())
         self._is_exact = False
 
     def models_changed(self) -> None:
@@ -48,15 +50,24 @@ class EstimatedMeanModel:
 
     def exact_aside(self, rows: Tensor) -> Tensor:
         """Like :meth:`exact`, but leave the estimate as it is, so that no later score changes."""
-        return self._estimate.value if self._is_exact else self._evaluator.mean(rows).cpu()
+        return self._estimate.value if self._is_exact else self._evaluator.mean(rows)
 
     def estimate(self, rows: Tensor) -> Tensor | None:
         """Update and return the estimate, or return None if a model has diverged."""
         self._is_exact = False
-        updated = self._estimate.update(self._evaluator.term_of_mean(rows).cpu())
+        updated = self._estimate.update(self._term(rows))
         # The ranks that share a party's layers have separate estimates, and must agree.
         diverged = self._evaluator.model.share.together(torch.tensor([int(not updated)]))
         return None if diverged else self._estimate.value
+
+    def _term(self, rows: Tensor) -> Tensor:
+        """Return this rank's term of the mean, valid until the next call. Float32 sums are exact enough."""
+        share, term = 1 / self._evaluator.parties, self._own_term
+        if len(rows):
+            torch.mul(rows[0], share, out=term)
+        for row in rows[1:]:
+            term.add_(row, alpha=share)
+        return gather(term, self._device)
 
     def distance(self, rows: Tensor) -> float:
         """Estimate the consensus distance, without the noise of the last :meth:`estimate`."""

@@ -360,14 +360,19 @@ class ConsensusEvaluator(Evaluator):
         return PartyStore(x, y, (0,), [len(x)], held_out=True), (0, 1)
 
     @torch.no_grad()
-    def __call__(self, rows: Tensor, mean: Tensor | None = None) -> Scores:  # type: ignore[override]
+    def __call__(  # type: ignore[override]
+        self, rows: Tensor, mean: Tensor | None = None, distance: float | None = None
+    ) -> Scores:
         """Score the hosted parties' models, ``rows`` (B, n) in the order of the store's ``party_ids``.
 
-        ``mean`` (n,) is the consensus model, on any device, if the caller has it or an estimate of it. The
-        model is left with the consensus values. Every rank must call this and gets the same scores.
+        ``mean`` (n,) is the consensus model, on any device, if the caller has it or an estimate of it, and
+        ``distance`` likewise the consensus distance. The model is left with the consensus values. Every rank
+        must call this and gets the same scores.
         """
         mean = self.mean(rows) if mean is None else place_like(mean, self.model.values)
-        differences = (row[chunk] - mean[chunk] for row in rows for chunk in self._chunks())
+        differences = (
+            row[chunk] - mean[chunk] for row in (rows if distance is None else ()) for chunk in self._chunks()
+        )
         norms = [torch.linalg.vector_norm(one, dtype=torch.float64).to(mean.device) for one in differences]
         squares = sum(norm**2 for norm in torch.stack(norms).tolist()) if norms else 0.0
         self.model.module.eval()
@@ -381,7 +386,7 @@ class ConsensusEvaluator(Evaluator):
         sums = np.append(shared, squares)
         sums, (own, model_accuracy, model_loss) = self._measure.together(sums, groups)
         loss, accuracy, f1 = scores_of(sums[:-1].reshape(3, 2))
-        distance = float(np.sqrt(sums[-1] / self.parties))
+        distance = float(np.sqrt(sums[-1] / self.parties)) if distance is None else distance
         by_party = self._measure.by_party(self._scored, sums_of_own) if self.spread else None
         result = replace(
             result,

@@ -11,6 +11,7 @@ from hpc_fl.compression import BF16, Identity, OneBit, RandomK, TopK
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import NotFiniteError, TransportError
 from hpc_fl.gossip import mixing, topology
+from hpc_fl.gossip.lookahead import LookaheadMixer
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.gossip.training import TrainingMixers, damping_for, default_mixers
 
@@ -49,6 +50,21 @@ def test_a_lossless_codec_gives_dense_gossip(graph):
     found = trained(mixer, schedule, torch.zeros(5, N), range(7))
     expected = trained(made(None, schedule, None), schedule, torch.zeros(5, N), range(7))
     torch.testing.assert_close(found, expected)
+
+
+@pytest.mark.parametrize("graph", [topology.ring, topology.one_peer_exponential, topology.star])
+def test_the_fused_passes_give_the_rows_of_the_general_ones(graph, monkeypatch):
+    def run():
+        mixer = made(SIGNS, schedule)
+        mixer.agree(torch.zeros(N))
+        return trained(mixer, schedule, torch.zeros(5, N), range(4))
+
+    schedule = Schedule(graph(5))
+    with monkeypatch.context() as patched:
+        patched.setattr(LookaheadMixer, "_apply", None)
+        fused = run()
+    monkeypatch.setattr(LookaheadMixer, "_can_fuse", lambda *_: False)
+    torch.testing.assert_close(fused, run())
 
 
 LESS_DAMPED_DIVERGE = [

@@ -34,6 +34,7 @@ class ExchangeContext:
         buffers: The personal parameters and local buffers of the hosted parties.
         min_sites: The fewest contributing ranks that a site's policy demands for a secure sum.
         opened: Decides whether a secure sum may be opened.
+        unrotated_gossip: Whether the run began before top-k gossip rotated its basis.
     """
 
     config: Config
@@ -49,6 +50,7 @@ class ExchangeContext:
     buffers: LocalBuffers
     min_sites: int = 0
     opened: OpenedSums = field(default_factory=OpenedSums)
+    unrotated_gossip: bool = False
 
     @property
     def hosted(self) -> Sequence[int]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -18,7 +18,14 @@ from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import GossipExchange
 from hpc_fl.gossip import ClippedMixer, DenseMixer, HierarchicalMixer, Mixer, PairwiseMixer, Placement
 from hpc_fl.gossip.topology import Schedule
-from hpc_fl.gossip.training import FEW_STEPS, TrainingMixers, damping_for, default_mixers
+from hpc_fl.gossip.training import (
+    FEW_STEPS,
+    TrainingMixers,
+    damping_for,
+    default_mixers,
+    is_fragile,
+    rotation_helps,
+)
 from hpc_fl.strategies import MODEL, Decentralised, GradientTracking
 from hpc_fl.strategies.decentralised import MASS
 
@@ -75,8 +82,9 @@ def _mixer_of(
     if not encoded:
         return DenseMixer
     if strategy.pairwise:
-        return partial(PairwiseMixer, seed=config.seed, timeout=config.comm.timeout)
-    return configured_mixers(config, codec, length, schedule, of_models=name == MODEL)
+        return partial(PairwiseMixer, seed=config.seed, timeout=config.comm.timeout, waits=False)
+    mixers = configured_mixers(config, codec, length, schedule, of_models=name == MODEL)
+    return replace(mixers, rotates=False) if context.unrotated_gossip else mixers
 
 
 def configured_mixers(
@@ -93,11 +101,31 @@ def configured_mixers(
     if section.method == "choco" == next(iter(codec.mixed_by), None) and section.gossip.leaves_method_open:
         exact_mean = strategy.needs_exact_mean or not of_models
         chosen = default_mixers(codec, n, schedule, exact_mean=exact_mean, lasting_momentum=lasting)
-        return replace(chosen, period=period)
+        return replace(chosen, period=period, rotates=rotation_helps(codec, n))
     mixers = TrainingMixers(codec, section.method, period, section.gossip.step)
     if section.method == "lookahead":
         return replace(mixers, damping=damping_for(codec, n, schedule, lasting_momentum=lasting))
     return mixers
+
+
+def stall_notices(context: ExchangeContext, schedule: Schedule) -> Iterator[str]:
+    """Yield a sentence if lookahead may never send the small updates of a sparsifier."""
+    config, n = context.config, context.model.shared
+    if config.exchange.codec.name != "topk" or config.exchange.method not in ("choco", "lookahead"):
+        return
+    mixers = configured_mixers(
+        config, make_codec(config.exchange.codec, context.model, config.seed), n, schedule
+    )
+    if mixers.method != "lookahead":
+        return
+    advice = "Use exchange.codec=onebit, or exchange.gossip.method=choco for IID data"
+    if is_fragile(schedule):
+        yield f"warning: on {schedule.name}, top-k gossip may never send small updates, and stall. {advice}."
+    elif not mixers.rotates or context.unrotated_gossip:
+        yield (
+            f"this top-k gossip may never send small updates, and stall. {advice}, or start a run with the "
+            "default ratio and method."
+        )
 
 
 def _check_clipping(context: ExchangeContext, strategy: Decentralised, schedule: Schedule) -> None:

@@ -174,7 +174,7 @@ class RunBuffers:
         return [
             Need("party models and mixed buffers", party=mixed),
             Need("strategy state", party=state),
-            Need("estimate of the mean model", (2 + 1 / self.ranks) * estimates),
+            Need("estimate of the mean model", (3 + 2 / self.ranks) * estimates),
             Need("compressed gossip state", *((per_party, 0) if self._grouped else (0, per_party))),
         ]
 

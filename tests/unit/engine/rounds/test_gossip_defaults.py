@@ -9,13 +9,14 @@ from laws import gossip_optimizer_laws
 from laws.gossip_optimizer_laws import Way, optimizer_of
 
 import hpc_fl
-from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import OneBit, TopK
 from hpc_fl.config import make_config
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
 from hpc_fl.engine.rundir import RunDir, config_for_resume
 from hpc_fl.errors import CheckpointError
-from hpc_fl.gossip.topology import Schedule, one_peer_exponential, ring
+from hpc_fl.gossip.topology import Schedule, exponential, one_peer_exponential, ring
 from hpc_fl.gossip.training import TrainingMixers
 
 RELEASED = Path(__file__).parents[3] / "released" / "0d6498c9"
@@ -67,6 +68,56 @@ def test_one_bit_has_a_scale_per_block_unless_the_scales_are_set(given, block):
 def test_explicit_settings_and_strategies_that_need_the_mean_keep_their_method(changes, gossip, method):
     config = make_config({"exchange": {"topology": "ring", "codec": "topk", "gossip": gossip}, **changes})
     assert configured_mixers(config, TopK(ratio=0.01), 10_001, Schedule(ring(8))).method == method
+
+
+@pytest.mark.parametrize(
+    ("exchange", "ratio"),
+    [
+        ({"topology": "ring", "codec": "topk"}, 0.05),
+        ({"topology": "ring", "codec": {"name": "topk", "ratio": 0.01}}, 0.01),
+        ({"topology": "ring", "codec": {"name": "topk", "k": 3}}, None),
+        ({"codec": "topk"}, 0.01),
+    ],
+)
+def test_top_k_sends_5_per_cent_under_gossip_unless_told_otherwise(exchange, ratio):
+    assert make_config({"exchange": exchange}).exchange.codec.ratio == ratio
+
+
+def test_a_run_that_began_with_1_per_cent_keeps_it(tmp_path):
+    settings = {"parties": 3, "rounds": 1, "model": "logistic", "training": {"steps": 1, "executor": "loop"}}
+    exchange = {"topology": "ring", "codec": {"name": "topk", "ratio": 0.01}}
+    quiet = {"telemetry": {"progress": False, "report": False, "tensorboard": False}}
+    hpc_fl.train(make_config(settings | quiet | {"exchange": exchange}), run_dir=tmp_path)
+    asked = make_config(settings | {"exchange": exchange | {"codec": "topk"}})
+    assert config_for_resume(RunDir(tmp_path), asked).exchange.codec.ratio == 0.01
+    assert "may never send small updates" in (tmp_path / "events.jsonl").read_text()
+
+
+@pytest.mark.parametrize(("graph", "warns"), [("one_peer_exponential", True), ("ring", False)])
+def test_top_k_warns_on_the_graphs_on_which_it_still_stalls(tmp_path, graph, warns):
+    own_accuracy(tmp_path, topology=graph, codec="topk")
+    assert ("may never send small updates" in (tmp_path / "events.jsonl").read_text()) == warns
+
+
+def test_top_k_trains_the_weights_of_features_with_small_scales():
+    generator, schedule = torch.Generator().manual_seed(0), Schedule(exponential(5))
+    curvature = 0.5 / (1 + torch.randperm(601, generator=generator))
+    optimum = torch.randn(601, generator=generator)
+
+    def loss(codec, **gossip):
+        config = make_config({"exchange": {"topology": "exponential", "codec": "topk", "gossip": gossip}})
+        mixer, rows = (
+            configured_mixers(config, codec, 601, schedule)(solo(), Ledger(), (range(5),)),
+            torch.zeros(5, 601),
+        )
+        mixer.agree(rows[0])
+        for round_ in range(150):
+            noise = 0.05 * torch.randn(5, 601, generator=generator) * curvature.sqrt()
+            mixer.mix(rows.lerp_(optimum, 1 - (1 - curvature) ** 10).add_(noise), schedule.matrix(0), round_)
+        return float(((rows - optimum).square() * curvature).sum(1).mean())
+
+    dense = loss(TopK(ratio=1.0))
+    assert loss(TopK(ratio=0.05)) < 2 * dense < loss(TopK(ratio=0.05), method="lookahead")
 
 
 def test_a_stored_run_resumes_with_its_earlier_defaults_from_settings_that_name_none(tmp_path):
