@@ -26,3 +26,7 @@ training:
 exchange:
   topology: exponential # four neighbours, at distances 1, 2, 4 and 8; a ring has two, and mixes more slowly
   codec: onebit
+
+evaluate: # Between evaluations and checkpoints, a rank waits only for its neighbours.
+  every: 5
+  estimate: true # of the mean model, which would otherwise cost a dense allreduce each time

@@ -250,8 +250,10 @@ class From6(Migration):
         if isinstance(exchange := tree.get("exchange"), dict):
             is_dense = exchange.get("codec") == {"name": "identity"}
             _add_missing(exchange, delay_compensation=None if is_dense else False)
+            if isinstance(topology := exchange.get("topology"), dict) and topology.get("name") == "file":
+                _add_missing(topology, directed=None)
         _add_missing(tree.get("checkpoint"), seconds="auto", frozen=True)
-        _add_missing(tree.get("evaluate"), samples=None)
+        _add_missing(tree.get("evaluate"), samples=None, estimate=None)
 
 
 STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5, From6)

@@ -26,8 +26,7 @@ class Evaluate(Section):
     """When and how the model is evaluated.
 
     Attributes:
-        every: Evaluate after this many rounds, and after the last round. None evaluates every round, but
-            lets compressed gossip score an estimate of the mean model between checkpoints.
+        every: Evaluate after this many rounds, and after the last round. None evaluates every round.
         parties: Also report the spread of accuracy over the parties, and the scores of their own models.
         holdout: The share of its samples that each party holds out as its own test set.
         metrics: Further metrics by name, each a ``module:function``.
@@ -38,6 +37,8 @@ class Evaluate(Section):
         mode: Whether the monitored score is better when higher or lower. None asks the metric.
         samples: The most samples on which a party's model is scored, or ``all``. None scores all in a small
             run, and otherwise half as many as the rounds train on. The test scores always use all.
+        estimate: Whether gossip scores a compressed estimate of the mean model, except at checkpoints and at
+            the end. None does so under a codec, unless ``every``, ``monitor`` or ``stop`` is set.
     """
 
     every: Count | None = None
@@ -47,6 +48,7 @@ class Evaluate(Section):
     monitor: Text | None = None
     mode: Literal["max", "min"] | None = None
     samples: Count | Literal["all"] | None = None
+    estimate: bool | None = None
 
 
 class CheckpointSection(Section):
@@ -266,12 +268,13 @@ class RunSchema(Section):
     def estimates_mean(self) -> bool:
         """Whether several ranks score a compressed estimate of gossip's mean model between checkpoints."""
         exchange, evaluate = self.exchange, self.evaluate
-        is_compressed = self.mode is Mode.GOSSIP and exchange.codec.name != "identity"
         asks_for_exact = any(one is not None for one in (self.stop, evaluate.monitor, evaluate.every))
         # A robust mean is not a sum, and sites send only the messages that they have reviewed. An elastic run
         # learns that it has to stop only after the round's record, which must then be exact.
         needs_exact = exchange.gossip.radius is not None or self.data.local or self.elastic.enabled
-        return is_compressed and not asks_for_exact and not needs_exact
+        by_default = exchange.codec.name != "identity" and not asks_for_exact
+        wanted = by_default if evaluate.estimate is None else evaluate.estimate
+        return wanted and self.mode is Mode.GOSSIP and not needs_exact
 
     @property
     def dense_algorithm(self) -> str:

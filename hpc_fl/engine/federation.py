@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import time
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from typing import Any, Final
 
 from torch import Tensor, nn
 
 from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.core.telemetry.audit import Audit
-from hpc_fl.core.telemetry.events import Recorder, RoundFinished
+from hpc_fl.core.telemetry.events import Recorder, RoundFinished, RoundPassed
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.callbacks import make_loop_callbacks
 from hpc_fl.engine.assemble.checkpointer import Checkpointer
@@ -28,13 +29,19 @@ from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.initial_scores import InitialScores
 from hpc_fl.engine.callbacks.privacy import PrivacyCallback
 from hpc_fl.engine.checkpoints import RoundCheckpoints
-from hpc_fl.engine.metrics import make_records
+from hpc_fl.engine.meetings import Meetings, why_barrier
+from hpc_fl.engine.metrics import Measurement, make_records
 from hpc_fl.engine.notices import EvaluationWatch, MixingWatch, ReplicationWatch, gather_causes, round_notices
 from hpc_fl.engine.round_clock import Due, RoundClock
 from hpc_fl.engine.rounds import Rounds
+from hpc_fl.engine.rounds.gossip import GossipRounds, LocalRound
 from hpc_fl.engine.rounds.monitor import Monitor, make_monitor
+from hpc_fl.engine.rounds.rounds import FinishedRound
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.training.evaluation.evaluate import Scores
+
+_MOST_UNRECORDED: Final = 1000
+"""The ranks of a gossip run meet after at most this many rounds, whose records they hold until then."""
 
 
 @dataclass(frozen=True)
@@ -89,6 +96,8 @@ class Federation:
         round: The number of completed rounds.
         last: The number of rounds after which the run ends.
         module: The trained module, once :meth:`run` has returned.
+        barrier: Why all ranks of a gossip run meet in every round, or None if they do not. In other modes,
+            and on one rank, it is empty.
     """
 
     def __init__(
@@ -131,6 +140,8 @@ class Federation:
         self._spans, self._recorder = site.spans, recorder
         if by_own_models:
             monitor = Monitor.built_in("accuracy" if classifies else "loss", own=True)
+        has_neighbours = isinstance(rounds, GossipRounds) and site.transport.size > 1
+        self.barrier = why_barrier(site, self.callbacks.members) if has_neighbours else ""
         self._clock = RoundClock(site.world, site.config.checkpoint.seconds)
         self._checkpoints = RoundCheckpoints(
             site, self.checkpointer, self.callbacks, self.records, recorder, monitor, self._clock
@@ -159,6 +170,13 @@ class Federation:
         The last round is always saved in a checkpoint. Its record also has its scores, unless the stop came
         after the round's training.
         """
+        if self.barrier is not None:
+            return self._run(signals, None)
+        meetings = Meetings(self._transport, signals, self.round, self._config.comm.timeout)
+        with meetings.open():
+            return self._run(signals, meetings)
+
+    def _run(self, signals: StopSignals, meetings: Meetings | None) -> Outcome:
         began, failure, placement = time.perf_counter(), None, None
         self.checkpointer.store_frozen()
         self.begin()
@@ -168,8 +186,11 @@ class Federation:
 
         while not done and placement is None:
             # 1. Train.
-            with self._clock.timing("train"):
-                cohort, mixed = self.step(stop=False)
+            if meetings is None:
+                with self._clock.timing("train"):
+                    cohort, mixed = self.step(stop=False)
+            else:
+                cohort, mixed = self._train_until_meeting(meetings, signals)
             failure = self.callbacks.failure()
             due = self._due(signals, failure)
             done = self._complete or failure is not None or due > Due.CHECKPOINT
@@ -177,7 +198,7 @@ class Federation:
 
             # 2. Evaluate. The scores may complete the run by reaching its target.
             round_scores = None
-            if done or self.round % (self._config.evaluate.every or 1) == 0:
+            if done or self._is_evaluated:
                 exact = done or scheduled
                 scores = round_scores = self._evaluate_round(exact=exact, failed=failure is not None)
                 due = self._due(signals, failure)  # An evaluation can take minutes.
@@ -189,6 +210,8 @@ class Federation:
 
             # 4. Checkpoint.
             timed = due is Due.CHECKPOINT
+            if scheduled:
+                self.rounds.restart_estimate()
             reason = self._checkpoints.save_round(
                 self.round, round_scores, due=done or scheduled, continues=not done, timed=timed
             )
@@ -227,6 +250,10 @@ class Federation:
     def _complete(self) -> bool:
         return self.round >= self.last or self.callbacks.stop_reason() is not None
 
+    @property
+    def _is_evaluated(self) -> bool:
+        return self.round % (self._config.evaluate.every or 1) == 0
+
     def begin(self) -> None:
         """Start the timers of the records."""
         self.records.begin(self._elapsed)
@@ -248,6 +275,41 @@ class Federation:
         self.round += 1
         return cohort, mixed
 
+    def _train_until_meeting(
+        self, meetings: Meetings, signals: StopSignals
+    ) -> tuple[tuple[int, ...], ExchangeResult]:
+        """Run gossip rounds until the ranks meet. Record all but the last, and return its result."""
+        assert isinstance(self.rounds, GossipRounds)
+        first, local, measured, failed = self.round, list[LocalRound](), list[Measurement](), 0
+        while True:
+            with self._clock.timing("train"):
+                self.callbacks.before_round(self.round)
+                local.append(self.rounds.advance(self.round))
+            self.round += 1
+            failed = 0 if local[-1].counted else failed + bool(local[-1].totals.left_out)
+            ends = self._complete or self.callbacks.failure() is not None or len(local) == _MOST_UNRECORDED
+            planned = ends or self._is_evaluated or self._checkpoints.is_scheduled(self.round)
+            # Only a meeting can tell whether the other ranks' parties have failed too.
+            calls = failed == self._config.max_failed_rounds or bool(self._clock.wish(signals, meetings.lag))
+            with self._spans("communicate"):
+                if meetings.meet_after(self.round, planned=planned, calls=calls):
+                    break
+            measured.append(self.records.measure())
+            self._recorder.emit(RoundPassed(self.round))
+        *earlier, last = self.rounds.combine(local)
+        if earlier:
+            self._report_late(first, earlier, measured)
+        self.callbacks.after_round(self.round - 1, last.cohort, last.result)
+        return last.cohort, last.result
+
+    def _report_late(self, first: int, rounds: Sequence[FinishedRound], own: Sequence[Measurement]) -> None:
+        """Tell the callbacks about the ``rounds`` from number ``first`` on, and emit their records."""
+        measured = [(one.cohort, one.result, mine) for one, mine in zip(rounds, own, strict=True)]
+        records = self.records.gather(first + len(rounds), measured, None)
+        for round_, (one, mine, record) in enumerate(zip(rounds, own, records, strict=True), first):
+            self.callbacks.after_round(round_, one.cohort, one.result)
+            self._emit(round_ + 1, one, mine, record)
+
     def _evaluate_round(self, *, exact: bool, failed: bool) -> Scores:
         """Evaluate the last round and tell the callbacks, which may add to the scores of a completed run."""
         scores = self._evaluate(exact=exact)
@@ -262,20 +324,29 @@ class Federation:
 
     def report(self, cohort: tuple[int, ...], mixed: ExchangeResult, scores: Scores | None) -> None:
         """Gather the ranks' measurements of the last round into one record, and emit it on rank 0."""
-        record = self.records.make(self.round, cohort, mixed, scores)
-        self.callbacks.after_record(self.round, self.records.of_round)
-        causes = gather_causes(self._transport, self.rounds.causes) if mixed.left_out else {}
+        own = self.records.measure()
+        (record,) = self.records.gather(self.round, [(cohort, mixed, own)], scores)
+        self._emit(
+            self.round, FinishedRound(cohort, mixed, self.rounds.causes, self.rounds.measured()), own, record
+        )
+
+    def _emit(
+        self, rounds_done: int, finished: FinishedRound, own: Measurement, record: dict[str, Any] | None
+    ) -> None:
+        """Complete the ``record``, which only rank 0 has, and emit it with its notices (collective)."""
+        self.callbacks.after_record(rounds_done, own.sent)
+        causes = gather_causes(self._transport, finished.causes) if finished.result.left_out else {}
         if record is None:
             return
-        for name, value in self.rounds.measured().items():
+        for name, value in finished.measured.items():
             record.setdefault(name, value)  # a strategy's own names must not replace standard entries
         record |= self.callbacks.metrics()
-        if (reached := self.callbacks.stop_reason()) is not None:
+        if rounds_done == self.round and (reached := self.callbacks.stop_reason()) is not None:
             record["reached"] = reached
         watched = (notice for watch in self._watches for notice in watch.notices(record))
-        for notice in (*round_notices(self.round, cohort, mixed, causes), *watched):
+        for notice in (*round_notices(rounds_done, finished.cohort, finished.result, causes), *watched):
             self._recorder.emit(notice)
-        self._recorder.emit(RoundFinished(self.round, self.last, record))
+        self._recorder.emit(RoundFinished(rounds_done, self.last, record))
 
     def snapshot(self) -> Snapshot:
         """Return the model and all state that the next round depends on. Every rank must call this.

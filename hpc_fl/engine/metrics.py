@@ -6,13 +6,15 @@ codec that encodes nothing on one rank counts as dense there.
 
 import resource
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import compress
 from math import log
 from typing import Any, Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.scores import ROUND_COSTS
@@ -45,8 +47,29 @@ _EXCHANGED: Final = 7
 """The number of leading entries of ``KINDS`` that belong to the exchange."""
 
 
+@dataclass(frozen=True)
+class Measurement:
+    """What one rank has measured in a round.
+
+    Attributes:
+        values: The seconds by phase, the bytes by kind and the events of ``COUNTS``.
+        sent: The bytes by kind.
+        worked: The processor seconds.
+        wall: The wall seconds.
+        elapsed: The run's wall seconds at the round's end.
+        time: The round's end in Unix time.
+    """
+
+    values: Sequence[float]
+    sent: Mapping[str, int]
+    worked: float
+    wall: float
+    elapsed: float
+    time: float
+
+
 class RoundRecords:
-    """Builds the records of metrics.jsonl. Every rank must call :meth:`make` after every round.
+    """Builds the records of metrics.jsonl. Every rank must measure every round, and later gather it.
 
     Args:
         transport: All ranks of the run.
@@ -81,13 +104,10 @@ class RoundRecords:
         self._peers = peers or transport.size
         self._servers, self._worked = servers, time.process_time()
         self._bits = None if tokens_per_byte is None else tokens_per_byte / log(2)
-        self._mine = np.zeros(len(PHASES) + len(self._kinds) + len(COUNTS) + _SIZES + 1)
-        self._all = np.zeros((transport.size, len(self._mine)))
+        self._row_bytes = 8 * (len(PHASES) + len(self._kinds) + len(COUNTS) + _SIZES + 1)
         self._began = self._round_began = time.perf_counter()
         self._before = 0.0
         self.sent = 0
-        self.of_round: dict[str, int] = {}
-        """Bytes by kind that this rank has sent in the last round."""
         self.trained = 0.0
         """Seconds in which parties of this rank have trained, in this session."""
         self._cost = np.zeros(2)
@@ -112,43 +132,72 @@ class RoundRecords:
         self._transport.broadcast(self._cost)
         return float(self._cost[0]), int(self._cost[1])
 
-    def make(
-        self, round_: int, cohort: Sequence[int], mixed: ExchangeResult, scores: Scores | None
-    ) -> dict[str, Any] | None:
-        """Gather a round's measurements. Return its record on rank 0, and None elsewhere."""
+    def measure(self) -> Measurement:
+        """End this rank's measurement of a round, and begin that of the next. This does not communicate."""
         seconds, sent = self._spans.take(), self._ledger.take()
         if unknown := sent.keys() - set(self._kinds):
             raise ValueError(
                 f"bytes of kinds {sorted(unknown)} would be missing from the record: add them to KINDS"
             )
         self._used |= sent.keys()
-        self.of_round = sent
         self.trained += seconds["train"]
         counted = self._counts.take()
         worked, self._worked = self._worked, time.process_time()
-        self._mine[:] = [
+        values = [
             *[seconds[phase] for phase in PHASES],
             *[sent.get(kind, 0) for kind in self._kinds],
             *[counted.get(name, 0) for name in COUNTS],
-            *(mixed.payload_bytes, mixed.plain_bytes, mixed.dense_bytes),
-            self._worked - worked,
         ]
         if self._transport.size > 1:
             # Charged to the round after: this round's sum is already in the message.
-            self._ledger.add("control", self._mine.nbytes if self._transport.rank else 0)
-            self._transport.gather(self._mine, self._all if self._transport.rank == 0 else None)
-        else:
-            self._all[0] = self._mine
+            self._ledger.add("control", self._row_bytes if self._transport.rank else 0)
         now = time.perf_counter()
         wall, self._round_began = now - self._round_began, now
-        return self._record(round_, cohort, mixed, scores, wall) if self._transport.rank == 0 else None
+        return Measurement(values, sent, self._worked - worked, wall, self.elapsed, time.time())
+
+    def gather(
+        self,
+        last: int,
+        rounds: Sequence[tuple[Sequence[int], ExchangeResult, Measurement]],
+        scores: Scores | None,
+    ) -> list[dict[str, Any] | None]:
+        """Return the records of consecutive rounds on rank 0, and None for each elsewhere (collective).
+
+        Args:
+            last: The number of the last round, from 1.
+            rounds: The cohort, the result and this rank's measurement of each round.
+            scores: The evaluation of the last round, if any.
+        """
+        mine = np.array(
+            [
+                [*own.values, mixed.payload_bytes, mixed.plain_bytes, mixed.dense_bytes, own.worked]
+                for _, mixed, own in rounds
+            ]
+        )
+        tables = mine[None]
+        if self._transport.size > 1:
+            tables = np.zeros((self._transport.size, *mine.shape))
+            self._transport.gather(mine, tables if self._transport.rank == 0 else None)
+        if self._transport.rank:
+            return [None] * len(rounds)
+        first = last + 1 - len(rounds)
+        return [
+            self._record(number, *one, scores if number == last else None, tables[:, number - first])
+            for number, one in enumerate(rounds, first)
+        ]
 
     def _record(
-        self, round_: int, cohort: Sequence[int], mixed: ExchangeResult, scores: Scores | None, wall: float
+        self,
+        round_: int,
+        cohort: Sequence[int],
+        mixed: ExchangeResult,
+        own: Measurement,
+        scores: Scores | None,
+        table: NDArray[np.float64],
     ) -> dict[str, Any]:
         # The table has few numbers, for which lists are faster than NumPy's reductions.
-        seconds: list[list[float]] = self._all.T[: len(PHASES)].tolist()
-        whole: list[list[int]] = self._all.T[len(PHASES) : -1].astype(np.int64).tolist()  # by kind and rank
+        seconds: list[list[float]] = table.T[: len(PHASES)].tolist()
+        whole: list[list[int]] = table.T[len(PHASES) : -1].astype(np.int64).tolist()  # by kind and rank
         communicate, sums = seconds[PHASES.index("communicate")], list(map(sum, whole))
         sent, totals, exchanging = whole[: len(self._kinds)], sums[: len(self._kinds)], min(communicate)
         counted = dict(zip(COUNTS, sums[len(self._kinds) : -_SIZES], strict=True))
@@ -160,7 +209,7 @@ class RoundRecords:
         self._exchanged += sum(totals[:_EXCHANGED])
         self._dense += dense
         self.sent += sum(totals)
-        self._cost[:] = self.elapsed, self.sent
+        self._cost[:] = own.elapsed, self.sent
         return {
             "round": round_,
             "world_size": self._transport.size,
@@ -180,7 +229,7 @@ class RoundRecords:
             "bytes_sent": {
                 kind: by_rank for kind, by_rank in zip(self._kinds, sent, strict=True) if kind in self._used
             },
-            **({"server_load": float(self._all[-self._servers :, -1].max()) / wall} if self._servers else {}),
+            **({"server_load": float(table[-self._servers :, -1].max()) / own.wall} if self._servers else {}),
             "bytes_total": sum(totals),
             "bytes_dense": dense,
             **({} if self._simulate is None else {"bytes_simulated": self._simulate(mixed)}),
@@ -190,10 +239,10 @@ class RoundRecords:
             # The last rank to arrive does not wait, so the others' extra time is waiting.
             "exchange_seconds": exchanging,
             "wait_seconds": sum([one - exchanging for one in communicate]) / len(communicate),
-            "round_seconds": wall,
-            "elapsed": float(self._cost[0]),
+            "round_seconds": own.wall,
+            "elapsed": own.elapsed,
             "bytes_so_far": self.sent,
-            "time": time.time(),
+            "time": own.time,
         }
 
     def savings(self) -> dict[str, str]:

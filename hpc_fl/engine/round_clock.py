@@ -87,16 +87,17 @@ class RoundClock:
 
     def due(self, signals: StopSignals) -> Due:
         """Return the most urgent wish of any rank. Every rank must call this."""
-        wish = np.array([self._wish(signals)], np.int64)
+        wish = np.array([self.wish(signals)], np.int64)
         if self._transport.size > 1:
             self._transport.allreduce(wish, "max")
         return Due(int(wish[0]))
 
-    def _wish(self, signals: StopSignals) -> Due:
+    def wish(self, signals: StopSignals, lag: int = 0) -> Due:
+        """Return what this rank wants, if it has ``lag`` rounds to train before the ranks can meet."""
         if signals.requested is not None:
             return Due.SIGNAL
         # A round is only kept if its evaluation and a checkpoint fit in as well.
-        next_round = sum(map(max, self._seconds.values()))
+        next_round = sum(map(max, self._seconds.values())) + lag * max(self._seconds["train"])
         if not self._limit.allows(_HEADROOM * next_round + _CLOSING_SECONDS):
             return Due.OUT_OF_TIME
         return Due.CHECKPOINT if self._now() - self._saved_at >= self._seconds_apart() else Due.NOTHING

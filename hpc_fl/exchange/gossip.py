@@ -4,22 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.collectives import dense_bytes
+from hpc_fl.collectives.allgather import allgather_bytes_sent
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.updates import ROUND_TOTALS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.state import PartyStates, flatten_party_states, party_substates
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange.exchange import ExchangeResult
-from hpc_fl.exchange.outbox import gather_party_ids, gather_round_totals
+from hpc_fl.exchange.outbox import gather_party_ids
 from hpc_fl.gossip.mixer import Mixer, MixingHandle
 from hpc_fl.gossip.topology import Schedule
 
 Present = frozenset[int] | None
 """The parties that take part in a round, or None for all."""
+_TOTALS: Final = 5
+"""The numbers that a rank reports of a round: three sums, its excluded parties, and its wish to stop."""
 
 
 @dataclass(frozen=True)
@@ -31,6 +37,19 @@ class PendingMixing:
     def wait(self) -> tuple[int, ...]:
         """Wait until all buffers are mixed. Return the hosted parties that were excluded as not finite."""
         return tuple(sorted({party for handle in self.handles for party in handle.wait()}))
+
+
+@dataclass(frozen=True)
+class LocalTotals:
+    """This rank's statistics of one round.
+
+    Attributes:
+        sums: For the hosted parties that contributed: their weight, their summed loss and their number.
+        left_out: The hosted parties that were excluded.
+    """
+
+    sums: NDArray[np.float64]
+    left_out: Sequence[int]
 
 
 @dataclass(eq=False)
@@ -91,17 +110,37 @@ class GossipExchange:
         Returns:
             A result without buffers, which is identical on every rank.
         """
-        facts = gather_round_totals(self.transport, self.ledger, sums, len(left_out), stop)
-        weight, loss, parties = facts.sums.sum(0).tolist()
-        return ExchangeResult(
-            buffers={},
-            weight=weight,
-            loss=loss / weight if weight > 0 else float("nan"),
-            parties=round(parties),
-            left_out=gather_party_ids(self.transport, left_out) if facts.left_out else (),
-            stop=facts.stop,
-            dense_bytes=dense_bytes(self.elements, self.transport.size),
-        )
+        return self.combine([self.totals(sums, left_out)], stop)[0]
+
+    def totals(self, sums: NDArray[np.float64], left_out: Sequence[int]) -> LocalTotals:
+        """Keep a round's statistics for a later :meth:`combine`, whose bytes count for this round."""
+        self.ledger.add("headers", allgather_bytes_sent(8 * _TOTALS, self.transport.size))
+        return LocalTotals(sums, left_out)
+
+    def combine(self, rounds: Sequence[LocalTotals], stop: bool) -> list[ExchangeResult]:
+        """Do :meth:`report` for several rounds in one collective. Every rank must call this."""
+        mine = np.array([[*one.sums, len(one.left_out), stop] for one in rounds], np.float64)
+        table = np.zeros((self.transport.size, *mine.shape))
+        declare(self.transport, ROUND_TOTALS).allgather(mine.reshape(-1), table.reshape(-1, mine.size))
+        return [
+            ExchangeResult(
+                buffers={},
+                weight=weight,
+                loss=loss / weight if weight > 0 else float("nan"),
+                parties=round(parties),
+                left_out=gather_party_ids(self.transport, one.left_out) if left_out else (),
+                stop=bool(stops),
+                dense_bytes=dense_bytes(self.elements, self.transport.size),
+            )
+            for one, (weight, loss, parties, left_out, stops) in zip(
+                rounds, table.sum(0).tolist(), strict=True
+            )
+        ]
+
+    def settle(self, rows: Mapping[str, Tensor]) -> None:
+        """Complete ``rows`` once all ranks have ended their steps. See :meth:`Mixer.settle`."""
+        for name, of in rows.items():
+            self.mixers[name].settle(of)
 
     def agree(self, values: Mapping[str, Tensor]) -> None:
         """Tell the mixers that all parties now hold these buffers (length,). Every rank must call this.

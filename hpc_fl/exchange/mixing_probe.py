@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.comm.gate import declare
@@ -47,11 +49,8 @@ class MixingProbe:
         """Sketch the hosted parties' models (B, n), if this round is measured."""
         self._before = _sketch(rows) if round_ < _EVERY or (round_ + 1) % _EVERY == 0 else None
 
-    def share(self, rows: Tensor, matrix: MixingMatrix, round_: int) -> float | None:
-        """Return the share of the prescribed move that led to the mixed ``rows``: 1 for all, 0 for none.
-
-        The result is None if the round is not measured, or if the models already agree or have diverged.
-        """
+    def measure(self, rows: Tensor, matrix: MixingMatrix, round_: int) -> NDArray[np.float64] | None:
+        """Return this rank's terms for :meth:`shares` from the mixed ``rows``, if the round is measured."""
         if self._before is None:
             return None
         prescribed, actual = self._before.clone(), _sketch(rows).sub_(self._before).double()
@@ -59,10 +58,25 @@ class MixingProbe:
         prescribed = prescribed.sub_(self._before).double()
         terms = actual * prescribed, prescribed.square(), (_ROUNDING * self._before.double()).square()
         sums = np.array([term.sum().item() for term in terms])
-        self._transport.allreduce(sums)
         sent = sum(self._sent.take().values()) + ring_bytes(sums.nbytes, self._transport.size)
         self._ledger.add("control", sent)
-        return float(sums[0] / sums[1]) if np.isfinite(sums).all() and sums[1] > sums[2] else None
+        return sums
+
+    def shares(self, rounds: Sequence[NDArray[np.float64] | None]) -> list[float | None]:
+        """Return the share of the prescribed move that each round has made: 1 for all, 0 for none.
+
+        A share is None if the round was not measured, or if the models already agreed or had diverged.
+        """
+        measured = [place for place, terms in enumerate(rounds) if terms is not None]
+        sums = np.array([rounds[place] for place in measured])
+        if measured:
+            self._transport.allreduce(sums)
+        shares = {
+            place: float(one[0] / one[1])
+            for place, one in zip(measured, sums, strict=True)
+            if np.isfinite(one).all() and one[1] > one[2]
+        }
+        return [shares.get(place) for place in range(len(rounds))]
 
     def close(self) -> None:
         """Free the probe's transport."""

@@ -13,10 +13,11 @@ from hpc_fl.cluster.prediction.display import draw, forecast_table, growth_table
 from hpc_fl.cluster.prediction.forecast import FLOPS, RoundForecast, nodes_for, rounds
 from hpc_fl.cluster.prediction.job import Workload, workload_of
 from hpc_fl.cluster.prediction.machine import Machine
-from hpc_fl.cluster.prediction.simulate import Scenario, simulate
+from hpc_fl.cluster.prediction.simulate import Scenario, Waits, simulate
 from hpc_fl.collectives.cost import choose_codec
 from hpc_fl.collectives.formulas import WORK
 from hpc_fl.config import Config
+from hpc_fl.config.barrier import describe_barrier
 from hpc_fl.config.load import make_section
 from hpc_fl.config.numbers import read_value
 from hpc_fl.core.telemetry.units import format_seconds
@@ -61,6 +62,8 @@ def answer(
         f"{job.steps:g} local steps each"
     )
     yield forecast_table(forecasts)
+    if (gossip := job.gossip) is not None:
+        yield f"barrier: {describe_barrier(gossip.barrier)}"
     if ignored := uncounted(config, step_is_known=machine.step is not None):
         yield f"not counted, because the cost model lacks them: {', '.join(ignored)}"
     if not job.masked:
@@ -72,7 +75,8 @@ def answer(
     if machine.step is None and job.steps:
         yield f"local step: assumed, as 6 FLOP per parameter and sample at {FLOPS * 1e-9:g} GFLOP/s"
     if scenario is not None:
-        yield from _simulated(scenario, forecasts[0], ranks, job.steps)
+        waits = None if gossip is None else Waits(gossip.messages(ranks, per_node), gossip.meets_every)
+        yield from _simulated(scenario, forecasts[0], ranks, job.steps, waits)
     if plot is not None:
         draw(growth, plot)
         yield str(plot)
@@ -113,8 +117,10 @@ def scenario_of(text: str) -> Scenario:
         raise ConfigError(f"--simulate: {str(error).splitlines()[0]}") from error
 
 
-def _simulated(scenario: Scenario, round_: RoundForecast, ranks: int, steps: float) -> Iterator[str]:
-    outcome = simulate(scenario, round_, ranks, steps)
+def _simulated(
+    scenario: Scenario, round_: RoundForecast, ranks: int, steps: float, waits: Waits | None
+) -> Iterator[str]:
+    outcome = simulate(scenario, round_, ranks, steps, waits)
     done = len(outcome.ends)
     if not done:
         yield "\nsimulated: all ranks are dead before the first round ends"

@@ -12,6 +12,7 @@ from hpc_fl.collectives.cluster_model import ClusterModel, Work
 from hpc_fl.compression import Codec
 from hpc_fl.data import place
 from hpc_fl.data.source import Int64Array
+from hpc_fl.gossip.blocks import edges_of, models_sent, with_neighbours_together
 from hpc_fl.gossip.topology import Schedule, one_peer_exponential, ring
 from hpc_fl.training.cohort import Cohort, FixedCohort
 
@@ -30,12 +31,18 @@ class Gossip:
         sizes: Each party's number of samples, which determines its rank.
         cohort: The parties of each round.
         buffers: The number of model-sized buffers that a party mixes.
+        loads: Each party's work in a round, if it is not in proportion to ``sizes``.
+        meets_every: The numbers of rounds after whose multiples all ranks meet.
+        barrier: Why they meet in every round, if they do.
     """
 
     schedule: Schedule
     sizes: Int64Array
     cohort: Cohort
     buffers: int = 1
+    loads: Int64Array | None = None
+    meets_every: tuple[int, ...] = ()
+    barrier: str | None = None
 
     @cached_property
     def agreed_after(self) -> int | None:
@@ -45,11 +52,9 @@ class Gossip:
 
     def work(self, world: ClusterModel, codec: Codec, n: int) -> Work:
         """Return the busiest rank's mean messages, bytes and kernel time per round, for ``n`` parameters."""
-        host = np.empty(len(self.sizes), np.int64)
-        for rank, parties in enumerate(place(self.sizes, min(world.ranks, len(host)))):
-            host[list(parties)] = rank
+        messages = self.messages(world.ranks, world.per_node)
         sent, leaving = (
-            self.buffers * fmean(_most_models_sent(host, edges, together) for edges in self._edges)
+            self.buffers * fmean(_most_models_sent(one, together) for one in messages)
             for together in (1, world.per_node)
         )
         kernel, hosted = world.kernels[codec.name], -(-self._present // world.ranks)
@@ -63,6 +68,14 @@ class Gossip:
             sharing=leaving / sent if sent else 0.0,
         )
 
+    def messages(self, ranks: int, per_node: int) -> list[Int64Array]:
+        """Return the sending and the receiving ranks (2, messages) of each round. The rounds repeat."""
+        ranks = min(ranks, len(self.sizes))
+        loads = self.sizes if self.loads is None else self.loads
+        machines = [rank // per_node for rank in range(ranks)]
+        placement = with_neighbours_together(place(self.sizes, ranks), loads, self.schedule, machines)
+        return [models_sent(placement, edges) for edges in self._edges]
+
     @property
     def _present(self) -> int:
         return len(self.cohort(0))
@@ -71,19 +84,14 @@ class Gossip:
     def _edges(self) -> list[Int64Array]:
         """The (source, target) pairs of each round, as arrays of shape (2, edges)."""
         repeats = self.schedule.period if self._present == len(self.sizes) else None
-        graphs = (
-            self.schedule.matrix(round_, frozenset(self.cohort(round_))).graph()
-            for round_ in range(repeats or _ROUNDS)
-        )
-        return [np.array(list(graph.edges), np.int64).reshape(-1, 2).T for graph in graphs]
+        rounds = range(repeats or _ROUNDS)
+        return [edges_of(self.schedule, round_, frozenset(self.cohort(round_))) for round_ in rounds]
 
 
-def _most_models_sent(host: Int64Array, edges: Int64Array, together: int) -> int:
-    """Return the most models that leave ``together`` consecutive ranks, once for each receiving rank."""
-    sources, targets = edges
-    model, receiver = np.divmod(np.unique(sources * len(host) + host[targets]), len(host))
-    sender = host[model] // together
-    return int(np.bincount(sender[sender != receiver // together], minlength=1).max())
+def _most_models_sent(messages: Int64Array, together: int) -> int:
+    """Return the most ``messages`` of :func:`models_sent` that leave ``together`` consecutive ranks."""
+    sender, receiver = messages // together
+    return int(np.bincount(sender[sender != receiver], minlength=1).max())
 
 
 def compared(sizes: Int64Array) -> Iterator[Gossip]:

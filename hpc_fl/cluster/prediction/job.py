@@ -13,10 +13,12 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.compression import Codec
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.config import Config
+from hpc_fl.config.barrier import barrier_reason
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.modes import Mode
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble import make_dataset, make_model, make_partition
+from hpc_fl.engine.assemble.data.placing import round_loads
 from hpc_fl.engine.assemble.parts import make_cohort, make_decentralised, make_schedule
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.training.batching.batches import LocalSteps
@@ -149,4 +151,7 @@ def _gossip(config: Config, sizes: Int64Array) -> Gossip | None:
     schedule = make_schedule(config, solo(), (range(config.parties),))
     assert schedule is not None
     buffers = 1 + sum(length > 1 for length in strategy.travels(2).values())
-    return Gossip(schedule, sizes, make_cohort(config, sizes), buffers)
+    barrier, intervals = barrier_reason(config), (config.evaluate.every, config.checkpoint.every)
+    meets_every = (1,) if barrier else tuple(filter(None, intervals))
+    cohort, loads = make_cohort(config, sizes), round_loads(config, sizes)
+    return Gossip(schedule, sizes, cohort, buffers, loads, meets_every, barrier)

@@ -5,8 +5,9 @@ so raising the share of stragglers only adds stragglers, and never makes a run f
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -35,8 +36,9 @@ class Scenario(Section):
         slower: The factor by which those links are slower.
         lifetime: The mean seconds until a rank fails, or None for no failures.
         notice: The seconds until the other ranks detect a failure.
-        gossip: Whether a rank waits only for the neighbour that sends to it, instead of for all ranks.
+        gossip: Without a configured topology, let a rank wait only for its one-peer exponential neighbour.
         seed: The random seed.
+        sigma: Multiplies a rank's local work in each round by a log-normal factor with this sigma.
     """
 
     rounds: Count = 10
@@ -49,6 +51,7 @@ class Scenario(Section):
     notice: NotNegative = 0.03
     gossip: bool = False
     seed: Annotated[int, Field(ge=0)] = 0
+    sigma: NotNegative = 0.0
 
 
 @dataclass(frozen=True)
@@ -66,8 +69,41 @@ class SimulationResult:
     dead: int
 
 
-def simulate(scenario: Scenario, round_: RoundForecast, ranks: int, steps: float = 1.0) -> SimulationResult:
-    """Simulate a run under ``scenario``, from the forecast of a round that has ``steps`` local steps."""
+@dataclass(frozen=True)
+class Waits:
+    """For whom the ranks of a gossip run wait.
+
+    Attributes:
+        messages: The sending and the receiving ranks (2, messages) of each round. The rounds repeat.
+        meets_every: All ranks also wait for each other after the multiples of these numbers of rounds.
+    """
+
+    messages: Sequence[NDArray[np.int64]]
+    meets_every: Sequence[int] = ()
+
+    @classmethod
+    def one_peer(cls, ranks: int) -> Self:
+        """Return the waits on the one-peer exponential graph."""
+        everybody, doublings = np.arange(ranks), max(1, (ranks - 1).bit_length())
+        return cls([np.stack([(everybody - (1 << k)) % ranks, everybody]) for k in range(doublings)])
+
+    def members(self, round_: int, ranks: int) -> NDArray[np.int64]:
+        """Return each rank and its senders (ranks, members). Short rows repeat the rank."""
+        senders, receivers = self.messages[round_ % len(self.messages)]
+        rows = [[rank] for rank in range(ranks)]
+        for sender, receiver in zip(senders.tolist(), receivers.tolist(), strict=True):
+            rows[receiver].append(sender)
+        width = max(map(len, rows))
+        return np.array([row + row[:1] * (width - len(row)) for row in rows])
+
+
+def simulate(
+    scenario: Scenario, round_: RoundForecast, ranks: int, steps: float = 1.0, waits: Waits | None = None
+) -> SimulationResult:
+    """Simulate a run under ``scenario``, from the forecast of a round that has ``steps`` local steps.
+
+    ``waits`` describes a configured gossip. Without it, every round is one global exchange.
+    """
     rng = np.random.default_rng(scenario.seed)
     slow = np.where(rng.random(ranks) < scenario.stragglers, scenario.slowdown, 1.0)
     links = np.where(rng.random(ranks) < scenario.slow_links, scenario.slower, 1.0)
@@ -75,19 +111,20 @@ def simulate(scenario: Scenario, round_: RoundForecast, ranks: int, steps: float
     # The mean of the steps' delays, by the central limit theorem.
     spread = rng.standard_normal((scenario.rounds, ranks)) * _STD / math.sqrt(max(1.0, steps))
     late = 1 + scenario.jitter * np.maximum(0.0, _MEAN + spread)
+    late *= np.exp(scenario.sigma * rng.standard_normal(late.shape))
     busy = slow * (round_.compute * late + round_.encode)
 
-    everybody, doublings = np.arange(ranks), max(1, (ranks - 1).bit_length())
+    waits = waits or (Waits.one_peer(ranks) if scenario.gossip else None)
     begin, ends = np.zeros(ranks), list[float]()
     for number, seconds in enumerate(busy):
         # Nobody waits for a dead rank once its death is known.
         ready = np.where(begin + seconds < deaths, begin + seconds, deaths + scenario.notice)
-        members = everybody[None]  # One global exchange, or with gossip one per rank and its sender.
-        if scenario.gossip:
-            members = np.stack([everybody, everybody - (1 << number % doublings)], axis=1) % ranks
+        members = np.arange(ranks)[None] if waits is None else waits.members(number, ranks)
         seconds_of = round_.exchange * links[members]
         begin = _exchange_end_times(ready[members].max(1), deaths[members], seconds_of, scenario.notice)
         ends.append(float(begin[np.isfinite(begin)].max(initial=0.0)))
+        if waits is not None and any((number + 1) % every == 0 for every in waits.meets_every):
+            begin = np.where(np.isfinite(begin), ends[-1], begin)
     ends = [end for end in ends if end]
     total = ends[-1] if ends else 0.0
     living = deaths > total

@@ -38,6 +38,13 @@ class RoundFinished:
 
 
 @dataclass(frozen=True, slots=True)
+class RoundPassed:
+    """Event emitted when rank 0 has ended a gossip round whose record follows later. It is not stored."""
+
+    round: int
+
+
+@dataclass(frozen=True, slots=True)
 class PartyLeftOut:
     """Event emitted when the updates of some parties were excluded from a round."""
 
@@ -88,7 +95,16 @@ class StagesRan:
     measured: Sequence[tuple[int, str, int, float, float]]
 
 
-Event = RunStarted | RoundFinished | PartyLeftOut | CheckpointWritten | Notice | StagesRan | RunFinished
+Event = (
+    RunStarted
+    | RoundFinished
+    | RoundPassed
+    | PartyLeftOut
+    | CheckpointWritten
+    | Notice
+    | StagesRan
+    | RunFinished
+)
 
 
 class Sink(Protocol):

@@ -11,7 +11,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final, TextIO
 
-from hpc_fl.core.telemetry.events import Event, RoundFinished
+from hpc_fl.core.telemetry.events import Event, RoundFinished, RoundPassed
 from hpc_fl.errors import HpcFlError
 
 EVENTS_FILE: Final = "events.jsonl"
@@ -45,7 +45,7 @@ class JsonlSink:
         """Append the event as one JSON line to the metrics file or the events file."""
         if isinstance(event, RoundFinished):
             _write_line(self._metrics, event.metrics)
-        else:
+        elif not isinstance(event, RoundPassed):
             values = {field.name: getattr(event, field.name) for field in fields(event)}
             _write_line(self._events, {"event": type(event).__name__, "time": time.time(), **values})
 

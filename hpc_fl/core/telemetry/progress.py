@@ -155,7 +155,7 @@ class ProgressSink:
         self._clock = clock
         self._totals = Totals()
         self._started: events.RunStarted | None = None
-        self._shown = 0
+        self._shown = self._passed = 0
         self._next_show = float("-inf")
         self._latest: events.RoundFinished | None = None
         self._origin: tuple[float, int] | None = None
@@ -170,7 +170,10 @@ class ProgressSink:
             self._display(event)
         if isinstance(event, events.RunStarted):
             self._heartbeat = Heartbeat(self._show_running, self._view.pulse)
-        elif isinstance(event, events.RoundFinished | events.CheckpointWritten) and self._heartbeat:
+        elif (
+            isinstance(event, events.RoundFinished | events.RoundPassed | events.CheckpointWritten)
+            and self._heartbeat
+        ):
             self._heartbeat.restart()
 
     def _stop_heartbeat(self) -> None:
@@ -181,7 +184,7 @@ class ProgressSink:
     def _show_running(self, seconds: float) -> None:
         with self._drawing:
             assert self._started is not None
-            number = self._started.first_round if self._latest is None else self._latest.round + 1
+            number = max(self._started.first_round, self._passed + 1)
             if number <= self._started.rounds:
                 doing = str(activity.TRAINING) or "exchanging, evaluating or waiting for other ranks"
                 self._view.show_running(number, self._started.rounds, f"for {format_clock(seconds)}: {doing}")
@@ -190,8 +193,11 @@ class ProgressSink:
         match event:
             case events.RoundFinished():
                 self._round_finished(event)
+            case events.RoundPassed():
+                assert self._started is not None
+                self._show_in_time(events.RoundFinished(event.round, self._started.rounds, {}))
             case events.RunStarted():
-                self._started = event
+                self._started, self._passed = event, 0
                 self._view.line(describe_recovery(event) if event.recovered else _start_table(event))
             case events.RunFinished():
                 if self._latest is not None and self._latest.round != self._shown:
@@ -223,7 +229,12 @@ class ProgressSink:
     def _round_finished(self, event: events.RoundFinished) -> None:
         self._totals.add(event.metrics)
         self._latest = event
-        now = self._clock()
+        if event.round > self._passed:  # Otherwise it has been shown before its record came.
+            self._show_in_time(event)
+
+    def _show_in_time(self, event: events.RoundFinished) -> None:
+        """Show a round unless the last one was shown a moment ago. One without a record has no metrics."""
+        self._passed, now = event.round, self._clock()
         if self._origin is None:
             self._origin = (now, event.round)
         if now >= self._next_show or event.round == event.rounds:
@@ -246,11 +257,13 @@ class ProgressSink:
             self._format_score("parties' test", "party_test_accuracy"),
             self._format_score("loss", "loss") or self._format_score("train loss", "train_loss"),
             self._format_score("distance", "consensus_distance", ".3g"),
-            f"would send {format_bytes(totals.bytes_training)}"
+            ""
+            if not event.metrics
+            else f"would send {format_bytes(totals.bytes_training)}"
             if totals.simulated and not sent
             else f"sent {format_bytes(sent)}",
-            f"{format_seconds(seconds)}/round",
-            f"ETA {format_clock(seconds * left)}" if left > 0 else "",
+            f"{format_seconds(seconds)}/round" if seconds or event.metrics else "",
+            f"ETA {format_clock(seconds * left)}" if left > 0 and (seconds or event.metrics) else "",
             f"left out {totals.left_out:,} updates" if totals.left_out else "",
         ]
 

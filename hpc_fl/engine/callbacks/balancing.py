@@ -32,6 +32,8 @@ class LoadBalancing(Callback):
         training_seconds: Returns how long this rank's parties have trained.
     """
 
+    may_run_late = True
+
     def __init__(
         self,
         transport: Transport,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -76,6 +76,10 @@ class Callback:
 
     An elastic run or load balancing may rebuild the loop, which then starts again at ``register_state``.
 
+    Between evaluations and checkpoints, a rank of a gossip run waits only for its neighbours. A callback with
+    :meth:`around_checkpoint` makes all ranks meet in every round instead. So does one with
+    :meth:`after_round`, :meth:`after_record` or :meth:`metrics`, unless it sets :attr:`may_run_late`.
+
     Example::
 
         class StopAtLoss(Callback):
@@ -87,6 +91,12 @@ class Callback:
 
             def stop_reason(self) -> str | None:
                 return f"loss {self.target} reached" if self.reached else None
+    """
+
+    may_run_late: ClassVar[bool] = False
+    """Whether ``after_round``, ``after_record`` and ``metrics`` may run when later rounds have trained.
+
+    They then run for each round in order, when the ranks of a gossip run next meet.
     """
 
     def register_state(self, registry: StateRegistry) -> None:

@@ -16,11 +16,14 @@ class FailedRoundLimit(Callback):
     A round with an empty cohort, which Poisson sampling may draw, is not a failure.
     """
 
+    may_run_late = True
+
     limit: int
     failed: int = 0
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
-        self.failed = 0 if result.changes else self.failed + bool(cohort or result.refused)
+        if self.failed < self.limit:  # Gossip may have run further rounds before the failure is known.
+            self.failed = 0 if result.changes else self.failed + bool(cohort or result.refused)
 
     def failure(self) -> str | None:
         if self.failed < self.limit:

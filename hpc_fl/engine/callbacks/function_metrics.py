@@ -18,24 +18,36 @@ class FunctionMetrics(Callback):
     """Adds ``train_metrics`` to each record: means by samples over the parties whose updates counted.
 
     Attributes:
-        returned: The metrics of each hosted party that has trained since the last round.
+        returned: The metrics of each hosted party that has trained in the last round.
         sizes: The number of samples of every party.
         transport: The ranks, or None if nothing of a single party may leave its rank.
     """
+
+    may_run_late = True
 
     returned: dict[int, dict[str, float]]
     sizes: Int64Array
     transport: Transport | None
     _entries: dict[str, Any] = field(default_factory=dict)
+    _unreported: dict[int, dict[int, dict[str, float]]] = field(default_factory=dict)
+    _running: int | None = None
+
+    def before_round(self, round_: int) -> None:
+        if self._running is not None:  # That round is reported late.
+            self._unreported[self._running] = self._take_returned()
+        self._running = round_
+
+    def _take_returned(self) -> dict[int, dict[str, float]]:
+        returned = self.returned.copy()
+        self.returned.clear()
+        return returned
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         # A function without a loss sends zeros, because a NaN would exclude its party.
         self._entries = {} if result.loss else {"train_loss": nan}
-        counted = [
-            (self.sizes[party], self.returned[party])
-            for party in sorted(self.returned.keys() & result.counted)
-        ]
-        self.returned.clear()
+        returned = self._unreported.pop(round_) if round_ in self._unreported else self._take_returned()
+        self._running = None
+        counted = [(self.sizes[party], returned[party]) for party in sorted(returned.keys() & result.counted)]
         if self.transport is not None:
             mine = _sums({name: (size * value, size) for name, value in one.items()} for size, one in counted)
             total = _sums(allgather_json(self.transport, mine))

@@ -19,6 +19,8 @@ class InitialScores(Callback):
         scores: The initial model's test scores, or None if it was not scored.
     """
 
+    may_run_late = True
+
     def __init__(self, scores: Scores | None) -> None:
         self.scores, self._is_first_round = scores, False
 

@@ -6,7 +6,7 @@ strategy fills and reads the buffers, the topology defines the neighbours, and t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -22,8 +22,9 @@ from hpc_fl.core.multidevice import concatenate, place_like
 from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
 from hpc_fl.engine.rounds.placement import model_placement
 from hpc_fl.engine.rounds.registry import RoundState
-from hpc_fl.engine.rounds.rounds import Rounds
+from hpc_fl.engine.rounds.rounds import FinishedRound, Rounds
 from hpc_fl.exchange import ExchangeResult, GossipExchange, Transforms
+from hpc_fl.exchange.gossip import LocalTotals
 from hpc_fl.exchange.mixing_probe import MixingProbe
 from hpc_fl.exchange.outbox import all_finite, finite_rows
 from hpc_fl.strategies import legacy
@@ -31,6 +32,29 @@ from hpc_fl.strategies.decentralised import MODEL, Decentralised, LocalWorkResul
 from hpc_fl.training.context import round_of, with_round
 from hpc_fl.training.evaluation.evaluate import ConsensusEvaluator, Scores
 from hpc_fl.training.executor import LocalWork, Trained
+
+
+@dataclass(frozen=True)
+class LocalRound:
+    """What one rank knows of a round before the ranks have combined their statistics.
+
+    Attributes:
+        totals: The statistics of the hosted parties.
+        causes: The reason for each hosted party that was excluded.
+        measured: The entries for the record that need no other rank.
+        mixing: The terms of the probe, if it has measured the round.
+    """
+
+    cohort: tuple[int, ...]
+    totals: LocalTotals
+    causes: Mapping[int, str]
+    measured: Mapping[str, Any]
+    mixing: NDArray[np.float64] | None
+
+    @property
+    def counted(self) -> bool:
+        """Whether the update of any hosted party has counted."""
+        return bool(self.totals.sums[0])
 
 
 @dataclass(kw_only=True, eq=False)
@@ -75,7 +99,7 @@ class GossipRounds(Rounds):
         self._rollback = self.registry.rollback
         self.exchange.agree({MODEL: model.values[: model.shared]})
         self._gone: frozenset[int] = frozenset()
-        self._measured: dict[str, Any] = {}
+        self._measured: Mapping[str, Any] = {}
         self._register_state()
         if self.mean_model is not None:
             self.mean_model.start_from(self.params, self._models())
@@ -123,6 +147,11 @@ class GossipRounds(Rounds):
                 self.strategy.parties_gone(own)
 
     def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
+        (finished,) = self.combine([self.advance(round_)], stop=stop)
+        return finished.cohort, finished.result
+
+    def advance(self, round_: int) -> LocalRound:
+        """Train and mix one round, waiting only for neighbours. A later :meth:`combine` completes it."""
         cohort = tuple(party for party in self.cohort(round_) if party not in self._gone)
         present = None if len(cohort) == len(self.samples) else frozenset(cohort)
         equal_weights, parties = np.ones(len(cohort), np.float32), float(len(self.samples))
@@ -156,27 +185,41 @@ class GossipRounds(Rounds):
             if self._statistics:
                 left += self.exchange.mix(self._statistics, round_, present)
             model = (self.rows if mixed is None else mixed)[MODEL]
-            self._measure_mixing(model, round_, present)
+            matrix = self.exchange.schedule.matrix(round_, present)
+            mixing = None if self.probe is None else self.probe.measure(model, matrix, round_)
         with self.spans("decode"):
             for party, rate in rates.items():
                 own = self._own[party]
                 strategy.after_mixing(own, model[self._place[party]], rate)
                 for statistics in self._statistics.values():
                     statistics[self._place[party]].div_(strategy.mass(own))
-        with self.spans("communicate"):
-            result = self.exchange.report(sums, sorted({*left_out, *left}), stop)
-        counted = tuple(party for party in cohort if party not in result.left_out)
-        return cohort, replace(result, counted=counted)
+        totals = self.exchange.totals(sums, sorted({*left_out, *left}))
+        return LocalRound(cohort, totals, self.causes, self._describe_step(round_, present), mixing)
 
-    def _measure_mixing(self, mixed: Tensor, round_: int, present: frozenset[int] | None) -> None:
-        """Collect the record's entries about the gossip step that has given the models ``mixed`` (B, n)."""
+    def _describe_step(self, round_: int, present: frozenset[int] | None) -> dict[str, Any]:
+        """Return the record's entries about the gossip step of the round."""
         exchange, mixer = self.exchange, self.exchange.mixers[MODEL]
         found: dict[str, Any] = {"gossip_method": mixer.method, "gossip_step": mixer.step_size}
-        if self.probe is not None:
-            found["mixing_share"] = self.probe.share(mixed, exchange.schedule.matrix(round_, present), round_)
         if exchange.transport.size == 1:
             found["bytes_simulated"] = exchange.simulated_bytes(self.rows | self._statistics, round_, present)
-        self._measured = {key: value for key, value in found.items() if value is not None}
+        return found
+
+    def combine(self, rounds: Sequence[LocalRound], *, stop: bool = False) -> list[FinishedRound]:
+        """Complete the ``rounds`` since the last call with all ranks' statistics (collective)."""
+        with self.spans("communicate"):
+            results = self.exchange.combine([one.totals for one in rounds], stop)
+            self.exchange.settle(self.rows)
+            terms = [one.mixing for one in rounds]
+            shares = [None] * len(rounds) if self.probe is None else self.probe.shares(terms)
+        finished = []
+        for one, result, share in zip(rounds, results, shares, strict=True):
+            counted = tuple(party for party in one.cohort if party not in result.left_out)
+            entries = {**one.measured, "mixing_share": share}
+            self._measured = {key: value for key, value in entries.items() if value is not None}
+            finished.append(
+                FinishedRound(one.cohort, replace(result, counted=counted), one.causes, self._measured)
+            )
+        return finished
 
     def measured(self) -> Mapping[str, Any]:
         return self._measured
@@ -230,11 +273,14 @@ class GossipRounds(Rounds):
     def estimate(self) -> Scores:
         if self.mean_model is None or (mean := self.mean_model.estimate(self._models())) is None:
             return self.evaluate()
-        distance = self.mean_model.distance(self._models())
-        return replace(self._score(mean), consensus_distance=distance).as_estimate()
+        return self._score(mean, self.mean_model.distance(self._models())).as_estimate()
 
-    def _score(self, mean: Tensor) -> Scores:
-        scores = self.evaluator(self._models(), mean)
+    def restart_estimate(self) -> None:
+        if self.mean_model is not None:
+            self._mean()
+
+    def _score(self, mean: Tensor, distance: float | None = None) -> Scores:
+        scores = self.evaluator(self._models(), mean, distance)
         self.params.copy_(self.model.values)
         return scores
 

@@ -25,6 +25,23 @@ from hpc_fl.training.executor import Executor, LocalBuffers
 from hpc_fl.training.optim import OptimizerSpec
 
 
+@dataclass(frozen=True)
+class FinishedRound:
+    """What a round's record and its notices are made from.
+
+    Attributes:
+        cohort: The round's parties.
+        result: The result of its exchange.
+        causes: The reason for each hosted party that was excluded.
+        measured: Further entries for the record.
+    """
+
+    cohort: tuple[int, ...]
+    result: ExchangeResult
+    causes: Mapping[int, str]
+    measured: Mapping[str, Any]
+
+
 @dataclass(kw_only=True, eq=False)
 class Rounds(ABC):
     """The base class of all training modes. Every rank builds one and must make the same calls.
@@ -115,6 +132,9 @@ class Rounds(ABC):
     def estimate(self) -> Scores:
         """Like :meth:`evaluate`, but a mode may save bytes with scores that are marked as estimated."""
         return self.evaluate()
+
+    def restart_estimate(self) -> None:  # noqa: B027 - most modes estimate nothing
+        """Continue :meth:`estimate` as a run would that resumes now. Every rank must call it."""
 
     def state(self) -> RoundState:
         """Return the state for a checkpoint, valid until the next round. Every rank must call it."""

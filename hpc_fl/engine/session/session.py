@@ -44,6 +44,7 @@ from hpc_fl.engine.callbacks.commits import SENT
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.initial_scores import InitialScores
 from hpc_fl.engine.federation import Federation, Outcome
+from hpc_fl.engine.meetings import barrier_fact
 from hpc_fl.engine.metrics import peak_megabytes
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rundir import RunDir
@@ -350,6 +351,8 @@ class Session:
                 f"all {config.rounds} rounds are done already: ask for more with rounds={config.rounds * 2}"
             )
         model, facts = self.site.model, describe_run(self.site)
+        if self.federation.barrier != "":
+            facts["barrier"] = barrier_fact(self.federation.barrier, self.federation.rounds)
         n = int(model.share.together(torch.tensor([model.n])))  # Each rank of a party has its own layers.
         self._recorder.emit(
             RunStarted(

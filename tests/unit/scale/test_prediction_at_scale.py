@@ -61,3 +61,18 @@ def test_a_setting_outside_the_model_is_named(tree, keys):
     found = uncounted(make_config(tree), step_is_known=False)
     assert set(keys) <= set(found)
     assert bool(found) == bool(keys)
+
+
+def test_simulated_gossip_meets_when_the_run_would_and_says_so():
+    def lines(**sections):
+        run = make_config(
+            {"parties": 64, "training": {"steps": 1000}, "exchange": {"topology": "ring"}, **sections}
+        )
+        found = answer(run, ASSUMED, 64, parameters=10**5, simulated="rounds=40,sigma=0.5")
+        barrier, simulated = (one for one in found if str(one).lstrip().startswith(("barrier", "simulated")))
+        return barrier, float(simulated.split(", ")[2].split()[0])
+
+    (why, held), (_, seldom) = lines(), lines(evaluate={"every": 40}, checkpoint={"every": None})
+    none, often = lines(evaluate={"every": 40}, checkpoint={"every": 4})
+    assert ("every round is evaluated" in why, "none" in none) == (True, True)
+    assert seldom < 0.9 * often < 0.8 * held

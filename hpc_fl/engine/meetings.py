@@ -1,0 +1,184 @@
+"""Lets the ranks of a gossip run be in different rounds, and brings them to one round when that is needed.
+
+Rounds that evaluate or write a scheduled checkpoint are meetings that every rank knows in advance. For a stop
+signal or a timed checkpoint, one rank has to call a meeting while the others train or wait for neighbours.
+A thread of each rank therefore polls the other ranks' threads::
+
+    until a rank calls:   allreduce(does this rank call?, its round)
+    then:                 hold back this rank's next decision
+                          meeting = allreduce(the first round after which this rank can still meet, "max")
+
+The meeting follows the furthest round that any rank has begun, or the next. It decides nothing itself: the
+ranks then ask the :class:`RoundClock` what is due, as they do after any round with a barrier.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import numpy as np
+
+from hpc_fl.collectives.dense.algorithm import keep_alive_on_error
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import SYNCHRONISATION
+from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config.barrier import barrier_reason, describe_barrier
+from hpc_fl.engine.assemble import RunContext
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.rounds import Rounds
+from hpc_fl.engine.rounds.gossip import GossipRounds
+from hpc_fl.errors import TransportError, TransportTimeout
+
+_IDLE_SECONDS: Final = 0.1
+"""The pause between two polls. A rank that calls a meeting waits about this long for the others' answer."""
+_PROGRESS_SECONDS: Final = 0.01
+_READS_EACH_ROUND: Final = ("after_round", "after_record", "metrics")
+
+
+def why_barrier(site: RunContext, callbacks: Iterable[Callback]) -> str | None:
+    """Return why all ranks of a gossip run meet in every round, or None if they need not."""
+    if (reason := barrier_reason(site.config)) is not None:
+        return reason
+    for callback in callbacks:
+        for hook in ("around_checkpoint", *(() if callback.may_run_late else _READS_EACH_ROUND)):
+            method = getattr(callback, hook)
+            if getattr(method, "__func__", None) is not getattr(Callback, hook):
+                return f"the callback {type(callback).__name__} has the hook {hook}"
+    return None if site.world.concurrent else f"{site.world.name} was started without support for threads"
+
+
+def barrier_fact(reason: str | None, rounds: Rounds) -> str:
+    """Return the line of the run's header for a result of :func:`why_barrier`."""
+    assert isinstance(rounds, GossipRounds)
+    measures = reason is None and any(mixer.measures_step for mixer in rounds.exchange.mixers.values())
+    return describe_barrier(reason) + (", unless CHOCO measures its step size" if measures else "")
+
+
+class Meetings:
+    """Tells a rank after which round all ranks meet. Every rank must build one, and enter :meth:`open`.
+
+    Args:
+        transport: All ranks of the run. It must allow threads.
+        signals: This rank calls a meeting as soon as it has received one.
+        rounds_done: The number of rounds that all ranks have completed.
+        timeout: The value of ``comm.timeout``.
+    """
+
+    def __init__(
+        self, transport: Transport, signals: StopSignals, rounds_done: int, timeout: float | None
+    ) -> None:
+        self._transport, self._signals, self._timeout = declare(transport, SYNCHRONISATION), signals, timeout
+        self._changed, self._wake = threading.Condition(), threading.Event()
+        self._undecided = self._furthest = self._slowest = rounds_done + 1
+        """The first round after which this rank can still meet, and the latest and earliest of all ranks."""
+        self._called = 0
+        """The round of the last meeting that a rank has called."""
+        self._calls = self._holds_back = self._closes = self._abandons = False
+        self._error: BaseException | None = None
+
+    @contextmanager
+    def open(self) -> Iterator[None]:
+        """Poll the other ranks inside the context. After an error, leave it without waiting for them."""
+        polls = self._transport.dup()
+        thread = threading.Thread(target=self._serve, args=(polls,), name="hpc_fl meetings", daemon=True)
+        thread.start()
+        try:
+            yield
+            self._closes = True
+            self._wake.set()
+            thread.join(self._timeout)
+        finally:
+            self._abandons = True
+            self._wake.set()
+            thread.join()
+        if self._error is not None:
+            raise self._error
+        polls.close()
+
+    @property
+    def lag(self) -> int:
+        """The number of rounds by which the furthest rank was ahead of this one at the last poll."""
+        return max(0, self._furthest - self._undecided)
+
+    def meet_after(self, rounds_done: int, *, planned: bool, calls: bool) -> bool:
+        """Return whether all ranks meet after the round that this rank has just completed.
+
+        Args:
+            rounds_done: The number of rounds that this rank has completed.
+            planned: Whether every rank knows by itself that it meets the others after this round.
+            calls: Whether this rank wants a meeting as early as possible.
+        """
+        with self._changed:
+            self._calls = calls and not planned and self._called < rounds_done
+            if self._calls:
+                self._wake.set()
+            if not self._changed.wait_for(self._may_decide, self._timeout):
+                raise TransportTimeout(f"the call for a meeting: not answered within {self._timeout} s")
+            if self._error is not None:
+                raise self._error
+            self._undecided = rounds_done + 1
+            meets = planned or self._called == rounds_done
+        if meets and self._timeout is not None:
+            self._await_slowest()
+        return meets
+
+    def _may_decide(self) -> bool:
+        return self._error is not None or not (self._calls or self._holds_back)
+
+    def _await_slowest(self) -> None:
+        """Wait for all ranks. The slowest may be many rounds behind, and gets the time limit for each."""
+        token = np.zeros(1, np.int64)
+        arrival = self._transport.iallreduce(token)
+        with keep_alive_on_error(token, arrival):
+            while True:
+                slowest = self._slowest
+                try:
+                    return arrival.wait()
+                except TransportTimeout:
+                    if self._slowest == slowest:
+                        raise
+
+    def _serve(self, polls: Transport) -> None:
+        try:
+            while self._poll(polls):
+                self._wake.wait(_PROGRESS_SECONDS if self._closes else _IDLE_SECONDS)
+                self._wake.clear()
+        except BaseException as error:
+            with self._changed:
+                self._error = error
+                self._changed.notify_all()
+
+    def _poll(self, polls: Transport) -> bool:
+        """Learn whether any rank calls a meeting, and fix its round. Return whether any rank still trains."""
+        with self._changed:
+            is_signalled = self._signals.requested is not None and self._called < self._undecided
+            mine = self._calls or is_signalled, not self._closes, self._undecided, -self._undecided
+        is_called, is_open, self._furthest, minus_slowest = self._maxima(polls, *mine)
+        self._slowest = -minus_slowest
+        if is_called:
+            with self._changed:
+                self._holds_back, undecided = True, self._undecided
+            # An earlier call stands until every rank has reached its round: some may have already.
+            ahead = self._called if self._called >= undecided else 0
+            called, pending = self._maxima(polls, undecided, ahead)
+            with self._changed:
+                self._called = pending or called
+                self._calls = self._holds_back = False
+                self._changed.notify_all()
+        return bool(is_open)
+
+    def _maxima(self, polls: Transport, *values: int) -> list[int]:
+        """Return the maxima over all ranks. This sleeps between tests, so that training keeps the core."""
+        buffer = np.array(values, np.int64)
+        request = polls.iallreduce(buffer, "max")
+        with keep_alive_on_error(buffer, request):
+            while not request.done():
+                if self._abandons:
+                    raise TransportError("the other ranks have not ended their rounds")
+                self._wake.wait(_PROGRESS_SECONDS)
+                self._wake.clear()
+        return [int(value) for value in buffer]
