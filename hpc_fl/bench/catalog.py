@@ -164,7 +164,8 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
             "Accuracy; time on the virtual cluster (needs root); 4 KB latency. "
             "Also defaults: the accuracy that each codec loses on Fashion-MNIST; "
             "table: accuracy and bytes of allreduce and gossip; step: processor time of a round; "
-            "adam: the loss of a decoder under gossip with AdamW."
+            "adam: the loss of a decoder under gossip with AdamW; stragglers: time to an accuracy when "
+            "ranks sleep; kernels: processor time of 1-bit mixing; placement: neighbours on one rank."
         )),
         "case": (
             "fedavg,fedavg-equal,ring,exponential,iid-fedavg,iid-exponential,skewed,skewed-plain,tracking,"
@@ -173,18 +174,25 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         ),
         "config": _CONFIG,
         "seeds": _SEEDS,
-        "rounds": ("", "Rounds of each run (default: 100 for digits, otherwise 30)."),
+        "rounds": ("", "Rounds of each run (default: 100 for digits and stragglers, otherwise 30)."),
         "ranks": ("1", "digits: MPI ranks of each run."),
-        "jobs": (None, "digits, defaults: concurrent runs (default: one for each core)."),
-        "fashion": (_FASHION[0], "defaults: folder of Fashion-MNIST's files."),
+        "jobs": (None, "digits, defaults, stragglers: concurrent runs (default: one for each core)."),
+        "fashion": (_FASHION[0], "defaults, stragglers: folder of Fashion-MNIST's files."),
         "models": ("mlp,cnn", "defaults: models to train."),
-        "partitions": ("dirichlet,iid", "defaults: Dirichlet 0.1, and IID data."),
+        "partitions": ("dirichlet,iid", "defaults, stragglers: Dirichlet 0.1 or 0.3, and IID data."),
+        "methods": (
+            "fedavg,fedavg-1bit,fedavgm,ring,one-peer,exponential",
+            "stragglers: methods to time. There are also fedavg-overlap and ring-overlap.",
+        ),
+        "rates": ("150,210,300,420", "stragglers: learning rates to try, in thousandths."),
+        "sleep": ("200", "stragglers: median sleep after training, in ms."),
+        "rtt": ("0", "stragglers: round trip between virtual hosts, in ms (needs root). 0 uses none."),
         "graphs": (
             "none,ring,exponential,hypercube,one_peer_exponential,allreduce",
             "defaults: topologies. With none, the parties train alone.",
         ),
         "codecs": ("onebit,topk5,topk1", "defaults: codecs to compare with dense."),
-        "parties": ("", "defaults, table, adam: parties of each run (default: 16, 8 and 4)."),
+        "parties": ("", "Parties of each run (default: 8 for table, 4 for adam, otherwise 16)."),
         "steps": ("", "defaults: local steps per round (default: 40 for mlp, 5 for cnn); adam: all (400)."),
         "text": _TEXT,
         "data": _WORDNET,
@@ -192,7 +200,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
             "one-peer,ring,exponential,ring bf16,choco topk 1%,choco sign,lookahead topk 1%,lookahead sign",
             "lab: schemes to time.",
         ),
-        "n": ("25e6", "lab: buffer size in elements."),
+        "n": ("25e6", "lab, kernels: buffer size in elements."),
         "hosts": _HOSTS,
         "rate": _RATE,
         "times": _TIMES,

@@ -2,7 +2,8 @@
 
 ``digits``, ``defaults``, ``table`` and ``adam`` measure accuracy, and ``step`` the processor time of a round.
 ``lab`` times exchanges on the virtual cluster against Horovod's allreduce and the link limit, and needs
-root and iproute2. ``small`` times 4 KB exchanges against ``MPI.Sendrecv``.
+root and iproute2. ``small`` times 4 KB exchanges against ``MPI.Sendrecv``. ``stragglers`` times the way to an
+accuracy, ``kernels`` the 1-bit passes, and ``placement`` a ring on the virtual cluster.
 """
 
 import os
@@ -15,7 +16,7 @@ from hpc_fl.bench.accuracy import Runs
 from hpc_fl.bench.collectives.cases import HOROVOD, SENDRECV, installed
 from hpc_fl.bench.collectives.ranks import Series, timings_of
 from hpc_fl.bench.collectives.records import SMALL, Place, records_of
-from hpc_fl.bench.gossip import adam, cases, defaults, digits, one_step, table
+from hpc_fl.bench.gossip import adam, cases, costs, defaults, digits, one_step, stragglers, table
 from hpc_fl.bench.gossip.cases import LAB, SHORT
 from hpc_fl.bench.record import Record
 from hpc_fl.cluster.netlab import namespaces as netns
@@ -32,7 +33,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the parts that ``where`` selects."""
     opts = BenchmarkOptions("gossip", options, jobs=str(len(os.sched_getaffinity(0))), config=str(DIGITS))
     places = opts.names("where", _PLACES)
-    if "lab" in places and (reason := netns.unavailable_reason(opts["rate"])):
+    needs_lab = {"lab", "placement"} & {*places} or ("stragglers" in places and opts.number("rtt", 0))
+    if needs_lab and (reason := netns.unavailable_reason(opts["rate"])):
         raise ConfigError(f"where: no virtual cluster: {reason}; expected where=digits,small")
     for place in places:
         yield from _PLACES[place](opts)
@@ -73,6 +75,19 @@ def _adam(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     return adam.records_of(opts, _number(opts, "parties", 4, least=2), _number(opts, "steps", 400))
 
 
+def _stragglers(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    sizes = _number(opts, "parties", 16, least=2), _number(opts, "rounds", 100)
+    rates = [thousandths / 1000 for thousandths in opts.numbers("rates", 1)]
+    return stragglers.records_of(
+        stragglers.Setting(opts["fashion"], *sizes, opts.number("sleep") / 1000, rates),
+        opts.names("methods", stragglers.METHODS),
+        opts.names("partitions", stragglers.PARTITIONS),
+        opts.numbers("seeds", 0),
+        opts.number("rtt", 0) / 1000,
+        opts.number("jobs"),
+    )
+
+
 def _number(opts: BenchmarkOptions, key: str, default: int, least: int = 1) -> int:
     """Parse an option whose default depends on the part."""
     return opts.number(key, least) if opts[key] else default
@@ -104,6 +119,9 @@ _PLACES: Final = {
     "table": _table,
     "step": _step,
     "adam": _adam,
+    "stragglers": _stragglers,
+    "kernels": lambda opts: costs.kernel_records(opts.number("n", 8), opts.number("times")),
+    "placement": lambda opts: costs.placement_records(opts["rate"], opts.number("times")),
     "lab": _lab,
     "small": _small,
 }

@@ -91,7 +91,7 @@ LAB: Final[Mapping[str, Case]] = {
     "choco topk 1%": _mixing(ring, {HOROVOD: 0.10}, ChocoMixer, TopK(ratio=0.01)),
     "choco sign": _mixing(ring, {HOROVOD: 0.125}, ChocoMixer, OneBit()),
     "lookahead topk 1%": _mixing(ring, {HOROVOD: 0.10}, LookaheadMixer, TopK(ratio=0.01)),
-    "lookahead sign": _mixing(ring, {HOROVOD: 0.125}, LookaheadMixer, OneBit(block=SIGN_BLOCK)),
+    "lookahead sign": _mixing(ring, {HOROVOD: 0.25}, LookaheadMixer, OneBit(block=SIGN_BLOCK)),
 }
 """Exchanges that are timed on the virtual cluster."""
 

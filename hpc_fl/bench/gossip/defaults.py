@@ -26,6 +26,7 @@ from hpc_fl.data import Dataset, fashion_mnist, from_arrays
 from hpc_fl.engine.session import train
 from hpc_fl.engine.session.result import Result
 from hpc_fl.models import mlp
+from hpc_fl.training.evaluation.scores import Scores
 
 TRAIN_SAMPLES: Final = 8192
 TEST_SAMPLES: Final = 2000
@@ -93,8 +94,12 @@ class Accuracy(NamedTuple):
     @classmethod
     def of(cls, result: Result) -> "Accuracy":
         """Read a classification run's final scores. Without gossip, each party holds the global model."""
-        scores = result.outcome.scores
-        assert scores is not None
+        assert result.outcome.scores is not None
+        return cls.of_scores(result.outcome.scores)
+
+    @classmethod
+    def of_scores(cls, scores: Scores) -> "Accuracy":
+        """Read one evaluation."""
         assert scores.accuracy is not None
         own = scores.accuracy if scores.model_accuracy is None else scores.model_accuracy["mean"]
         return cls(100 * scores.accuracy, 100 * own)

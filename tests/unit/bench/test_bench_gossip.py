@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from itertools import chain
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
 from hpc_fl.bench import gossip
@@ -13,13 +15,15 @@ from hpc_fl.bench.accuracy import Runs
 from hpc_fl.bench.collectives.cases import HOROVOD, LIMIT, SENDRECV
 from hpc_fl.bench.collectives.ranks import Series, Timing
 from hpc_fl.bench.collectives.records import Place, records_of
-from hpc_fl.bench.gossip import cases, defaults, digits, one_step, table
+from hpc_fl.bench.gossip import cases, costs, defaults, digits, one_step, stragglers, table
 from hpc_fl.bench.gossip.cases import LAB, SHORT, sent
 from hpc_fl.bench.gossip.digits import CASES, CORRECTED, CORRECTED_MARGINS, PARTIES
 from hpc_fl.bench.processes import run_worker
 from hpc_fl.bench.record import Record
+from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import TopK
 from hpc_fl.config.load import DIGITS, load_config
+from hpc_fl.data import from_arrays
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.topology import ring
 
@@ -239,3 +243,34 @@ def test_a_round_of_one_step_is_compared_with_a_plain_step() -> None:
     assert (record.n, record.bar) == (1025 * 7 + 8 * 10, one_step.EXCHANGES["allreduce"][1])
     assert record.ratio is not None
     assert record.ratio > 1
+
+
+def test_stragglers_compares_with_the_faster_fedavg_and_with_the_limit_of_the_sleeps():
+    setting = stragglers.Setting("", 16, 1000)
+    ends = {"fedavg": (80, 500.0), "fedavg-1bit": (80, 490.0), "ring": (80, 400.0), "one-peer": (79, 300.0)}
+    results = {
+        stragglers.Run(name, "iid", 0, 0.1, 80.0): stragglers.Reached(1000, *end, 1)
+        for name, end in ends.items()
+    }
+    _, _, ring_time, ring_round, peer_time, peer_round = stragglers.compare(
+        setting, results, has_targets=True
+    )
+    assert (ring_time.yardstick, ring_time.holds, peer_time.holds) == ("fedavg-1bit", True, False)
+    assert (ring_round.bar / 1.1, peer_round.bar / 1.1) == pytest.approx((0.79, 0.74), abs=0.02)
+
+
+def test_a_straggler_sleeps_once_in_each_round_and_stops_at_its_goal(monkeypatch):
+    x, y = np.random.default_rng(0).random((64, 1, 14, 14), np.float32), np.arange(64) % 10
+    slept, setting = [], stragglers.Setting("", 2, 30)
+    monkeypatch.setattr(stragglers, "pooled_fashion", lambda _: from_arrays("noise", x, y, x, y))
+    monkeypatch.setattr(stragglers, "time", SimpleNamespace(sleep=slept.append))
+    monkeypatch.setattr(stragglers, "EVALUATE_EVERY", 2)
+    run = stragglers.Run("ring", "iid", 0, 0.1, goal=1.0)
+    assert {one.rounds for one in run_ranks(2, lambda one: stragglers._train(setting, run, one))} == {2}
+    assert sorted(slept) == sorted(setting.sleeps(0)[:2].ravel())
+
+
+def test_the_kernels_are_timed_against_an_addition():
+    record = Record(**run_worker(costs.measure_exchange, 1001, 1, timeout=120))
+    assert (record.n, record.yardstick, record.bar) == (1001, "torch.add", 3.2)
+    assert record.seconds > 0

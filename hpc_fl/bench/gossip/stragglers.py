@@ -1,0 +1,285 @@
+"""The time to an accuracy of gossip and of allreduce, when the ranks' rounds take random times.
+
+Each rank hosts one party, which trains the MLP of :mod:`hpc_fl.bench.gossip.defaults` and then sleeps. For a
+seed, all methods have the same sleeps. A run ends at the first evaluation at which the parties' own models
+are within :data:`MARGIN` of dense FedAvg's final accuracy. Times and bytes include the evaluations.
+
+The learning rates are tuned on one rank and without sleeps, by the mean rounds to that accuracy.
+"""
+
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
+from itertools import product
+from math import inf
+from multiprocessing import get_context
+from pathlib import Path
+from statistics import fmean
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import nn
+
+from hpc_fl.bench.gossip.defaults import MODELS, Accuracy, pooled_fashion
+from hpc_fl.bench.processes import run_worker, worker
+from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.cluster.prediction.simulate import Waits
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config, make_config
+from hpc_fl.core.telemetry.track import track
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.session import train
+from hpc_fl.errors import HpcFlError
+from hpc_fl.gossip import topology
+from hpc_fl.gossip.blocks import edges_of
+from hpc_fl.training.evaluation.scores import Scores
+
+MEDIAN_SLEEP: Final = 0.2
+SIGMA: Final = 0.5
+EVALUATE_EVERY: Final = 10
+MARGIN: Final = 2.0
+"""The percentage points below dense FedAvg's accuracy at which a run ends."""
+PARTITIONS: Final[Mapping[str, Any]] = {
+    "iid": "shuffle",
+    "dirichlet": {"name": "dirichlet", "alpha": 0.3, "min_samples": 10},
+}
+DENSE: Final = "fedavg"
+ONE_BIT: Final = "fedavg-1bit"
+_OVERLAP: Final = {"strategy": {"name": "dpsgd", "overlap": True}}
+METHODS: Final[Mapping[str, Mapping[str, Any]]] = {
+    DENSE: {},
+    ONE_BIT: {"exchange": {"codec": "onebit"}},
+    "fedavg-overlap": {"exchange": {"overlap": True}},
+    "fedavgm": {"strategy": "fedavgm"},
+    "ring": {"exchange": {"topology": "ring", "codec": "onebit"}},
+    "one-peer": {"exchange": {"topology": "one_peer_exponential", "codec": "onebit"}},
+    "exponential": {"exchange": {"topology": "exponential", "codec": "onebit"}},
+    "ring-overlap": {"exchange": {"topology": "ring", "codec": "onebit"}, **_OVERLAP},
+}
+_OF_LIMIT: Final = 1.1
+_TIME_TARGET: Final = 0.85
+
+
+class Run(NamedTuple):
+    """One training. It ends early at the accuracy ``goal`` in per cent."""
+
+    method: str
+    partition: str
+    seed: int
+    rate: float
+    goal: float
+
+
+class Reached(NamedTuple):
+    """The end of a run. ``accuracy`` is that of the own models, in per cent."""
+
+    rounds: int
+    accuracy: float
+    seconds: float
+    sent: int
+
+
+@dataclass(frozen=True)
+class Setting:
+    """What all runs share. ``root`` holds Fashion-MNIST's files, and ``rates`` are tried in the tuning."""
+
+    root: str
+    parties: int
+    rounds: int
+    median_sleep: float = MEDIAN_SLEEP
+    rates: Sequence[float] = (0.15,)
+
+    def config(self, run: Run, ranks: int) -> Config:
+        """Return the configuration of a run on this many ranks."""
+        method = METHODS[run.method]
+        exchange = dict(method.get("exchange", {}))
+        if run.method == ONE_BIT and ranks == 1:  # On one rank, only allgather compresses.
+            exchange["collective"] = "allgather"
+        executor = "vmap" if ranks == 1 else "loop"
+        settings = {
+            "seed": run.seed,
+            "parties": self.parties,
+            "rounds": self.rounds,
+            "partition": PARTITIONS[run.partition],
+            "training": {**MODELS["mlp"][1], "executor": executor, "optimizer": {"lr": run.rate}},
+            "evaluate": {"every": EVALUATE_EVERY, **({"estimate": True} if "topology" in exchange else {})},
+            "checkpoint": {"every": None},
+            "device": "cpu",
+            "comm": {"threads": 1},
+            "telemetry": {"progress": False, "report": False, "tensorboard": False},
+        }
+        return make_config({**settings, **method, "exchange": exchange})
+
+    def sleeps(self, seed: int) -> NDArray[np.float64]:
+        """Return the seconds (rounds, ranks) that follow local training."""
+        return self.median_sleep * np.random.default_rng(seed).lognormal(
+            0, SIGMA, (self.rounds, self.parties)
+        )
+
+    def least_seconds(self, run: Run, rounds: int) -> float:
+        """Return the time of the run's first ``rounds`` if only its sleeps took any, without overlap."""
+        name = METHODS[run.method].get("exchange", {}).get("topology", "complete")
+        schedule = topology.Schedule(getattr(topology, name)(self.parties))
+        waits = Waits([edges_of(schedule, round_) for round_ in range(schedule.period or 1)])
+        ends = np.zeros(self.parties)
+        for round_, sleep in enumerate(self.sleeps(run.seed)[:rounds]):
+            ends = (ends + sleep)[waits.members(round_, self.parties)].max(1)
+            if (round_ + 1) % EVALUATE_EVERY == 0:
+                ends[:] = ends.max()
+        return float(ends.max())
+
+
+class _Race(Callback):
+    """Sleeps in the last step of each round's training, and ends the run at its goal."""
+
+    def __init__(self, goal: float, sleeps: Sequence[float]) -> None:
+        self._goal, self._sleeps, self._steps, self._has_begun, self._accuracy = goal, sleeps, 0, False, 0.0
+
+    def model(self) -> nn.Module:
+        """Build the MLP, with the sleeps if there are any."""
+        module = MODELS["mlp"][0]()
+        if len(self._sleeps):
+            module.register_forward_pre_hook(lambda called, _: self._step() if called.training else None)
+        return module
+
+    def _step(self) -> None:
+        self._steps += self._has_begun
+        rounds, rest = divmod(self._steps, MODELS["mlp"][1]["steps"])
+        if not rest and 0 < rounds <= len(self._sleeps):
+            time.sleep(self._sleeps[rounds - 1])
+
+    def before_round(self, round_: int) -> None:
+        self._has_begun = True
+
+    def after_evaluation(self, scores: Scores) -> None:
+        self._accuracy = Accuracy.of_scores(scores).own_models
+
+    def stop_reason(self) -> str | None:
+        return "accuracy reached" if self._accuracy >= self._goal else None
+
+
+def _train(setting: Setting, run: Run, transport: Transport | None = None) -> Reached:
+    """Train on one rank without sleeps, or on the ranks of ``transport`` with them."""
+    race = _Race(run.goal, () if transport is None else setting.sleeps(run.seed)[:, transport.rank].tolist())
+    config, data = (
+        setting.config(run, 1 if transport is None else transport.size),
+        pooled_fashion(Path(setting.root)),
+    )
+    with tempfile.TemporaryDirectory() as folder:
+        result = train(
+            config,
+            model=race.model,
+            dataset=data,
+            run_dir=Path(folder, "run"),
+            transport=transport,
+            callbacks=[race],
+        )
+    outcome = result.outcome
+    return Reached(outcome.rounds_done, Accuracy.of(result).own_models, outcome.elapsed, outcome.bytes_sent)
+
+
+def _train_unless_diverged(setting: Setting, run: Run) -> Reached:
+    try:
+        return _train(setting, run)
+    except HpcFlError:
+        return Reached(setting.rounds, 0.0, 0.0, 0)
+
+
+def measure(setting: Mapping[str, Any], runs: Sequence[Sequence[Any]]) -> list[Reached]:
+    """Time the runs one after another. Every rank must call this."""
+    with worker(threads=1) as (transport, _):
+        return [_train(Setting(**setting), Run(*run), transport.dup()) for run in runs]
+
+
+def tuned_runs(
+    setting: Setting, methods: Sequence[str], partition: str, seeds: Sequence[int], jobs: int
+) -> list[Run]:
+    """Return the run of each seed and method, with the method's best rate and the seed's goal."""
+    with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
+
+        def best(name: str, goals: Mapping[int, float]) -> dict[Run, Reached]:
+            """Return the seeds' runs at the rate with the fewest rounds, and then the highest accuracy."""
+            runs = [
+                Run(name, partition, seed, rate, goals[seed]) for rate, seed in product(setting.rates, seeds)
+            ]
+            results = dict(
+                zip(runs, pool.map(_train_unless_diverged, [setting] * len(runs), runs), strict=True)
+            )
+            by_rate = [{run: results[run] for run in runs if run.rate == rate} for rate in setting.rates]
+            return min(
+                by_rate,
+                key=lambda tried: np.mean(
+                    [(one.rounds, -one.accuracy) for one in tried.values()], 0
+                ).tolist(),
+            )
+
+        finals = best(DENSE, dict.fromkeys(seeds, inf))
+        goals = {run.seed: reached.accuracy - MARGIN for run, reached in finals.items()}
+        tuned = [run for name in methods for run in best(name, goals)]
+    return sorted(tuned, key=lambda run: run.seed)  # The methods take turns.
+
+
+def records_of(
+    setting: Setting,
+    methods: Sequence[str],
+    partitions: Sequence[str],
+    seeds: Sequence[int],
+    round_trip: float,
+    jobs: int,
+) -> Iterator[list[Record]]:
+    """Yield the records of each partition. A ``round_trip`` in seconds puts each rank on a virtual host."""
+    methods = list(dict.fromkeys([DENSE, ONE_BIT, *methods]))
+    for partition in track({f"stragglers: {name}": name for name in partitions}):
+        runs = tuned_runs(setting, methods, partition, seeds, jobs)
+        if round_trip:
+            with NetLab(setting.parties, "none", delay=round_trip / 2) as lab:
+                answers = run_worker(measure, vars(setting), runs, where=lab)
+        else:
+            answers = run_worker(measure, vars(setting), runs, where=setting.parties)
+        results = {run: Reached(*answer) for run, answer in zip(runs, answers, strict=True)}
+        yield list(compare(setting, results, has_targets=partition == "iid" and not round_trip))
+
+
+def compare(setting: Setting, results: Mapping[Run, Reached], *, has_targets: bool) -> Iterator[Record]:
+    """Compare each method's time with the faster FedAvg's, and gossip's rounds with those of 1-bit FedAvg."""
+    by_method: dict[str, dict[Run, Reached]] = {}
+    for run, reached in results.items():
+        by_method.setdefault(run.method, {})[run] = reached
+    seconds = {name: fmean(one.seconds for one in runs.values()) for name, runs in by_method.items()}
+    baseline = min(DENSE, ONE_BIT, key=seconds.__getitem__)
+
+    def per_round(name: str) -> NDArray[np.float64]:
+        """Return the measured and the least seconds of a round."""
+        runs = by_method[name]
+        totals = np.sum(
+            [(one.seconds, setting.least_seconds(run, one.rounds)) for run, one in runs.items()], 0
+        )
+        return np.asarray(totals / sum(one.rounds for one in runs.values()))
+
+    for name, runs in by_method.items():
+        first, is_gossip = next(iter(runs)), "topology" in METHODS[name].get("exchange", {})
+        title = f"{first.partition}, {name} at rate {first.rate:g}"
+        missed = [f"{run.goal - one.accuracy:.1f}" for run, one in runs.items() if one.accuracy < run.goal]
+        ends = ", ".join(f"{one.rounds} rounds in {one.seconds:.1f} s" for one in runs.values())
+        yield Record.of(
+            f"{title}: to {fmean(run.goal for run in runs):.1f}% ({ends})"
+            + (f", short by {', '.join(missed)} points" if missed else ""),
+            seconds[name],
+            baseline,
+            seconds[baseline],
+            _TIME_TARGET if is_gossip and has_targets else None,
+            ranks=setting.parties,
+            bytes=round(fmean(one.sent for one in runs.values())),
+            **({"holds": False} if missed and is_gossip and has_targets else {}),
+        )
+        if is_gossip and "strategy" not in METHODS[name]:
+            (ours, our_least), (theirs, their_least) = per_round(name).tolist(), per_round(ONE_BIT).tolist()
+            limit = our_least / their_least
+            target = _OF_LIMIT * limit if has_targets else None
+            yield Record.of(
+                f"{title}: a round (limit {limit:.2f})", ours, ONE_BIT, theirs, target, ranks=setting.parties
+            )
