@@ -15,6 +15,7 @@ from math import isclose, prod
 from typing import Any, Final, Self
 
 import torch
+from pydantic import TypeAdapter
 from torch import Tensor
 
 from hpc_fl.checkpoint.agreement import all_problems
@@ -94,8 +95,7 @@ def require_same_model(
         CheckpointError: On every rank, with the names of the tensors that differ.
     """
     if (stored := snapshot.meta.get(_KEY)) is not None:
-        before = ModelIdentity(dict(stored["trained"]), stored["frozen"], frozenset(stored["buffers"]))
-        differences = _differences(before, model)
+        differences = _differences(_stored_identity(stored, snapshot.round), model)
     else:
         file = store.model_file(snapshot.round) if world.rank == 0 else None
         differences = _earlier_differences(snapshot, {} if file is None else open_tensors(file), model)
@@ -105,6 +105,17 @@ def require_same_model(
             f"the checkpoint of round {snapshot.round} belongs to another model: {problem or found}. Resume "
             "with the model that the run began with, or start a new run in another folder."
         )
+
+
+def _stored_identity(stored: Any, round_: int) -> ModelIdentity:
+    """Read the description in a checkpoint's metadata, which is the same on every rank."""
+    try:
+        return TypeAdapter(ModelIdentity).validate_python({**stored, "trained": dict(stored["trained"])})
+    except (KeyError, TypeError, ValueError):
+        raise CheckpointError(
+            f"the checkpoint of round {round_} is damaged: its description of the model cannot be read. "
+            "Remove it to resume from the one before."
+        ) from None
 
 
 def _differences(stored: ModelIdentity, model: ModelIdentity) -> Iterator[str]:
