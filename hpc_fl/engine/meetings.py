@@ -23,7 +23,7 @@ import numpy as np
 
 from hpc_fl.collectives.dense.algorithm import keep_alive_on_error
 from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.kinds.control import SYNCHRONISATION
+from hpc_fl.comm.gate.kinds.control import CLOCK_WISHES
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config.barrier import barrier_reason, describe_barrier
@@ -71,7 +71,7 @@ class Meetings:
     def __init__(
         self, transport: Transport, signals: StopSignals, rounds_done: int, timeout: float | None
     ) -> None:
-        self._transport, self._signals, self._timeout = declare(transport, SYNCHRONISATION), signals, timeout
+        self._transport, self._signals, self._timeout = declare(transport, CLOCK_WISHES), signals, timeout
         self._changed, self._wake = threading.Condition(), threading.Event()
         self._undecided = self._furthest = self._slowest = rounds_done + 1
         """The first round after which this rank can still meet, and the latest and earliest of all ranks."""

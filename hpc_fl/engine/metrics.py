@@ -177,7 +177,9 @@ class RoundRecords:
         tables = mine[None]
         if self._transport.size > 1:
             tables = np.zeros((self._transport.size, *mine.shape))
-            self._transport.gather(mine, tables if self._transport.rank == 0 else None)
+            self._transport.gather(
+                mine.reshape(-1), tables.reshape(-1) if self._transport.rank == 0 else None
+            )
         if self._transport.rank:
             return [None] * len(rounds)
         first = last + 1 - len(rounds)

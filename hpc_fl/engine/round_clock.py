@@ -17,7 +17,7 @@ from typing import Final, Literal
 import numpy as np
 
 from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.kinds.control import SYNCHRONISATION
+from hpc_fl.comm.gate.kinds.control import CLOCK_WISHES
 from hpc_fl.comm.launch.time_limit import TimeLimit
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.transport import Transport
@@ -71,7 +71,7 @@ class RoundClock:
         interval: float | Literal["auto"] | None,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._transport, self._interval, self._now = declare(transport, SYNCHRONISATION), interval, now
+        self._transport, self._interval, self._now = declare(transport, CLOCK_WISHES), interval, now
         self._limit, self._saved_at = TimeLimit(), now()
         phases: tuple[Phase, ...] = "train", "evaluate", "checkpoint"
         self._seconds = {phase: deque([0.0], maxlen=_REMEMBERED) for phase in phases}

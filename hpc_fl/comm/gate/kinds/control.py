@@ -9,6 +9,11 @@ SYNCHRONISATION: Final = MessageKind(
     "barriers, the forming of groups of ranks, and requests to stop",
     "when the site reaches each step",
 )
+CLOCK_WISHES: Final = MessageKind(
+    "clock wishes",
+    "between rounds, one number: whether the site wants to go on, to write a timed checkpoint, or to stop",
+    "that a site has received a stop signal, or that its job is near the time limit",
+)
 MEMBERSHIP: Final = MessageKind(
     "membership",
     "a random challenge, and a response that proves the pre-shared key",
