@@ -1,4 +1,4 @@
-"""The block sizes of nearest rounding. Specifications and kernels both need them, so this imports neither."""
+"""The block sizes of nearest rounding and of 1-bit. Specifications and kernels both need them."""
 
 from functools import lru_cache
 from typing import Final
@@ -6,6 +6,8 @@ from typing import Final
 ROTATED_WIDTH: Final = 2
 """The bits per element at which each block is rotated first."""
 ROTATED_BLOCK: Final = 256
+SIGN_BLOCK: Final = 64
+"""The elements that share a 1-bit scale by default in ``train`` and in gossip. That sends 4.7% of float32."""
 
 
 def nearest_block(width: int) -> int:

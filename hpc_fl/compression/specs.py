@@ -12,14 +12,13 @@ from typing import Annotated, Any, ClassVar, Final, Literal
 from pydantic import Field
 
 from hpc_fl.compression.limits import MAX_META, ValidatedOptions, WarmUp
+from hpc_fl.compression.nearest_blocks import SIGN_BLOCK as SIGN_BLOCK  # noqa: PLC0414 - a released name
 from hpc_fl.compression.nearest_blocks import nearest_block
 from hpc_fl.core.limits import Count, NonNegativeInt, NotNegative, Positive, Share
 from hpc_fl.errors import CodecError
 
 GRAIN: Final = 8
 """The number of elements whose codes fill whole bytes at any bit width."""
-SIGN_BLOCK: Final = 64
-"""The elements that share a 1-bit scale by default in ``train`` and in gossip. That sends 4.7% of float32."""
 Segments = tuple[int, ...]
 """Segment lengths that sum to n. In a configured run they are the sizes of the model's tensors."""
 

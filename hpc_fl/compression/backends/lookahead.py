@@ -9,7 +9,7 @@ import numpy as np
 
 from hpc_fl.compression.backends.refusal import Refusal
 from hpc_fl.compression.backends.signature import Array, In, Out, Sizes, Sum, Update, bitmask_bytes
-from hpc_fl.compression.specs import SIGN_BLOCK
+from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
 
 
 def _blocks(size: Sizes) -> int:

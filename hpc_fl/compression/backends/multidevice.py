@@ -23,8 +23,7 @@ from hpc_fl.compression.backends.refusal import Refusal
 from hpc_fl.compression.backends.signature import Array
 from hpc_fl.compression.backends.sparse import check_bounds, check_indices
 from hpc_fl.compression.backends.tensor_array import TensorArray, split_indices
-from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, nearest_block
-from hpc_fl.compression.specs import SIGN_BLOCK
+from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, SIGN_BLOCK, nearest_block
 
 BackendOn = Callable[[torch.device], Backend]
 Output = Callable[[Run, Array], Array]

@@ -6,8 +6,7 @@ from torch.nn.functional import pad
 
 from hpc_fl.compression.backends.lookahead import sum_by_halves
 from hpc_fl.compression.backends.plain_torch_rounding import hadamard
-from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK
-from hpc_fl.compression.specs import SIGN_BLOCK
+from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, SIGN_BLOCK
 
 
 def pack_signs(values: Tensor, bits: Tensor) -> None:

@@ -106,7 +106,9 @@ def test_the_plain_command_draws_both_scalings_of_six_exchanges(jobs, monkeypatc
     assert {config.comm.threads for _, config in jobs} == {1}  # also in the jobs of one rank
     figure = figures["scaling.png"]
     exchanges = [
-        f"{how}, {by}" for how in ("allreduce", "gossip (ring)") for by in ("dense", "top-k 1%", "1-bit")
+        f"{how}, {by}"
+        for how, ratio in (("allreduce", 1), ("gossip (ring)", 5))
+        for by in ("dense", f"top-k {ratio}%", "1-bit")
     ]
     legends = [[text.get_text() for text in legend.texts] for legend in figure.legends]
     assert legends == [[*exchanges, "measured", "predicted", "ideal"], list(PARTS)]

@@ -164,6 +164,8 @@ SPOILT_NUMBERS: Final = {
     "shift": (-1, 31, 32, 2**40, 1.0),
     "added": (-1, 0, 4, 2**31, 2**70),
     "bf16": (-1, 2, 2**70, 0.5, None),
+    "inverse": (-1, 2, 2**70, 0.5, None),
+    **dict.fromkeys(("step", "gain", "in_model", "kept"), (np.nan, np.inf, 1e300, None)),
     "streams": (-1, 2, 2**70, 0.5, None),
     "key": (-1, 2**64, 2**64 - 1),
     "n": (0, -1, 2**31, 2**70),
