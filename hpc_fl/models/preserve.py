@@ -16,8 +16,8 @@ from hpc_fl.models.deferred import DeferredTensor, materialize
 
 Digest = tuple[tuple[int, ...], torch.dtype, int]
 """A tensor's shape, dtype and checksum."""
-_SUMMED_WORDS: Final = 1 << 22
-"""A GPU sums this many words at once, which takes two temporaries of 32 MB."""
+_ROW_WORDS: Final = 1021
+"""The width of the table in which a GPU sums a tensor. It is odd, so that flipped signs do not cancel."""
 
 
 @contextmanager
@@ -74,14 +74,15 @@ def digest_in_place(tensor: Tensor) -> Digest:
 
 
 def _weighted_sum(tensor: Tensor) -> int:
-    """Sum a tensor's bits as integers that wrap around, with odd weights that depend on the position."""
+    """Sum a tensor's bits by rows and by columns as integers that wrap around, and weight the sums."""
     values = as_bytes(materialize(tensor))
     words = values.view(torch.int16) if tensor.element_size() > 1 else values
-    weights = torch.arange(1, 2 * min(len(words), _SUMMED_WORDS) + 1, 2, device=words.device)
-    total = torch.zeros((), dtype=torch.int64, device=words.device)
-    for chunk in torch.split(words, _SUMMED_WORDS):
-        total = 3 * total + (chunk * weights[: len(chunk)]).sum()
-    return int(total)
+    whole = len(words) - len(words) % _ROW_WORDS
+    table = words[:whole].view(-1, _ROW_WORDS)
+    # A sum in a wider type would first copy the tensor, for which a full GPU has no room.
+    sums = torch.cat([table.sum(0, dtype=words.dtype), table.sum(1, dtype=words.dtype), words[whole:]])
+    odd = torch.arange(1, 2 * len(sums) + 1, 2, device=words.device)
+    return int((sums * odd * odd).sum())
 
 
 class ModuleState:

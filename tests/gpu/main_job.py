@@ -23,7 +23,7 @@ EXCHANGES = {
     "topk-allreduce": ({"codec": TOPK}, "topk_collect"),
     "onebit-allreduce": ({"codec": "onebit"}, "sign_pack"),
     "topk-gossip": ({"codec": TOPK, "topology": "ring"}, "topk_collect"),
-    "onebit-gossip": ({"codec": "onebit", "topology": "ring"}, "sign_pack"),
+    "onebit-gossip": ({"codec": "onebit", "topology": "ring"}, "lookahead_encode"),
 }
 """Each exchange, with a kernel that it must launch on both devices."""
 SETTINGS = {

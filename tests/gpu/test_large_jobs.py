@@ -56,8 +56,8 @@ def test_a_module_on_a_gpu_is_split_over_the_gpus():
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.uint8])
 def test_a_digest_on_the_gpu_shows_changed_and_swapped_values(dtype):
-    values = torch.arange(1, 100).to(dtype)
-    variants = values, values.flip(0), values + (torch.arange(99) == 7), values[:0]
+    values = (torch.arange(3001) % 100).to(dtype)
+    variants = values, values.flip(0), values + (torch.arange(3001) == 7), values[:0]
     assert len({digest_in_place(one.cuda()) for one in (*variants, values.clone())}) == len(variants)
 
 
