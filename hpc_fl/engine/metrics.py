@@ -108,6 +108,8 @@ class RoundRecords:
         self._began = self._round_began = time.perf_counter()
         self._before = 0.0
         self.sent = 0
+        self.of_round: dict[str, int] = {}
+        """Bytes by kind that this rank has sent in the last measured round."""
         self.trained = 0.0
         """Seconds in which parties of this rank have trained, in this session."""
         self._cost = np.zeros(2)
@@ -132,6 +134,12 @@ class RoundRecords:
         self._transport.broadcast(self._cost)
         return float(self._cost[0]), int(self._cost[1])
 
+    def make(
+        self, round_: int, cohort: Sequence[int], mixed: ExchangeResult, scores: Scores | None
+    ) -> dict[str, Any] | None:
+        """Measure and gather one round. Return its record on rank 0, and None elsewhere."""
+        return self.gather(round_, [(cohort, mixed, self.measure())], scores)[0]
+
     def measure(self) -> Measurement:
         """End this rank's measurement of a round, and begin that of the next. This does not communicate."""
         seconds, sent = self._spans.take(), self._ledger.take()
@@ -140,6 +148,7 @@ class RoundRecords:
                 f"bytes of kinds {sorted(unknown)} would be missing from the record: add them to KINDS"
             )
         self._used |= sent.keys()
+        self.of_round = sent
         self.trained += seconds["train"]
         counted = self._counts.take()
         worked, self._worked = self._worked, time.process_time()

@@ -49,6 +49,10 @@ class MixingProbe:
         """Sketch the hosted parties' models (B, n), if this round is measured."""
         self._before = _sketch(rows) if round_ < _EVERY or (round_ + 1) % _EVERY == 0 else None
 
+    def share(self, rows: Tensor, matrix: MixingMatrix, round_: int) -> float | None:
+        """Do :meth:`measure` and :meth:`shares` for one round."""
+        return self.shares([self.measure(rows, matrix, round_)])[0]
+
     def measure(self, rows: Tensor, matrix: MixingMatrix, round_: int) -> NDArray[np.float64] | None:
         """Return this rank's terms for :meth:`shares` from the mixed ``rows``, if the round is measured."""
         if self._before is None:

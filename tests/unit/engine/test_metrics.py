@@ -38,7 +38,7 @@ def test_bytes_of_every_kind_are_in_the_record_and_those_of_the_exchange_in_the_
         records = RoundRecords(transport, ledger, Spans(), Ledger())
         records.begin(0.0)
         ledger.add(kind, 100 * (transport.rank + 1))
-        (record,) = records.gather(1, [((0,), mixed(), records.measure())], None)
+        record = records.make(1, (0,), mixed(), None)
         assert (record is None) == (transport.rank != 0)
         if record is None:
             return
@@ -56,7 +56,7 @@ def test_an_unknown_kind_of_traffic_is_refused() -> None:
         ledger = Ledger()
         ledger.add("rumour", 1)
         with pytest.raises(ValueError, match=r"rumour.*add them to KINDS"):
-            RoundRecords(transport, ledger, Spans(), Ledger()).measure()
+            RoundRecords(transport, ledger, Spans(), Ledger()).make(1, (0,), mixed(), None)
 
     run_ranks(1, law)
 
@@ -66,7 +66,7 @@ def test_the_record_has_only_the_scores_that_were_measured() -> None:
         records = RoundRecords(transport, Ledger(), Spans(), Ledger())
         spread = {"min": 0.1, "mean": 0.2, "max": 0.3, "std": 0.1}
         whole = Scores(0.5, 0.25, spread, 0.125, spread, spread)
-        (record,) = records.gather(1, [((0,), mixed(), records.measure())], whole)
+        record = records.make(1, (0,), mixed(), whole)
         assert record is not None
         assert record | whole.record() == record
         assert set(whole.record()) == {
