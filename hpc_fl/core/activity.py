@@ -1,4 +1,4 @@
-"""What this process trains: for the progress display, and for its launcher if the process is killed."""
+"""The training in progress, for the progress display, and for the launcher if the process is killed."""
 
 import os
 from collections.abc import Iterator, Sequence

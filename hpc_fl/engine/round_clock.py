@@ -40,7 +40,7 @@ Phase = Literal["train", "evaluate", "checkpoint"]
 
 
 class Due(IntEnum):
-    """What has to happen before the next round, in rising urgency. Each implies a checkpoint."""
+    """The actions before the next round, in rising urgency. All but the first write a checkpoint."""
 
     NOTHING = 0
     CHECKPOINT = 1

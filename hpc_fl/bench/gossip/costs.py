@@ -1,4 +1,4 @@
-"""What a gossip round costs beside training: the 1-bit kernels, the mean's estimate, and the placement."""
+"""The costs of a gossip round: the 1-bit kernels, the estimate of the mean, and the placement."""
 
 import time
 from collections.abc import Callable, Iterator

@@ -85,7 +85,7 @@ class Reached(NamedTuple):
 
 @dataclass(frozen=True)
 class Setting:
-    """What all runs share. ``root`` holds Fashion-MNIST's files, and ``rates`` are tried in the tuning."""
+    """The settings of all runs. ``root`` holds Fashion-MNIST, and the tuning tries the ``rates``."""
 
     root: str
     parties: int

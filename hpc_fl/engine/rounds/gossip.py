@@ -36,7 +36,7 @@ from hpc_fl.training.executor import LocalWork, Trained
 
 @dataclass(frozen=True)
 class LocalRound:
-    """What one rank knows of a round before the ranks have combined their statistics.
+    """One rank's results of a round, before the ranks have combined their statistics.
 
     Attributes:
         totals: The statistics of the hosted parties.

@@ -27,7 +27,7 @@ from hpc_fl.training.optim import OptimizerSpec
 
 @dataclass(frozen=True)
 class FinishedRound:
-    """What a round's record and its notices are made from.
+    """The inputs of a round's record and of its notices.
 
     Attributes:
         cohort: The round's parties.

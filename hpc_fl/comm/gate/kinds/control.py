@@ -11,7 +11,7 @@ SYNCHRONISATION: Final = MessageKind(
 )
 CLOCK_WISHES: Final = MessageKind(
     "clock wishes",
-    "between rounds, one number: whether the site wants to go on, to write a timed checkpoint, or to stop",
+    "between rounds, one number: whether the site wants to continue, to write a timed checkpoint, or to stop",
     "that a site has received a stop signal, or that its job is near the time limit",
 )
 MEMBERSHIP: Final = MessageKind(
