@@ -327,7 +327,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "Held-out loss of ddp.compress with an optimiser after equal steps, against DDP.",
         240, "task=cnn steps=20 seeds=0 lr=100 saving=7.5,20 nodes=1", {
         "task": (
-            "small_decoder,muon,nesterov,non_iid,rare_rows,regression,cnn,decoder,minilm",
+            "small_decoder,muon,nesterov,non_iid,rare_rows,regression,series,columns,hash_grid,cnn,decoder,minilm",
             "Tasks to train. The last two take most of the time.",
         ),
         "saving": (
@@ -343,7 +343,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
             "Ranks are processes under DDP (ddp), or simulated in one process (simulation), which is cheaper "
             "but excludes decoder, minilm and savings above 15.",
         ),
-        "simulated": ("16", "Further numbers of ranks, always simulated, for the first six tasks."),
+        "simulated": ("16", "Further numbers of ranks, always simulated, for the tasks before cnn."),
         "results": ("runs/final_loss", "Folder of finished runs, which are not repeated."),
         "fashion": _FASHION,
         "seeds": _SEEDS,

@@ -55,14 +55,18 @@ class Residual:
             overwrites the input, and takes effect only when :meth:`store` copies it from there.
         single: Whether there is no second buffer. Encoding then overwrites the residual, so the caller must
             :meth:`clear` it after a NaN. Only the kernel of nearest rounding allows this.
+        apart: Whether the codec tells the input from its residual, so that a restored residual must not be
+            added to the input. The caller then follows each :meth:`begin` with :meth:`install`.
 
     Raises:
         CodecError: If ``decay`` is not in (0, 1].
     """
 
-    def __init__(self, decay: float = 1.0, *, in_place: bool = False, single: bool = False) -> None:
+    def __init__(
+        self, decay: float = 1.0, *, in_place: bool = False, single: bool = False, apart: bool = False
+    ) -> None:
         require_decay(decay)
-        self.decay, self.in_place, self.single = decay, in_place, single
+        self.decay, self.in_place, self.single, self.apart = decay, in_place, single, apart
         self._kept: dict[Piece, tuple[Encoder, Kept]] = {}
         """For each piece, the codec that encoded it and that codec's state apart from the residual."""
         self._new: dict[Piece, tuple[Encoder, Kept]] = {}
@@ -74,6 +78,8 @@ class Residual:
         self._over = self._committed = False
         self._restored: Tensor | None = None
         """A restored residual, until the next commit. It waits on the host to save device memory."""
+        self._installed = False
+        """Whether the current residual is a restored one, also for pieces that were never encoded."""
 
     def begin(self, x: Tensor, *, over: bool = False) -> None:
         """Start a call on the buffer ``x`` (n,), and add a restored residual to ``x`` in place.
@@ -89,7 +95,7 @@ class Residual:
         """
         if self._restored is not None:
             require_length(x, self._restored.numel())
-            if not over:
+            if not over and not (self.apart and self._buffers is None):
                 x.add_(place_like(self._restored, x))
         if self._layout is None:
             self._layout = layout_of(x)
@@ -105,6 +111,23 @@ class Residual:
         """Allocate no memory for a piece that is never encoded. This has no effect after the allocation."""
         if self._buffers is None:
             self._omitted = piece
+
+    def install(self, x: Tensor) -> None:
+        """With ``apart``, make a restored residual the current one. Its omitted piece is added to ``x``."""
+        restored, omitted = self._restored, self._omitted
+        if not self.apart or restored is None or self._buffers is not None:
+            return
+        for piece in filter(len, (Piece(0, omitted.start), Piece(omitted.stop, len(restored)))):
+            self._stored(piece).of(self.both()[0]).copy_(piece.of(restored))
+        self._restored, self._installed = None, True
+        if omitted.of(restored).any():  # It stays pending until the commit.
+            self._restored = torch.zeros_like(restored)
+            omitted.of(self._restored).copy_(omitted.of(restored))
+            x.add_(place_like(self._restored, x))
+
+    def _state_of(self, piece: Piece) -> Kept | None:
+        """Return the codec's state of a piece apart from its residual, or None if it has no residual yet."""
+        return self._kept[piece][1] if piece in self._kept else {} if self._installed else None
 
     def encode(self, codec: Codec, x: Tensor, piece: Piece) -> Payload:
         """Return the payload of a piece of ``x`` plus its residual. Every call must use the same pieces."""
@@ -140,7 +163,7 @@ class Residual:
         stored, part = self._stored(piece), piece.of(x)
         if self._over and self._restored is not None:
             part.add_(place_like(piece.of(self._restored), part))
-        before = {RESIDUAL: stored.of(now), **self._kept[piece][1]} if piece in self._kept else None
+        before = None if (others := self._state_of(piece)) is None else {RESIDUAL: stored.of(now), **others}
         return part, before, self._next(piece).of(after)
 
     @property
@@ -154,9 +177,9 @@ class Residual:
         This is a faster :meth:`inputs` for host memory, which neither validates nor adds a restored residual.
         The first two results are None before the piece's first commit.
         """
-        kept, places = self._kept.get(piece), (self._stored(piece), self._next(piece))
+        kept, places = self._state_of(piece), (self._stored(piece), self._next(piece))
         now, after = (one.numpy()[at.start : at.stop] for one, at in zip(self.both(), places, strict=True))
-        return (None, None, after) if kept is None else (now, kept[1], after)
+        return (None, None, after) if kept is None else (now, kept, after)
 
     def keep(self, codec: Encoder, piece: Piece, others: Kept) -> None:
         """Record that the next residual of a piece has been written, with the codec's ``others`` state."""
@@ -231,7 +254,7 @@ class Residual:
     def restore(self, residuals: Sequence[Tensor]) -> None:
         """Replace the residual by the sum of ``residuals``, which may be on any devices."""
         self._layout, self._buffers, self._kept, self._new = None, None, {}, {}
-        self._omitted, self._restored, self._input = Piece(0, 0), None, None
+        self._omitted, self._restored, self._input, self._installed = Piece(0, 0), None, None, False
         for residual in residuals:
             if self._restored is None:
                 self._restored = torch.empty(residual.shape, dtype=residual.dtype).copy_(residual)

@@ -181,6 +181,7 @@ class RoundedRows(RowCoder):
     def __init__(self, codec: QSGD, shards: ShardOwnership) -> None:
         super().__init__(shards)
         self._bits, self.width = codec.width, -(-self.width // codec.block) * codec.block
+        self._adaptive = codec.adapts_levels
 
     def blank(self, rows: int, device: torch.device) -> list[Tensor]:
         blocks, code_bytes = nearest_sizes(self.width, self._bits)
@@ -194,7 +195,7 @@ class RoundedRows(RowCoder):
 
     def _encode(self, inputs: Inputs, parts: Sequence[Tensor]) -> Kept:
         outputs = self._first(inputs.g.size, parts[0].view(-1), parts[1].view(-1))
-        backend_of(inputs.g).add_rounded(inputs.g, inputs.e, inputs.c, self._bits, *outputs)
+        backend_of(inputs.g).add_rounded(inputs.g, inputs.e, inputs.c, self._bits, *outputs, self._adaptive)
         return {}
 
     def _sum(self, terms: Terms, out: Tensor) -> None:

@@ -143,6 +143,8 @@ class Sharded(ShardedState):
             # The devices of the own shard hold its sums and their residual instead. Every element then costs
             # two floats on its own device, wherever the shard lies.
             self._residual.omit(self._shards.shard(self._transport.rank))
+        if self._residual is not None:
+            self._residual.install(x)
         if self._suits_rows(x.numel(), call):
             return self._reduce_rows(self._row_coder(x.numel()), x, call)
         return self._reduce_piecewise(x, call)
@@ -183,8 +185,7 @@ class Sharded(ShardedState):
 
         def spread(shares: list[float]) -> Phases[Rows]:
             row = spare_rows.pop() if spare_rows else coder.blank(1, device)
-            if self._server is not None:
-                self._server.begin(sums, over=True)
+            self._begin_sums(sums)
             others = self._contributions.of(received, shares, -1 if self.encodes_own else link.rank)
             terms = Terms(own.of(x), shares[link.rank], *others)
             overflowed = attempt(x, partial(coder.encode_sum, terms, sums, self._server, row))
@@ -230,8 +231,7 @@ class Sharded(ShardedState):
     def _coder(self, x: Tensor, call: CollectiveCall) -> PieceCoder:
         """Prepare the memory for the sums, and return the fastest coder for the codec and the device."""
         sums, first = self._allocate_sums(x), self._shards.start(self._transport.rank)
-        if self._server is not None:
-            self._server.begin(sums, over=True)
+        self._begin_sums(sums)
         fields = self._transport, self.codec, call.number, x, self._residual, sums, self._server, first
         if self._messages is not None and x.is_cpu and not isinstance(x, MultiDeviceTensor):
             return SignCoder(*fields, self._add_up, self._messages)

@@ -13,6 +13,7 @@ from torch import Tensor
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.residual import RESIDUAL, Residual
+from hpc_fl.compression import QSGD
 from hpc_fl.core.multidevice import MultiDeviceTensor, layout_of
 
 SERVER: Final = "server"
@@ -31,8 +32,11 @@ class ShardedState(Compressed):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._server: Residual | None = None
+        apart = isinstance(self.codec, QSGD) and self.codec.adapts_levels and self._transport.size > 1
+        if self._residual is not None:
+            self._residual.apart = apart
         if self.feedback and not self.encodes_own:
-            self._server = Residual(self.decay, single=self.disposable)
+            self._server = Residual(self.decay, single=self.disposable, apart=apart)
         self._sums = torch.empty(0)
         self._shards = ShardOwnership(())
         cut = partial(ShardOwnership.for_codec, self.codec, ranks=self._transport.size, servers=self.servers)
@@ -50,6 +54,11 @@ class ShardedState(Compressed):
         if not fits:
             self._sums = torch.empty_like(shard.of(x))
         return self._sums
+
+    def _begin_sums(self, sums: Tensor) -> None:
+        if self._server is not None:
+            self._server.begin(sums, over=True)
+            self._server.install(sums)
 
     def _commit_sums(self) -> None:
         """Keep the residual of the encoded sums, and reuse the previous one's memory for the next sums."""

@@ -2,7 +2,8 @@
 
 Alistarh, Grubic, Li, Tomioka, Vojnovic: QSGD: Communication-Efficient SGD via Gradient Quantization and
 Encoding, NeurIPS 2017, with the largest magnitude of a block as its scale and codes of a fixed width.
-:mod:`hpc_fl.compression.backends.rounding` defines the nearest rounding.
+:mod:`hpc_fl.compression.backends.rounding` defines the nearest rounding, and
+:mod:`hpc_fl.compression.backends.geometric_levels` the levels that adaptive rounding adds.
 
 With nearest rounding to 2 bits, the scale is capped, so that the error is always shorter than the input. The
 contraction of nearest rounding is at least 1/128, and 0.67 with 4 bits. A block below 2^-100 waits in the
@@ -16,6 +17,7 @@ import numpy as np
 
 from hpc_fl.compression.arrays import all_finite, move_all_like
 from hpc_fl.compression.backends import Array, backend_of
+from hpc_fl.compression.backends.geometric_levels import GEOMETRIC, SPACINGS, STEP_UNITS
 from hpc_fl.compression.backends.rounding import LARGEST_SCALE
 from hpc_fl.compression.codec import Inputs, Kept
 from hpc_fl.compression.nearest_blocks import nearest_sizes
@@ -36,12 +38,13 @@ class QSGD(QsgdSpec, KernelCodec):
 
     Stochastic rounding is unbiased, and a deterministic function of the seed, the party, the round and the
     position. Nearest rounding has a smaller error and bf16 scales, and gets error feedback. It keeps zeros,
-    except with 2 bits, where each block is rotated first.
+    except with 2 bits, where each block is rotated first. Adaptive rounding is nearest rounding that also
+    sends the small elements beside large ones, which an optimiser such as Adam needs.
 
     Attributes:
         width: The bits per element, from 2 to 8.
         block: The elements per scale, a multiple of 8. Nearest rounding sets it to 64, or 256 with 2 bits.
-        rounding: "stochastic" or "nearest".
+        rounding: "stochastic", "nearest" or "adaptive".
         seed: The seed of the stochastic rounding.
         round_: The round. :meth:`at` sets it.
         party_id: The party. :meth:`at` sets it.
@@ -75,7 +78,7 @@ class QSGD(QsgdSpec, KernelCodec):
         backend, n = backend_of(inputs.g), inputs.g.size
         if self.rounds_to_nearest:
             scales, codes = map(backend.empty, nearest_sizes(n, self.width), ("uint16", "uint8"))
-            backend.add_rounded(inputs.g, inputs.e, inputs.c, self.width, codes, scales)
+            backend.add_rounded(inputs.g, inputs.e, inputs.c, self.width, codes, scales, self.adapts_levels)
             backend.check()
             return Payload(self.id, n, (scales, codes), (self.width,)), {}
         codes = backend.empty(-(-n // 8) * self.width, "uint8")
@@ -119,8 +122,11 @@ def nearest_parts(payload: Payload, width: int, like: Array) -> list[Array]:
     blocks, code_bytes = nearest_sizes(payload.n, width)
     site = validation_site(payload, like)
     scales, codes = validated_parts(payload, site, ("uint16", blocks), ("uint8", code_bytes))
+    sizes = scales
+    if width in STEP_UNITS:  # A scale of geometric levels has the sign bit, and the spacing in its last bits.
+        sizes = scales - (scales >> 15) * (scales & (GEOMETRIC | SPACINGS - 1))
     # The bits of negative and non-finite scales are larger still.
-    require(not blocks or int(scales.max()) <= LARGEST_SCALE, payload, "a scale is negative or too large")
+    require(not blocks or int(sizes.max()) <= LARGEST_SCALE, payload, "a scale is negative or too large")
     return list(move_all_like([scales, codes], like))
 
 

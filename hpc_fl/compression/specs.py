@@ -257,19 +257,25 @@ class QsgdSpec(Spec):
     """Quantisation to ``width`` bits per element, with one scale per ``block``.
 
     Stochastic ``rounding`` is unbiased. Rounding to the nearest level is more accurate, but needs error
-    feedback. Its blocks are fixed: 64 elements, or 256 rotated ones with 2 bits.
+    feedback. Its blocks are fixed: 64 elements, or 256 rotated ones with 2 bits. Adaptive rounding, to 4 or 8
+    bits, also rounds to the nearest level, but spaces the levels geometrically if a block's magnitudes differ
+    widely.
     """
 
     width: Annotated[int, Field(ge=2, le=8)] = 4
     block: Annotated[int, Field(ge=8, lt=2**31, multiple_of=8)] = 512
-    rounding: Literal["stochastic", "nearest"] = field(default="stochastic", kw_only=True)
+    rounding: Literal["stochastic", "nearest", "adaptive"] = field(default="stochastic", kw_only=True)
 
     name, made_by, id, size = "qsgd", "qsgd:QSGD", 8, "w ceil(n/8) + 4 ceil(n/B)"
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.rounding not in ("stochastic", "nearest"):
-            raise CodecError(f"qsgd: rounding = {self.rounding!r} given; 'stochastic' or 'nearest' expected")
+        if self.rounding not in ("stochastic", "nearest", "adaptive"):
+            raise CodecError(
+                f"qsgd: rounding = {self.rounding!r} given; 'stochastic', 'nearest' or 'adaptive' expected"
+            )
+        if self.adapts_levels and self.width not in (4, 8):
+            raise CodecError(f"qsgd: width = {self.width} given, but adaptive rounding needs 4 or 8")
         if self.rounds_to_nearest:
             if self.block not in (QsgdSpec.block, fixed := nearest_block(self.width)):
                 raise CodecError(
@@ -280,7 +286,12 @@ class QsgdSpec(Spec):
 
     @property
     def rounds_to_nearest(self) -> bool:
-        return self.rounding == "nearest"
+        return self.rounding != "stochastic"
+
+    @property
+    def adapts_levels(self) -> bool:
+        """Whether a block gets geometric levels if its magnitudes are spread widely."""
+        return self.rounding == "adaptive"
 
     @property
     def formula(self) -> str:
@@ -304,6 +315,8 @@ class QsgdSpec(Spec):
 
     def contraction(self, n: int) -> float | None:
         levels, b = (1 << (self.width - 1)) - 1, min(self.block, n)
+        if self.adapts_levels:  # No error exceeds its element, and the largest of 64 is nearly exact.
+            return 1 / 128
         if self.rounds_to_nearest:
             # An error is at most half a unit, which bf16 makes up to 1% larger than max|x| / L. With few
             # levels, only the largest of 64 elements is sure to be sent, or a rotated block may be one spike.

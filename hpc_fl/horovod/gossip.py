@@ -97,6 +97,9 @@ class ParameterMixer:
             raise ValueError(f"topology: got {topology!r}, expected one of {', '.join(TOPOLOGIES)}")
         if compression not in (Compression.none, Compression.fp16) and not isinstance(compression, Encoding):
             raise ValueError("topology: neighbours take compressions of hvd.Compression only")
+        if isinstance(compression, Compensated):
+            # Gossip's step size falls with the codec's squared error, which geometric levels would enlarge.
+            compression = compression.using(compression.method.evenly_spaced())
         self.method = compression.method if isinstance(compression, Compensated) else None
         if self.method is not None and isinstance(self.method.codec, Chunks):
             raise ValueError(

@@ -16,7 +16,6 @@ DEFAULT_RATIO: Final = 1 / 7.5
 LEAST_RATIO: Final = 1 / 100
 SIGN_LOOKAHEAD: Final = 3.0
 """About the steps by which 1-bit's two encodings together delay a gradient."""
-_WIDTHS: Final = (8, 4, 2)
 _QUANTISER_HEADROOM: Final = 1.003
 _HEADROOM: Final = 1.01
 """Reserves bytes for the messages' headers, which weigh more in shorter messages."""
@@ -98,6 +97,11 @@ class Method:
             return cls(codec, 0.9, 5.0, small_share)
         return cls(codec, lookahead=SIGN_LOOKAHEAD) if isinstance(codec, OneBit) else cls(codec)
 
+    def evenly_spaced(self) -> Self:
+        """Return this method with nearest in place of adaptive rounding, as earlier releases chose it."""
+        codec = self.codec
+        return replace(self, codec=replace(codec, rounding="nearest")) if isinstance(codec, QSGD) else self
+
     def smallest(self, parameters: Sequence[Tensor]) -> set[Tensor]:
         """Return the smallest tensors that fit into ``small_share``. Ties go to the earlier one.
 
@@ -111,7 +115,10 @@ class Method:
 
 def _codecs() -> Iterator[Codec]:
     """Yield the codecs of all methods, the most accurate first."""
-    yield from (QSGD(width, rounding="nearest") for width in _WIDTHS)
+    for width in (8, 4):
+        yield QSGD(width, rounding="adaptive")
+        yield QSGD(width, rounding="nearest")  # It has the same size, so only a saved state selects it.
+    yield QSGD(2, rounding="nearest")
     yield from (OneBit(block=block) for block in _BLOCKS)
     yield from (Chunks(size, keep, 1) for size in _CHUNKS for keep in range(size // 4, _LEAST_KEEP - 1, -8))
 

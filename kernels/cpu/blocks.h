@@ -117,8 +117,8 @@ struct Blocks {
                        int64_t n);
 
     // The kernel add_rounded for any n. Returns the largest magnitude, and stops once that reaches ROUNDING_LIMIT.
-    uint32_t (*round_nearest)(const float* g, const float* e, float* residual, int64_t n, int width, uint8_t* codes,
-                              uint16_t* scales);
+    uint32_t (*round_nearest)(const float* g, const float* e, float* residual, int64_t n, int width, bool adaptive,
+                              uint8_t* codes, uint16_t* scales);
 
     // The kernel sum_rounded for any n elements from `first`, the start of a block, to which base and out point.
     void (*sum_rounded)(const RoundedTerms& terms, int64_t first, int64_t n, const float* base, float* out,

@@ -24,6 +24,8 @@ inline Shorts to_shorts(I x) {
 }
 inline I from_shorts(Shorts x) { return (I)_mm256_cvtepu16_epi32((__m128i)x); }
 
+inline Halves high_products(Halves x, Halves y) { return (Halves)_mm256_mulhi_epu16((__m256i)x, (__m256i)y); }
+
 inline U first_halves(U x, U y) { return (U)_mm256_unpacklo_epi16((__m256i)x, (__m256i)y); }
 inline U second_halves(U x, U y) { return (U)_mm256_unpackhi_epi16((__m256i)x, (__m256i)y); }
 

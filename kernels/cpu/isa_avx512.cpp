@@ -27,6 +27,8 @@ inline Shorts to_shorts(I x) { return (Shorts)_mm512_maskz_cvtepi32_epi16(0xffff
 inline I from_shorts(Shorts x) { return (I)_mm512_maskz_cvtepu16_epi32(0xffff, (__m256i)x); }
 
 // The all-ones masks avoid warnings that GCC 12 emits in its own header for the unmasked intrinsics.
+inline Halves high_products(Halves x, Halves y) { return (Halves)_mm512_mulhi_epu16((__m512i)x, (__m512i)y); }
+
 inline U first_halves(U x, U y) { return (U)_mm512_maskz_unpacklo_epi16(~0u, (__m512i)x, (__m512i)y); }
 inline U second_halves(U x, U y) { return (U)_mm512_maskz_unpackhi_epi16(~0u, (__m512i)x, (__m512i)y); }
 

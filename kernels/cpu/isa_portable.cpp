@@ -27,6 +27,11 @@ inline void stream(float* p, F x) { *reinterpret_cast<Unaligned*>(p) = x; }
 inline Shorts to_shorts(I x) { return __builtin_convertvector(x, Shorts); }
 inline I from_shorts(Shorts x) { return __builtin_convertvector(x, I); }
 
+inline Halves high_products(Halves x, Halves y) {
+    for (int i = 0; i < 2 * W; ++i) x[i] = static_cast<uint16_t>(uint32_t{x[i]} * y[i] >> 16);
+    return x;
+}
+
 inline U first_halves(U x, U y) {
     return U{(x[0] & 0xffff) | y[0] << 16, x[0] >> 16 | y[0] << 16, (x[1] & 0xffff) | y[0] << 16, x[1] >> 16 | y[0] << 16};
 }

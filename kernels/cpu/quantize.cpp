@@ -94,7 +94,7 @@ void write_dequantized(const Run& run, Array<const uint8_t> codes, Array<const f
 }
 
 void add_rounded(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<float> residual, int64_t width,
-                 Array<uint8_t> codes, Array<uint16_t> scales) {
+                 Array<uint8_t> codes, Array<uint16_t> scales, int64_t adaptive) {
     const int64_t n = g.size;
     require_update(g, e, {});
     require(residual.fits(n));
@@ -103,7 +103,7 @@ void add_rounded(const Run& run, Array<const float> g, Maybe<const float> e, May
     const uint32_t top = largest_of_parts(threads, [&](int32_t part) {
         const int64_t begin = part_begin(n, threads, part), end = part_begin(n, threads, part + 1);
         return run.blocks.round_nearest(g.from(begin), e.from(begin), residual.from(begin), end - begin,
-                                        static_cast<int>(width), codes.from(begin / 8 * width),
+                                        static_cast<int>(width), adaptive != 0, codes.from(begin / 8 * width),
                                         scales.from(begin / rounding_block(width)));
     });
     if (top >= ROUNDING_LIMIT) throw Refused{NOT_FINITE};

@@ -106,11 +106,11 @@ inline void write_codes(const I* q, const F* x, int width, uint8_t* codes) {
         pack(bytes, width, codes, codes + TURN / 8 * width);
 }
 
-// Encodes the block x with evenly spaced levels, and overwrites it with its decoded values. Returns the largest
-// magnitude. Adding 0 turns a decoded -0 into the 0 that a receiver's sum has.
-inline uint32_t round_block(F (&x)[NEAREST_BLOCK / W], int width, uint8_t* codes, uint16_t* scale_bits) {
+// Encodes the block x with evenly spaced levels up to the magnitude `top`, and overwrites it with its decoded values.
+// Adding 0 turns a decoded -0 into the 0 that a receiver's sum has.
+[[gnu::always_inline]] inline void round_evenly(F (&x)[NEAREST_BLOCK / W], uint32_t top, int width, uint8_t* codes,
+                                                uint16_t* scale_bits) {
     constexpr int count = NEAREST_BLOCK / W;
-    const uint32_t top = top_of(x);
     float scale = 0, inverse = 0;
     if (top >= LEAST_SENT) {
         scale = float_of((bits_of(float_of(top) / static_cast<float>((1 << (width - 1)) - 1)) + 0xffff) & ~0xffffu);
@@ -121,6 +121,12 @@ inline uint32_t round_block(F (&x)[NEAREST_BLOCK / W], int width, uint8_t* codes
     for (int i = 0; i < count; ++i) q[i] = __builtin_convertvector(float_of(magnitude(x[i])) * inverse + 0.5f, I);
     for (int i = 0; i < count; i += 4) write_codes(q + i, x + i, width, codes + i * W / 8 * width);
     for (int i = 0; i < count; ++i) x[i] = with_sign(__builtin_convertvector(q[i], F) * scale, x[i]) + 0.0f;
+}
+
+// The same up to the block's largest magnitude, which it returns.
+inline uint32_t round_block(F (&x)[NEAREST_BLOCK / W], int width, uint8_t* codes, uint16_t* scale_bits) {
+    const uint32_t top = top_of(x);
+    round_evenly(x, top, width, codes, scale_bits);
     return top;
 }
 
@@ -180,42 +186,58 @@ uint32_t round_whole(const float* g, const float* e, float* residual, int64_t n,
     return highest;
 }
 
-uint32_t round_nearest(const float* g, const float* e, float* residual, int64_t n, int width, uint8_t* codes,
-                       uint16_t* scales) {
-    const auto whole = width == 2   ? round_whole<ROTATED_BLOCK, 2>
-                       : width == 4 ? round_whole<NEAREST_BLOCK, 4>
-                                    : round_whole<NEAREST_BLOCK, 0>;
+#include "geometric_levels.inl"
+
+uint32_t round_nearest(const float* g, const float* e, float* residual, int64_t n, int width, bool adaptive,
+                       uint8_t* codes, uint16_t* scales) {
+    const auto whole = width == 2               ? round_whole<ROTATED_BLOCK, 2>
+                       : width == 4 && adaptive ? round_adaptive<4>
+                       : width == 4             ? round_whole<NEAREST_BLOCK, 4>
+                       : width == 8 && adaptive ? round_adaptive<8>
+                                                : round_whole<NEAREST_BLOCK, 0>;
     const int64_t size = rounding_block(width), rest = n % size, done = n - rest;
     const uint32_t top = whole(g, e, residual, done, width, codes, scales);
     if (!rest || top >= ROUNDING_LIMIT) return top;
-    float last[ROTATED_BLOCK] = {};
-    add(g + done, e ? e + done : nullptr, last, rest);
-    const uint32_t last_top = whole(last, nullptr, last, size, width, codes + done / 8 * width, scales + done / size);
+    float last[ROTATED_BLOCK] = {}, last_e[ROTATED_BLOCK] = {};
+    __builtin_memcpy(last, g + done, rest * 4);
+    if (e) __builtin_memcpy(last_e, e + done, rest * 4);
+    const uint32_t last_top =
+        whole(last, e ? last_e : nullptr, last, size, width, codes + done / 8 * width, scales + done / size);
     if (residual) __builtin_memcpy(residual + done, last, rest * 4);
     return last_top > top ? last_top : top;
 }
 
-// Adds a block's signed levels times `step` to `sum`. It may read any byte from `codes` up to `end`.
+// Adds a block's values times `share` to `sum`. It may read any byte from `codes` up to `end`.
 inline void add_levels(F (&sum)[NEAREST_BLOCK / W], const uint8_t* codes, const uint8_t* end, int width,
-                       const Places (&places)[2], float step) {
+                       const Places (&places)[2], uint16_t scale, float share) {
     constexpr int READ = 16;  // bytes per load
     uint8_t padded[NEAREST_BLOCK + READ];
     if (const int bytes = NEAREST_BLOCK / 8 * width; end - codes < bytes + READ) {
         __builtin_memset(padded, 0, sizeof padded);
         codes = static_cast<const uint8_t*>(__builtin_memcpy(padded, codes, bytes));
     }
+    const auto add_sizes = [&](auto size_of) __attribute__((always_inline)) {
 #pragma GCC unroll 16
-    for (int i = 0; i < NEAREST_BLOCK / W; ++i) {
-        const Places& place = places[i * W % GROUP != 0];
-        const I code = unpack(codes + i * W / GROUP * (GROUP / 8) * width, place.bytes, place.bits);
-        const F size = __builtin_convertvector(code & ((1 << (width - 1)) - 1), F) * step;
-        sum[i] += float_of(bits_of(size) ^ ((I)((U)code << (32 - width)) & INT32_MIN));
+        for (int i = 0; i < NEAREST_BLOCK / W; ++i) {
+            const Places& place = places[i * W % GROUP != 0];
+            const I code = unpack(codes + i * W / GROUP * (GROUP / 8) * width, place.bytes, place.bits);
+            const F size = size_of(code & ((1 << (width - 1)) - 1));
+            sum[i] += float_of(bits_of(size) ^ ((I)((U)code << (32 - width)) & INT32_MIN));
+        }
+    };
+    if (scale & GEOMETRIC && (width == 4 || width == 8)) {
+        const GeometricLevels levels(scale, width);
+        add_sizes([&](I q) { return levels.size_of(q) * share; });
+    } else {
+        const float step = float_of(uint32_t{scale} << 16) * share;
+        add_sizes([&](I q) { return __builtin_convertvector(q, F) * step; });
     }
 }
 
 // The same for four levels. The codes of a vector fit into one word, of which each lane shifts its own to the top.
 inline void add_levels(F (&sum)[ROTATED_BLOCK / W], const uint8_t* codes, const uint8_t*, int, const Places (&)[2],
-                       float step) {
+                       uint16_t scale, float share) {
+    const float step = float_of(uint32_t{scale} << 16) * share;
     const U shifts = (U)(30 - 2 * lane_numbers());
 #pragma GCC unroll 32
     for (int i = 0; i < ROTATED_BLOCK / W; ++i) {
@@ -241,8 +263,8 @@ void sum_whole(const RoundedTerms& given, int64_t first, int64_t n, const float*
 #pragma GCC unroll 32
         for (int i = 0; i < size / W; ++i) sum[i] = F{};
         for (int64_t row = 0, block = (first + at) / size; row < terms.count; ++row, block += terms.blocks) {
-            const float step = float_of(uint32_t{terms.scales[block]} << 16) * (terms.shares ? terms.shares[row] : 1);
-            add_levels(sum, terms.codes + block * bytes, end, width, places, step);
+            const float share = terms.shares ? terms.shares[row] : 1;
+            add_levels(sum, terms.codes + block * bytes, end, width, places, terms.scales[block], share);
         }
         if constexpr (size == ROTATED_BLOCK) rotate_back(sum);
         for (int i = 0; i < size; i += LINE)

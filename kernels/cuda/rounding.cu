@@ -57,10 +57,61 @@ DEVICE u32 two_levels(const float (&y)[8], float top, u32 (&levels)[8]) {
     return (__float_as_uint(__fmul_rn(ratio, __fdiv_rn(top, TOP_COUNT))) + 0x8000) >> 16;
 }
 
-DEVICE void add_decoded(u64 word, int width, float step, float (&sum)[8]) {
+// -- geometric levels, which hpc_fl/compression/backends/geometric_levels.py defines ----------------------------
+
+constexpr int GEOMETRIC = 0x8000, SPACINGS = 8, OCTAVE = 128;
+
+DEVICE bool has_geometric_levels(int width) { return width == 4 || width == 8; }
+DEVICE int top_height(u32 scale) { return scale & (GEOMETRIC - SPACINGS); }
+DEVICE int height_step(u32 scale, int width) { return (scale % SPACINGS + 2) * (width == 4 ? 64 : 6); }
+
+// Returns the scale of a block whose largest magnitude has the bits `most`, or 0 if the block is not spread.
+// `most` becomes 0 if the block's update g is zero. The whole warp must call this.
+DEVICE u32 geometric_scale(const float (&g)[8], const float (&y)[8], u32& most) {
+    const u32 highest = most >> 16;
+    u32 both = 0, deepest = 0;  // the sum of the depths, above 8 bits that count them
+    for (int q = 0; q < 8; ++q) {
+        const u32 depth = highest - (magnitude(y[q]) >> 16);
+        if (magnitude(g[q]) && depth <= 24 * OCTAVE) both += depth << 8 | 1, deepest = max(deepest, depth);
+    }
+    u32 update = largest(g);
+    for (int d = 1; d < 8; d <<= 1) {
+        update |= __shfl_xor_sync(ALL, update, d);
+        both += __shfl_xor_sync(ALL, both, d);
+        deepest = max(deepest, __shfl_xor_sync(ALL, deepest, d));
+    }
+    if (!update) most = 0;
+    const u32 total = both >> 8, count = both & 255;
+    const bool has_outlier = deepest > 14 * OCTAVE;
+    if (total <= 3 * OCTAVE * count && !has_outlier) return 0;
+    const u32 reach = max(3 * total / (2 * count), has_outlier ? deepest : 0u);
+    const int spacing = min(max((int)((reach + 3 * OCTAVE / 2) / (3 * OCTAVE)) - 2, 0), SPACINGS - 1);
+    return GEOMETRIC | ((highest + SPACINGS / 2) & -SPACINGS) | spacing;
+}
+
+DEVICE void geometric_levels(const float (&y)[8], u32 scale, int width, u32 (&levels)[8]) {
+    const int top = top_height(scale), step = height_step(scale, width), last = top_level(width);
+    for (int q = 0; q < 8; ++q) {
+        const int height = magnitude(y[q]) >> 16;
+        const int below_top = (top - height + step - min(step / 2, 3 * OCTAVE / 4)) / step;
+        levels[q] = height > max(top - (last - 1) * step - OCTAVE, 0) ? max(last - below_top, 1) : 0;
+    }
+}
+
+DEVICE float geometric_size(u32 level, u32 scale, int width) {
+    const int height = top_height(scale) - (int)(top_level(width) - level) * height_step(scale, width);
+    return float_of(level ? max(height, 0) : 0);
+}
+
+// -- decoding ------------------------------------------------------------------------------------------------
+
+DEVICE void add_decoded(u64 word, int width, u32 scale, float share, float (&sum)[8]) {
+    const bool geometric = scale & GEOMETRIC && has_geometric_levels(width);
+    const float step = geometric ? share : __fmul_rn(float_of(scale), share);
     for (int q = 0; q < 8; ++q) {
         const u32 level = level_at(q, width, word);
-        const float size = (float)(width == ROTATED_WIDTH ? 2 * level + 1 : level);
+        const float size =
+            geometric ? geometric_size(level, scale, width) : (float)(width == ROTATED_WIDTH ? 2 * level + 1 : level);
         sum[q] = __fadd_rn(sum[q], __fmul_rn(signed_at(q, width, word, size), step));
     }
 }
@@ -70,25 +121,31 @@ DEVICE void add_decoded(u64 word, int width, float step, float (&sum)[8]) {
 // shuffles, unless their whole warp is beyond n.
 
 KERNEL(THREADS)
-rounding_add(const float* g, const float* e, float* residual, i64 n, int width, u8* codes, u16* scales, u64* status) {
+rounding_add(const float* g, const float* e, float* residual, i64 n, int width, int adaptive, u8* codes, u16* scales,
+             u64* status) {
     const i64 i = ((i64)blockIdx.x * THREADS + threadIdx.x) * 8;
     if (i - lane() * 8 >= n) return;
     const bool rotated = width == ROTATED_WIDTH;
     const int lanes = 1 << (block_bits(width) - 3);
-    float c[8], y[8];
-    load_eight(g, e, i, n, c);
-    for (int q = 0; q < 8; ++q) y[q] = c[q];
+    float update[8], c[8], y[8];
+    load_eight(g, nullptr, i, n, update);
+    if (e) load_eight(e, nullptr, i, n, c);
+    for (int q = 0; q < 8; ++q) y[q] = c[q] = e ? __fadd_rn(update[q], c[q]) : update[q];
     if (rotated) flip(y), hadamard(y);
     u32 most = largest(y);
     for (int d = 1; d < lanes; d <<= 1) most = max(most, __shfl_xor_sync(ALL, most, d));
     note_if_any(most >= LIMIT, status);
+    const u32 spread = adaptive && has_geometric_levels(width) ? geometric_scale(update, y, most) : 0;
     const i64 block = i >> block_bits(width);
     if (block >= blocks_of(n, width)) return;
 
     u32 levels[8] = {}, scale = 0;
     if (LEAST <= most && most < LIMIT) {
         const float top = __uint_as_float(most);
-        scale = rotated ? two_levels(y, top, levels) : even_levels(y, top, width, levels);
+        if (spread)
+            geometric_levels(y, scale = spread, width, levels);
+        else
+            scale = rotated ? two_levels(y, top, levels) : even_levels(y, top, width, levels);
     }
     u64 word = 0;
     for (int q = 0; q < 8; ++q) word |= code_at(q, width, levels[q], y[q]);
@@ -97,7 +154,7 @@ rounding_add(const float* g, const float* e, float* residual, i64 n, int width, 
     if (!residual) return;
 
     float sent[8] = {};
-    add_decoded(word, width, float_of(scale), sent);
+    add_decoded(word, width, scale, 1.0f, sent);
     if (rotated) hadamard(sent), flip(sent);
     for (int q = 0; q < 8; ++q) c[q] = __fsub_rn(c[q], sent[q]);
     store_eight(residual, i, n, c);
@@ -113,8 +170,8 @@ rounding_sum(const u8* rows, const u16* scales, const float* shares, i64 m, int 
     const i64 row_bytes = (blocks << (block_bits(width) - 3)) * width;
     float sum[8] = {};
     for (i64 j = 0; j < m; ++j) {
-        const float step = __fmul_rn(float_of(scales[j * blocks + block]), shares ? shares[j] : 1.0f);
-        add_decoded(load_codes(rows + j * row_bytes + i / 8 * width, width), width, step, sum);
+        const u64 word = load_codes(rows + j * row_bytes + i / 8 * width, width);
+        add_decoded(word, width, scales[j * blocks + block], shares ? shares[j] : 1.0f, sum);
     }
     if (width == ROTATED_WIDTH) hadamard(sum), flip(sum);
     for (int q = 0; q < 8; ++q) sum[q] = __fmul_rn(factor, sum[q]);

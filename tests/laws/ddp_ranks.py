@@ -74,7 +74,7 @@ class Rank:
             # torch leaves these counts uninitialised. The baseline gets zeros, and compress the worst value.
             self.ddp.reducer._get_local_used_map().fill_(0 if codec == "plain DDP" else -1)
         self.state = None if codec == "plain DDP" else compress(self.ddp, codec, **route or {})
-        self.optimizer = torch.optim.SGD(self.module.parameters(), lr=0.05)
+        self.optimizer = sgd(self.module.parameters())
         self.true, self.applied = defaultdict(float), defaultdict(float)
 
     def backward(self, step, scale=lambda loss: loss):
@@ -98,6 +98,10 @@ class Rank:
     @property
     def weights(self):
         return torch.cat([one.detach().float().flatten().cpu() for one in self.module.parameters()])
+
+
+def sgd(parameters):
+    return torch.optim.SGD(parameters, lr=0.05)
 
 
 def with_optimizer(group, module, make, ratio=None, **options):

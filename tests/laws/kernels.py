@@ -191,6 +191,7 @@ def law_rounded(subject: Subject, n: int) -> None:
         for width in range(2, 9) if kind == "gaussian" else (2, next(others)):
             rounding_laws.check_add_rounded(subject, g, e, width, residual=next(residuals), shifts=shifts)
     rounding_laws.halfway(subject, n)
+    rounding_laws.spread_blocks(subject, n)
     rounding_laws.limits(subject, n)
 
 

@@ -2,6 +2,7 @@
 
 import numpy as np
 
+from hpc_fl.compression.backends.geometric_levels import GEOMETRIC, STEP_UNITS
 from hpc_fl.compression.backends.rounding import LEAST_MAGNITUDE, MAGNITUDE_LIMIT
 from hpc_fl.compression.nearest_blocks import ROTATED_WIDTH, nearest_block
 from laws.fused_kernels import same_numbers, view_of
@@ -18,17 +19,17 @@ def outputs_for(n, width):
     return np.empty(blocks * block // 8 * width, np.uint8), np.empty(blocks, np.uint16)
 
 
-def check_add_rounded(subject, g, e, width, *, residual="apart", shifts=(0, 0, 0)):
+def check_add_rounded(subject, g, e, width, *, residual="apart", shifts=(0, 0, 0), adaptive=False):
     """``residual`` is one of ``RESIDUALS``: the array that the kernel writes it to."""
     rest, (codes, scales) = np.empty_like(g), outputs_for(g.size, width)
     dg, de = subject.place(g, shifts[0]), None if e is None else subject.place(e, shifts[1])
     drest = {"apart": subject.room(g.size, "float32", shifts[2]), "g": dg, "e": de, "none": None}[residual]
     dcodes = subject.room(codes.size, "uint8", shifts[1])
     dscales = subject.room(scales.size, "uint16", shifts[2])
-    arguments = dg.view, de and de.view, drest and drest.view, width, dcodes.view, dscales.view
+    arguments = dg.view, de and de.view, drest and drest.view, width, dcodes.view, dscales.view, adaptive
     results = same_error(
         subject,
-        lambda: REFERENCE.add_rounded(g, e, rest, width, codes, scales),
+        lambda: REFERENCE.add_rounded(g, e, rest, width, codes, scales, adaptive),
         lambda: subject.backend.add_rounded(*arguments),
     )
     for placed, before in ((dg, g), (de, e)):
@@ -59,6 +60,7 @@ def random_rows(m, n, width, seed, *, any_scales=False):
     random, (codes, scales) = np.random.default_rng([m, n, seed]), outputs_for(n, width)
     bits = random.integers(*((0, 2**16) if any_scales else (0x3B00, 0x4400)), (m, scales.size), np.uint16)
     bits[:, 2::3] = 0
+    bits[:, 1::4] |= np.uint16(GEOMETRIC * (width in STEP_UNITS))
     return random.integers(0, 256, (m, codes.size), np.uint8), bits
 
 
@@ -99,6 +101,27 @@ def halfway(subject, n):
             g[1::3] = np.nextafter(g[1::3], np.float32(0))
             g[::64] = top * scale
             check_add_rounded(subject, g, None, width)
+
+
+def spread_blocks(subject, n):
+    """Adaptive rounding of blocks that span 0 to 40 octaves, some with zeros or near the limits."""
+    random = np.random.default_rng(n)
+
+    def by_block(values):
+        return np.resize(np.repeat(values, 64), n)
+
+    for case, width in enumerate((4, 8, 4, 8, 5)):
+        octaves = by_block(random.uniform(0, 40, 50) * random.random(50)) * random.random(n) ** (1 + case)
+        largest = by_block(random.choice([0, 0, 0, -99.9, -101, 115.99], 50))
+        is_zero = random.random(n) < by_block(random.choice([0, 0, 0.5, 0.99], 50))
+        g = (random.choice([-1, 1], n) * 2 ** (largest - octaves) * ~is_zero).astype(np.float32)
+        e = None if case == 1 else np.roll(g, 1) / 3
+        g[128:192] = -0.0
+        residual = RESIDUALS[case % 4]
+        check_add_rounded(subject, g, e, width, residual=residual, shifts=(case, 0, 1), adaptive=True)
+    for bad in (np.nan, np.inf) if n else ():
+        g[n // 2] = bad
+        check_add_rounded(subject, g, None, 4, adaptive=True)
 
 
 def block_edges(subject):

@@ -17,8 +17,8 @@ from hpc_fl.bench.time_to_loss.workloads import CrossEntropy, FromScratch, cosin
 from hpc_fl.data import fashion_mnist
 from hpc_fl.errors import ConfigError
 
-_Columns: TypeAlias = Sequence[Tensor]
-_HELD_OUT: Final = 10_000
+Columns: TypeAlias = Sequence[Tensor]
+HELD_OUT: Final = 10_000
 _TEXT: Final = replace(FromScratch.default, tokens=32, tuning=0, held_out=768)
 _WIDTH: Final = 32
 _MUON_REST_LR: Final = 0.01
@@ -28,8 +28,8 @@ _IDS: Final = 1500
 
 
 def _batches(
-    train: _Columns, size: int, run: Run, rank: int, ranks: int, *, iid: bool = True
-) -> Iterator[_Columns]:
+    train: Columns, size: int, run: Run, rank: int, ranks: int, *, iid: bool = True
+) -> Iterator[Columns]:
     """Yield a rank's part of each global batch of ``size`` rows. Without ``iid``, it has a slice of rows."""
     random, n = torch.Generator().manual_seed(run.seed), len(train[0])
     for _ in range(run.steps):
@@ -106,7 +106,7 @@ def _locate_for_muon(options: Mapping[str, str]) -> list[str]:
 
 
 @cache
-def _images(folder: str) -> tuple[_Columns, _Columns]:
+def _images(folder: str) -> tuple[Columns, Columns]:
     """Return Fashion-MNIST's training and test rows, roughly standardised and at half the resolution."""
     data = fashion_mnist(folder)
     train, test = (
@@ -117,7 +117,7 @@ def _images(folder: str) -> tuple[_Columns, _Columns]:
 
 
 @cache
-def _images_by_label(folder: str) -> _Columns:
+def _images_by_label(folder: str) -> Columns:
     (x, y), _ = _images(folder)
     order = y.argsort(stable=True)
     return x[order], y[order]
@@ -155,7 +155,7 @@ class _Factors(nn.Module):
 
 
 @cache
-def _ratings() -> _Columns:
+def _ratings() -> Columns:
     """Return noisy ratings of rank 4. The ids follow Zipf's law, so most rows get no gradient in a step."""
     random, n = torch.Generator().manual_seed(0), 210_000
     zipf = 1 / torch.arange(5.0, 5 + _IDS)
@@ -179,32 +179,32 @@ class _Regressor(nn.Module):
 
 
 @cache
-def _function_values() -> _Columns:
+def _function_values() -> Columns:
     """Return a random network's inputs and outputs. Without noise, the loss falls by orders of magnitude."""
     normal = partial(torch.randn, generator=torch.Generator().manual_seed(0))
     x = normal(110_000, 16)
     return x, (x @ normal(16, 8) / 6).tanh() @ normal(8, 4) / 1.5
 
 
-def _synthetic(kind: Callable[[], nn.Module], data: Callable[[], _Columns], size: int) -> Callable[..., Job]:
+def synthetic(kind: Callable[[], nn.Module], data: Callable[[], Columns], size: int) -> Callable[..., Job]:
     """Return the ``build`` of a task that trains with AdamW, on global batches of ``size`` rows."""
 
     def build(run: Run, lr: float, rank: int, ranks: int) -> Job:
-        model, batches = kind(), _batches([one[_HELD_OUT:] for one in data()], size, run, rank, ranks)
+        model, batches = kind(), _batches([one[HELD_OUT:] for one in data()], size, run, rank, ranks)
         optimizer = AdamW(model.parameters(), lr, fused=True)
-        return Job(model, [optimizer], _schedule(run), batches, [[one[:_HELD_OUT] for one in data()]])
+        return Job(model, [optimizer], _schedule(run), batches, [[one[:HELD_OUT] for one in data()]])
 
     return build
 
 
-_small: Final = partial(Task, 4, has_global_batch=True)
+small_task: Final = partial(Task, 4, has_global_batch=True)
 SMALL_TASKS: Final = {
-    "small_decoder": _small(400, 0.008, partial(FromScratch.locate, _TEXT), _decoder),
-    "muon": _small(400, 0.04, _locate_for_muon, partial(_decoder, muon=True)),
-    "nesterov": _small(300, 0.05, _locate_images, partial(_convolutional, iid=True)),
-    "non_iid": _small(300, 0.00625, _locate_images, partial(_convolutional, iid=False)),
-    "rare_rows": _small(400, 0.03, lambda _: [], _synthetic(_Factors, _ratings, 256), unit="MSE"),
-    "regression": _small(
-        500, 0.08, lambda _: [], _synthetic(_Regressor, _function_values, 128), unit="MSE", tolerance=1.2
+    "small_decoder": small_task(400, 0.008, partial(FromScratch.locate, _TEXT), _decoder),
+    "muon": small_task(400, 0.04, _locate_for_muon, partial(_decoder, muon=True)),
+    "nesterov": small_task(300, 0.05, _locate_images, partial(_convolutional, iid=True)),
+    "non_iid": small_task(300, 0.00625, _locate_images, partial(_convolutional, iid=False)),
+    "rare_rows": small_task(400, 0.03, lambda _: [], synthetic(_Factors, _ratings, 256), unit="MSE"),
+    "regression": small_task(
+        500, 0.08, lambda _: [], synthetic(_Regressor, _function_values, 128), unit="MSE", tolerance=1.2
     ),
 }

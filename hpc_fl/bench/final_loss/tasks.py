@@ -11,6 +11,7 @@ from torch.optim import SGD
 
 from hpc_fl.bench.final_loss.job import Job, Run, Task
 from hpc_fl.bench.final_loss.small_tasks import SMALL_TASKS
+from hpc_fl.bench.final_loss.uneven_tasks import UNEVEN_TASKS
 from hpc_fl.bench.time_to_loss import protocol
 from hpc_fl.bench.time_to_loss.workloads import CrossEntropy, FineTuning, FromScratch, Workload, cosine
 from hpc_fl.compression import Codec, OneBit, TopK
@@ -49,6 +50,7 @@ def _task_of(kind: type[Workload], ranks: int, sizes: protocol.Task, lr: float) 
 
 TASKS: Final = {
     **SMALL_TASKS,
+    **UNEVEN_TASKS,
     "cnn": Task(4, 200, 0.1, lambda _: [], _cnn),
     "decoder": _task_of(FromScratch, 4, replace(FromScratch.default, tuning=0), lr=3e-3),
     "minilm": _task_of(FineTuning, protocol.RANKS, FineTuning.default, lr=1.5e-4),

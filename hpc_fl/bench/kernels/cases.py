@@ -242,16 +242,19 @@ def quantize(update: Update, backend: Backend) -> Operation:
     return Operation("4-bit", 12.5 + 4 / BLOCK, encode, stream_target=1.2)
 
 
-def nearest(update: Update, backend: Backend, width: int) -> Operation:
+def nearest(update: Update, backend: Backend, width: int, *, adaptive: bool = False) -> Operation:
     """Build nearest rounding with error feedback, whose residual overwrites the update as in the others."""
     m, g, (blocks, nbytes) = update.machine, update.g, nearest_sizes(update.n, width)
     codes, scales = m.array(np.zeros(nbytes, np.uint8)), m.array(np.zeros(blocks, np.uint16))
 
     def encode() -> None:
-        backend.add_rounded(g, update.e, g, width, codes, scales)
+        backend.add_rounded(g, update.e, g, width, codes, scales, adaptive)
 
-    floor, target = 12 + (nbytes + 2 * blocks) / update.n, 2.5 if width == ROTATED_WIDTH else 1.3
-    return Operation(f"nearest, {width} bits", floor, encode, stream_target=target)
+    floor = 12 + (nbytes + 2 * blocks) / update.n
+    target = 2.5 if width == ROTATED_WIDTH else 1.5 if adaptive else 1.3
+    return Operation(
+        f"{'adaptive' if adaptive else 'nearest'}, {width} bits", floor, encode, stream_target=target
+    )
 
 
 def chunks(update: Update, backend: Backend) -> Operation:
@@ -295,4 +298,5 @@ def operations(update: Update, backend: Backend) -> list[Operation]:
         return top
     hinted = [top_k(update, backend, 0.001, speculative=True)] if gpu else []
     rounded = [nearest(update, backend, width) for width in (8, 4, 2)]
+    rounded += [nearest(update, backend, width, adaptive=True) for width in (8, 4)]
     return [*top, *hinted, *(make(update, backend) for make in (sign, unpack, quantize, chunks)), *rounded]

@@ -75,7 +75,7 @@ def _bit_calls(g: Any, e: Any) -> Iterator[Call]:
     for width in (2, 4, 8):
         count, nbytes = nearest_sizes(_N, width)
         rounded = _zeros(nbytes, "uint8"), _zeros(count, "uint16")
-        yield "add_rounded", g, e, _zeros(_N), width, *rounded
+        yield "add_rounded", g, e, _zeros(_N), width, *rounded, True
         terms = (np.stack([part, part[::-1]]) for part in rounded)
         yield "sum_rounded", *terms, np.array([0.3, 2], "float32"), width, 0.7, e, 0.3, _zeros(_N)
 

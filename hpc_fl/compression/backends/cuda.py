@@ -231,10 +231,10 @@ class Cuda:
         self.add_dequantized(codes, scales, width, block, 1.0, out, adds=False)
 
     def add_rounded(
-        self, g: Array, e: Array, residual: Array, width: int, codes: Array, scales: Array
+        self, g: Array, e: Array, residual: Array, width: int, codes: Array, scales: Array, adaptive: int
     ) -> None:
-        args = (g, e, residual, np.int64(g.size), np.int32(width), codes, scales, self._status())
-        self._run("rounding", "rounding_add", _parts(g.size, 8 * THREADS), args)
+        args = (g, e, residual, np.int64(g.size), np.int32(width), np.int32(adaptive), codes, scales)
+        self._run("rounding", "rounding_add", _parts(g.size, 8 * THREADS), (*args, self._status()))
 
     def sum_rounded(self, rows: Array, scales: Array, shares: Array, width: int, *rest: Any) -> None:
         factor, base, weight, out = rest

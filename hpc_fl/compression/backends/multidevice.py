@@ -221,13 +221,14 @@ class _SpanKernels:
                 self._on(run.device).add_dequantized(own_codes, own_scales, width, block, weight, target)
 
     def add_rounded(
-        self, g: Array, e: Array, residual: Array, width: int, codes: Array, scales: Array
+        self, g: Array, e: Array, residual: Array, width: int, codes: Array, scales: Array, adaptive: int
     ) -> None:
         with self._outputs() as output:
             for run, own_codes, own_scales in _rounded_runs(g, width):
                 outputs = output(run, codes[own_codes]), output(run, scales[own_scales])
                 with run.write(residual) as rest:
-                    self._on(run.device).add_rounded(run.read(g), run.read(e), rest, width, *outputs)
+                    inputs = run.read(g), run.read(e)
+                    self._on(run.device).add_rounded(*inputs, rest, width, *outputs, adaptive)
 
     def sum_rounded(self, rows: Array, scales: Array, shares: Array, width: int, *rest: Any) -> None:
         factor, base, weight, out = rest

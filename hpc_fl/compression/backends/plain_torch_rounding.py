@@ -7,13 +7,29 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from hpc_fl.compression.backends.geometric_levels import (
+    COUNTED_DEPTH,
+    GEOMETRIC,
+    GREATEST_DEPTH,
+    MEAN_DEPTH,
+    MOST_ROUNDED_UP,
+    OCTAVE,
+    SPACINGS,
+    STEP_UNITS,
+)
 from hpc_fl.compression.backends.refusal import Refusal
 from hpc_fl.compression.backends.rounding import FLIPS, LEAST_MAGNITUDE, MAGNITUDE_LIMIT
 from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, ROTATED_WIDTH, nearest_block
 
 
 def add_rounded(
-    g: Tensor, e: Tensor | None, residual: Tensor | None, width: int, codes: Tensor, scales: Tensor
+    g: Tensor,
+    e: Tensor | None,
+    residual: Tensor | None,
+    width: int,
+    codes: Tensor,
+    scales: Tensor,
+    adaptive: int = 0,
 ) -> None:
     """Compute :meth:`~.rounding.RoundingKernels.add_rounded`. The test for NaN waits for the device."""
     total, block = g if e is None else g + e, nearest_block(width)
@@ -24,9 +40,17 @@ def add_rounded(
     top = sizes.amax(1, keepdim=True)
     if not (top < MAGNITUDE_LIMIT).all():
         raise Refusal.NOT_FINITE()
-    unsent = top < LEAST_MAGNITUDE
+    unsent, adapts = top < LEAST_MAGNITUDE, adaptive and width in STEP_UNITS
+    if adapts:
+        fresh = pad(g, (0, -len(g) % block)).view(y.shape) != 0
+        unsent |= ~fresh.any(1, keepdim=True)
     sizes, top = sizes.masked_fill_(unsent, 1), top.masked_fill(unsent, 1)
-    q, bits = _two_levels(sizes, top) if width == ROTATED_WIDTH else _even_levels(sizes, top, width)
+    if adapts:
+        is_spread, *spread = _geometric_levels(sizes, fresh, width)
+        pairs = zip(spread, _even_levels(sizes, top, width), strict=True)
+        q, bits = (torch.where(is_spread, *pair) for pair in pairs)
+    else:
+        q, bits = _two_levels(sizes, top) if width == ROTATED_WIDTH else _even_levels(sizes, top, width)
     scales.view(torch.int16).copy_(bits.masked_fill_(unsent, 0).view(-1))
     code = q.to(torch.uint8).masked_fill_(unsent, 0) | y.signbit().to(torch.uint8) << width - 1
     codes.copy_(_regrouped(code, width, 8))
@@ -55,6 +79,30 @@ def _even_levels(sizes: Tensor, top: Tensor, width: int) -> tuple[Tensor, Tensor
     return sizes.mul_(torch.ones_like(top) / _float_of(bits)).add_(0.5).floor_(), bits
 
 
+def _geometric_levels(sizes: Tensor, fresh: Tensor, width: int) -> tuple[Tensor, Tensor, Tensor]:
+    """Compute :func:`~.geometric_levels.geometric_levels`, with scales that fit into int16."""
+    heights, last = sizes.view(torch.int32) >> 16, 2 ** (width - 1) - 1
+    highest = heights.amax(1, keepdim=True)
+    counted = fresh & (heights >= highest - COUNTED_DEPTH)
+    depths, count = (highest - heights).mul_(counted), counted.sum(1, keepdim=True, dtype=torch.int32)
+    total, deepest = depths.sum(1, keepdim=True, dtype=torch.int32), depths.amax(1, keepdim=True)
+    has_outlier = deepest > GREATEST_DEPTH
+    reach = torch.maximum(3 * total // (2 * count).clamp_min(1), deepest * has_outlier)
+    spacing = ((reach + 3 * OCTAVE // 2) // (3 * OCTAVE) - 2).clamp(0, SPACINGS - 1)
+    top, step = (highest + SPACINGS // 2) & -SPACINGS, (spacing + 2) * STEP_UNITS[width]
+    below_top = (top + step - (step // 2).clamp_max(MOST_ROUNDED_UP) - heights).floor_divide_(step)
+    is_sent = heights > (top - (last - 1) * step - OCTAVE).clamp_min(0)
+    levels = (last - below_top).clamp_min_(1).mul_(is_sent)
+    return (total > MEAN_DEPTH * count) | has_outlier, levels, top + spacing - GEOMETRIC
+
+
+def _geometric_sizes(levels: Tensor, scales: Tensor, width: int) -> Tensor:
+    """Compute :func:`~.geometric_levels.geometric_sizes` of int16 ``scales``."""
+    bits = scales.int()
+    top, step = bits & (GEOMETRIC - SPACINGS), (bits % SPACINGS + 2) * STEP_UNITS[width]
+    return _float_of((levels * step).add_(top - (2 ** (width - 1) - 1) * step).clamp_min_(0).mul_(levels > 0))
+
+
 def _two_levels(sizes: Tensor, top: Tensor) -> tuple[Tensor, Tensor]:
     top_count = torch.full_like(top, 2047)
     counts = sizes.mul_(top_count / top).add_(0.5).floor_().int()
@@ -69,11 +117,15 @@ def _two_levels(sizes: Tensor, top: Tensor) -> tuple[Tensor, Tensor]:
 def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int) -> Tensor:
     """Return the weighted sum of the rows' values, with the padding."""
     total = rows.new_zeros((scales.shape[1], nearest_block(width)), dtype=torch.float32)
-    steps = scales.view(torch.bfloat16).float()
-    for row, step in zip(rows, steps if shares is None else steps * shares[:, None], strict=True):
+    steps, bits = scales.view(torch.bfloat16).float(), scales.view(torch.int16)[:, :, None]
+    if width in STEP_UNITS:  # Geometric levels include their scale.
+        steps.masked_fill_(bits[:, :, 0] < 0, 1)
+    for row, own, step in zip(rows, bits, steps if shares is None else steps * shares[:, None], strict=True):
         code = _regrouped(row, 8, width).view(total.shape)
         q = code & 2 ** (width - 1) - 1
         level = (2 * q + 1 if width == ROTATED_WIDTH else q).float()
+        if width in STEP_UNITS:
+            level = torch.where(own < 0, _geometric_sizes(q, own, width), level)
         total += torch.where(code > q, -level, level).mul_(step[:, None])
     return (hadamard(total) * _factors(total.device) if width == ROTATED_WIDTH else total).view(-1)
 

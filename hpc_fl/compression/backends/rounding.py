@@ -10,6 +10,12 @@ from typing import Annotated, Final
 import numpy as np
 
 from hpc_fl.compression.backends.bits import Width, pack_codes, unpack_codes
+from hpc_fl.compression.backends.geometric_levels import (
+    GEOMETRIC,
+    STEP_UNITS,
+    geometric_levels,
+    geometric_sizes,
+)
 from hpc_fl.compression.backends.refusal import Refusal
 from hpc_fl.compression.backends.signature import Array, In, Out, Residual, Sizes, Sum, Update
 from hpc_fl.compression.backends.sparse import corrected
@@ -50,6 +56,7 @@ class RoundingKernels:
         width: Width,
         codes: Annotated[Array, Out("uint8", _nbytes)],
         scales: Annotated[Array, Out("uint16", _blocks)],
+        adaptive: int = 0,
     ) -> None:
         """Round c = g + e to ``width`` bits per element. The last block is padded with zeros.
 
@@ -80,6 +87,9 @@ class RoundingKernels:
             width: The bits per element, 2 to 8.
             codes: Receives each q, with the sign bit of c or y in bit ``width - 1``.
             scales: Receives the bits of each block's scale.
+            adaptive: Whether a block whose magnitudes are spread widely gets the levels of
+                :mod:`.geometric_levels`. Only 4 and 8 bits have them. A block whose ``g`` is zero is then not
+                sent.
         """
         total, block = corrected(g, e), nearest_block(width)
         y = np.zeros((len(scales), block), np.float32)
@@ -89,10 +99,16 @@ class RoundingKernels:
         top = np.abs(y).max(1, keepdims=True)
         if not (top < MAGNITUDE_LIMIT).all():
             raise Refusal.NOT_FINITE()
-        sent = top >= LEAST_MAGNITUDE
+        sent, adapts = top >= LEAST_MAGNITUDE, adaptive and width in STEP_UNITS
+        if adapts:
+            fresh = np.pad(g != 0, (0, y.size - len(g))).reshape(y.shape)
+            sent &= fresh.any(1, keepdims=True)
         # Blocks that are not sent take the place of ones, which need no special arithmetic.
         sizes, top = np.where(sent, np.abs(y), np.float32(1)), np.where(sent, top, np.float32(1))
         q, bits = _two_levels(sizes, top) if width == ROTATED_WIDTH else _even_levels(sizes, top, width)
+        if adapts:
+            is_spread, spread_q, spread_bits = geometric_levels(sizes, fresh, width)
+            q, bits = np.where(is_spread, spread_q, q), np.where(is_spread, spread_bits, bits)
         scales[:] = (bits * sent).reshape(-1)
         signs = np.signbit(y).astype(np.uint8) << np.uint8(width - 1)
         codes[:] = pack_codes(((q * sent).astype(np.uint8) | signs).reshape(-1), width)
@@ -112,9 +128,10 @@ class RoundingKernels:
     ) -> None:
         """Decode and sum m outputs of :meth:`add_rounded`: out = weight * base + factor * sum.
 
-        Row j adds its signed levels times (shares[j] * scale) to zeros, in order. With 2 bits, the sum is
-        then rotated back, as H(sum) * (signs / 16). ``shares`` None means ones. ``base`` may be ``out``, and
-        with None the result is factor * sum.
+        Row j adds its signed levels times (shares[j] * scale) to zeros, in order. A block with geometric
+        levels adds their signed sizes times shares[j]. With 2 bits, the sum is then rotated back, as
+        H(sum) * (signs / 16). ``shares`` None means ones. ``base`` may be ``out``, and with None the result
+        is factor * sum.
         """
         with np.errstate(over="ignore", invalid="ignore"):
             total = np.float32(factor) * _decoded(rows, scales, shares, width)[: len(out)]
@@ -146,7 +163,11 @@ def _decoded(rows: Array, scales: Array, shares: Array | None, width: int) -> Ar
         code = unpack_codes(row, width).reshape(total.shape)
         q = (code & np.uint8(2 ** (width - 1) - 1)).astype(np.float32)
         level = 2 * q + 1 if width == ROTATED_WIDTH else q
-        step = _float_of(bits)[:, None] * (np.float32(1) if shares is None else shares[number])
+        scale = _float_of(bits)[:, None]
+        if width in STEP_UNITS and (is_spread := bits[:, None] >= GEOMETRIC).any():
+            level = np.where(is_spread, geometric_sizes(q, bits[:, None], width), level)
+            scale = np.where(is_spread, np.float32(1), scale)
+        step = scale * (np.float32(1) if shares is None else shares[number])
         total += np.where(code >> np.uint8(width - 1), -level, level) * step
     return (hadamard(total) * _FACTORS if width == ROTATED_WIDTH else total).reshape(-1)
 

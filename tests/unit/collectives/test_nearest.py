@@ -29,20 +29,25 @@ def nearest(width):
 
 def calls(reducer, rank, numbers):
     results = [buffer(rank, N, number) for number in numbers]
-    for x in results:
+    for number, x in zip(numbers, results, strict=True):
+        x[number * 200 : number * 200 + 300] = 0  # Adaptive rounding tells such elements from the others.
         reducer.allreduce(x, 1.0 + rank)
     return torch.stack(results)
 
 
-@pytest.mark.parametrize("width", [2, 4])
-def test_a_single_residual_gives_the_results_of_two_buffers_also_after_a_resume(on_ranks, width):
+@pytest.mark.parametrize(
+    "codec", [nearest(2), nearest(4), QSGD(4, rounding="adaptive")], ids=["2", "4", "adaptive"]
+)
+def test_a_single_residual_gives_the_results_of_two_buffers_also_after_a_resume(on_ranks, codec):
     def work(transport):
-        usual, first, resumed = (reduction(transport, nearest(width), disposable=one > 0) for one in range(3))
+        usual, first = (reduction(transport, codec, disposable=one) for one in (False, True))
         expected = calls(usual, transport.rank, range(4))
         assert torch.equal(calls(first, transport.rank, range(2)), expected[:2])
-        resumed.restore({name: one.clone() for name, one in first.state().items()})
-        assert torch.equal(calls(resumed, transport.rank, range(2, 4)), expected[2:])
-        torch.testing.assert_close(resumed.state(), usual.state(), rtol=0, atol=0)
+        for options in ({"disposable": True}, {}):
+            resumed = reduction(transport, codec, **options)
+            resumed.restore({name: one.clone() for name, one in first.state().items()})
+            assert torch.equal(calls(resumed, transport.rank, range(2, 4)), expected[2:])
+            torch.testing.assert_close(resumed.state(), usual.state(), rtol=0, atol=0)
 
     on_ranks(work)
 
@@ -92,7 +97,7 @@ def test_elements_that_are_zero_on_all_ranks_stay_zero(on_ranks, width):
     on_ranks(work)
 
 
-@pytest.mark.parametrize("bits", [0x7F80, 0x7FC0, 0x8001, 0x7E00])
+@pytest.mark.parametrize("bits", [0x7F80, 0x7FC0, 0xFF80, 0xF988, 0x7E00])
 def test_a_scale_that_could_decode_to_no_number_is_rejected(bits):
     payload, out = nearest(4).encode(buffer(0, N)), torch.zeros(N)
     payload.parts[0][-1] = bits
@@ -104,7 +109,7 @@ def test_a_scale_that_could_decode_to_no_number_is_rejected(bits):
 def test_options_that_nearest_rounding_lacks_are_errors():
     with pytest.raises(CodecError, match="has blocks of 256"):
         QSGD(2, 64, rounding="nearest")
-    with pytest.raises(CodecError, match="'stochastic' or 'nearest' expected"):
+    with pytest.raises(CodecError, match="'nearest' or 'adaptive' expected"):
         QSGD(rounding="down")
     with pytest.raises(CodecError, match="only nearest rounding works in place"):
         run_ranks(1, lambda transport: reduction(transport, OneBit(), disposable=True))

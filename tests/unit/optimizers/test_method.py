@@ -20,7 +20,7 @@ def test_a_method_stays_within_its_share_of_the_bytes_and_uses_most_of_a_small_o
     ("ratio", "width"), [(1, 8), (0.26, 8), (0.25, 4), (DEFAULT_RATIO, 4), (1 / 7.6, 2), (1 / 15, 2)]
 )
 def test_the_widest_quantiser_that_fits_is_chosen_and_corrects_nothing(ratio, width):
-    assert Method.within(ratio) == Method(QSGD(width, rounding="nearest"), 1.0, 0.0, 0.0)
+    assert Method.within(ratio) == Method(QSGD(width, rounding="adaptive" if width > 2 else "nearest"))
 
 
 @pytest.mark.parametrize(

@@ -16,11 +16,13 @@ ROTATION = np.array([[(-1) ** (i & j).bit_count() for j in range(256)] for i in 
 """Sylvester's Hadamard matrix times the signs, written without butterflies."""
 
 
-def round_trip(g, width, e=None):
+def round_trip(g, width, e=None, adaptive=False):
     """Return what is sent and the residual."""
     (codes, scales), sent, residual = outputs_for(g.size, width), np.empty_like(g), np.empty_like(g)
-    REFERENCE.add_rounded(g, e, residual, width, codes, scales)
-    assert (scales <= LARGEST_SCALE).all(), "a receiver would reject this payload"
+    REFERENCE.add_rounded(g, e, residual, width, codes, scales, adaptive)
+    assert (np.where(scales >> 15 & adaptive, scales & 0x7FF8, scales) <= LARGEST_SCALE).all(), (
+        "a receiver would reject this payload"
+    )
     REFERENCE.sum_rounded(codes[None], scales[None], None, width, 1.0, None, 0.0, sent)
     return sent, residual
 
@@ -113,3 +115,40 @@ def test_rows_are_summed_with_their_shares(width):
     REFERENCE.sum_rounded(*map(np.stack, zip(*encoded, strict=True)), shares, width, 0.3, base, 0.7, out)
     expected = 0.7 * base + 0.3 * shares @ [round_trip(g, width)[0] for g in updates]
     np.testing.assert_allclose(out, expected, atol=1e-5)
+
+
+@pytest.mark.parametrize("width", [4, 8])
+@pytest.mark.parametrize("octaves", [8, 14, 24])
+def test_adaptive_rounding_sends_small_elements_and_keeps_zeros(width, octaves):
+    random = np.random.default_rng(octaves)
+    g = (random.choice([-1, 0, 1], 6400) * 2 ** (-octaves * random.random(6400))).astype(np.float32)
+    sent, residual = round_trip(g, width, adaptive=True)
+    same_bits(residual, g - sent)
+    assert not sent[g == 0].any()
+    assert (np.abs(residual) <= np.abs(g)).all()
+    assert (sent[g != 0] != 0).mean() > 0.8
+    if octaves > width + 4:
+        assert (round_trip(g, width)[0][g != 0] != 0).mean() < 0.7
+
+
+@pytest.mark.parametrize("width", [4, 8])
+def test_adaptive_rounding_notices_one_tiny_element_and_leaves_most_normal_blocks_evenly_spaced(width):
+    g = data_of("gaussian", 64 * 200)
+    differs = round_trip(g, width, adaptive=True)[0] != round_trip(g, width)[0]
+    assert differs.reshape(-1, 64).any(1).mean() < 0.1
+    g[::64] = 1e-6
+    residual = np.zeros_like(g)
+    reached = np.zeros(200, bool)
+    for _ in range(32):
+        sent, residual = round_trip(g, width, residual, adaptive=True)
+        reached |= sent[::64] != 0
+    assert reached.all()
+
+
+def test_adaptive_rounding_ignores_residuals_that_have_no_update():
+    g, e = data_of("gaussian", 128), np.full(128, 1e-5, np.float32)
+    g[:16], g[64:] = np.sign(g[:16]) + g[:16], 0
+    g[16:64] = 0
+    sent, residual = round_trip(g, 4, e, adaptive=True)
+    same_bits(sent[:64], round_trip(g, 4, e)[0][:64])
+    same_bits(residual[64:], e[64:])

@@ -84,7 +84,7 @@ def calls() -> dict[str, Arguments]:
         },
         "add_rounded": {
             "g": floats(N), "e": floats(N) ** 2, "residual": out, "width": 5, "codes": np.ones(40, np.uint8),
-            "scales": np.ones(1, np.uint16),
+            "scales": np.ones(1, np.uint16), "adaptive": 0,
         },
         "sum_rounded": {
             "rows": np.full((3, 40), 5, np.uint8), "scales": np.full((3, 1), 0x3F80, np.uint16),
@@ -156,6 +156,7 @@ SPOILT_NUMBERS: Final = {
     "tau": (-1.0, np.nan, np.inf, 1e300, "much"),
     "weight": (np.nan, np.inf, 1e300, -3.5e38, None),
     "factor": (np.nan, np.inf, 1e300, None),
+    "adaptive": (1, -1, 0.5, None),
     "width": (0, 1, 2, 9, 2**40, -4, 4.0),
     "block": (0, 4, 12, -8, 2**31 - 8, 2**31, 2**62, 2**63 - 8, 2**70),
     "first": (-1, 0, 506, 2**48 + 250, 2**63 - 1, 2**70),
