@@ -50,8 +50,11 @@ class MicrobatchError(ModelError, ConfigError):
     """A model's samples interact, so its batches cannot be divided. Change the model or the setting."""
 
 
-class TransportError(HpcFlError):
-    """A message or a collective failed, or was called with buffers that it cannot take."""
+class TransportError(HpcFlError, RuntimeError):
+    """A message or a collective failed, or was called with buffers that it cannot take.
+
+    It is a RuntimeError, as the errors of torch.distributed are, so a script's handler of those catches it.
+    """
 
 
 class TransportTimeout(TransportError):  # noqa: N818 - reads as the event, like TimeoutExpired

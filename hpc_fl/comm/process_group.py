@@ -16,9 +16,13 @@ def backends_of(group: dist.ProcessGroup) -> dict[str, Any]:
 
     A group that is written in Python is its own backend.
     """
-    backends = {device.type: group._get_backend(device) for device in group._device_types}
-    unwrapped = {device: getattr(backend, "wrapped_pg", backend) for device, backend in backends.items()}
-    return unwrapped or {"cuda" if "nccl" in group.name().lower() else "cpu": group}
+    backends = {device.type: unwrapped(group._get_backend(device)) for device in group._device_types}
+    return backends or {"cuda" if "nccl" in group.name().lower() else "cpu": group}
+
+
+def unwrapped(backend: Any) -> Any:
+    """Return a backend without the wrapper that TORCH_DISTRIBUTED_DEBUG puts around it."""
+    return getattr(backend, "wrapped_pg", backend)
 
 
 def uses_nccl(group: dist.ProcessGroup) -> bool:

@@ -59,12 +59,14 @@ class Hook(ABC):
 
     Attributes:
         steps: The number of completed exchanges.
+        abandoned: Whether the buckets of the current step only complete an interrupted backward pass.
         method: The method that has chosen the codec, if any.
         buffer_dtype: The dtype of buckets that need no copy, or None for that of the gradients.
     """
 
     method: Method | None = None
     buffer_dtype: torch.dtype | None = None
+    abandoned = False
 
     def __init__(self, replica: Replicated, transport: GroupTransport) -> None:
         self.replica, self.transport, self.ledger = replica, transport, Ledger()
@@ -165,7 +167,7 @@ def run_hook(hook: Hook, bucket: GradBucket) -> Future[Tensor]:
 
 
 class DenseHook(Hook):
-    """Repeats DDP's own arithmetic on DDP's own buckets and process group, so the result is DDP's."""
+    """Repeats DDP's own arithmetic on DDP's own buckets and backend, so the result is DDP's."""
 
     def _share_on_link(self) -> float:
         return 1 / self.transport.local_size
@@ -178,7 +180,7 @@ class DenseHook(Hook):
             self._ranks = int(active[0])
 
     def _average(self, bucket: DDPBucket, *, last: bool) -> Future[Tensor]:
-        self.steps += last
+        self.steps += last and not self.abandoned
         buffer = bucket.buffer
         self.ledger.add("allreduce", dense_bytes(buffer.numel(), self.transport.size, buffer.element_size()))
         buffer.mul_(1 / self._ranks)
@@ -187,7 +189,8 @@ class DenseHook(Hook):
             self.transport.allreduce(buffer)
             mean.set_result(buffer)
         else:
-            mean = self.transport.group.allreduce([buffer]).get_future().then(lambda done: done.value()[0])
+            work = self.transport.group_for(buffer).allreduce([buffer])
+            mean = work.get_future().then(lambda done: done.value()[0])
         return mean
 
     def unused(self) -> Collection[nn.Parameter]:

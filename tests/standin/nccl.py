@@ -18,6 +18,7 @@ from uuid import uuid4
 
 import torch
 import torch.distributed as dist
+from torch.utils._pytree import tree_leaves
 
 from standin import streams, trace
 from standin.activity import report
@@ -42,10 +43,10 @@ def _require(condition, message):
         raise dist.DistBackendError(f"{_PREFIX}: {message}")
 
 
-def _connect(store, rank, size, timeout):
+def _connect(store, rank, size, timeout, threads=1):
     options = dist.ProcessGroupGloo._Options()
     options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
-    options._timeout, options._threads = timeout, 1
+    options._timeout, options._threads = timeout, threads
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
@@ -361,16 +362,29 @@ class ProcessGroupNCCL(_Communicator):
         _require(self._ended.wait(patience), f"deadlock in {name}")
 
 
+def _by_device(name):
+    """Return the method of a group that hands a collective to the backend for its tensors' device."""
+
+    def collective(group, *arguments, **options):
+        if group._gloo and next(one for one in tree_leaves(arguments) if torch.is_tensor(one)).is_cpu:
+            return getattr(group._gloo, name)(*arguments, **options)
+        return getattr(_Communicator, name)(group, *arguments, **options)
+
+    return collective
+
+
 class UserProcessGroup(_Communicator, dist.ProcessGroup):
     """The group of `init_process_group("nccl")` and `new_group`. The constructor waits for all ranks.
 
     Its ranks may share a GPU. If a peer is gone, or later than the timeout, `wait` raises DistBackendError.
-    The last argument is the timeout, or options that hold it.
+    The last argument is the timeout, or options that hold it. After `add_gloo`, as with the backend
+    "cpu:gloo,cuda:nccl", host tensors go to a real gloo backend, whose order of calls is its own.
     """
 
     supports_splitting = False  # This makes `new_group` construct a group, without help from other ranks.
     _device_types = (torch.device("cuda"),)
     _group_name = ""
+    _gloo = None
 
     def __init__(self, store, rank, size, options=GROUP_TIMEOUT):
         dist.ProcessGroup.__init__(self, rank, size)
@@ -381,9 +395,18 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
         self._engine = ThreadPoolExecutor(1, "stand-in NCCL")
         streams.wait_for_at_synchronize(self._in_flight)
 
-    all_gather_single = _Communicator._allgather_base
-    reduce_scatter_single = _Communicator._reduce_scatter_base
-    all_to_all_single = _Communicator.alltoall_base
+    def add_gloo(self):
+        """Give the group a second backend, for the CPU, and return the group. All ranks must call this."""
+        self._gloo = _connect(dist.PrefixStore("cpu", self._store), self._rank, self._size, GROUP_TIMEOUT, 2)
+        self._device_types = (torch.device("cpu"), *self._device_types)
+        self.set_timeout(self.options._timeout)
+        return self
+
+    allreduce, broadcast, allgather = map(_by_device, ("allreduce", "broadcast", "allgather"))
+    gather, scatter = map(_by_device, ("gather", "scatter"))
+    all_gather_single = _allgather_base = _by_device("_allgather_base")
+    reduce_scatter_single = _reduce_scatter_base = _by_device("_reduce_scatter_base")
+    all_to_all_single = alltoall_base = _by_device("alltoall_base")
 
     def all_gather_single_coalesced(self, outputs, inputs, opts=None):
         """Gather one tensor, as DTensor's collectives do."""
@@ -407,6 +430,8 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
     def set_timeout(self, timeout):
         self.options._timeout = timeout
         self._wire.set_timeout(timeout)
+        if self._gloo:
+            self._gloo.set_timeout(timeout)
 
     def shutdown(self):
         self._open, self._wire = False, None
@@ -430,6 +455,8 @@ class UserProcessGroup(_Communicator, dist.ProcessGroup):
         return self._store
 
     def _get_backend(self, device):
+        if device.type == "cpu" and self._gloo:
+            return self._gloo
         if device.type != "cuda":
             raise RuntimeError(f"No backend type associated with device type {device.type}")
         return self
@@ -460,10 +487,23 @@ def _marking_buckets(hook):
     return marking
 
 
+def _with_second_backend(create):
+    """Wrap torch's function that creates a group, which keeps only the backend that is written in Python."""
+
+    def create_with_gloo(size, rank, ranks, backend, *arguments, **options):
+        is_mixed = "gloo" in backend and "nccl" in backend
+        group, store = create(size, rank, ranks, backend, *arguments, **options)
+        return group.add_gloo() if is_mixed and isinstance(group, UserProcessGroup) else group, store
+
+    return create_with_gloo
+
+
 def patch_distributed():
     """Make torch.distributed report NCCL as available, and construct the stand-ins."""
     vars(dist).update(ProcessGroupNCCL=ProcessGroupNCCL, is_nccl_available=lambda: True)
     vars(dist.distributed_c10d).update(ProcessGroupNCCL=UserProcessGroup, _NCCL_AVAILABLE=True)
+    c10d = dist.distributed_c10d
+    c10d._new_process_group_helper = _with_second_backend(c10d._new_process_group_helper)
     torch.cuda.nccl.version = lambda: (2, 29, 0)  # torch's checkpoints log it.
     register = dist._register_comm_hook
     dist._register_comm_hook = lambda reducer, state, hook: register(reducer, state, _marking_buckets(hook))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final, cast
@@ -19,6 +19,7 @@ _SUBGROUPS: Final[WeakKeyDictionary[dist.ProcessGroup, dict[object, tuple[dist.P
     WeakKeyDictionary()
 )
 """The subgroups of each group, by their ranks. They live as long as their parent."""
+_TWIN: Final = "the gloo group of all ranks"
 
 
 @dataclass(frozen=True)
@@ -47,13 +48,26 @@ class Members:
             )
         return known[key]
 
+    def on_host(self, group: dist.ProcessGroup) -> dist.ProcessGroup:
+        """Return a gloo group of the same ranks that the script does not use. The first call is collective.
+
+        A group without gloo, or of a single rank, is returned itself.
+        """
+        backend = backends_of(group).get("cpu")
+        if not isinstance(backend, dist.ProcessGroupGloo) or group.size() == 1:
+            return group
+        known = _SUBGROUPS.setdefault(group, {})
+        if _TWIN not in known:
+            known[_TWIN] = _construct(group, range(group.size()), f"{self.name}.host", {"cpu": backend}), self
+        return known[_TWIN][0]
+
 
 def _create(
     group: dist.ProcessGroup, parts: Sequence[Sequence[int]], mine: int, name: str
 ) -> dist.ProcessGroup:
     """Create the subgroups, with the backend and the timeout of ``group``, and return number ``mine``."""
     if group not in dist.distributed_c10d._world.pg_map or group.size() < dist.get_world_size():
-        return _construct(group, parts[mine], name)
+        return _construct(group, parts[mine], name, backends_of(group))
     in_world, backend = dist.get_process_group_ranks(group), dist.get_backend(group)
     made: list[dist.ProcessGroup] = [
         dist.new_group([in_world[rank] for rank in part], _timeout(group), backend) for part in parts
@@ -61,11 +75,13 @@ def _create(
     return made[mine]
 
 
-def _construct(group: dist.ProcessGroup, ranks: Sequence[int], name: str) -> dist.ProcessGroup:
-    """Construct a subgroup from new backends, because ``new_group`` needs the ranks outside ``group`` too."""
+def _construct(
+    group: dist.ProcessGroup, ranks: Sequence[int], name: str, backends: Mapping[str, Any]
+) -> dist.ProcessGroup:
+    """Construct a subgroup from copies of ``backends``, since ``new_group`` needs all ranks of the job."""
     store, rank = PrefixStore(name, store_of(group)), ranks.index(group.rank())
     made: Any = dist.ProcessGroup(store, rank, len(ranks))
-    for device_type, backend in backends_of(group).items():
+    for device_type, backend in backends.items():
         kind = backend.name().upper()
         if kind not in ("GLOO", "NCCL"):
             raise ConfigError(
@@ -76,6 +92,8 @@ def _construct(group: dist.ProcessGroup, ranks: Sequence[int], name: str) -> dis
         options._timeout = _timeout(group)
         if kind == "GLOO":  # They are the network interfaces.
             options._devices = backend.options._devices
+        if hasattr(options, "group_name"):  # The flight recorder tells the groups apart by it.
+            options.group_name = name
         new = type(backend)(PrefixStore(device_type, store), rank, len(ranks), options)
         if backend is group:
             return cast("dist.ProcessGroup", new)

@@ -1,7 +1,8 @@
-"""The transport on a script's process group. Every operation is one of the group's own collectives."""
+"""The transport on a script's process group. Every operation is one of torch's collectives."""
 
 from __future__ import annotations
 
+import re
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ from hpc_fl.comm.group.mailbox import Mailbox
 from hpc_fl.comm.group.members import Members
 from hpc_fl.comm.mirror import device_tensor
 from hpc_fl.comm.phases import Phases
-from hpc_fl.comm.process_group import backends_of, uses_nccl
+from hpc_fl.comm.process_group import backends_of, unwrapped, uses_nccl
 from hpc_fl.comm.transport import Buffer, Counts, ReduceOp, Request, RequestGroup, Shorter, Transport
 from hpc_fl.comm.window import Window, no_windows_error
 from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
@@ -31,13 +32,17 @@ _MEMBERS: Final[WeakKeyDictionary[dist.ProcessGroup, Members]] = WeakKeyDictiona
 _OPERATIONS: Final = buffers.Operations(sum="SUM", min="MIN", max="MAX", prod="PRODUCT")
 _SHORT_BYTES: Final = 1024
 """An allgather of up to so many bytes in all is a control message, whose time is that of its hops."""
+_PEER_GONE: Final = re.compile(
+    r"connection (closed|reset|refused)|socket.*closed|broken pipe|(read|write) error|remote process exited"
+)
+"""The words with which gloo and NCCL report a lost connection."""
 _HOST: Final = torch.device("cpu")
 
 
 def transport_on(
     group: dist.ProcessGroup, host: str | None = None, *, device: torch.device | None = None
 ) -> GroupTransport:
-    """Return a transport that uses only the collectives of ``group``. Every rank of the group must call this.
+    """Return a transport over the ranks and backends of ``group``. Every rank of the group must call this.
 
     Args:
         group: The process group.
@@ -49,7 +54,11 @@ def transport_on(
         unplaced = GroupTransport(group, Members([0] * group.size(), ""), device)
         table = allgather_integers(unplaced, int.from_bytes(name, "little"), randbits(62))
         _MEMBERS[group] = Members(table[:, 0].tolist(), f"hpc_fl-{table[0, 1]:x}")
-    return GroupTransport(group, _MEMBERS[group], device)
+    try:
+        on_host = _MEMBERS[group].on_host(group)
+    except RuntimeError as error:
+        raise translated("connecting a gloo group", error) from error
+    return GroupTransport(group, _MEMBERS[group], device, on_host=on_host)
 
 
 @dataclass
@@ -63,9 +72,9 @@ class Traffic:
 class GroupTransport(Transport):
     """A Transport on a process group. Create it with :func:`transport_on`.
 
-    All ranks must launch in one order, together with the script's own collectives on the group. A duplicate
-    does not lift that rule. Under NCCL, waiting for GPU tensors orders the current stream, and does not block
-    the host. :meth:`isend` and :meth:`irecv` take effect at the next :meth:`deliver`.
+    All ranks must launch in one order, and under NCCL together with the script's own collectives on the
+    group. A duplicate does not lift that rule. Under NCCL, waiting for GPU tensors orders the current stream,
+    and does not block the host. :meth:`isend` and :meth:`irecv` take effect at the next :meth:`deliver`.
 
     Attributes:
         device: The GPU from which NCCL sends, or the host.
@@ -81,7 +90,9 @@ class GroupTransport(Transport):
         members: Members,
         device: torch.device | None,
         traffic: Traffic | None = None,
+        on_host: dist.ProcessGroup | None = None,
     ) -> None:
+        self._on_host = ref(on_host or group)
         self._group, self.members, self.traffic = ref(group), members, traffic or Traffic()
         self.rank, self.size = group.rank(), group.size()
         self._local = [rank for rank, host in enumerate(members.hosts) if host == members.hosts[self.rank]]
@@ -105,6 +116,17 @@ class GroupTransport(Transport):
             )
         return group
 
+    def group_for(self, tensor: Tensor) -> dist.ProcessGroup:
+        """Return the group that sends ``tensor``: the script's under NCCL, and otherwise its gloo twin."""
+        group, twin = self.group, self._on_host()
+        if twin is group or twin is None or (self.nccl and tensor.is_cuda):
+            return group
+        # The script may change its timeout at any time, as torchtitan does after the first step.
+        original, gloo = (unwrapped(one._get_backend(_HOST)) for one in (group, twin))
+        if (timeout := original.options._timeout) != gloo.options._timeout:
+            gloo._set_default_timeout(timeout)
+        return twin
+
     def launch(
         self,
         kind: Literal["alltoall", "allgather"],
@@ -127,12 +149,12 @@ class GroupTransport(Transport):
             source = source.repeat(self.size)  # gloo's ring takes a hop per rank, and an all-to-all one.
         elif kind == "allgather":
             self._count_ring((self.size - 1) * len(source))
-            return _Launched(kind, self.group._allgather_base, (landing, source), landing, target)
+            return _Launched(kind, self.group_for(source)._allgather_base, (landing, source), landing, target)
         sizes = send_bytes or [len(source) // self.size] * self.size
         self.traffic.sent += len(source) - sizes[self.rank]
         self.traffic.link += len(source) - sum(map(sizes.__getitem__, self._local))
         arguments = landing, source, list(recv_bytes), list(send_bytes)
-        return _Launched(kind, self.group.alltoall_base, arguments, landing, target)
+        return _Launched(kind, self.group_for(source).alltoall_base, arguments, landing, target)
 
     def _for_backend(self, tensor: Tensor) -> Tensor:
         """Return the tensor if the backend takes its memory, and otherwise a copy that it takes."""
@@ -150,12 +172,16 @@ class GroupTransport(Transport):
         options.reduceOp = getattr(dist.ReduceOp, _OPERATIONS[op])
         self._count_ring(2 * (self.size - 1) / self.size * target.nbytes)
         landing = self._for_backend(target)
-        return _Launched("allreduce", self.group.allreduce, ([landing], options), landing, target)
+        return _Launched(
+            "allreduce", self.group_for(landing).allreduce, ([landing], options), landing, target
+        )
 
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
         target, options = _bytes_of(buf), dist.BroadcastOptions()
         options.rootRank, landing = root, self._for_backend(target)
-        _Launched("broadcast", self.group.broadcast, ([landing], options), landing, target).wait()
+        _Launched(
+            "broadcast", self.group_for(landing).broadcast, ([landing], options), landing, target
+        ).wait()
 
     def barrier(self) -> None:
         self.allreduce(np.zeros(1, np.int32))  # NCCL's own barrier guesses the device.
@@ -206,7 +232,7 @@ class GroupTransport(Transport):
             raise translated("creating a subgroup", error) from error
 
     def dup(self) -> GroupTransport:
-        return GroupTransport(self.group, self.members, self.device, self.traffic)
+        return GroupTransport(self.group, self.members, self.device, self.traffic, self._on_host())
 
     def close(self) -> None:
         """Do nothing, because the groups belong to torch."""
@@ -249,12 +275,14 @@ class _Launched:
         return self._work is None
 
 
-def translated(what: str, error: RuntimeError) -> TransportError:
-    """Return the error for one of torch's, whose types do not tell a timeout from a lost rank."""
+def translated(what: str, error: RuntimeError) -> RuntimeError:
+    """Return the error for one of torch's, whose types tell neither a timeout nor a lost rank from others."""
     text = f"{what} on the script's process group: {error}"
+    if isinstance(error, torch.OutOfMemoryError):
+        return torch.OutOfMemoryError(text)
     if "timed out" in text.lower() or "timeout" in text.lower():
         return TransportTimeout(text)
-    return DeadRanksError(text, ())
+    return DeadRanksError(text, ()) if _PEER_GONE.search(text.lower()) else TransportError(text)
 
 
 def _tensor_of(buf: Buffer) -> Tensor:

@@ -171,7 +171,7 @@ def connection_errors(rank: int, size: int) -> Iterator[None]:
     """Turn the errors of stores and sockets into a TransportError that says what to check."""
     try:
         yield
-    except (RuntimeError, OSError, TransportTimeout) as error:
+    except (RuntimeError, OSError) as error:
         timed_out = isinstance(error, TransportTimeout | TimeoutError)
         if isinstance(error, HpcFlError) and not timed_out:
             raise

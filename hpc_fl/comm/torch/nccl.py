@@ -117,6 +117,8 @@ class Nccl:
             try:
                 with posted.stream(part):
                     return call(self._communicator(tuple(members)))
+            except TransportError:
+                raise
             except RuntimeError as error:
                 self._mesh.revoke(self.scope)  # The other ranks would wait in NCCL for ever.
                 raise TransportError(f"NCCL failed on {part.device}: {first_line(error)}") from error

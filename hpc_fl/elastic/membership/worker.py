@@ -38,7 +38,7 @@ from hpc_fl.elastic.membership.base import Generation, Membership, RunEndedError
 from hpc_fl.elastic.membership.heartbeat import Heartbeat
 from hpc_fl.elastic.membership.lifeline import Lifeline
 from hpc_fl.elastic.membership.pings import Pings, Responder
-from hpc_fl.errors import EXIT_RESUME, DeadRanksError, TransportError
+from hpc_fl.errors import EXIT_RESUME, DeadRanksError
 
 _EAGER_SECONDS: Final = 0.005
 """The time between two heartbeats in the first second of a wait for the next generation."""
@@ -112,7 +112,7 @@ class StoreMembership(Membership):
                 self._mesh = mesh = unless_abandoned(partial(self._connect, entered), self._ended, Mesh.close)
             except AbandonedError:
                 continue
-            except (RuntimeError, TransportError) as error:
+            except RuntimeError as error:
                 self._problem = "" if self.broken else f"the workers could not connect ({first_line(error)})"
                 continue
             self._transport = TorchTransport(mesh, Scope(0, range(mesh.size)))

@@ -8,10 +8,11 @@ from gloo_ranks import run_process_groups
 from hpc_fl.collectives import Summed, reduction
 from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
 from hpc_fl.comm.group import transport_on
+from hpc_fl.comm.group.transport import translated
 from hpc_fl.comm.phases import SOON, Pipeline, complete, with_pauses
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import BF16, QSGD, Chunks, LowRank, OneBit, RandomK, SignSGD, Ternary, Threshold, TopK
-from hpc_fl.errors import TransportError
+from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
 
 N = 1003
 CASES = {
@@ -133,3 +134,20 @@ def test_an_exchange_of_any_length_pauses_equally_often_and_runs_to_its_end(hint
     rest = iter(hints)
     assert list(with_pauses(2, (hint for hint in rest))).count(None) == 2
     assert not list(rest)
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (RuntimeError("Connection closed by peer [127.0.0.1]:5"), DeadRanksError),
+        (RuntimeError("Read error [127.0.0.1]:5: Connection reset by peer"), DeadRanksError),
+        (RuntimeError("NCCL error: remote process exited or there was a network error"), DeadRanksError),
+        (RuntimeError("Timed out waiting 200ms for recv operation"), TransportTimeout),
+        (RuntimeError("NCCL error: unhandled cuda error. Cuda failure 2 'out of memory'"), TransportError),
+        (torch.OutOfMemoryError("CUDA out of memory"), torch.OutOfMemoryError),
+    ],
+)
+def test_only_a_lost_connection_counts_as_a_dead_rank(error, expected):
+    found = translated("allreduce", error)
+    assert type(found) is expected
+    assert isinstance(found, RuntimeError)
