@@ -1,7 +1,8 @@
 """The base class of compressed reductions: handshake, error feedback and the ordering of calls."""
 
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
@@ -220,6 +221,22 @@ class Compressed(Reduction):
             self._residual, self._writes = residual, []
 
         return roll_back
+
+    @contextmanager
+    def rolled_back(self, roll_back: Callable[[], None]) -> Iterator[None]:
+        """Give :meth:`state` the values of a :meth:`savepoint`, while the call after it is between phases."""
+        roll_forward, attributes = self.savepoint(), [(one, dict(vars(one))) for one in self._levels()]
+        roll_back()
+        try:
+            yield
+        finally:
+            roll_forward()
+            for level, own in attributes:  # The call holds these objects, and a savepoint has only copies.
+                vars(level).update(own)
+
+    def _levels(self) -> list["Compressed"]:
+        """Return this reduction, and any other that it runs."""
+        return [self]
 
     def state(self) -> dict[str, Tensor]:
         """Return ``residual`` (n,), in the units of the input, or an empty dict if there is no residual."""

@@ -183,6 +183,9 @@ class NodeSumCompression(Compressed):
 
         return roll_back
 
+    def _levels(self) -> list[Compressed]:
+        return [self, self.between]
+
     def state(self) -> dict[str, Tensor]:
         """Return the state in the form of one level, on the host. ``residual`` is 0 outside the slice."""
         inner = self.between.state()

@@ -429,10 +429,9 @@ class DiLoCo:
         shard.write(buffers, self._across.mean(shard.read(buffers)))
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Wait for fragments in flight, and return copies of the state without model and inner optimiser.
+        """Return copies of the state, with the fragments in flight but without model and inner optimiser.
 
-        The state belongs to this rank, so every rank saves its own. On a process group with a ``delay``, all
-        ranks must call this after the same step, because completing a fragment's exchange needs them.
+        The state belongs to this rank, so every rank saves its own, together or one after the other.
         """
         shared, kept = self._streams.state()
         own = {f"{KEPT}.{name}": tensor for name, tensor in kept.get(self._transport.rank, {}).items()}

@@ -1,11 +1,14 @@
 """Streaming DiLoCo on a torch process group, where the inner steps advance an exchange instead of a thread.
 
-A group has one order of collectives, which it shares with the script. Two rules keep the ranks in that order:
+A group has one order of collectives, which under NCCL it shares with the script. Three rules keep the ranks
+in that order:
 
 - The step at which a phase runs depends only on the schedule, never on what has arrived. Ranks that take the
   same steps therefore launch at the same places among the script's own collectives.
 - The exchange in flight is completed before DiLoCo launches anything else on the group. A rank that completes
-  it early, in ``finish()`` or ``state_dict()``, therefore launches the same sequence as the others.
+  it early, in ``finish()``, therefore launches the same sequence as the others.
+- ``state_dict()`` launches nothing, because the other ranks may be elsewhere, such as in a barrier. If the
+  exchange in flight needs them again, the state holds its input, and loading the state repeats it.
 
 For example, with a delay of 4 and a reduction of two collectives::
 
@@ -16,15 +19,20 @@ For example, with a delay of 4 and a reduction of two collectives::
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
+from hpc_fl.collectives import Compressed
 from hpc_fl.comm.phases import SOON, Phases
+from hpc_fl.compression import Identity
+from hpc_fl.core.state import PartyStates
 from hpc_fl.errors import TransportError
-from hpc_fl.exchange import ExchangeResult, Updates
+from hpc_fl.exchange import ExchangeResult, ReducedExchange, Updates
+from hpc_fl.optimizers.diloco.state import UNSENT
 from hpc_fl.optimizers.diloco.streams import IslandStreams
 from hpc_fl.optimizers.side_streams import SideStreams
 from hpc_fl.strategies.streams import Fragment, PartyModel
@@ -47,6 +55,11 @@ class PhasedExchange:
         )
         self.transfers = 0
         self._run_phase()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether phases remain."""
+        return self._phases is not None
 
     def advance_to(self, transfers: float) -> None:
         """Run phases until so many transfers are launched, or the exchange has ended or failed."""
@@ -79,6 +92,20 @@ class PhasedExchange:
         return self._outcome
 
 
+class _Input:
+    """The input of an exchange of several transfers: a copy of the update, and a savepoint."""
+
+    def __init__(self, reduction: Compressed) -> None:
+        self.reduction, self.roll_back = reduction, reduction.savepoint()
+        self.update: Tensor | None = None
+
+    def copying(self, updates: Iterable[Updates]) -> Iterator[Updates]:
+        """Pass on the island's update, if it contributes one. The exchange overwrites the original."""
+        for one in updates:
+            self.update = one.buffers["update"][0].clone()
+            yield one
+
+
 class _Flight(NamedTuple):
     """The ``exchange`` of a ``fragment``, which was sent after step number ``step``."""
 
@@ -95,6 +122,7 @@ class PhasedStreams(IslandStreams):
         super().__post_init__()
         self._side, self._step = SideStreams(), 0
         self._flight: _Flight | None = None
+        self._input: _Input | None = None
         self._transfers = dict.fromkeys(self.fragments, 1)
         """The transfers of each fragment's last exchange, which are equal on all ranks and predict the next.
 
@@ -113,17 +141,40 @@ class PhasedStreams(IslandStreams):
             # down, because a launch costs no wait under NCCL.
             expected = self._transfers[fragment]
             exchange.advance_to(sum(sent + i * window // expected <= steps for i in range(expected)))
+            self._input = self._input if exchange.is_running else None
         return applied
 
     def make_way(self) -> None:
         if self._flight is not None:
-            (fragment, exchange, _), self._flight = self._flight, None
+            (fragment, exchange, _), self._flight, self._input = self._flight, None, None
             exchange.advance_to(torch.inf)
             self._transfers[fragment] = max(1, exchange.transfers)
+
+    def state(self) -> tuple[dict[str, Tensor], PartyStates]:
+        """See Streams. Nothing is launched, so one rank alone may call this."""
+        if self._flight is None or self._input is None or not self._flight.exchange.is_running:
+            return super().state()
+        fragment, own = self._flight.fragment, self._input.update
+        self._side.join()
+        in_flight, fragment.under_way = fragment.under_way, None
+        try:
+            with self._input.reduction.rolled_back(self._input.roll_back):
+                shared, kept = super().state()
+        finally:
+            fragment.under_way = in_flight
+        shared["update"][fragment.place] = 0.0 if own is None else own
+        return shared | {UNSENT: torch.tensor([self.fragments.index(fragment), own is not None])}, kept
 
     def _start(
         self, fragment: Fragment, updates: Iterable[Updates], round_: int, total: float
     ) -> PhasedExchange:
+        # Dense and ``local`` updates take one transfer, which ends without the other ranks' help.
+        reduction = (
+            fragment.exchange.reductions["update"] if isinstance(fragment.exchange, ReducedExchange) else None
+        )
+        if isinstance(reduction, Compressed) and type(reduction.codec) is not Identity:
+            self._input = _Input(reduction)
+            updates = self._input.copying(updates)
         phases = fragment.exchange.phases(updates, round_, total=total)
         exchange = PhasedExchange(phases, self._side, self.shard.device)
         self._flight = _Flight(fragment, exchange, self._step)

@@ -29,6 +29,8 @@ KEPT: Final = "kept"
 KEPT_COUNT: Final = "kept_count"
 PARAMETERS: Final = "parameters"
 """The table of :meth:`TrainingWatch.state`."""
+UNSENT: Final = "unsent"
+"""The number of a fragment whose ``update`` is this island's own, and whether the island contributes it."""
 _VECTORS: Final = ("params", "momentum", "update")
 
 
@@ -91,6 +93,10 @@ def _schedule_faults(state: Mapping[str, Tensor]) -> Iterator[str]:
             yield f"{name} is {state[name].tolist()!r:.60}, expected a number from 0"
     if state["due"].shape[1:] != (2,) or (state["due"] < 0).any():
         yield f"due is {state['due'].tolist()!r:.60}, expected a step and a weight for each fragment"
+    if UNSENT in state and not (
+        state[UNSENT].shape == (2,) and is_count(state[UNSENT][0], 0, len(state["due"]) - 1)
+    ):
+        yield f"{UNSENT} is {state[UNSENT].tolist()!r:.60}, expected the number of a fragment and a flag"
 
 
 def _fits(state: Mapping[str, Tensor], shard: LocalShard, island: Island, names: Sequence[str]) -> bool:

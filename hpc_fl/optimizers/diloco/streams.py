@@ -15,10 +15,11 @@ from torch import Tensor
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.collectives.sharded_state import whole_residual
 from hpc_fl.comm.control import allgather_integers
-from hpc_fl.core.state import substate
+from hpc_fl.core.state import PartyStates, substate
 from hpc_fl.exchange import Updates
 from hpc_fl.optimizers.diloco.across_islands import AcrossIslands
 from hpc_fl.optimizers.diloco.local_shard import LocalShard, checksum
+from hpc_fl.optimizers.diloco.state import UNSENT
 from hpc_fl.strategies.streams import Fragment, PartyModel, Streams
 
 # Users' logging settings name the released path.
@@ -89,6 +90,16 @@ class IslandStreams(Streams):
         if self.across.island.leads:
             self.agreed.copy_(values)
 
+    def restore(self, shared: Mapping[str, Tensor], kept: PartyStates) -> None:
+        """See Streams. An exchange that was saved before its end is repeated, which is collective."""
+        super().restore(shared, kept)
+        if UNSENT in shared and self.across.island.leads:
+            number, contributes = shared[UNSENT].tolist()
+            fragment, ranks = self.fragments[number], self.across.transport.size
+            change = fragment.exchange.workspace("update").copy_(fragment.update)
+            updates = [self._as_updates(change)] if contributes else []
+            fragment.arrived(fragment.exchange(updates, fragment.due - self.strategy.delay, total=ranks))
+
     def outer_states(self) -> dict[str, OuterState]:
         """Return views of the state by parameter. Only the first replica of a shard has any."""
         states: dict[str, OuterState] = {}
@@ -137,7 +148,7 @@ class IslandStreams(Streams):
         if self.idle and not island.max(int(change.any()))[0]:
             return
         if island.all_finite(change):
-            yield Updates([number], {"update": change[None]}, np.ones(1, np.float32), torch.zeros(1))
+            yield self._as_updates(change)
             return
         if island.first:
             logger.warning(
@@ -146,6 +157,10 @@ class IslandStreams(Streams):
                 number,
             )
         self.shard.write(self.shard.parameters, self.global_params())
+
+    def _as_updates(self, change: Tensor) -> Updates:
+        number = self.across.transport.rank
+        return Updates([number], {"update": change[None]}, np.ones(1, np.float32), torch.zeros(1))
 
     def _apply(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> None:
         """Take the outer step, merge its result into the first replica's model, and copy it to the others."""

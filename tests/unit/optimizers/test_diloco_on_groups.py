@@ -2,6 +2,7 @@
 
 import threading
 from collections import defaultdict
+from copy import deepcopy
 
 import pytest
 import torch
@@ -48,7 +49,7 @@ def move(model, island, step):
 
 
 def train(comm, rank, *, between=lambda _: None, **options):
-    """Return the model after each step and at the end, and the state of step 7. Island 1 has a NaN once."""
+    """Return the model after each step and at the end, and the last state. Island 1 has a NaN once."""
     model, history = make(), []
     outer = DiLoCo(model, comm, blend=0.25, **options)
     for step in range(1, 12):
@@ -58,9 +59,8 @@ def train(comm, rank, *, between=lambda _: None, **options):
         outer.step()
         between(outer)
         history.append(torch.cat([*model]).detach())
-        if step == 7:
-            history.append(outer.state_dict())
     outer.finish()
+    history.append(outer.state_dict())
     outer.close()
     return [*history, torch.cat([*model]).detach()]
 
@@ -116,7 +116,7 @@ def test_islands_may_end_save_and_ask_for_the_consensus_at_different_steps(name)
             move(model[0], rank, step)
             outer.step()
             if step == 5 + rank:
-                seen.append(outer.state_dict())
+                seen.append(outer.state_dict()["params"])
             if step == 8 + rank:
                 seen.append(outer.consensus())
         outer.finish()
@@ -143,6 +143,37 @@ def test_a_state_that_is_loaded_while_a_fragment_is_in_flight_repeats_the_run():
         assert torch.equal(*ends)
 
     run_process_groups(2, island)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("name", "hosts"), [*((name, "aaa") for name in OPTIONS), ("onebit", "aabb"), ("regions", "aabb")]
+)
+def test_ranks_that_save_in_turn_during_a_delay_train_on_unchanged_and_resume_exactly(name, hosts):
+    def island(group):
+        def run(saves=(), resumed=None):
+            model, saved = make([299]), []
+            if resumed:
+                model.load_state_dict(resumed[0])
+            state = resumed and resumed[1]
+            outer = DiLoCo(model, group, every=5, delay=4, blend=0.5, state=state, **OPTIONS[name])
+            for step in range(outer.steps + 1, 17):
+                move(model, group.rank(), step)
+                if (group.rank(), step) == (1, 15):
+                    model[0].data[3] = torch.nan
+                outer.step()
+                for turn in range(group.size()) if step in saves else ():
+                    if turn == group.rank():
+                        saved.append((deepcopy(model.state_dict()), outer.state_dict()))
+                    group.allreduce([torch.zeros(1)]).wait()
+            outer.finish()
+            return torch.cat([*model]).detach(), saved
+
+        transport_on(group, hosts[group.rank()])
+        expected, (found, saved) = run()[0], run(saves=(5, 10, 13, 15))
+        assert all(torch.equal(one, expected) for one in (found, *(run(resumed=one)[0] for one in saved)))
+
+    run_process_groups(len(hosts), island)
 
 
 class Watched:
