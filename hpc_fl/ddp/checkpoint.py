@@ -35,7 +35,8 @@ _LISTED: Final = 8
 """The most ranks that a warning names."""
 _GATHER: Final = (
     "Call state.state_dict(gather=True) on every rank and save rank 0's result, or save one file per rank. "
-    "With Accelerate, use hpc_fl.integrations.accelerate.compress instead of register_for_checkpointing."
+    "Give torch.distributed.checkpoint the state itself, not its state_dict(). With Accelerate, use "
+    "hpc_fl.integrations.accelerate.compress instead of register_for_checkpointing."
 )
 
 
@@ -49,7 +50,7 @@ class Checkpoint:
         world_size: The number of ranks that trained.
         shapes: The shape of each parameter by name.
         buckets: The names of each bucket's parameters. It is empty before the first step.
-        shared: The tensors that are identical on all ranks.
+        shared: The tensors that are identical on all ranks. They may include the mean of the residuals.
         ranks: The residuals of some or all ranks.
         method: The ``repr`` of the method that chose the codec, or "None". Earlier releases saved none.
     """
@@ -95,6 +96,16 @@ class Checkpoint:
         digest = blake2b(json.dumps([self.codec, self.buckets]).encode(), digest_size=4).hexdigest()
         return f"step {self.steps} of {self.world_size} ranks ({digest})"
 
+    @property
+    def has_mean(self) -> bool:
+        """Whether the mean of the residuals stands in for each rank's own."""
+        return f"0.{RESIDUAL}" in self.shared
+
+    def residuals_of(self, bucket: int) -> list[Tensor]:
+        """Return, for each rank that has one here, all that it has yet to send of a bucket."""
+        own = (substate(state, str(bucket)) for state in self.ranks.values())
+        return [whole_residual(one, mean=True) for one in own if RESIDUAL in one]
+
     def store(self, rank: int, bucket: Bucket, reduction: Compressed, *, zeroed: bool) -> None:
         """Add copies of a bucket's state, with zeros for its residuals if ``zeroed``."""
         state = state_of(bucket, reduction, zeroed=zeroed)
@@ -126,9 +137,9 @@ class Checkpoint:
         held = sorted(one for one, own in self.ranks.items() if own)
         # Without any residuals, only the job's own codec shows that the state should have some.
         expected = held or (feedback and self.codec == job.codec and self.steps and self.buckets)
-        if held and not feedback:
+        if (held or self.has_mean) and not feedback:
             _warn(f"the residuals of {self.codec} are dropped, because the codec {job.codec} keeps none.")
-        elif expected and (lost := len(wanted) - sum(one in wanted for one in held)):
+        elif expected and not self.has_mean and (lost := len(wanted) - sum(one in wanted for one in held)):
             first_lost = few(list(islice((one for one in wanted if not self.ranks.get(one)), _LISTED)))
             holders = f"rank {few(held)} only" if held else "no rank"
             more = f" and {lost - _LISTED} more" if lost > _LISTED else ""
@@ -154,7 +165,8 @@ class Checkpoint:
             reduction.restore(shared | (own[0] if own else {}))
             return
         factor = world_size / self.world_size  # It keeps the mean over the ranks.
-        residuals = [{RESIDUAL: whole_residual(one, mean=True) * factor} for one in own if RESIDUAL in one]
+        residuals = [{RESIDUAL: one * factor} for one in self.residuals_of(bucket.number)]
+        residuals += [{RESIDUAL: shared.pop(RESIDUAL)}] if self.has_mean else []
         # Given several states, a reduction resets what depends on the job. Every rank must get that result.
         reduction.restore(shared if codec == self.codec else {}, {}, *residuals)
 
@@ -175,7 +187,9 @@ def _faults(state: Mapping[str, Any]) -> Iterator[str]:
             yield f"{name} is {state[name]!r:.60}, expected {expected}"
     yield from layout_faults(state["buckets"], state["shapes"], complete=False)
     yield from tensor_faults(state["shared"], "shared: ")
-    yield from absence_faults(state["shared"], entries.get("shared", []), "shared: ")
+    # DCP fills in no tensor if a script gives it the state_dict() of a new state. part_for warns of that.
+    if state["shared"] or ranks or list(entries) != ["shared"]:
+        yield from absence_faults(state["shared"], entries.get("shared", []), "shared: ")
     if not ranks and (saved := [rank for rank, names in entries.items() if names and rank != "shared"]):
         yield f"the residuals of rank {few(saved)} are missing"
     for rank, own in ranks.items():

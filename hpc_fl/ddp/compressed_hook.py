@@ -29,6 +29,8 @@ from hpc_fl.ddp.hook import DDPBucket, Hook, Replicated
 from hpc_fl.ddp.optimizers import Corrections
 from hpc_fl.ddp.replica import Layout
 from hpc_fl.ddp.step_reductions import StepReductions
+from hpc_fl.ddp.use_watch import UseWatch
+from hpc_fl.errors import TransportError
 from hpc_fl.optimizers.buckets.bucket import NONE, Bucket, views_of
 from hpc_fl.optimizers.buckets.bucketing import BucketQueue, BucketWait, agree_on_order
 from hpc_fl.optimizers.dtensors import local_part
@@ -37,6 +39,8 @@ from hpc_fl.optimizers.side_streams import SideStreams
 
 _SAVED: Final = "s"
 """Ends a step's note of all buckets' kinds if this rank has saved its state since the last step."""
+_ABANDONED: Final = "a"
+"""Precedes that letter if this rank only completes an interrupted backward pass."""
 _SEPARATOR: Final = ","
 
 
@@ -78,6 +82,7 @@ class CompressedHook(Hook):
         """A loaded checkpoint whose buckets do not exist yet."""
         self._saved = False
         self._discards = DiscardDetector(replica.names)
+        self.watch = UseWatch(replica.names)
         self._corrections: Corrections | None = None
         self._borrowing: set[Bucket] = set()
         self._ddp_views: dict[nn.Parameter, Tensor] = {}
@@ -226,11 +231,18 @@ class CompressedHook(Hook):
         buckets = [bucket for bucket, _ in self._queue.arrivals()]
         self._pipeline.drain()
         self._streams.join()
-        note = _SEPARATOR.join(bucket.kinds for bucket in buckets) + _SAVED * self._saved
-        notes = set(self._reductions.conclude(note.encode()))
-        if self._saved and not all(theirs.decode().endswith(_SAVED) for theirs in notes):
+        self._reductions.overflowed |= self.abandoned
+        letters = _ABANDONED * self.abandoned + _SAVED * self._saved
+        note = _SEPARATOR.join(bucket.kinds for bucket in buckets) + letters
+        notes = {theirs.decode() for theirs in set(self._reductions.conclude(note.encode()))}
+        if any((_ABANDONED in theirs) != self.abandoned for theirs in notes):
+            raise TransportError(
+                "ddp.compress: the backward pass was interrupted in only some replicas, so they are at "
+                "different batches. Repeat a failed batch in all replicas, or resume from a checkpoint."
+            )
+        if self._saved and not all(_SAVED in theirs for theirs in notes):
             warn_of_lone_save(self.transport.rank)
-        kinds = (theirs.decode().removesuffix(_SAVED).split(_SEPARATOR) for theirs in notes)
+        kinds = (theirs.rstrip(_ABANDONED + _SAVED).split(_SEPARATOR) for theirs in notes)
         return list(zip(*kinds, strict=True))
 
     @torch.no_grad()
@@ -239,6 +251,9 @@ class CompressedHook(Hook):
         self._kinds = self._conclude()
         has_residuals = self._codec.needs_feedback and not self._reductions.overflowed
         self._discards.end(self._used if has_residuals else ())
+        if not self.abandoned:
+            is_scaled = self._scale_of(self._queue.laid_out[0]) is not None
+            self.watch.after_exchange(dropped=self._reductions.overflowed, is_scaled=is_scaled)
         if self._reductions.overflowed:
             for roll_back in self._roll_backs:
                 roll_back()
@@ -328,6 +343,7 @@ class CompressedHook(Hook):
         if self._corrections is not None:
             self._corrections.close()
         self._discards.close()
+        self.watch.parameters = ()
         self._reductions.close()
         super().close()
 

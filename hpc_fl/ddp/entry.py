@@ -1,8 +1,10 @@
 """The entry point :func:`compress`."""
 
+import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
 from hashlib import blake2b
+from typing import Any, Final
 
 from torch import nn
 from torch.distributed import ProcessGroup
@@ -25,10 +27,13 @@ from hpc_fl.errors import CodecError, ModelError, few
 from hpc_fl.optimizers.dtensors import fsdp_units
 from hpc_fl.optimizers.method import DEFAULT_RATIO, Method
 
+_NO_CODEC: Final[Any] = object()
+"""The default of ``codec``. An explicit None asks for uncompressed gradients, and causes no warning."""
+
 
 def compress(
     model: nn.Module,
-    codec: CodecLike = None,
+    codec: CodecLike = _NO_CODEC,
     *,
     optimizer: OptimizerLike = None,
     ratio: float | None = None,
@@ -41,9 +46,9 @@ def compress(
 
     Pass ``optimizer`` or ``ratio`` to have a method chosen that keeps the loss, or pass a ``codec``.
 
-    Buckets are sent during the backward pass, by the collectives of the module's process group, whose timeout
-    and network apply. Lossy codecs get error feedback. A sharded model keeps FSDP2's reduce-scatter, and only
-    the allreduce between its replicas is compressed.
+    Buckets are sent during the backward pass, by torch's collectives, with the backend, timeout and network
+    of the module's process group. Lossy codecs get error feedback. A sharded model keeps FSDP2's
+    reduce-scatter, and only the allreduce between its replicas is compressed.
 
     If a gradient is not finite on some rank, all gradients become NaN on every rank and the
     residuals forget the step, so that a ``GradScaler`` skips it everywhere. Gradients that the script clears
@@ -52,14 +57,15 @@ def compress(
 
     Args:
         model: The DDP module, a model that ``fully_shard`` has sharded on a mesh of replicas x shards, or
-            ``torch.compile`` of either.
+            ``torch.compile`` or Lightning Fabric's wrapper of either.
         codec: A codec or its specification, a name such as ``"onebit"``, or the keys of ``exchange.codec``
             such as ``{"name": "lowrank", "rank": 2}``. The codec is applied to each bucket: ``shapes`` and
             ``segments`` are replaced by the bucket's, and ``k`` is shared out in proportion to size. None
             without ``optimizer`` or ``ratio`` sends uncompressed gradients, with DDP's own result.
-        optimizer: The optimiser that trains the module, or a list of them. From a ratio of 1/15, it may be
-            of any kind and is left alone. Below that, it must be torch's SGD, Adam or AdamW, and gets a hook
-            that corrects the weights after each step. Its settings and state are never changed.
+        optimizer: The optimiser that trains the module, or a list of them. From a ratio of 1/15, it is left
+            alone and may be of any kind, although those that estimate curvature, such as LBFGS, lose
+            accuracy. Below that ratio, it must be torch's SGD, Adam or AdamW, and gets a hook that corrects
+            the weights after each step. Its settings and state are never changed.
         ratio: The largest share of the bytes of float32 gradients to send, from 0.01 to 1. It selects the
             most accurate method that fits: 8 bits from 0.26, 4 bits from 1/7.5, 2 bits from 1/15, and below
             that 1 bit or a sparse codec. With ``optimizer``, the default is 1/7.5.
@@ -89,6 +95,16 @@ def compress(
         state = hpc_fl.ddp.compress(model, optimizer=optimizer)
         ```
     """
+    if codec is _NO_CODEC:
+        codec = None
+        if optimizer is None and ratio is None:
+            warnings.warn(
+                "ddp.compress: without optimizer=, ratio= or a codec, nothing is compressed. Call "
+                "compress(model, optimizer=optimizer), or pass None as the codec for uncompressed gradients.",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+    model = getattr(model, "_modules", {}).get("_forward_module", model)  # inside Fabric's wrapper
     ratio = _ratio(codec, optimizer, ratio)
     create_hook = partial(_create_hook, codec, optimizer, ratio, loss_scale, Route(levels, scheme))
     if isinstance(model, nn.Module) and fsdp_units(model):
@@ -145,6 +161,7 @@ def _create_hook(
         watch_scalers()
     read_scale = current_scale if loss_scale is None else lambda _: loss_scale()
     hook = CompressedHook(replica, transport, chosen, read_scale, route)
+    hook.watch.check_optimizer(optimizer)
     if method is not None:
         hook.use(method, optimizers)
     return hook, chosen

@@ -1,4 +1,4 @@
-"""The collection of all ranks' saved residuals on rank 0, by the process group's own collectives."""
+"""The collection of all ranks' saved residuals on rank 0, or of their mean, by torch's collectives."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -7,8 +7,10 @@ from typing import Final
 
 import numpy as np
 import safetensors.torch
+import torch
 
 from hpc_fl.collectives.agreement import handshake
+from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.process_group import store_of
@@ -30,6 +32,21 @@ def gathered(checkpoint: Checkpoint, transport: GroupTransport, timeout: float) 
             rank, _, name = key.partition(".")
             ranks.setdefault(int(rank), {})[name] = tensor
     return replace(checkpoint, ranks=ranks)
+
+
+def averaged(checkpoint: Checkpoint, transport: GroupTransport, timeout: float) -> Checkpoint:
+    """Return the checkpoint with the mean of all ranks' residuals in place of its own (collective)."""
+    _wait_for_all(transport, timeout)
+    handshake(transport, {"ddp.compress call": 'state_dict(residuals="mean")', "state": checkpoint.identity})
+    shared = dict(checkpoint.shared)
+    for number in range(len(checkpoint.buckets)):
+        own = checkpoint.residuals_of(number)
+        # A rank has no residual if it has never sent this bucket, or has loaded a smaller job's state.
+        if n := int(allgather_integers(transport, len(own[0]) if own else 0).max()):
+            total = sum(own, torch.zeros(n, dtype=torch.float32, device="cpu"))
+            transport.allreduce(total)
+            shared.setdefault(f"{number}.{RESIDUAL}", total.div_(checkpoint.world_size))
+    return replace(checkpoint, shared=shared, ranks={})
 
 
 def gather_bytes(transport: GroupTransport, own: bytes | memoryview, timeout: float) -> Iterator[bytes]:

@@ -1,8 +1,9 @@
 """The state that :func:`hpc_fl.ddp.compress` returns: its byte counts and checkpoints."""
 
+import warnings
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 from torch.optim import Optimizer
 
@@ -10,10 +11,11 @@ from hpc_fl.compression import Codec
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.ddp.checkpoint import Checkpoint
 from hpc_fl.ddp.compressed_hook import CompressedHook
-from hpc_fl.ddp.gather import gathered
+from hpc_fl.ddp.distributed_checkpoint import ABSENT, Saved, is_absent, states_being_loaded, template_of
+from hpc_fl.ddp.gather import averaged, gathered
 from hpc_fl.ddp.hook import Hook
 from hpc_fl.ddp.optimizers import OptimizerLike, resolve_optimizers
-from hpc_fl.errors import ModelError
+from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import Method
 
@@ -21,9 +23,10 @@ from hpc_fl.optimizers.method import Method
 class CompressionState:
     """The error-feedback residuals and byte counts of a model. :func:`compress` creates it.
 
+    Give the state itself to ``torch.distributed.checkpoint``, beside the model and the optimiser.
+
     Attributes:
-        sharded: Whether FSDP2 has sharded the model. The state can then be given to
-            ``torch.distributed.checkpoint``, beside the model and the optimiser.
+        sharded: Whether FSDP2 has sharded the model.
     """
 
     sharded = False
@@ -81,7 +84,9 @@ class CompressionState:
             hook.use(hook.method, resolve_optimizers(optimizer, hook.replica.names))
         self._optimizer = optimizer
 
-    def state_dict(self, *, gather: bool = False, timeout: float = 60.0) -> dict[str, Any]:
+    def state_dict(
+        self, *, gather: bool = False, timeout: float = 60.0, residuals: Literal["all", "mean"] = "all"
+    ) -> dict[str, Any]:
         """Return a copy of the state on the host, which ``torch.load`` can read with ``weights_only=True``.
 
         Each rank has its own residuals, 4 bytes per parameter. An exact resume needs all of them: either
@@ -92,8 +97,12 @@ class CompressionState:
             gather: With False, the call does not communicate and returns this rank's residuals. With True,
                 every rank must call it, and the result on the process group's rank 0 holds those of all.
             timeout: The seconds that rank 0 waits for another rank to begin the gather.
+            residuals: With "mean", a gather keeps only the mean of the ranks' residuals, which takes one
+                model size for any number of ranks. No part of a gradient is lost, but a resumed run is not
+                bitwise identical.
 
         Raises:
+            ConfigError: If ``residuals`` is invalid, or is "mean" without ``gather``.
             TransportTimeout: If a rank does not take part in the gather.
 
         Example:
@@ -103,8 +112,25 @@ class CompressionState:
                 torch.save({"model": model.state_dict(), "compression": compression}, path)
             ```
         """
-        checkpoint = self._hook.save(self._empty(), local=not gather)
-        return (gathered(checkpoint, self._hook.transport, timeout) if gather else checkpoint).to_dict()
+        if residuals != "all" and not (residuals == "mean" and gather):
+            raise ConfigError(f'residuals: got {residuals!r}, expected "all", or "mean" with gather=True')
+        loading = states_being_loaded()
+        if loading == []:
+            return {ABSENT: {}}
+        if loading and (template := self._template(loading)) is not None:
+            return template
+        own = self._hook.save(self._empty(), local=not gather)
+        if residuals == "mean":
+            own = averaged(own, self._hook.transport, timeout)
+        return self._to_dict(own, gather=gather, timeout=timeout)
+
+    def _template(self, loading: list[Saved]) -> dict[str, Any] | None:
+        """Return the entries for ``dcp.load`` to fill in, or None for those of the present state."""
+        transport = self._hook.transport
+        return template_of(loading, self._hook.replica.names.values(), transport.rank, transport.size)
+
+    def _to_dict(self, own: Checkpoint, *, gather: bool, timeout: float) -> dict[str, Any]:
+        return (gathered(own, self._hook.transport, timeout) if gather else own).to_dict()
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *others: Mapping[str, Any]) -> None:
         """Continue from a saved state. Every rank must call this before its next backward pass.
@@ -124,7 +150,18 @@ class CompressionState:
             CheckpointError: If the state is of another model, is no result of :meth:`state_dict`, or has a
                 missing, misshapen or non-finite entry. Nothing is changed then.
         """
-        self._load(Checkpoint.from_dicts([state_dict, *others]))
+        if not is_absent(state_dict):
+            self._load_dicts([state_dict, *others])
+            return
+        warnings.warn(
+            "ddp.compress: the checkpoint holds no compression state, so the residuals start from zero.",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+        self._load(replace(self._empty(), steps=0))
+
+    def _load_dicts(self, states: list[Mapping[str, Any]]) -> None:
+        self._load(Checkpoint.from_dicts(states))
 
     def _load(self, saved: Checkpoint) -> None:
         hook = self._hook
@@ -143,6 +180,8 @@ class CompressionState:
         if self._ratio is None:
             return None, []
         method = Method.resumed(saved.method or saved.codec, self._ratio)
+        if saved.codec == repr(method.evenly_spaced().codec):  # The script may have named that codec itself.
+            method = method.evenly_spaced()
         if method.corrects and method != self._hook.method:
             try:
                 return method, resolve_optimizers(self._optimizer, self._hook.replica.names)

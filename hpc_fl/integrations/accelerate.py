@@ -177,8 +177,9 @@ class AcceleratorCompression(TrainingCompression):
                 f"Gradient compression at ratio={self._options.ratio} corrects the optimiser's steps, but "
                 f"this {type(optimizer).__name__} was not prepared. Pass it to accelerator.prepare."
             )
-        # A lone parameter outside all models, such as a temperature, has no exchange of its own.
-        require_exchange(optimizer, [one.compressed for one in owners or self._prepared if one.compressed])
+        # A lone parameter outside all models, such as a temperature, has no exchange. It may step first.
+        if owners or not self._models:
+            require_exchange(optimizer, [one.compressed for one in owners if one.compressed])
 
 
 def _register(register: Callable[..., None], *objects: object) -> None:

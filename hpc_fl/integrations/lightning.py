@@ -9,12 +9,15 @@ trainer = lightning.Trainer(strategy="ddp", callbacks=[Compression()])
 
 import traceback
 import warnings
-from typing import Any, Final
+from typing import Any, Final, Literal
 
+from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from hpc_fl.ddp import CompressionState
-from hpc_fl.errors import TransportTimeout
+from hpc_fl.ddp.codecs import CodecLike
+from hpc_fl.errors import ConfigError, TransportTimeout
 from hpc_fl.integrations.model import warn_of_other_kind
 from hpc_fl.integrations.packages import import_framework
 from hpc_fl.integrations.training import TrainingCompression, require_exchange
@@ -23,6 +26,8 @@ __all__ = ["Compression"]
 
 _LIGHTNING: Final = import_framework("lightning", "pytorch_lightning")
 _COUNTS: Final = "compression_bytes"
+_MODEL_SIZES: Final = 2
+"""Residuals that take more than so many float32 copies of the trainable parameters cause a warning."""
 
 
 class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[misc,name-defined]
@@ -33,6 +38,12 @@ class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[mis
     step. Every ``fit()`` starts from zero residuals and counts, or from those of its checkpoint.
 
     ``fit()`` raises ``ModelError`` if a step would run without compression, and warns in a single process.
+
+    Args:
+        codec: A codec, as for :func:`hpc_fl.ddp.compress`.
+        residuals: "all" resumes bitwise identically, and adds a model size to a checkpoint for each rank that
+            compresses. "mean" stores only the mean of the residuals, in one model size.
+        **options: The other options of :class:`hpc_fl.integrations.TrainingCompression`.
     """
 
     state_key = "Compression"
@@ -41,6 +52,16 @@ class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[mis
     """Whether a ``fit()`` has begun whose model is not compressed yet."""
     _loaded: dict[str, Any] | None = None
     """A checkpoint's entry that waits for the wrapper. It is empty if that run did not compress."""
+    _residuals: Literal["all", "mean"] = "all"
+    _has_warned_of_size = False
+
+    def __init__(
+        self, codec: CodecLike = None, *, residuals: Literal["all", "mean"] = "all", **options: Any
+    ) -> None:
+        if residuals not in ("all", "mean"):
+            raise ConfigError(f'residuals: got {residuals!r}, expected "all" or "mean"')
+        super().__init__(codec, **options)
+        self._residuals = residuals
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Forget the last ``fit()`` when another begins."""
@@ -75,8 +96,22 @@ class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[mis
             # lr_find saves before on_fit_start reaches this callback, and then trains without callbacks.
             self._update(trainer)
         if self.state is not None:
-            saved = _state_to_save(self.state, trainer) | {_COUNTS: self._counts()}
+            saved = _state_to_save(self.state, trainer, self._residuals) | {_COUNTS: self._counts()}
             checkpoint["callbacks"][self.state_key] = saved
+            self._warn_of_size(saved, pl_module)
+
+    def _warn_of_size(self, saved: dict[str, Any], pl_module: Any) -> None:
+        elements = sum(one.numel() for one in tree_leaves(saved) if isinstance(one, Tensor))
+        sizes = elements / max(1, sum(one.numel() for one in pl_module.parameters() if one.requires_grad))
+        if sizes > _MODEL_SIZES and self._residuals == "all" and not self._has_warned_of_size:
+            self._has_warned_of_size = True
+            warnings.warn(
+                f"The compression residuals add {sizes:.1f} model sizes to this checkpoint, and rank 0 holds "
+                'them all in memory. Compression(residuals="mean") stores their mean in one model size. That '
+                "loses no part of a gradient, but the resumed run is not bitwise identical.",
+                RuntimeWarning,
+                stacklevel=2,
+            )
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         """Continue from the checkpoint's residuals, as soon as the model is wrapped."""
@@ -101,15 +136,17 @@ class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[mis
             self._count_from(counts)
 
 
-def _state_to_save(state: CompressionState, trainer: Any) -> dict[str, Any]:
+def _state_to_save(
+    state: CompressionState, trainer: Any, residuals: Literal["all", "mean"]
+) -> dict[str, Any]:
     """Return all ranks' residuals, or only this rank's if the other ranks may not be saving now."""
     if state.sharded:  # Lightning needs every rank for the weights too.
-        return state.state_dict(gather=True)
+        return state.state_dict(gather=True, residuals=residuals)
     if trainer.interrupted or _in_signal_handler():
         reason = "after an exception or a signal"
     else:
         try:
-            return state.state_dict(gather=True)
+            return state.state_dict(gather=True, residuals=residuals)
         except TransportTimeout:
             reason = "without the other ranks"
     warnings.warn(

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from ddp_costs import BUCKETS, costs_of
 from gloo_ranks import in_threads
 from grids import full_only
-from laws.ddp_ranks import MAIN, WITH_FEEDBACK, Net, Rank, assert_conserved, with_optimizer
+from laws.ddp_ranks import MAIN, WITH_FEEDBACK, Net, Rank, assert_conserved, sgd, with_optimizer
 from standin.nccl import UserProcessGroup
 from torch import nn
 from torch.amp import GradScaler
@@ -240,3 +240,19 @@ def test_the_residual_of_a_spike_is_damped(ratio):
 def test_compensated_adamw_needs_no_cupy_down_to_the_documented_ratio(monkeypatch):
     monkeypatch.setattr(torch.version, "hip", "6.4")
     test_compensated_adamw_skips_an_overflow_and_resumes_exactly(0.04, {})
+
+
+def test_with_a_second_backend_gradients_use_nccl_and_the_scripts_gloo_stays_free():
+    def work(group, module):
+        rank = with_optimizer(group.add_gloo(), module, sgd, find_unused_parameters=True)
+        # The thread of async_save launches at any time, so on one rank before a step and on another after it.
+        total = torch.ones(1)
+        early = group.allreduce([total]) if group.rank() == 0 else None
+        with standin.record(this_thread=True) as activity, torch.autograd.set_multithreading_enabled(False):
+            rank.train(range(2))
+        (early or group.allreduce([total])).wait()
+        assert total == 2
+        assert any(entry.name == "alltoall" for entry in activity.nccl)
+        return rank, rank.state.state_dict(gather=True)
+
+    assert_conserved(on_gpus(work))

@@ -102,7 +102,7 @@ def penalise(rank, step):
 EQUAL = {
     "on_2_x_2": {},
     "on_3_x_2": {"shape": (3, 2)},
-    "on_2_x_3_without_a_codec": {"shape": (2, 3), "arguments": {}},
+    "on_2_x_3_without_a_codec": {"shape": (2, 3), "arguments": {"codec": None}},
     "on_3_x_1_with_a_divide_factor": {"shape": (3, 1), "prepare": divide_by(5.0)},
     "on_a_flat_mesh_with_clipping": {"flat": True, "backward": clip},
     "in_bf16": {"mp_policy": BF16, "atol": 3e-3},
@@ -473,6 +473,51 @@ def a_model_may_have_several_roots():
         return [one.grad.to_local() for one in model.parameters()]
 
     torch.testing.assert_close(trained(LOSSLESS), trained(None))
+
+
+def interrupt(rank, step, block):
+    """Run out of memory in the backward pass of a block, and recover as FSDP2 documents."""
+
+    def fail(_):
+        raise torch.OutOfMemoryError
+
+    fault = rank.model.blocks[block].register_forward_hook(lambda *call: call[2].register_hook(fail) and None)
+    with pytest.raises(torch.OutOfMemoryError):
+        rank.loss(step).backward()
+    fault.remove()
+    rank.model.reset_iter_state()
+    rank.optimizer.zero_grad()
+
+
+@check
+def a_batch_is_repeated_after_running_out_of_memory():
+    def backward(rank, step):
+        interrupt(rank, step, 0)
+        rank.loss(step).backward()
+
+    for arguments in (LOSSLESS, {"codec": None}):
+        ours = equals_plain((3, 2), arguments, backward=backward)
+        assert ours.state.steps == len(STEPS)
+    Rank(mesh_of(3, 2), DEFAULT).train(STEPS, backward).assert_replicas_agree()
+    rank = Rank(mesh_of(3, 2), DEFAULT).train([0])
+    if dist.get_rank() < 2:
+        interrupt(rank, 2, 0)
+    with pytest.raises(TransportError, match="only some replicas"):
+        rank.loss(2).backward()
+
+
+@check
+def the_mean_of_the_residuals_and_a_checkpoint_without_them_load():
+    first, second = Rank(mesh_of(3, 2), DEFAULT).train(STEPS), Rank(mesh_of(3, 2), DEFAULT)
+    dist.broadcast_object_list(saved := [first.state.state_dict(gather=True, residuals="mean")])
+    assert list(saved[0]["residuals"]) == ["rank 0", "rank 1"]
+    with without_warnings():
+        second.state.load_state_dict(saved[0])
+    assert second.train([3]).state.steps == len(STEPS) + 1
+    dcp.save({"model": first.model}, checkpoint_id=FOLDER / "plain")
+    with pytest.warns(RuntimeWarning, match="holds no compression state"):
+        dcp.load({"model": second.model, "state": second.state}, checkpoint_id=FOLDER / "plain")
+    second.train([4]).assert_replicas_agree()
 
 
 @check

@@ -76,9 +76,10 @@ def adds_and_leaks_nothing(name):
     without_group = threads_and_sockets()
     init(name)
     dist.barrier()
-    before = threads_and_sockets(), handlers()
+    one_group, before = len(threads_and_sockets() - without_group), (threading.enumerate(), handlers())
     outer, (ddp, state) = train(6), train_ddp(3)
-    assert (threads_and_sockets(), handlers()) == before
+    assert (threading.enumerate(), handlers()) == before
+    assert len(threads_and_sockets() - without_group) <= 2 * one_group, "more than one further gloo group"
     dist.barrier()
     del ddp, outer  # torch can deadlock if a DDP module is the last to release a gloo group.
     gc.collect()
@@ -106,9 +107,11 @@ def outlives_its_peer():
     dist.barrier()
     if RANK == 1:
         os._exit(1)
-    for call in (outer.step, outer.state_dict, replica.step, loss.backward, lambda: compress(late, "onebit")):
-        with pytest.raises(DeadRanksError):
+    assert outer.state_dict()["steps"] == 4
+    for call in (outer.step, replica.step, loss.backward, lambda: compress(late, "onebit")):
+        with pytest.raises(DeadRanksError) as caught:
             call()
+        assert isinstance(caught.value, RuntimeError)
     time.sleep(0.5)  # A checkpoint takes a while.
     print("outlived its peer", flush=True)
 

@@ -31,7 +31,7 @@ net = nn.Sequential(nn.Flatten(), nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 
 model = nn.parallel.DistributedDataParallel(net)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
 if args.dense:
-    state = hpc_fl.ddp.compress(model)  # only counts the bytes
+    state = hpc_fl.ddp.compress(model, None)  # only counts the bytes
 else:
     state = hpc_fl.ddp.compress(model, optimizer=optimizer, ratio=args.ratio)
 

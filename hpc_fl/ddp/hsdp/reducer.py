@@ -77,7 +77,7 @@ class Reducer:
         self._from_autograd = self._warned = False
         self._stream: torch.cuda.Stream | None = None
         self._reset()
-        self._passes = BackwardPasses(replica.roots, self._reset, self._on_end)
+        self._passes = BackwardPasses(replica.roots, self._on_begin, self._on_end)
         # Python cannot collect a cycle through a parameter's hook. The modules keep the reducer alive.
         self._handles = replica.on_gradient(_weakly(self._on_gradient), _weakly(self._before_autograd))
         takeover.install(self._on_reduce_scatter)
@@ -91,6 +91,21 @@ class Reducer:
         """The parameters whose gradient has arrived, or whose module has been reduced without one."""
         self._sent: set[nn.Parameter] = set()
         self._means: list[Future[Tensor]] = []
+
+    def _on_begin(self) -> None:
+        """Complete and discard the exchange of a pass that an error has ended, as FSDP2 discards its own.
+
+        All replicas then have launched the same collectives, at whichever bucket each of them has stopped.
+        """
+        if self._means:
+            self._hook.abandoned = True
+            for bucket in self._buckets[len(self._means) :]:
+                bucket.buffer.fill_(torch.nan)
+                self._means.append(self._hook.run(bucket))
+            for mean in self._means:
+                mean.wait()
+            self._hook.abandoned = False
+        self._reset()
 
     def follow(self, also: Collection[str] = ()) -> None:
         """Restart the buckets and the residuals if parameters were unfrozen or ``also`` has new ones."""
@@ -221,7 +236,7 @@ class Reducer:
 
     def before_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
         """Raise ModelError if an optimiser is about to apply gradients of this replica alone."""
-        if self._reduced:
+        if self._reduced and any(one.grad is not None for one in parameters):
             raise ModelError(_TOO_EARLY)
 
     def after_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:

@@ -20,6 +20,7 @@ import torch
 from hpc_fl.comm.group import transport_on
 from hpc_fl.compression import Codec
 from hpc_fl.ddp.checkpoint import Checkpoint
+from hpc_fl.ddp.distributed_checkpoint import Saved
 from hpc_fl.ddp.gather import gather_bytes
 from hpc_fl.ddp.hook import Hook
 from hpc_fl.ddp.hsdp.reducer import Reducer
@@ -55,14 +56,16 @@ class ShardedCompressionState(CompressionState):
         self._shards = transport_on(replica.shards, device=next(iter(replica.names)).device)
         self._reducer = Reducer(replica, takeover, hook)
 
-    def state_dict(self, *, gather: bool = False, timeout: float = 60.0) -> dict[str, Any]:
-        """See CompressionState. With ``gather``, the first rank of the first replica gets all residuals."""
-        own = self._hook.save(self._empty(), local=not gather)
+    def _template(self, loading: list[Saved]) -> None:
+        return None
+
+    def _to_dict(self, own: Checkpoint, *, gather: bool, timeout: float) -> dict[str, Any]:
+        """With ``gather``, the first rank of the first replica gets all residuals."""
         replicas, shards = self._mesh
         ranks, rank = replicas * shards, self._hook.transport.rank * shards + self._shard
         residuals: dict[str, Any] = {_key(rank): (own.to_dict(),)}
-        if gather:
-            residuals = self._gathered(residuals, timeout)
+        if gather:  # The mean of the residuals is equal in all replicas, so one copy is enough.
+            residuals = self._gathered({} if own.has_mean and rank >= shards else residuals, timeout)
         else:
             # A state without steps is about to be loaded, and may ask only for keys that every job saves.
             keys = max(_LEAST_KEYS, _GROWTH * ranks if own.steps else 0)
@@ -81,9 +84,9 @@ class ShardedCompressionState(CompressionState):
                 break
         return residuals
 
-    def load_state_dict(self, state_dict: Mapping[str, Any], *others: Mapping[str, Any]) -> None:
-        """See CompressionState. On another mesh the residuals restart from zero, with a warning."""
-        states = [state_dict, *others]
+    def _load_dicts(self, states: list[Mapping[str, Any]]) -> None:
+        """On another mesh the residuals restart from zero, with a warning."""
+        state_dict = states[0]
         for state in states:
             _require_form(state)
         replicas, shards = self._mesh
@@ -107,7 +110,7 @@ class ShardedCompressionState(CompressionState):
             f"ddp.compress: the state {cause}. The residuals restart from zero, so what they held of earlier "
             "gradients is never applied. The step count and the method are kept.",
             RuntimeWarning,
-            stacklevel=2,
+            stacklevel=3,
         )
 
     def close(self) -> None:

@@ -163,3 +163,14 @@ def case_accelerate_refuses_calls_that_would_lose_something(_folder):
     prepared(accelerator)
     with pytest.raises(CheckpointError, match="only rank 0's residuals"):
         accelerator.register_for_checkpointing(compression.state)
+
+
+def case_a_lone_parameter_may_step_before_the_model(_):
+    compression, temperature = compress(accelerator := new_accelerator()), torch.nn.Parameter(torch.ones(()))
+    model, optimizer = prepared(accelerator)
+    own = accelerator.prepare(torch.optim.Adam([temperature]))
+    for batch in range(2):
+        accelerator.backward(temperature.square())
+        own.step()
+        train(accelerator, model, optimizer, [batch])
+    assert_compressed(compression, 2)

@@ -58,6 +58,7 @@ def run_cases(*modules):
     for case in cases:
         with warnings.catch_warnings():
             warnings.filterwarnings("error", ".*compress", RuntimeWarning)
+            warnings.filterwarnings("ignore", ".*model sizes to this checkpoint")
             case(Path(case.__module__, case.__name__))
         dist.barrier()
     return [case.__name__ for case in cases]

@@ -15,7 +15,8 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.tuner import Tuner
 from torch.utils.data import DataLoader
 
-from frameworks.common import ONE_BIT, Net, assert_compressed, assert_same, assert_same_bytes, rows
+from frameworks.common import ONE_BIT, Net, assert_compressed, assert_same, assert_same_bytes, rows, weights
+from hpc_fl.ddp import compress
 from hpc_fl.errors import ModelError
 from hpc_fl.integrations.lightning import Compression
 
@@ -205,3 +206,33 @@ def case_a_single_process_warns_and_can_scale_its_batch_size(folder):
     assert sum("a single process" in str(one.message) for one in caught) == 1
     assert trainer.global_step > 0
     assert (compression.state, compression.dense_bytes) == (None, 0)
+
+
+def case_a_large_checkpoint_names_the_option_that_stores_the_mean(folder):
+    def saved(**options):
+        trainer = trainer_in(folder, Compression(**options))
+        trainer.fit(Module(), loader())
+        trainer.save_checkpoint(path := folder / f"{len(options)}.ckpt")
+        return path
+
+    with (
+        pytest.warns(RuntimeWarning, match='residuals="mean"')
+        if dist.get_rank() == 0
+        else contextlib.nullcontext()
+    ):
+        exact = saved()
+    mean = saved(residuals="mean")
+    assert mean.stat().st_size < 0.75 * exact.stat().st_size
+    resumed = [fitted(folder, Compression(), checkpoint=one, max_epochs=2) for one in (exact, mean)]
+    torch.testing.assert_close(*map(weights, resumed), rtol=0, atol=0.03)
+
+
+def case_fabrics_wrappers_are_compressed(_):
+    fabric = lightning.Fabric(accelerator="cpu", devices=2, strategy="ddp")
+    fabric.launch()
+    for ratio in (None, ONE_BIT):
+        model, optimizer = fabric.setup(net := Net(), torch.optim.AdamW(net.parameters()))
+        state = compress(model, optimizer=optimizer, ratio=ratio)
+        fabric.backward(model(**next(iter(loader())))["loss"])
+        optimizer.step()
+        assert 0 < state.bytes_sent < 0.2 * state.dense_bytes

@@ -10,7 +10,7 @@ from laws.ddp_ranks import MAIN, WITH_FEEDBACK, Net, Rank, assert_conserved, on_
 from torch import nn
 
 from hpc_fl.compression import QSGD, TopK
-from hpc_fl.errors import CheckpointError, TransportError, TransportTimeout
+from hpc_fl.errors import CheckpointError, ConfigError, TransportError, TransportTimeout
 
 pytestmark = pytest.mark.filterwarnings("error:ddp.compress")
 
@@ -164,3 +164,25 @@ def test_states_of_another_model_step_or_kind_are_named():
             state.load_state_dict(module.state_dict())
 
     on_ranks(1, work)
+
+
+@pytest.mark.parametrize(
+    ("name", "hosts", "size"),
+    [("onebit", None, 4), ("topk", "aabb", 4), ("onebit", "aabb", 3), ("lowrank", None, 2)],
+)
+def test_the_mean_of_the_residuals_takes_one_model_size_and_loses_no_gradient(name, hosts, size):
+    module = Net()
+
+    def work(group):
+        rank = Rank(group, module, MAIN[name]).train(range(3))
+        with pytest.raises(ConfigError, match="gather=True"):
+            rank.state.state_dict(residuals="mean")
+        return rank.module, *(rank.state.state_dict(gather=True, residuals=one) for one in ("all", "mean"))
+
+    halfway, exact, mean = on_ranks(4, work, hosts)[0]
+    stored = sum(one.numel() for key, one in mean["shared"].items() if key.endswith("residual"))
+    assert (mean["ranks"], stored) == (
+        {},
+        sum(one.numel() for one in module.parameters() if one.requires_grad),
+    )
+    assert_conserved(resumed(size, halfway, MAIN[name], through_a_file(mean)), before=owed(exact))
