@@ -37,12 +37,13 @@ inline bool is_zero(const float* g) {
     const I deepest_of_pair = larger_halves((I)deepest_of_lane, (I)deepest_of_lane >> 16);
     const int32_t deepest = across_lanes<larger_halves>(deepest_of_pair) & 0xffff;
     const int32_t by_outlier = deepest * (deepest > 14 * OCTAVE);
-    // The quotient of floats is that of the integers, because they are small. It needs no branch for a count of 0.
-    const int32_t by_mean = static_cast<int32_t>(static_cast<float>(3 * total) / static_cast<float>(2 * count + !count));
+    if (total <= 3 * OCTAVE * count && !by_outlier) return 0;
+    // The quotient of floats is that of the integers, because they are small, and it is faster.
+    const int32_t by_mean = static_cast<int32_t>(static_cast<float>(3 * total) / static_cast<float>(2 * count));
     const int32_t reach = by_mean > by_outlier ? by_mean : by_outlier;
     const int32_t wanted = (reach + 3 * OCTAVE / 2) / (3 * OCTAVE), most = wanted < SPACINGS + 1 ? wanted : SPACINGS + 1;
     const int32_t scale = GEOMETRIC | ((highest + SPACINGS / 2) & -SPACINGS) | ((most > 2 ? most : 2) - 2);
-    return static_cast<uint16_t>(scale & -((total > 3 * OCTAVE * count) | (by_outlier > 0)));
+    return static_cast<uint16_t>(scale);
 }
 
 constexpr int32_t height_step(int spacing, int width) { return (spacing + 2) * (width == 4 ? 64 : 6); }
@@ -99,43 +100,31 @@ template <int width>
     }
 }
 
-// Rounds whole blocks, and returns the largest magnitude. Choosing a block's levels is a long chain of dependent
-// instructions, so the choice runs some blocks ahead of the encoding, which then also finds its branch decided.
+// Rounds whole blocks, and returns the largest magnitude.
 template <int width>
 uint32_t round_adaptive(const float* g, const float* e, float* residual, int64_t n, int, uint8_t* codes,
                         uint16_t* scales) {
-    constexpr int count = NEAREST_BLOCK / W, AHEAD = 3, RING = 4;
-    F totals[RING][count];
-    uint32_t tops[RING], highest = 0;
-    const int64_t blocks = n / NEAREST_BLOCK;
-    for (int64_t next = 0; next < blocks + AHEAD; ++next) {
-        if (next < blocks) {
-            const int64_t at = next * NEAREST_BLOCK;
-            for (int i = 0; i < NEAREST_BLOCK; i += LINE) {
-                prefetch(g + at + i);
-                if (e) prefetch(e + at + i);
-            }
-            F x[count];
-            for (int i = 0; i < count; ++i)
-                totals[next % RING][i] = x[i] = e ? load(g + at + i * W) + load(e + at + i * W) : load(g + at + i * W);
-            const uint32_t top = top_of(x);
-            if (top >= ROUNDING_LIMIT) return top;
-            highest = top > highest ? top : highest;
-            const bool is_sent = top >= LEAST_SENT && !is_zero(g + at);
-            tops[next % RING] = is_sent ? top : 0;
-            scales[next] = is_sent ? geometric_scale(g + at, x, top) : 0;
+    constexpr int count = NEAREST_BLOCK / W;
+    uint32_t highest = 0;
+    for (int64_t at = 0; at + NEAREST_BLOCK <= n; at += NEAREST_BLOCK, ++scales) {
+        for (int i = 0; i < NEAREST_BLOCK; i += LINE) {
+            prefetch(g + at + i);
+            if (e) prefetch(e + at + i);
         }
-        if (const int64_t block = next - AHEAD, at = block * NEAREST_BLOCK; block >= 0) {
-            const F* const total = totals[block % RING];
-            F x[count];
-            for (int i = 0; i < count; ++i) x[i] = total[i];
-            if (scales[block])
-                round_geometric<width>(x, scales[block], codes + at / 8 * width);
-            else
-                round_evenly(x, tops[block % RING], width, codes + at / 8 * width, scales + block);
-            if (residual)
-                for (int i = 0; i < count; ++i) store(residual + at + i * W, total[i] - x[i]);
-        }
+        F total[count], x[count];
+        for (int i = 0; i < count; ++i)
+            total[i] = x[i] = e ? load(g + at + i * W) + load(e + at + i * W) : load(g + at + i * W);
+        const uint32_t top = top_of(x);
+        if (top >= ROUNDING_LIMIT) return top;
+        highest = top > highest ? top : highest;
+        const bool is_sent = top >= LEAST_SENT && !is_zero(g + at);
+        *scales = is_sent ? geometric_scale(g + at, x, top) : 0;
+        if (*scales)
+            round_geometric<width>(x, *scales, codes + at / 8 * width);
+        else
+            round_evenly(x, is_sent ? top : 0, width, codes + at / 8 * width, scales);
+        if (residual)
+            for (int i = 0; i < count; ++i) store(residual + at + i * W, total[i] - x[i]);
     }
     return highest;
 }
