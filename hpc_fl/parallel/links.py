@@ -1,6 +1,7 @@
 """Send activations and gradients between a party's pipeline stages, across threads and across ranks."""
 
 from collections.abc import Sequence
+from functools import cache
 from threading import Condition
 from typing import Any, Final, NamedTuple
 
@@ -33,11 +34,17 @@ class AbandonedError(HpcFlError):
     """Raised in a waiting stage when another stage has failed; the other stage's error is the cause."""
 
 
+@cache
+def _copy_streams(device: torch.device) -> tuple[torch.cuda.Stream, torch.cuda.Stream]:
+    """Return a GPU's streams for sending and receiving. torch caches memory by stream, so they are fixed."""
+    return torch.cuda.Stream(device), torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+
+
 class _AsyncCopy:
     """An asynchronous copy between GPUs on side streams, so that both GPUs can compute meanwhile."""
 
     def __init__(self, value: Tensor, device: torch.device) -> None:
-        source_stream, target_stream = (torch.cuda.Stream(one) for one in (value.device, device))  # type: ignore[no-untyped-call]
+        source_stream, target_stream = _copy_streams(value.device)[0], _copy_streams(device)[1]
         source_stream.wait_stream(torch.cuda.current_stream(value.device))
         with torch.cuda.stream(source_stream), torch.cuda.stream(target_stream):
             self._moved = value.to(device, non_blocking=True)

@@ -1,8 +1,9 @@
 """Weight each micro-batch's loss so that the sum equals the batch's loss, for any sum or weighted mean.
 
-A mean may be over samples, over labels that are not ignored, or weighted by class. The loss function is
-opaque, so its normalisation is probed. Let one sample r have the weight c, and a micro-batch m the weight d.
-The gradients of their joint loss are their separate gradients, scaled by a and b::
+A mean may be over samples, over labels that are not ignored, or weighted by class. Unless the loss is one
+of :mod:`.standard_losses`, it is opaque, so its normalisation is probed in every step. Let one sample r have
+the weight c, and a micro-batch m the weight d. The gradients of their joint loss are their separate
+gradients, scaled by a and b::
 
     r alone  |####|                 m alone  |##########|       in a mean:  a = c / (c + d), b = d / (c + d)
              |##########|####|                                  in a sum:   a = b = 1
@@ -10,11 +11,14 @@ The gradients of their joint loss are their separate gradients, scaled by a and 
 
 import warnings
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 import torch
 from torch import Tensor
 from torch.utils import _pytree as pytree
+
+from hpc_fl.parallel.standard_losses import Intercept, denominator_of, share_of_mean
 
 Loss = Callable[[Any, Any], Tensor]
 """A function from outputs and targets to a scalar."""
@@ -74,13 +78,50 @@ class BatchLoss:
         self._loss, self._targets, self._sizes = loss, targets, sizes
         self._output_dims, self._target_dims = output_dims, target_dims
         self._weights: list[float] = []
+        self._total: Tensor | None = None
+        """The weight of the whole batch's labels, on the device, for a standard mean over those."""
 
     def __call__(self, outputs: Any, number: int) -> Tensor:
         """Return the weighted loss of micro-batch ``number``."""
-        self._weights = self._weights or self._find_weights(outputs, self._sizes[number])
+        if not self._weights and self._total is None:
+            self._weigh(outputs, self._sizes[number])
+        if self._total is not None:
+            with Intercept(partial(share_of_mean, total=self._total)):
+                return self._loss(outputs, self._targets[number])
         if share := self._weights[number]:
             return self._loss(outputs, self._targets[number]) * share
         return torch.zeros((), requires_grad=True)  # all labels are ignored: a mean would be 0 / 0
+
+    def _weigh(self, outputs: Any, samples: int) -> None:
+        """Set the weights or the total, given the ``outputs`` of one micro-batch with so many samples."""
+        counts = self._standard_counts(outputs, samples)
+        if counts and all(one is None for one in counts):
+            self._weights = [1.0] * len(counts)
+        elif counts and all(isinstance(one, Tensor) for one in counts):
+            self._total = torch.stack(counts).sum()
+        elif counts and all(isinstance(one, int) for one in counts) and any(counts):
+            self._weights = [count / sum(counts) for count in counts]
+        else:
+            self._weights = self._find_weights(outputs, samples)
+
+    def _standard_counts(self, outputs: Any, samples: int) -> list[Any]:
+        """Return what each micro-batch's loss divides by, or nothing if the loss is not a standard one."""
+        leaves, spec = pytree.tree_flatten(outputs)
+        counts = []
+        for targets, size in zip(self._targets, self._sizes, strict=True):
+            # Only the shapes of the outputs matter, so those of one micro-batch stand in for the others.
+            like = [
+                leaf if dim is None or size == samples else _resized(leaf, dim, samples, size)
+                for leaf, dim in zip(leaves, self._output_dims, strict=True)
+            ]
+            try:
+                found = denominator_of(partial(self._loss, pytree.tree_unflatten(like, spec), targets))
+            except Exception:  # an invalid batch is reported when its real loss is computed
+                found = None
+            if found is None:
+                return []
+            counts.append(found.value)
+        return counts
 
     def _find_weights(self, outputs: Any, samples: int) -> list[float]:
         """Return each micro-batch's weight, probed with one micro-batch's ``outputs``, or else by size."""
@@ -133,6 +174,13 @@ def _factor(part: Tensor, whole: Tensor) -> float | None:
         return 0.0
     factor = float((part * whole).sum() / whole.square().sum())
     return factor if (part - factor * whole).norm() <= 1e-3 * part.norm() else None
+
+
+def _resized(leaf: Tensor, dim: int, samples: int, size: int) -> Tensor:
+    """Return rows of ``leaf`` for ``size`` samples, repeated if it has too few."""
+    leaf = leaf.detach()
+    repeated = leaf if size <= samples else torch.cat([leaf] * -(-size // samples), dim)
+    return repeated.narrow(dim, 0, leaf.shape[dim] // samples * size).contiguous()
 
 
 def _rows(leaf: Tensor, dim: int, samples: int, places: Sequence[int]) -> Tensor:

@@ -402,6 +402,8 @@ def split(
         return Split(built, make_plan(built, arguments, chosen, workers, groups), workers, party)
 
     if isinstance(module, nn.Module):
+        if {one.device.type for one in module.parameters()} == {"cpu"}:  # It is traced where it is.
+            arguments = pytree.tree_map_only(Tensor, Tensor.cpu, arguments)
         return planned(module, arguments)
     built, reason = build_deferred(module, workers.devices[0])
     if reason is not None:

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from hpc_fl.errors import ModelError
-from hpc_fl.parallel import split
+from hpc_fl.parallel import loss_weights, split
 
 CLASSES, TOKENS = 7, 5
 WEIGHTS = torch.linspace(0.1, 2, CLASSES, dtype=torch.float64)
@@ -38,6 +38,19 @@ LOSSES: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "class weights": _tokens(weight=WEIGHTS),
     "label smoothing": _tokens(weight=WEIGHTS, label_smoothing=0.1),
     "a mean of one's own": _own_mean,
+    "a module, on shifted tokens": lambda outputs, y: nn.NLLLoss(ignore_index=-100)(
+        outputs[:, :-1].log_softmax(2).transpose(1, 2), y[:, 1:]
+    ),
+    "probabilities": lambda outputs, y: functional.cross_entropy(
+        outputs.transpose(1, 2),
+        functional.one_hot(y.clamp(min=0), CLASSES).to(outputs).transpose(1, 2),
+        WEIGHTS,
+    ),
+    "a mean over the batch only": lambda outputs, y: functional.kl_div(
+        outputs.log_softmax(2), functional.one_hot(y.clamp(min=0), CLASSES).to(outputs), reduction="batchmean"
+    ),
+    "selected tokens": lambda outputs, y: functional.l1_loss(outputs[y > 0][:, 0], y[y > 0].to(outputs)),
+    "a multiple": lambda outputs, y: _tokens()(outputs, y).mul_(3),
 }
 
 
@@ -60,6 +73,20 @@ def test_any_loss_is_that_of_the_whole_batch(microbatches: int) -> None:
         module.zero_grad()
         torch.testing.assert_close(model.backward(x, y, loss), whole.detach(), rtol=1e-11, atol=0)
         torch.testing.assert_close(gradients(module), wanted, rtol=1e-10, atol=1e-13)
+
+
+@pytest.mark.parametrize("name", ["ignored labels", "class weights", "a mean of one's own"])
+def test_the_weights_follow_a_padding_that_changes_and_only_an_unknown_loss_is_probed(name, monkeypatch):
+    torch.manual_seed(0)
+    module, probes = nn.Sequential(nn.Embedding(CLASSES, 6), nn.Linear(6, CLASSES)).double(), []
+    probe = loss_weights._LossProbe
+    monkeypatch.setattr(loss_weights, "_LossProbe", lambda *given: probes.append(1) or probe(*given))
+    x, y = torch.randint(0, CLASSES, (2, 9, TOKENS))
+    model = split(module, x, microbatches=4)
+    for padded in ([], [0, 1, 2], [8], [3, 4]):
+        labels = y.index_fill(0, torch.tensor(padded, dtype=torch.int64), -100)
+        torch.testing.assert_close(model.backward(x, labels, LOSSES[name]), LOSSES[name](module(x), labels))
+    assert bool(probes) == (name == "a mean of one's own")
 
 
 class _WithLoss(nn.Module):
