@@ -19,7 +19,7 @@ from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.reduction import DenseFirst, allreduce, reduction
 from hpc_fl.collectives.sharded import Sharded, sharded_bytes
-from hpc_fl.collectives.sparse import SparseSum
+from hpc_fl.collectives.sparse.sparse_sum import SparseSum
 from hpc_fl.collectives.vote import Vote
 
 __all__ = [

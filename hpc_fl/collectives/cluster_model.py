@@ -60,6 +60,8 @@ class ClusterModel:
         crowding: The oversubscription factor (ranks per core, at least 1), which multiplies compute times.
         levels: With 2, a codec compresses only each node's sum where it can.
         message: The processor's seconds to send and to receive one message in Python.
+        on_gpus: Whether payloads are sent from the GPUs, by NCCL or a CUDA-aware MPI.
+        scheme: The scheme that a sparse sum is asked for. None is ``auto`` in two levels, and else ``exact``.
     """
 
     ranks: int
@@ -70,6 +72,8 @@ class ClusterModel:
     crowding: float = 1.0
     levels: int = 1
     message: float = 0.0
+    on_gpus: bool = False
+    scheme: str | None = None
 
     @property
     def nodes(self) -> int:

@@ -15,6 +15,7 @@ from hpc_fl.collectives.agreement import Agreement, CallSignature, handshake
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.call import CollectiveCall, Placement
 from hpc_fl.collectives.collective import CollectiveQueue, Reduced, Reduction, Running, check_threads
+from hpc_fl.collectives.prepared import Prepared, Workspace
 from hpc_fl.collectives.residual import RESIDUAL, Piece, Residual
 from hpc_fl.comm.phases import Phases, complete, within
 from hpc_fl.comm.transport import Transport
@@ -134,6 +135,13 @@ class Compressed(Reduction):
         array = as_array(buffer)
         x = buffer if type(buffer) is Tensor and not buffer.requires_grad else as_tensor(array)
         return within(partial(on_device, x), self._run(x, call))
+
+    def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
+        """Return a function that repeats an optimistic call on ``x`` under NCCL, or None if it cannot.
+
+        It is valid for the weights of ``call``, until :meth:`restore`. Nothing is sent.
+        """
+        return None
 
     def _run(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         if self._residual is not None:

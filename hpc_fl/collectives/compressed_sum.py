@@ -19,6 +19,7 @@ from hpc_fl.collectives.dense.hierarchical import HierarchicalAllreduce
 from hpc_fl.collectives.dense.shared_mean import SharedMean
 from hpc_fl.collectives.dense.short_mean import SHORT, ShortMean
 from hpc_fl.collectives.half_rows import sum_halves
+from hpc_fl.collectives.plan import Network, Plan, plan_reduction
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.rows import RowLink, not_finite
 from hpc_fl.comm.buffers import is_split
@@ -106,8 +107,7 @@ class Summed(Compressed):
         return reduced
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
-        in_rows = self._on_group or call.stays_on_gpus(self._transport)
-        if type(self.codec) in _HALVES and self.dense is None and in_rows:
+        if type(self.codec) in _HALVES and self.dense is None and self._plan(x, call).rows:
             return (yield from self._reduce_halves_in_rows(x, call))
         rank, shared = self._transport.rank, self._shared_mean(x)
         if shared is None:
@@ -116,6 +116,9 @@ class Summed(Compressed):
             return ()
         yield from self._add_scaled(x, call.shares(left_out)[rank])
         return left_out
+
+    def _plan(self, x: Tensor, call: CollectiveCall) -> Plan:
+        return plan_reduction(self.codec, x.numel(), Network.of(self._transport, call.placement), "halves")
 
     def _reduce_halves_in_rows(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         link, takes_part = RowLink(self._transport, self.ledger, call), call.weights[self._transport.rank] > 0

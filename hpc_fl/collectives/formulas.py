@@ -6,18 +6,23 @@ As in docs/algorithms/collectives.md, each of P ranks selects k of n elements, a
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from hpc_fl.collectives.cluster_model import ClusterModel, Kernel, Work
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.lowrank import lowrank_bytes
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.rows import FEW_RANKS
-from hpc_fl.collectives.sparse.choice import AUTO, BOUNDED, TopKSizes, expected_union_size, resolve_scheme
+from hpc_fl.collectives.plan import Network, Plan, allows_two_levels, plan_reduction
+from hpc_fl.collectives.sparse.choice import (
+    ANY_EXACT,
+    AUTO,
+    BOUNDED,
+    PADDED_GATHER,
+    PADDED_SPLIT,
+    expected_union_size,
+)
 from hpc_fl.collectives.sparse.fixed import KEPT
-from hpc_fl.compression import Chunks, Codec, OneBit, SignSGD, TopK
-from hpc_fl.compression.sections import codec_for
+from hpc_fl.compression import Codec, LowRank, OneBit
 
 
 def dense_work(world: ClusterModel, n: int) -> Work:
@@ -46,14 +51,18 @@ def _pass_seconds(world: ClusterModel, n: float) -> float:
     return world.kernels["identity"].decode * n
 
 
-def _halves(world: ClusterModel, _: Codec, kernel: Kernel, n: int) -> Work:
+def _halves(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
+    n = plan.n
     rounding = 2 * (kernel.encode + kernel.decode) * n * (1 - 1 / world.ranks)
+    if plan.rows:
+        return Work(1 + _steps(world), dense_bytes(n, world.ranks, 2), rounding)
     return Work(
         2 * (world.ranks - 1), dense_bytes(n, world.ranks, 2), rounding, "ring", handled=2 * (world.ranks - 1)
     )
 
 
-def _sharded(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
+def _sharded(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
+    codec, n = plan.codec, plan.n
     width = max(8, -(-n // (8 * world.ranks)) * 8)
     owners = -(-n // width)  # fewer than ranks where n is small
     messages = owners - 1 + world.ranks - 1
@@ -62,19 +71,19 @@ def _sharded(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
     if not (type(codec) is OneBit or codec.rounds_to_nearest):  # Their kernels also scale the own shard.
         computing += _pass_seconds(world, n / world.ranks)
     nbytes = messages * codec.nbytes(min(n, width))
-    if world.ranks > FEW_RANKS and (type(codec) in (OneBit, SignSGD, Chunks) or codec.rounds_to_nearest):
+    if plan.rows:
         return Work(1 + _steps(world), nbytes, computing)  # an all-to-all and an allgather of rows
     return Work(2, nbytes, computing, handled=messages)
 
 
-def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int, slices: int = 1) -> Work:
-    """Return the work of the scheme that a reduction on CPUs chooses, for uniformly random indices."""
-    ranks, k, steps = world.ranks, codec.most(n), _steps(world)
-    sizes = TopKSizes(n, k, ranks, min(world.per_node, ranks), slices=slices)
+def _sparse(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
+    """Return the work of the planned scheme, for uniformly random indices."""
+    assert plan.sizes is not None
+    sizes, ranks, steps = plan.sizes, world.ranks, _steps(world)
+    n, k = sizes.n, sizes.k
     alone = replace(sizes, per_node=1)  # The link of a rank that is alone on its node has all its bytes.
     own, others = kernel.encode * n + _pass_seconds(world, n), ranks - 1
-    # With one level, train always sums exactly.
-    if world.levels == 2 and type(codec) is TopK and resolve_scheme(sizes, AUTO) == BOUNDED:
+    if plan.scheme == BOUNDED:
         return Work(1 + steps, alone.link_bytes(BOUNDED), own + (1 + KEPT) * kernel.decode * n)
 
     def add_seconds(selections: int) -> float:
@@ -83,7 +92,12 @@ def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int, slices: int
         per_element: float = min(kernel.decode * chosen / max(k, 1), world.kernels["identity"].decode)
         return per_element * n
 
-    scheme = sizes.host_scheme(worst=False)
+    if plan.scheme == PADDED_GATHER:  # NCCL's allgather is a ring.
+        return Work(steps, alone.link_bytes(plan.scheme), own + others * add_seconds(1), "ring")
+    if plan.scheme == PADDED_SPLIT:
+        nbytes = alone.link_bytes(plan.scheme, worst=False)
+        return Work(1 + steps, nbytes, own + add_seconds(1) + add_seconds(ranks))
+    scheme = sizes.host_scheme(worst=False) if plan.scheme == ANY_EXACT else plan.scheme
     if scheme == "doubling":
         terms = [1 << step for step in range(steps)]
         doubled = sum(sizes.sum_bytes(one, worst=False) for one in terms)
@@ -94,26 +108,30 @@ def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int, slices: int
     return Work(2, nbytes, own + add_seconds(1) + add_seconds(ranks), handled=2 * others)
 
 
-def _linear(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
+def _linear(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
+    codec, n = plan.codec, plan.n
     sums = dense_work(world, codec.nbytes(n) // 4)
     computing = sums.computing + (kernel.encode + kernel.decode) * n + _pass_seconds(world, n)
     return replace(sums, computing=computing)
 
 
-def _lowrank(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
+def _lowrank(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
+    codec, n = plan.codec, plan.n
+    assert isinstance(codec, LowRank)
     computing = (kernel.encode + kernel.decode) * n
     return Work(4 * (world.ranks - 1), lowrank_bytes(codec, n, world.ranks), computing, "ring")
 
 
-def _allgather(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
+def _allgather(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
+    codec, n = plan.codec, plan.n
     others = world.ranks - 1
     return Work(
         1, others * codec.nbytes(n), (kernel.encode + world.ranks * kernel.decode) * n, handled=others
     )
 
 
-WORK: Final[Mapping[str, Callable[[ClusterModel, Any, Kernel, int], Work]]] = {
-    "dense": lambda world, _, __, n: dense_work(world, n),
+WORK: Final[Mapping[str, Callable[[ClusterModel, Plan, Kernel], Work]]] = {
+    "dense": lambda world, plan, _: dense_work(world, plan.n),
     "halves": _halves,
     "sharded": _sharded,
     "vote": _sharded,
@@ -142,21 +160,24 @@ def work_of(world: ClusterModel, codec: Codec, n: int, collective: str = "") -> 
     name = collective or codec.carried_by[0]
     if world.ranks == 1 and name != "allgather":
         return Work(0, 0, 0.0)
-    if not has_two_levels(world, name):
-        return WORK[name](world, codec, world.kernels[codec.name], n)
-    places, width = world.per_node, -(-n // world.per_node)
+    network = Network(world.ranks, min(world.per_node, world.ranks), world.on_gpus)
+    scheme = world.scheme or (AUTO if world.levels == 2 else ANY_EXACT)
+    levels = 2 if has_two_levels(world, name) else 1
+    plan = plan_reduction(codec, n, network, name, levels=levels, scheme=scheme)
+    if (places := plan.network.slices) == 1:
+        return WORK[name](world, plan, world.kernels[codec.name])
     link = Link(world.link.latency, world.link.bandwidth / places)
-    across, formula = replace(world, ranks=world.nodes, link=link, per_node=1), WORK[name]
-    formula = partial(_sparse, slices=places) if formula is _sparse else formula
-    work = formula(across, codec_for(codec, 0, width, n), world.kernels[codec.name], width)
+    work = WORK[name](
+        replace(world, ranks=world.nodes, link=link, per_node=1), plan, world.kernels[codec.name]
+    )
     computing = work.computing + _pass_seconds(world, n)
     return replace(work, computing=computing, inside=_copy_seconds(world, n), sharing=places)
 
 
 def has_two_levels(world: ClusterModel, collective: str) -> bool:
-    """Return whether a collective compresses only each node's sum."""
-    has_nodes = 1 < world.nodes < world.ranks and world.ranks % world.per_node == 0
-    return world.levels == 2 and has_nodes and collective in ("halves", "sharded", "sparse", "linear")
+    """Return whether a collective compresses only each node's sum. A dense one compresses nothing."""
+    compresses = collective in WORK and collective != "dense"
+    return compresses and world.levels == 2 and allows_two_levels(world.ranks, world.per_node, collective)
 
 
 def _copy_seconds(world: ClusterModel, n: int) -> float:

@@ -4,8 +4,8 @@ A dense ring crosses a link once, however many ranks a node has. In most compres
 every rank sends over the link, which can cancel the codec's saving.
 """
 
-from dataclasses import dataclass, replace
-from typing import Final, Self
+from dataclasses import replace
+from typing import Final
 
 import torch
 
@@ -13,44 +13,18 @@ from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.nodes import warn_once
-from hpc_fl.collectives.rows import FEW_RANKS, bytes_leaving_node
-from hpc_fl.collectives.sparse.choice import AUTO, TopKSizes, resolve_scheme
-from hpc_fl.comm.group import GroupTransport
-from hpc_fl.comm.staging import takes_device_memory
-from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import Chunks, Codec, Identity, OneBit, SignSGD, Threshold, TopK
+from hpc_fl.collectives.plan import NEED_WHOLE_BUFFERS, Network, plan_reduction
+from hpc_fl.collectives.rows import bytes_leaving_node
+from hpc_fl.collectives.sparse.choice import AUTO
+from hpc_fl.compression import Codec, Identity, OneBit, Threshold
 from hpc_fl.compression.sections import codec_for
-from hpc_fl.compression.sparse import Sparse
 
 MOST_SHARE: Final = 0.505
 """A codec should save half of a link's bytes. The margin is for 16-bit floats, which save just that."""
 
 
-@dataclass(frozen=True)
-class NodeLink:
-    """The link of a node with ``per_node`` of all ``ranks``.
-
-    Attributes:
-        on_gpus: Whether payloads are sent from the GPUs.
-        on_group: Whether they are sent on a process group.
-        slices: The number of groups of such ranks that share the link in two levels.
-    """
-
-    ranks: int
-    per_node: int
-    on_gpus: bool = False
-    on_group: bool = False
-    slices: int = 1
-
-    @classmethod
-    def of(cls, transport: Transport, device: torch.device) -> Self:
-        """Describe this rank's node, for buffers on ``device``. Nothing is sent."""
-        on_gpus = device.type == "cuda" and takes_device_memory(transport)
-        return cls(transport.size, transport.local_size, on_gpus, isinstance(transport, GroupTransport))
-
-    def in_two_levels(self) -> Self:
-        """Return the link as the ranks of one slice use it."""
-        return replace(self, ranks=self.ranks // self.per_node, per_node=1, slices=self.per_node)
+class NodeLink(Network):
+    """The link of a node in a :class:`Network`."""
 
     def share(
         self,
@@ -69,28 +43,21 @@ class NodeLink:
         """
         ranks, width = self.ranks, -(-n // self.slices)
         codec = codec_for(codec, 0, width, n)
-        if collective == "sparse":
-            assert isinstance(codec, Sparse)
-            is_built_in = type(codec) is TopK  # Other sparsifiers have no rows and no bounded sum.
-            on_gpus = self.on_gpus and is_built_in
-            sizes = TopKSizes(width, codec.most(width), ranks, self.per_node, on_gpus, self.slices, global_k)
-            return sizes.share(resolve_scheme(sizes, scheme, feedback=feedback and is_built_in), worst=False)
+        plan = plan_reduction(
+            codec, width, self, collective, scheme=scheme, feedback=feedback, global_k=global_k
+        )
+        if plan.sizes is not None:
+            return plan.sizes.share(plan.scheme, worst=False)
         shard = codec.nbytes(width) / ranks
         if collective == "allgather":
             nbytes = bytes_leaving_node(ranks, self.per_node, ranks * shard)
-        elif self._sends_rows(codec, collective):
+        elif plan.rows:
             nbytes = bytes_leaving_node(ranks, self.per_node, shard, shard)
         elif collective in ("sharded", "vote"):
             nbytes = bytes_leaving_node(ranks, self.per_node, 2 * shard)
         else:  # The others pass their payloads around a ring.
             nbytes = 2 * (ranks - 1) * shard
         return nbytes / dense_bytes(width, ranks * self.slices)
-
-    def _sends_rows(self, codec: Codec, collective: str) -> bool:
-        if collective == "halves":
-            return self.on_gpus or self.on_group
-        prefers_rows = self.on_gpus or self.ranks > FEW_RANKS or (self.on_group and type(codec) is not Chunks)
-        return prefers_rows and (type(codec) in (OneBit, SignSGD, Chunks) or codec.rounds_to_nearest)
 
 
 def has_known_saving(codec: Codec) -> bool:
@@ -115,7 +82,7 @@ def warn_of_small_saving(reduction: Compressed, n: int, device: torch.device) ->
     in_two = equal_nodes.in_two_levels()
     if (share := share_on(link if inner is reduction else in_two)) <= MOST_SHARE:
         return
-    if collective not in ("vote", "lowrank") and (better := share_on(in_two)) <= MOST_SHARE:
+    if collective not in NEED_WHOLE_BUFFERS and (better := share_on(in_two)) <= MOST_SHARE:
         remedy = "levels=2"
     else:
         remedy, better = "a stronger codec such as 1-bit in two levels", in_two.share(OneBit(), n, "sharded")

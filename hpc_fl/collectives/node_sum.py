@@ -25,20 +25,20 @@ from hpc_fl.collectives.call import Checks, CollectiveCall, Placement, sum_overf
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.compressed_sum import scale_by_share
 from hpc_fl.collectives.dense.algorithm import floats
+from hpc_fl.collectives.node_slices import NodeSlices, scratch_elements
 from hpc_fl.collectives.nodes import Nodes
+from hpc_fl.collectives.prepared import Prepared, Workspace
 from hpc_fl.collectives.residual import RESIDUAL, Piece, require_length
-from hpc_fl.collectives.rows import RowLink
 from hpc_fl.collectives.sharded_state import PLACE, SERVER, ShardedState, whole_residual
-from hpc_fl.collectives.sparse import SparseSum
+from hpc_fl.collectives.sparse.sparse_sum import SparseSum
 from hpc_fl.comm.control import allgather_integers
-from hpc_fl.comm.phases import Phases, complete, with_pauses
+from hpc_fl.comm.phases import Phases, with_pauses
 from hpc_fl.comm.staging import on_host
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.compression.sections import codec_for
 from hpc_fl.compression.sparse import Sparse
 from hpc_fl.core.multidevice import place_like
 from hpc_fl.core.state import flatten_state, substate
-from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import NotFiniteError
 
 SLICE: Final = "slice"
@@ -142,10 +142,10 @@ class NodeSumCompression(Compressed):
         inside, n = self.nodes.inside, x.numel()
         if call.stays_on_gpus(self._transport):
             # Only a stream waits for these fast collectives, so they get no phases of their own.
-            link, width = RowLink(inside, Ledger(), call), self._width(n)
-            complete(link.reduce_scatter(x, width))
+            assert call.checks is not None
+            NodeSlices(inside, x, self._width(n)).reduce_scatter(call.checks)
             yield from with_pauses(_PAUSES, self._reduce_slice(x, call))
-            complete(link.allgather(x, width))
+            NodeSlices(inside, x, self._width(n)).allgather(call.checks)
             return
         slices = [
             slice(one.start, one.stop) for one in (self._slice(n, place) for place in range(inside.size))
@@ -154,6 +154,23 @@ class NodeSumCompression(Compressed):
             self.nodes.memory.gather(floats(host), slices)
             yield from with_pauses(_PAUSES, self._reduce_slice(host, replace(call, placement=Placement.HOST)))
             self.nodes.memory.spread(floats(host), slices)
+
+    def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
+        n, inside = x.numel(), self.nodes.inside
+        mine, (factor, across) = self._slice(n, inside.rank), self._weighted(call, ())
+        if self._elsewhere is not None or factor != 1 or not len(mine):
+            return None
+        if (between := self.between.prepare(mine.of(x), across, workspace)) is None:
+            return None
+        width = self._width(n)
+        slices = NodeSlices(inside, x, width, workspace.scratch(scratch_elements(n, inside.size, width)))
+
+        def run(checks: Checks) -> Phases[None]:
+            slices.reduce_scatter(checks)
+            yield from between(checks)
+            slices.allgather(checks)
+
+        return run
 
     def _reduce_slice(self, x: Tensor, call: CollectiveCall) -> Phases[None]:
         """Reduce this rank's slice between the nodes. An overflow must not keep it from the allgather."""

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from hpc_fl.collectives.agreement import Agreement, CallSignature, handshake
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.intranode import Node, node_of
+from hpc_fl.collectives.plan import allows_two_levels
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.transport import Transport
@@ -97,7 +98,7 @@ def find_nodes(transport: Transport, settings: Mapping[str, object], *, wanted: 
             :, 0
         ]
         sizes = set(np.unique(names, return_counts=True)[1].tolist())
-        if len(sizes) == 1 and 1 < min(sizes) < transport.size:
+        if len(sizes) == 1 and allows_two_levels(transport.size, int(min(sizes))):
             return Nodes(transport, np.argsort(names, kind="stable").reshape(-1, int(sizes.pop())))
     counts = ", ".join(str(int(size)) for size in sorted(sizes))
     if transport.rank == 0:

@@ -15,14 +15,15 @@ from hpc_fl.collectives.compressed_sum import Linear, Summed
 from hpc_fl.collectives.lowrank import LowRankMean
 from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.nodes import Nodes, find_nodes, require_levels
+from hpc_fl.collectives.plan import prefers_two_levels
 from hpc_fl.collectives.sharded import Sharded
-from hpc_fl.collectives.sparse import SCHEMES, SparseSum
 from hpc_fl.collectives.sparse.choice import AUTO
+from hpc_fl.collectives.sparse.sparse_sum import SCHEMES, SparseSum
 from hpc_fl.collectives.vote import Vote
 from hpc_fl.comm import runtime
 from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import Chunks, Codec, Identity, OneBit, TopK
+from hpc_fl.compression import Codec, Identity
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError
@@ -43,7 +44,6 @@ REDUCTIONS: Final[dict[str, type[Compressed]]] = {
     "lowrank": LowRankMean,
 }
 """The reduction classes, by the names used in ``Spec.collectives``."""
-_TWO_LEVEL_CODECS: Final = (OneBit, TopK, Chunks)
 
 
 @dataclass(frozen=True)
@@ -150,8 +150,7 @@ def wants_two_levels(codec: Codec, levels: int | None, collective: type[Compress
         raise CodecError(
             f"levels: got 2 with {codec.name}, which needs each rank's whole buffer. Leave levels out."
         )
-    by_default = type(codec) in _TWO_LEVEL_CODECS or codec.rounds_to_nearest
-    return levels == 2 or (levels is None and by_default)
+    return prefers_two_levels(codec, levels)
 
 
 def open_reduction(

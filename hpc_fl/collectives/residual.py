@@ -79,7 +79,7 @@ class Residual:
         self._restored: Tensor | None = None
         """A restored residual, until the next commit. It waits on the host to save device memory."""
         self._installed = False
-        """Whether the current residual is a restored one, also for pieces that were never encoded."""
+        """Whether the current residual counts also for pieces that this object has not seen encoded."""
 
     def begin(self, x: Tensor, *, over: bool = False) -> None:
         """Start a call on the buffer ``x`` (n,), and add a restored residual to ``x`` in place.
@@ -202,6 +202,16 @@ class Residual:
             second, self._input = first if self.single else self._input, None
             self._buffers = first, _zeros(layout) if second is None else second
         return self._buffers
+
+    def fixed(self, piece: Piece) -> Tensor | None:
+        """Return the memory of a piece's ``single`` residual, which the caller then updates by itself.
+
+        The result is None before the first commit, and while a restored residual is pending.
+        """
+        if self._buffers is None or self._restored is not None or not self.single or self.decay != 1:
+            return None
+        self._installed = True
+        return self._stored(piece).of(self._buffers[0])
 
     def commit(self) -> None:
         """Make the residual of everything encoded since :meth:`begin` the current one."""

@@ -7,6 +7,7 @@ rows of short and empty shards are padded.
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -21,6 +22,7 @@ from hpc_fl.compression.arrays import as_array, as_tensor, move_like
 from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.backends.chunks import code_bytes, low_bits, selected_count
 from hpc_fl.compression.backends.device import gpu_index
+from hpc_fl.compression.backends.prepared import KernelRecorder, Launch
 from hpc_fl.compression.codec import Inputs
 from hpc_fl.compression.nearest_blocks import nearest_sizes
 from hpc_fl.compression.signs import Signed, SignSGD, form_sign_residual
@@ -206,6 +208,35 @@ class RoundedRows(RowCoder):
     def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
         x, joined = as_array(out), self._first(len(out), parts[0].view(1, -1), parts[1].view(1, -1))
         backend_of(x).sum_rounded(*joined, None, self._bits, 1.0, None, 0.0, x)
+
+    def prepare_encode(
+        self, kernels: KernelRecorder, x: Tensor, run: Piece, residual: Tensor | None, parts: Sequence[Tensor]
+    ) -> list[Launch]:
+        """Return :meth:`encode` of one run as launches, which update its ``residual`` in place."""
+        outputs = self._first(len(run), *(part[run.start // self.width :].view(-1) for part in parts))
+        return kernels.prepare(
+            "add_rounded", run.of(x), residual, residual, self._bits, *outputs, self._adaptive
+        )
+
+    def prepare_sum(self, kernels: KernelRecorder, terms: Terms) -> list[Launch]:
+        """Return the launches that add the other ranks' terms to the own one in place."""
+        own, (scales, codes) = terms.own, terms.rows
+        blocks, code_bytes = nearest_sizes(len(own), self._bits)
+        # The kernel takes rows without gaps, so those of a short shard are copied first.
+        given = [scales[:, :blocks], codes[:, :code_bytes]]
+        packed = [one.contiguous() for one in given]
+        copies: list[Launch] = [
+            partial(new.copy_, old) for new, old in zip(packed, given, strict=True) if new is not old
+        ]
+        rows = self._first(len(own), *packed)
+        return copies + kernels.prepare(
+            "sum_rounded", *rows, terms.shares.view(-1), self._bits, 1.0, own, terms.share, own
+        )
+
+    def prepare_decode(self, kernels: KernelRecorder, parts: Sequence[Tensor], out: Tensor) -> list[Launch]:
+        """Return :meth:`decode` as launches."""
+        joined = self._first(len(out), parts[0].view(1, -1), parts[1].view(1, -1))
+        return kernels.prepare("sum_rounded", *joined, None, self._bits, 1.0, None, 0.0, out)
 
 
 class ChunkRows(RowCoder):

@@ -9,7 +9,7 @@ The checksum is for rows that pass the host, except on a process group, whose ow
 optimistic call sends no flag, because its caller compares the ranks' flags once for all its buffers.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final, Literal, NamedTuple, TypeVar
 
@@ -169,42 +169,10 @@ class RowLink:
             raise sum_overflow_error()
         return result, left_out
 
-    def reduce_scatter(self, x: Tensor, width: int) -> Phases[None]:
-        """Sum slice r of ``x``, of ``width`` elements, on rank r in place."""
-        for whole, rest, mine in self._columns(x, width):
-            # The columns of a short buffer are the buffer itself.
-            terms = x if whole.shape[1] == width else torch.cat([whole.reshape(-1), rest])
-            rows = yield from self._move_floats("alltoall", terms, self.size, whole.shape[1])
-            torch.sum(rows[:, : len(mine)], 0, out=mine)
-
-    def allgather(self, x: Tensor, width: int) -> Phases[None]:
-        """Copy slice r of ``x`` from rank r to all ranks in place."""
-        for whole, rest, mine in self._columns(x, width):
-            rows = yield from self._move_floats("allgather", mine, 1, whole.shape[1])
-            if whole.shape[1] == width:
-                x.copy_(rows.view(-1)[: len(x)])
-            else:
-                whole.copy_(rows[: len(whole)])
-                rest.copy_(rows[len(whole) :].view(-1)[: len(rest)])
-
-    def _move_floats(self, kind: Kind, x: Tensor, rows: int, width: int) -> Phases[Tensor]:
-        """Send ``x`` as rows, the last of which are padded."""
-        if missing := rows * width - len(x):  # Nothing reads the padding, and one kernel is cheaper than two.
-            x = torch.cat([x, x[:missing] if missing <= len(x) else x.new_zeros(missing)])
-        return self.move_values(kind, x.view(rows, width))
-
     def move_values(self, kind: Kind, rows: Tensor) -> Phases[Tensor]:
         """:meth:`move` rows of any dtype, and count their bytes."""
         self._ledger.add("allreduce", (self.size - 1) * rows.shape[1] * rows.itemsize)
         return (yield from self.move(kind, rows.view(torch.uint8))).view(rows.dtype)
-
-    def _columns(self, x: Tensor, width: int) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-        """Yield views of the next elements of all whole slices, of the last short one, and of the own one."""
-        count, step = len(x) // width, max(1, AT_ONCE // self.size)
-        whole, rest = x[: count * width].view(count, width), x[count * width :]
-        mine = x[self.rank * width : (self.rank + 1) * width]
-        for start in range(0, width, step):
-            yield whole[:, start : start + step], rest[start : start + step], mine[start : start + step]
 
 
 def bytes_leaving_node(ranks: int, per_node: int, to_each: float, gathered: float = 0.0) -> float:

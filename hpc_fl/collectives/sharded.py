@@ -22,6 +22,7 @@ With 1 bit: Tang et al.: 1-bit Adam, ICML 2021; Zheng, Huang, Kwok: Communicatio
 Blockwise Momentum SGD with Error-Feedback, NeurIPS 2019.
 """
 
+import operator
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,23 +32,25 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.call import CollectiveCall, Placement, sum_overflow_error
+from hpc_fl.collectives.call import Checks, CollectiveCall, sum_overflow_error
 from hpc_fl.collectives.messages import fence, other_ranks, progress, send_payload, sent_by, wait_for
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.piece_coder import Found, PieceCoder
+from hpc_fl.collectives.plan import Network, plan_reduction
+from hpc_fl.collectives.prepared import Prepared, Workspace
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.rounded_coder import RoundedCoder
 from hpc_fl.collectives.row_coders import ChunkRows, RoundedRows, RowCoder, SignRows, Terms
-from hpc_fl.collectives.rows import FEW_RANKS, Contributions, RowLink, Rows, attempt, not_finite, rows_device
+from hpc_fl.collectives.rows import Contributions, Kind, RowLink, Rows, attempt, not_finite, rows_device
 from hpc_fl.collectives.sharded_state import ShardedState
 from hpc_fl.collectives.sign_coder import SignCoder, SignMessages
 from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.phases import Phases
 from hpc_fl.comm.transport import Request
-from hpc_fl.compression import QSGD, Chunks, Codec, OneBit, Payload, SignSGD
+from hpc_fl.compression import QSGD, Chunks, Codec, OneBit, Payload
 from hpc_fl.compression.arrays import all_finite
-from hpc_fl.compression.backends.signature import MAX_N
+from hpc_fl.compression.backends.prepared import Launch
 from hpc_fl.core.multidevice import MultiDeviceTensor
 from hpc_fl.errors import NotFiniteError
 
@@ -88,6 +91,12 @@ def add_up(
         begun = begun or share > 0
     if not begun:
         out.zero_()
+
+
+def _own_and_others(rank: int, width: int, n: int) -> tuple[Piece, list[Piece]]:
+    """Return a rank's shard, and the runs of shards before and after it."""
+    own = Piece(min(rank * width, n), min((rank + 1) * width, n))
+    return own, [Piece(0, own.start), Piece(own.stop, n)]
 
 
 def _decode(coder: PieceCoder, source: int, payload: Payload, piece: Piece) -> None:
@@ -151,18 +160,9 @@ class Sharded(ShardedState):
 
     def _suits_rows(self, n: int, call: CollectiveCall) -> bool:
         """Return whether the call exchanges rows instead of a message per piece, equally on all ranks."""
-        size, kind = self._transport.size, type(self.codec)  # A subclass may encode in another way.
-        if (
-            self.servers
-            or gate_of(self._transport) is not None
-            or not 0 < n <= MAX_N - size * self.codec.grain
-        ):
+        if self.servers or gate_of(self._transport) is not None:  # These need a message for each piece.
             return False
-        prefers_messages = kind is Chunks or not isinstance(self._transport, GroupTransport)
-        if call.placement is Placement.HOST and size <= FEW_RANKS and prefers_messages:
-            return False
-        needs_one_device = kind is Chunks or self._rounds
-        return kind in (OneBit, SignSGD) or (needs_one_device and call.placement is not Placement.MIXED)
+        return plan_reduction(self.codec, n, Network.of(self._transport, call.placement), Sharded.name).rows
 
     def _make_row_coder(self, n: int) -> RowCoder:
         codec: Any = self.codec
@@ -172,8 +172,8 @@ class Sharded(ShardedState):
     def _reduce_rows(self, coder: RowCoder, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Run each phase as one collective."""
         link, n, device = RowLink(self._transport, self.ledger, call), x.numel(), rows_device(x)
-        own = Piece(min(link.rank * coder.width, n), min((link.rank + 1) * coder.width, n))
-        runs = [Piece(0, n)] if self.encodes_own else [Piece(0, own.start), Piece(own.stop, n)]
+        own, runs = _own_and_others(link.rank, coder.width, n)
+        runs = [Piece(0, n)] if self.encodes_own else runs
         takes_part, blank = call.weights[link.rank] > 0, coder.blank(link.size + 1, device)
         parts, spare_rows = [part[:-1] for part in blank], [[part[-1:] for part in blank]]
         failed = attempt(x, partial(coder.encode, x, runs if takes_part else [], self._residual, parts))
@@ -197,6 +197,56 @@ class Sharded(ShardedState):
         self._commit_sums()
         self._write(partial(coder.decode, result, x))
         return left_out
+
+    def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
+        transport, n = self._transport, x.numel()
+        is_plain = (
+            self.disposable and min(call.weights) > 0 and transport.size > 1 and self._suits_rows(n, call)
+        )
+        if not is_plain or not isinstance(transport, GroupTransport) or not (self._residual and self._server):
+            return None
+        coder = self._row_coder(n)
+        assert isinstance(coder, RoundedRows)
+        own, runs = _own_and_others(transport.rank, coder.width, n)
+        residuals = {run: self._residual.fixed(run) for run in filter(len, runs)}
+        server = self._server.fixed(Piece(0, len(own))) if len(own) else None
+        if server is None or any(one is None for one in residuals.values()):
+            return None
+        # The received rows are dead once they are summed, so they then take the sums of all shards.
+        sent, received, row = (coder.blank(rows, x.device) for rows in (transport.size, transport.size, 1))
+        shares, kernels = call.shares(), workspace.kernels
+        others = Contributions().of(Rows(received, kernels.flag), shares, transport.rank)
+        encode = [
+            one for run, e in residuals.items() for one in coder.prepare_encode(kernels, x, run, e, sent)
+        ]
+        add_up = coder.prepare_sum(kernels, Terms(own.of(x), shares[transport.rank], *others))
+        add_up += coder.prepare_encode(kernels, own.of(x), Piece(0, len(own)), server, row)
+        phases: list[tuple[list[Launch], Kind, list[Tensor]]] = [
+            (encode, "alltoall", sent),
+            (add_up, "allgather", row),
+        ]
+        plan = [
+            (launches, [transport.prepare(kind, *pair) for pair in zip(parts, received, strict=True)])
+            for launches, kind, parts in phases
+        ]
+        decode, nbytes = (
+            coder.prepare_decode(kernels, received, x),
+            2 * (transport.size - 1) * sum(one.nbytes for one in row),
+        )
+
+        def run(_: Checks) -> Phases[None]:
+            self.ledger.add("allreduce", nbytes)
+            for launches, transfers in plan:
+                for launch in launches:
+                    launch()
+                requests = list(map(operator.call, transfers))
+                yield None
+                for request in requests:
+                    request.wait()
+            for launch in decode:
+                launch()
+
+        return run
 
     def _reduce_piecewise(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Run both phases one piece at a time, so that encoding and decoding overlap with sending."""

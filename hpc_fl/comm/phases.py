@@ -57,6 +57,9 @@ class Pipeline:
     def __init__(self) -> None:
         self._running: list[Phases[None]] = []
 
+    def __len__(self) -> int:
+        return len(self._running)
+
     def add(self, phases: Phases[None]) -> None:
         """Launch an exchange, and then advance the earlier ones. The link therefore always has work."""
         self._running.append(phases)

@@ -5,6 +5,8 @@ from typing import Final
 
 from hpc_fl.compression.codec import Buffer, Codec
 from hpc_fl.compression.payload import Payload
+from hpc_fl.compression.signs import OneBit
+from hpc_fl.compression.sparse import TopK
 from hpc_fl.compression.specs import SPECS
 from hpc_fl.errors import WireError
 
@@ -48,3 +50,10 @@ def _codec_of(payload: Payload) -> type[Codec]:
     if payload.codec not in _BY_ID:
         raise WireError(f"payload of codec {payload.codec}; known are {sorted(_BY_ID)}")
     return _BY_ID[payload.codec]
+
+
+def needs_cupy(codec: Codec | type[Codec]) -> bool:
+    """Return whether a codec, or a class with its defaults, has kernels that torch cannot replace."""
+    kind = codec if isinstance(codec, type) else type(codec)
+    has_torch_kernels = kind in (TopK, OneBit) or (isinstance(codec, Codec) and codec.rounds_to_nearest)
+    return kind.uses_kernels and not has_torch_kernels

@@ -10,7 +10,6 @@ quantisers of :class:`Method` skip even that: their residuals are updated in pla
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from operator import is_
 from typing import Final
 
 import torch
@@ -22,6 +21,7 @@ from hpc_fl.collectives.reduction import Route
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.phases import Phases, Pipeline, within
 from hpc_fl.compression import Codec
+from hpc_fl.ddp.bucket_memory import IN_FLIGHT, BucketMemory
 from hpc_fl.ddp.checkpoint import Checkpoint, warn_of_lone_save
 from hpc_fl.ddp.codecs import for_bucket
 from hpc_fl.ddp.discards import DiscardDetector
@@ -30,8 +30,8 @@ from hpc_fl.ddp.optimizers import Corrections
 from hpc_fl.ddp.replica import Layout
 from hpc_fl.ddp.step_reductions import StepReductions
 from hpc_fl.ddp.use_watch import UseWatch
-from hpc_fl.errors import TransportError
-from hpc_fl.optimizers.buckets.bucket import NONE, Bucket, views_of
+from hpc_fl.errors import ModelError, TransportError
+from hpc_fl.optimizers.buckets.bucket import NONE, Bucket
 from hpc_fl.optimizers.buckets.bucketing import BucketQueue, BucketWait, agree_on_order
 from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import Method
@@ -84,8 +84,8 @@ class CompressedHook(Hook):
         self._discards = DiscardDetector(replica.names)
         self.watch = UseWatch(replica.names)
         self._corrections: Corrections | None = None
-        self._borrowing: set[Bucket] = set()
-        self._ddp_views: dict[nn.Parameter, Tensor] = {}
+        self._memory = BucketMemory(self._queue)
+        self._has_several_devices = len({one.device for one in replica.names}) > 1
         used: dict[nn.Parameter, None] = {}
         self._used = used
         """The parameters that autograd has reached since the last step, in order."""
@@ -113,6 +113,12 @@ class CompressedHook(Hook):
         self._pending = None
 
     def _begin(self) -> None:
+        if self.transport.nccl and torch.cuda.is_current_stream_capturing():
+            raise ModelError(
+                "ddp.compress cannot be captured in a CUDA graph, because the ranks compare flags on the "
+                "host in each step. Run backward() outside the capture. In torchtitan, set "
+                "training.disable_cuda_graphs."
+            )
         self._joined, self._scales = self.replica.has_joined, dict[torch.device, float | Tensor]()
         # In a majority vote, zeros would count as positive signs.
         abstains = not self.replica.counts_joined_ranks or self._codec.collectives[0] == "vote"
@@ -169,57 +175,43 @@ class CompressedHook(Hook):
         return [[by_name[name] for name in names] for names in checkpoint.buckets]
 
     def _install(self, layout: Layout) -> None:
-        self._borrowing.clear()
         self._queue.lay_out([Bucket(number, one, torch.float32, 1.0) for number, one in enumerate(layout)])
         self._reductions.method = self.method
         self._reductions.lay_out(self._queue.laid_out)
+        self._memory.reset(may_stage=self._reductions.disposable)
         for bucket in self._queue.laid_out:
             bucket.share = float(self._reductions.of(bucket).feedback)
 
     def _fill(self, received: DDPBucket) -> None:
         """Hand the gradients of one of DDP's buckets to the engine."""
-        parameters, buffer = received
-        first, last = self._ddp_views.get(parameters[0]), self._ddp_views.get(parameters[-1])
-        if (
-            first is None
-            or last is None
-            or not (_shares_storage(first, buffer) and _shares_storage(last, buffer))
-        ):
-            self._ddp_views |= views_of(buffer, parameters)
-        for bucket in self._buckets_of(parameters):
-            self._choose_memory(bucket, received)
-        for parameter in parameters:
-            absent = self._joined or parameter.grad is None
-            bucket = self._queue.bucket_of[parameter]
-            if bucket.put(parameter, None if absent else self._ddp_views[parameter]):
-                self._queue.mark_full(bucket)
-
-    def _choose_memory(self, bucket: Bucket, received: DDPBucket) -> None:
-        """Let a bucket work in DDP's buffer if their layouts are equal, and in its own memory otherwise."""
-        parameters, buffer = received
-        equal = len(parameters) == len(bucket.parameters) and all(map(is_, parameters, bucket.parameters))
-        if equal and buffer.dtype == torch.float32:
-            self._borrowing.add(bucket)
-            if not _shares_storage(bucket.flat, buffer):
-                bucket.work_in(buffer)
-        elif bucket in self._borrowing or len(bucket.flat) < bucket.n:
-            self._borrowing.discard(bucket)
-            bucket.work_in(bucket.flat.new_empty(bucket.n))
+        for bucket in self._memory.fill(received, joined=self._joined):
+            self._queue.mark_full(bucket)
 
     def _send(self, bucket: Bucket) -> BucketWait:
         if bucket.number == 0:
             self._reductions.begin(self._weight, self.steps, [one.number for one in self._discarded])
-        self._streams.after_current(bucket.flat.device)
-        self._pipeline.add(within(partial(self._streams.on, bucket.flat.device), self._exchange(bucket)))
+        device, phases = bucket.flat.device, self._exchange(bucket)
+        if self._has_several_devices:
+            phases = within(partial(self._streams.on, device), phases)
+        with self._streams.after_current(device):
+            self._pipeline.add(phases)
         return tuple  # The pipeline waits, and the kinds are gathered once for all buckets.
 
     def _exchange(self, bucket: Bucket) -> Phases[None]:
-        """Unscale a full bucket and reduce it."""
-        if (scale := self._scale_of(bucket)) is not None:
+        """Unscale a full bucket and reduce it. A staged bucket's result goes back to DDP's buffer at once."""
+        scale, staged = self._scale_of(bucket), self._memory.staged.get(bucket)
+        if staged is not None:
+            assert len(self._pipeline) <= IN_FLIGHT
+            bucket.flat.copy_(staged)
+        if scale is not None:
             bucket.flat.mul_(1 / scale)
-        bucket.add_carry(bucket.carry)
-        self._roll_backs.append(self._reductions.of(bucket).savepoint())
+        if bucket.carry:
+            bucket.add_carry(bucket.carry)
+        if not self._reductions.disposable:
+            self._roll_backs.append(self._reductions.of(bucket).savepoint())
         yield from self._reductions.exchange(bucket)
+        if staged is not None:
+            staged.copy_(bucket.flat if scale is None else bucket.flat.mul_(scale))
 
     def _scale_of(self, bucket: Bucket) -> float | Tensor | None:
         """Return the loss scale on the bucket's device, or None if it is known to be 1."""
@@ -229,7 +221,8 @@ class CompressedHook(Hook):
     def _conclude(self) -> list[tuple[str, ...]]:
         """Wait for all buckets, and return all ranks' kinds of gradients for each of them."""
         buckets = [bucket for bucket, _ in self._queue.arrivals()]
-        self._pipeline.drain()
+        with self._streams.on(buckets[0].flat.device):
+            self._pipeline.drain()
         self._streams.join()
         self._reductions.overflowed |= self.abandoned
         letters = _ABANDONED * self.abandoned + _SAVED * self._saved
@@ -258,6 +251,7 @@ class CompressedHook(Hook):
             for roll_back in self._roll_backs:
                 roll_back()
             for bucket in self._queue.laid_out if self._reductions.disposable else ():
+                self._reductions.of(bucket).clear_residuals()
                 bucket.carry = {}
             for received, _ in self._received:  # Every optimiser of the model must skip this step.
                 received.buffer.fill_(torch.nan)
@@ -265,30 +259,39 @@ class CompressedHook(Hook):
             self._reductions.deliver()
             for bucket, everyone in zip(self._queue.laid_out, self._kinds, strict=True):
                 self._deliver(bucket, everyone)
-                if is_first and bucket not in self._borrowing:
-                    bucket.release()  # DDP is about to rebuild its buckets, which this one may then borrow.
             self.steps += 1
             if self._corrections is not None:
                 self._corrections.exchanged()
         for received, future in self._received:
             future.set_result(received.buffer)
-        if len(self._borrowing) < len(self._queue.laid_out):
-            self._ddp_views.clear()  # DDP may replace its buffers, and the views would keep them alive.
+        self._memory.end_step(is_first=is_first)
         self._queue.forget()
         self._used.clear()
         self._received, self._roll_backs, self._saved = [], [], False
 
     def _deliver(self, bucket: Bucket, kinds: Iterable[str]) -> None:
         """Write a bucket's scaled mean to DDP's buffers."""
-        results = list(bucket.results(kinds, finite=True))
-        if (scale := self._scale_of(bucket)) is not None:
+        scale, staged, borrows = (
+            self._scale_of(bucket),
+            self._memory.staged.get(bucket),
+            self._memory.borrows(bucket),
+        )
+        is_complete = (
+            NONE not in bucket.kinds and len(self._used) == len(self.replica.names) and not bucket.carry
+        )
+        if staged is not None and not is_complete:
+            bucket.flat.copy_(staged).mul_(1 if scale is None else 1 / scale)
+        elif staged is not None:
+            return
+        results = [] if is_complete and borrows else list(bucket.results(kinds, finite=True))
+        if scale is not None:
             bucket.flat.mul_(scale)
         for parameter, mean, kind in results:
-            target = self._ddp_views[parameter]
+            target = self._memory.target(parameter)
             if kind == NONE:
                 target.zero_()
                 continue
-            if bucket not in self._borrowing:
+            if not borrows:
                 target.copy_(mean)
             # DDP does not update the existing gradient of a parameter that no rank has used.
             if parameter not in self._used and parameter.grad is not None and not self._joined:
@@ -334,6 +337,7 @@ class CompressedHook(Hook):
         return [[self.replica.names[one] for one in bucket.parameters] for bucket in self._queue.laid_out]
 
     def _restore(self, checkpoint: Checkpoint) -> None:
+        self._reductions.unprepare()
         for bucket in self._queue.laid_out:
             checkpoint.restore(bucket, self._reductions.of(bucket), self.transport.size, repr(self._codec))
 
@@ -346,7 +350,3 @@ class CompressedHook(Hook):
         self.watch.parameters = ()
         self._reductions.close()
         super().close()
-
-
-def _shares_storage(one: Tensor, other: Tensor) -> bool:
-    return one.untyped_storage() is other.untyped_storage()

@@ -25,7 +25,7 @@ from torch.optim import Optimizer
 
 from hpc_fl.ddp.steps import observe_steps, parameters_of
 from hpc_fl.optimizers.buckets.bucketing import is_nonzero
-from hpc_fl.optimizers.dtensors import is_dtensor, local_part
+from hpc_fl.optimizers.dtensors import local_part
 
 _WARN_AT: Final = 5
 _WARN_SHARE: Final = 0.2
@@ -56,8 +56,8 @@ class DiscardDetector:
         self._unapplied: dict[nn.Parameter, int] = {}
         """The parameters with an unapplied gradient, and their versions at its exchange."""
         self._discarded: set[nn.Parameter] = set()
-        self._gradients: dict[nn.Parameter, tuple[int, int]] = {}
-        """The identity and version of each gradient on a GPU after the last exchange."""
+        self._gradients: dict[int, tuple[int, int]] = {}
+        """The identity and version of each gradient on a GPU after the last exchange, by parameter id."""
         self._samples: list[Tensor] = []
         self._versions_show_steps = self._exchanging = self._warned = False
         self._task = self._exchanges = self._discards = 0
@@ -140,7 +140,7 @@ class DiscardDetector:
         for parameter in sorted(parameters, key=torch.numel):
             if (gradient := parameter.grad) is None:
                 continue
-            untouched = self._gradients.get(parameter) == (id(gradient), gradient._version)
+            untouched = self._gradients.get(id(parameter)) == (id(gradient), gradient._version)
             if untouched or not (wait or gradient.is_cpu) or is_nonzero(local_part(gradient)):
                 return True
         return False
@@ -172,8 +172,11 @@ class DiscardDetector:
 
     def _note_gradients(self) -> None:
         # A DTensor's version misses the foreach operations with which optimisers zero their gradients.
-        gradients = ((one, one.grad) for one in self._unapplied if not (one.is_cpu or is_dtensor(one)))
-        self._gradients = {one: (id(grad), grad._version) for one, grad in gradients if grad is not None}
+        self._gradients = {
+            id(one): (id(gradient), gradient._version)
+            for one in self._unapplied
+            if one.is_cuda and (gradient := one.grad) is not None and type(gradient) is Tensor
+        }
 
     def _sample(self) -> list[Tensor]:
         """Return a few values of each parameter, by device. They reveal updates through ``.data``."""

@@ -22,6 +22,7 @@ from hpc_fl.ddp.hsdp.takeover import Takeover
 from hpc_fl.ddp.loss_scale import current_scale, watch_scalers
 from hpc_fl.ddp.optimizers import OptimizerLike, resolve_optimizers
 from hpc_fl.ddp.replica import Replica, unwrap
+from hpc_fl.ddp.setting import check_setting
 from hpc_fl.ddp.state import CompressionState
 from hpc_fl.errors import CodecError, ModelError, few
 from hpc_fl.optimizers.dtensors import fsdp_units
@@ -84,7 +85,8 @@ def compress(
         ModelError: If the model is no DDP module, already has a communication hook, has sparse or complex
             gradients, or uses a DDP option that bypasses hooks, or if the ratio needs another optimiser. For
             a sharded model, also if it has one replica, or uses FSDP1, tensor parallelism or several meshes.
-        CodecError: If an argument is invalid, or ``codec`` is given with ``optimizer`` or ``ratio``.
+        CodecError: If an argument is invalid, ``codec`` is given with ``optimizer`` or ``ratio``, or the GPUs
+            lack its kernels.
         TransportError: On every rank, if the ranks pass different codecs or models. ``backward()`` raises it
             if an exchange fails.
 
@@ -157,6 +159,7 @@ def _create_hook(
     handshake(transport, {**arguments, **vars(route), **common})
     if chosen is None:
         return DenseHook(replica, transport), None
+    check_setting(transport, chosen, next(iter(replica.names)).device)
     if loss_scale is None:
         watch_scalers()
     read_scale = current_scale if loss_scale is None else lambda _: loss_scale()

@@ -117,7 +117,10 @@ class Hook(ABC):
         self._missing -= len(parameters)
         self._arrived.add(parameters[0])
         # A script may call backward() inside autocast, which would round a codec's matrix products.
-        with torch.autocast(received.buffer.device.type, enabled=False):
+        device_type = received.buffer.device.type
+        if not torch.is_autocast_enabled(device_type):
+            return self._average(received, last=not self._missing)
+        with torch.autocast(device_type, enabled=False):
             return self._average(received, last=not self._missing)
 
     @abstractmethod

@@ -12,7 +12,7 @@ takes three messages if the ranks differ in their unused parameters or discarded
 """
 
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -20,9 +20,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.collectives.agreement import Agreement, CallSignature, Gather, handshake
+from hpc_fl.collectives.prepared import Prepared, Workspace
 from hpc_fl.comm.group import GroupTransport
-from hpc_fl.compression.arrays import as_tensor
-from hpc_fl.compression.backends import upload
+from hpc_fl.comm.phases import Phases
+from hpc_fl.compression.backends.cupy_launcher import why_no_cupy
+from hpc_fl.optimizers.buckets.bucket import Bucket
 from hpc_fl.optimizers.buckets.reductions import BucketReductions
 from hpc_fl.optimizers.side_streams import SideStreams
 
@@ -43,6 +45,41 @@ class StepReductions(BucketReductions):
     """The norms of the local gradients in the last step, as (ranks, buckets)."""
     _result_norms: _ResultNorms | None = None
     _control: SideStreams | None = None
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._workspace: Workspace | None = None
+        self._prepared: dict[int, tuple[Tensor, Prepared]] = {}
+        """For each bucket's number, its buffer and its exchange. They hold while all weights are 1."""
+        self._may_prepare = False
+
+    def begin(self, weight: float, round_: int, discarded: Collection[int] = ()) -> None:
+        super().begin(weight, round_, discarded)
+        on_gpus = self._call.stays_on_gpus(self._transport) and not why_no_cupy()
+        self._may_prepare = self.disposable and on_gpus and set(self._call.weights) == {1.0}
+
+    def exchange(self, bucket: Bucket) -> Phases[None]:
+        """See BucketReductions. From its second exchange on, a bucket on a GPU usually has a prepared one."""
+        known = self._prepared.get(bucket.number)
+        if self._may_prepare and (known is None or known[0] is not bucket.flat):
+            known = self._prepare(bucket)
+        if known is None or not self._may_prepare:
+            return super().exchange(bucket)
+        assert self._call.checks is not None
+        return known[1](self._call.checks)
+
+    def _prepare(self, bucket: Bucket) -> tuple[Tensor, Prepared] | None:
+        self._workspace = self._workspace or Workspace(bucket.flat.device)
+        self._prepared.pop(bucket.number, None)
+        if bucket.flat.device != self._workspace.kernels.flag.device:
+            return None
+        if (prepared := self.of(bucket).prepare(bucket.flat, self._call, self._workspace)) is not None:
+            self._prepared[bucket.number] = bucket.flat, prepared
+        return self._prepared.get(bucket.number)
+
+    def unprepare(self) -> None:
+        """Drop the prepared exchanges, and with them their references to the buffers and the residuals."""
+        self._prepared.clear()
 
     def _handshake(
         self,
@@ -76,12 +113,15 @@ class StepReductions(BucketReductions):
         checks = self._call.checks
         assert checks is not None
         device = self._buckets[0].flat.device
-        norms = [self._undelivered[bucket.number].own_norm for bucket in self._buckets]
+        checks.flags += [self._workspace.kernels.flag] if self._workspace else []
+        norms = [self._undelivered[number].own_norm for number in sorted(self._undelivered)]
         measured = torch.stack([one.to(device) for one in (checks.flag(device), *norms) if one is not None])
         table = np.empty((self._transport.size, len(measured)), np.float32)
 
         def gather(record: NDArray[np.uint8], records: NDArray[np.uint8]) -> None:
-            row = torch.cat([as_tensor(upload([record], device)[0]), measured.view(torch.uint8)])
+            own = torch.from_numpy(record.copy())
+            own = own.pin_memory().to(device, non_blocking=True) if measured.is_cuda else own
+            row = torch.cat([own, measured.view(torch.uint8)])
             rows = np.empty((len(table), len(row)), np.uint8)
             self._transport.allgather(row, rows)
             records[:], table.view(np.uint8)[:] = rows[:, : len(record)].reshape(-1), rows[:, len(record) :]
@@ -91,11 +131,15 @@ class StepReductions(BucketReductions):
         if len(table) == 1:
             table[0] = measured.tolist()
         self.overflowed, self._own_norms = any(agreement.numbers) or bool(table[:, 0].any()), table[:, 1:]
+        if self.overflowed:
+            self._undelivered.clear()
+            if self._workspace is not None:
+                self._workspace.kernels.flag.zero_()
         return agreement.notes
 
     def deliver(self) -> None:
         """Write the results of a finite step, which can then no longer roll back. Nothing is sent."""
-        norms = [self._deliver(bucket) for bucket in self._buckets]
+        norms = [self._deliver(bucket) for bucket in self._buckets if bucket.number in self._undelivered]
         if results := [pair[1].to(self._buckets[0].flat.device) for pair in norms if pair is not None]:
             values = torch.stack(results)
             on_host = values.to("cpu", non_blocking=True)
@@ -115,5 +159,6 @@ class StepReductions(BucketReductions):
                 bucket.carry = {parameter: one * bucket.damping for parameter, one in bucket.carry.items()}
 
     def close(self) -> None:
-        self._result_norms = None
+        self._result_norms = self._workspace = None
+        self.unprepare()
         super().close()

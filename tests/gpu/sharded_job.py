@@ -158,6 +158,7 @@ def _mark_in_backward(number, _module, _inputs, output):
 
 def _use_compute_stream(streams):
     streams._streams = {torch.cuda.current_stream().device: torch.cuda.default_stream()}
+    streams._events = {device: torch.cuda.Event() for device in streams._streams}
 
 
 def run(case, mesh, folder):

@@ -1,12 +1,17 @@
 """Sharded, vote and sparse reductions of buffers on one or several GPUs, compared with the CPU."""
 
 import gc
+from dataclasses import replace
 
 import pytest
 import standin
 import torch
+from gloo_ranks import run_gloo_ranks
 
 from hpc_fl.collectives import ownership, reduction
+from hpc_fl.collectives.cluster_model import ClusterModel, Kernel
+from hpc_fl.collectives.formulas import work_of
+from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.rows import RowLink
 from hpc_fl.collectives.sparse import scheme
@@ -247,3 +252,21 @@ def test_each_of_two_devices_peaks_below_60_percent_of_one_device(case):
         halves = peaks(DeviceLayout.of([(n // 2 + 3, "cuda:0"), (n // 2 - 3, "cuda:1")]))
     assert max(halves) <= 0.6 * whole
     assert activity.p2p.nbytes < 1000, "only the block at the span bound may cross devices"
+
+
+@pytest.mark.standin
+@pytest.mark.usefixtures("gpus_of_their_own")
+@pytest.mark.parametrize("scheme", ["exact", "split"])
+def test_the_cost_model_has_the_bytes_of_top_k_on_gpus(scheme):
+    codec, n, ranks = TopK(ratio=0.01), 20_000, 4
+
+    def work(transport):
+        reducer = reduction(transport, codec, scheme=scheme, levels=1)
+        reducer.allreduce(torch.randn(n, generator=torch.Generator().manual_seed(transport.rank)).cuda())
+        return reducer.ledger.take()["allreduce"]
+
+    kernels = dict.fromkeys(("topk", "identity"), Kernel(0, 0))
+    on_cpus = ClusterModel(ranks, Link(), kernels, scheme=scheme)
+    predicted = [work_of(replace(on_cpus, on_gpus=on_gpus), codec, n).nbytes for on_gpus in (True, False)]
+    assert predicted[0] == pytest.approx(run_gloo_ranks(ranks, work, hosts="abcd")[0], rel=0.1)
+    assert predicted[0] > 1.3 * predicted[1]

@@ -86,7 +86,7 @@ def _advice(
     machine: Machine, job: Workload, ranks: int, nodes: int, forecasts: Sequence[RoundForecast]
 ) -> Iterator[str]:
     """Yield the recommended codec, and how the fastest gossip topology compares with its allreduce."""
-    choice = choose_codec(machine.world(ranks, nodes, job.levels), job.n, job.shapes)
+    choice = choose_codec(job.on(machine, ranks, nodes), job.n, job.shapes)
     yield f"use {choice.why}"
     allreduce = next(
         one for one in forecasts if (one.codec.split()[0], one.how) == (choice.codec, choice.collective)

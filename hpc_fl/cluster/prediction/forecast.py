@@ -51,7 +51,7 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
 
     With ``codec: auto``, the first forecast uses the codec that a run would choose.
     """
-    world = machine.world(ranks, nodes, job.levels)
+    world = job.on(machine, ranks, nodes)
     step, n = job.flop / FLOPS if machine.step is None else machine.step.value, job.n
     compute = world.crowding * -(-job.cohort // ranks) * job.steps * step  # of all parties on a rank
 

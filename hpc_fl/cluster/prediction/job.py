@@ -1,13 +1,15 @@
 """The description of a run that the cost model needs: model size, codec and local work."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import numpy as np
 import torch
 
 from hpc_fl.cluster.prediction.gossip import Gossip, compared
+from hpc_fl.cluster.prediction.machine import Machine
+from hpc_fl.collectives.cluster_model import ClusterModel
 from hpc_fl.collectives.cost import Shapes
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.compression import Codec
@@ -19,6 +21,7 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble import make_dataset, make_model, make_partition
 from hpc_fl.engine.assemble.data.placing import round_loads
+from hpc_fl.engine.assemble.exchanges.exchange import sparse_scheme
 from hpc_fl.engine.assemble.parts import make_cohort, make_decentralised, make_schedule
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.training.batching.batches import LocalSteps
@@ -47,6 +50,8 @@ class Workload:
         levels: The value of ``exchange.levels``.
         masked: Whether the ranks add pairwise masks.
         buckets: The number of parts in which the buffer is exchanged.
+        on_gpus: Whether payloads are sent from the GPUs. None leaves that to what the probe has found.
+        scheme: The scheme that a sparse sum is asked for, or None for the default.
     """
 
     n: int
@@ -61,6 +66,13 @@ class Workload:
     levels: int = 1
     masked: bool = False
     buckets: int = 1
+    on_gpus: bool | None = None
+    scheme: str | None = None
+
+    def on(self, machine: Machine, ranks: int, nodes: int) -> ClusterModel:
+        """Return the cost model of this work on ``ranks`` ranks of ``nodes`` such machines."""
+        on_gpus = machine.sends_from_gpus if self.on_gpus is None else self.on_gpus
+        return replace(machine.world(ranks, nodes, self.levels), on_gpus=on_gpus, scheme=self.scheme)
 
 
 def workload_of(config: Config, parameters: int | None = None) -> Workload:
@@ -113,7 +125,16 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
         compared=tuple(compared(sizes)) if cohort == config.parties else (),
         levels=config.exchange.levels,
         masked=secure is not None,
+        on_gpus=_on_gpus(config),
+        scheme=sparse_scheme(config.exchange),
     )
+
+
+def _on_gpus(config: Config) -> bool | None:
+    """Return whether the configuration has payloads sent from the GPUs, or None if the machine decides."""
+    if config.device == "cpu" or (config.parallel.stages or 1) > 1 or config.parallel.shards > 1:
+        return False  # The payloads of a split model pass through the host.
+    return True if config.device.startswith("cuda") and config.comm.transport == "torch" else None
 
 
 def _cohort(config: Config) -> int:

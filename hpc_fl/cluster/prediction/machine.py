@@ -77,6 +77,7 @@ class Machine(Section):
         step: The seconds of a party's local step, if known.
         message: The processor's seconds to send and to receive one message in Python.
         mask: Its seconds per element to generate and add one mask of secure aggregation.
+        sends_from_gpus: Whether the probe's ranks had GPUs, and NCCL or a CUDA-aware MPI.
     """
 
     version: Literal[1] = 1
@@ -88,6 +89,7 @@ class Machine(Section):
     step: Estimate | None = None
     message: Estimate = Estimate.of(30e-6, "assumed")
     mask: Estimate = Estimate.of(1e-9, "assumed")
+    sends_from_gpus: bool = False
 
     def world(self, ranks: int, nodes: int, levels: int = 1) -> ClusterModel:
         """Return the cost model of ``ranks`` ranks spread evenly over ``nodes`` of these nodes."""

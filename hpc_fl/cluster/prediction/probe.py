@@ -20,6 +20,7 @@ from hpc_fl.collectives.reduction import reduction
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.runtime import available_cores
+from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, FP16, QSGD, Chunks, Codec, OneBit, RandomK, Ternary, TopK
 from hpc_fl.compression.chain import Chain
@@ -91,7 +92,10 @@ def measure_machine(
     }
     speeds = _speeds(transport, world)
     step = None if config is None else _step(transport, config, crowding)
-    return links.model_copy(update={"about": about, "kernels": speeds, "step": step})
+    direct = all(allgather_json(transport, torch.cuda.is_available() and takes_device_memory(transport)))
+    return links.model_copy(
+        update={"about": about, "kernels": speeds, "step": step, "sends_from_gpus": direct}
+    )
 
 
 def measure_links(transport: Transport) -> Machine:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
 
@@ -19,6 +20,7 @@ _SUBGROUPS: Final[WeakKeyDictionary[dist.ProcessGroup, dict[object, tuple[dist.P
     WeakKeyDictionary()
 )
 """The subgroups of each group, by their ranks. They live as long as their parent."""
+_CONSTRUCTED: Final = ("GLOO", "NCCL")
 _TWIN: Final = "the gloo group of all ranks"
 
 
@@ -35,15 +37,18 @@ class Members:
     name: str
 
     def subgroup(
-        self, group: dist.ProcessGroup, parts: Sequence[Sequence[int]]
+        self, group: dist.ProcessGroup, parts: Sequence[Sequence[int]], *, register: bool = False
     ) -> tuple[dist.ProcessGroup, Members]:
-        """Return this rank's part of ``group``. Every rank must call this, with ascending ranks in a part."""
+        """Return this rank's part of ``group``. Every rank must call this, with ascending ranks in a part.
+
+        ``register`` allows ``new_group``. It needs all ranks to have the same number of :func:`known_groups`.
+        """
         known, key = _SUBGROUPS.setdefault(group, {}), tuple(map(tuple, parts))
         if key not in known:
             number, mine = next((i, part) for i, part in enumerate(parts) if group.rank() in part)
             name = f"{self.name}.{len(known)}.{number}"
             known[key] = (
-                _create(group, parts, number, name),
+                _create(group, parts, number, name, register=register),
                 Members([self.hosts[rank] for rank in mine], name),
             )
         return known[key]
@@ -62,17 +67,32 @@ class Members:
         return known[_TWIN][0]
 
 
+def known_groups() -> int:
+    """Return the number of this rank's process groups, which some versions of torch hash into a new name."""
+    return len(dist.distributed_c10d._world.pg_names)
+
+
 def _create(
-    group: dist.ProcessGroup, parts: Sequence[Sequence[int]], mine: int, name: str
+    group: dist.ProcessGroup, parts: Sequence[Sequence[int]], mine: int, name: str, *, register: bool
 ) -> dist.ProcessGroup:
-    """Create the subgroups, with the backend and the timeout of ``group``, and return number ``mine``."""
-    if group not in dist.distributed_c10d._world.pg_map or group.size() < dist.get_world_size():
-        return _construct(group, parts[mine], name, backends_of(group))
-    in_world, backend = dist.get_process_group_ranks(group), dist.get_backend(group)
-    made: list[dist.ProcessGroup] = [
-        dist.new_group([in_world[rank] for rank in part], _timeout(group), backend) for part in parts
-    ]
-    return made[mine]
+    """Create the subgroup number ``mine``, with the backend and the timeout of ``group``.
+
+    Each rank names only its own part. If the job's group has a device, all parts are then one split of its
+    NCCL communicator, and not one split for each part.
+    """
+    backends, ranks = backends_of(group), parts[mine]
+    is_the_job = group in dist.distributed_c10d._world.pg_map and group.size() == dist.get_world_size()
+    can_construct = all(one.name().upper() in _CONSTRUCTED for one in backends.values())
+    if not is_the_job or (can_construct and not register):
+        return _construct(group, ranks, name, backends)
+    in_world = dist.get_process_group_ranks(group)
+    create = partial(dist.new_group, timeout=_timeout(group), backend=dist.get_backend(group))
+    made: dist.ProcessGroup
+    if can_construct:
+        made = create([in_world[rank] for rank in ranks], use_local_synchronization=True)
+    else:  # Other backends, such as MPI, need all ranks for each part.
+        made = [create([in_world[rank] for rank in part]) for part in parts][mine]
+    return made
 
 
 def _construct(
@@ -83,7 +103,7 @@ def _construct(
     made: Any = dist.ProcessGroup(store, rank, len(ranks))
     for device_type, backend in backends.items():
         kind = backend.name().upper()
-        if kind not in ("GLOO", "NCCL"):
+        if kind not in _CONSTRUCTED:
             raise ConfigError(
                 f"subgroups of a process group with only some of the job's ranks need gloo or NCCL, but its "
                 f"backend is {backend.name()}. Pass levels=1."

@@ -16,11 +16,12 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch._C._distributed_c10d import AllgatherOptions
 
 from hpc_fl.comm import buffers
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.group.mailbox import Mailbox
-from hpc_fl.comm.group.members import Members
+from hpc_fl.comm.group.members import Members, known_groups
 from hpc_fl.comm.mirror import device_tensor
 from hpc_fl.comm.phases import Phases
 from hpc_fl.comm.process_group import backends_of, unwrapped, uses_nccl
@@ -118,8 +119,10 @@ class GroupTransport(Transport):
 
     def group_for(self, tensor: Tensor) -> dist.ProcessGroup:
         """Return the group that sends ``tensor``: the script's under NCCL, and otherwise its gloo twin."""
+        if self.nccl and tensor.is_cuda:
+            return self._group() or self.group  # The property raises the error for a destroyed group.
         group, twin = self.group, self._on_host()
-        if twin is group or twin is None or (self.nccl and tensor.is_cuda):
+        if twin is group or twin is None:
             return group
         # The script may change its timeout at any time, as torchtitan does after the first step.
         original, gloo = (unwrapped(one._get_backend(_HOST)) for one in (group, twin))
@@ -139,22 +142,55 @@ class GroupTransport(Transport):
 
         An all-to-all has equal parts, unless the bytes to and from each rank are given.
         """
-        if type(send) is Tensor and type(recv) is Tensor and send.dtype is recv.dtype is torch.uint8:
-            source, target = send.view(-1), recv.view(-1)
-        else:
-            source, target = _bytes_of(send), _bytes_of(recv)
-        source = source if self.nccl and source.is_cuda else self._for_backend(source)
-        landing = target if target.device == source.device else source.new_empty(len(target))
-        if kind == "allgather" and source.is_cpu and len(target) <= _SHORT_BYTES:
+        return self.prepare(kind, send, recv, send_bytes, recv_bytes)()
+
+    def prepare(
+        self,
+        kind: Literal["alltoall", "allgather"],
+        send: Buffer,
+        recv: Buffer,
+        send_bytes: Counts = (),
+        recv_bytes: Counts = (),
+    ) -> Callable[[], Request]:
+        """Return :meth:`launch` as a function. For GPU tensors under NCCL, it may be called repeatedly."""
+        source, target = self._for_backend(_bytes_of(send)), _bytes_of(recv)
+        landing = target if target.device == source.device else source.new_empty(target.numel())
+        is_short = source.is_cpu and target.numel() <= _SHORT_BYTES
+        if kind == "allgather" and not is_short:
+            method, arguments = "_allgather_base", (landing, source)
+            return partial(
+                self._start, kind, method, arguments, target, *self._ring((self.size - 1) * source.numel())
+            )
+        if kind == "allgather":
             source = source.repeat(self.size)  # gloo's ring takes a hop per rank, and an all-to-all one.
-        elif kind == "allgather":
-            self._count_ring((self.size - 1) * len(source))
-            return _Launched(kind, self.group_for(source)._allgather_base, (landing, source), landing, target)
-        sizes = send_bytes or [len(source) // self.size] * self.size
-        self.traffic.sent += len(source) - sizes[self.rank]
-        self.traffic.link += len(source) - sum(map(sizes.__getitem__, self._local))
-        arguments = landing, source, list(recv_bytes), list(send_bytes)
-        return _Launched(kind, self.group_for(source).alltoall_base, arguments, landing, target)
+        sizes = send_bytes or [source.numel() // self.size] * self.size
+        sent, link = (
+            source.numel() - sizes[self.rank],
+            source.numel() - sum(map(sizes.__getitem__, self._local)),
+        )
+        split = landing, source, list(recv_bytes), list(send_bytes)
+        return partial(self._start, kind, "alltoall_base", split, target, sent, link)
+
+    def _start(
+        self, what: str, method: str, arguments: tuple[Any, ...], target: Tensor, sent: float, link: float
+    ) -> Request:
+        """Count and launch a collective whose first argument gets the result for ``target``."""
+        self.traffic.sent += sent
+        self.traffic.link += link
+        landing = arguments[0][0] if isinstance(arguments[0], list) else arguments[0]
+        return _Launched(what, getattr(self.group_for(landing), method), arguments, landing, target)
+
+    def enqueue(self, kind: Literal["allgather", "reduce_scatter"], send: Tensor, recv: Tensor) -> Request:
+        """Run a collective of flat GPU tensors in the order of the current stream. The host does not wait.
+
+        Since torch 2.8, NCCL runs such a call on that very stream, which saves two events and a wait.
+        """
+        nbytes = self._ring((self.size - 1) * min(send.nbytes, recv.nbytes))
+        options = AllgatherOptions() if kind == "allgather" else dist.ReduceScatterOptions()
+        options.asyncOp = False
+        request = self._start(kind, f"_{kind}_base", (recv, send, options), recv, *nbytes)
+        request.wait()
+        return request
 
     def _for_backend(self, tensor: Tensor) -> Tensor:
         """Return the tensor if the backend takes its memory, and otherwise a copy that it takes."""
@@ -162,26 +198,20 @@ class GroupTransport(Transport):
             return tensor
         return tensor.pin_memory().to(self.device, non_blocking=True) if self.nccl else tensor.cpu()
 
-    def _count_ring(self, nbytes: float) -> None:
-        """Count a collective that runs around a ring, which leaves each node once."""
-        self.traffic.sent += nbytes
-        self.traffic.link += nbytes / self.local_size if self.local_size < self.size else 0.0
+    def _ring(self, nbytes: float) -> tuple[float, float]:
+        """Return the :class:`Traffic` of a collective around a ring, which leaves each node once."""
+        return nbytes, nbytes / self.local_size if self.local_size < self.size else 0.0
 
     def iallreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Request:
         target, options = _tensor_of(buf), dist.AllreduceOptions()
         options.reduceOp = getattr(dist.ReduceOp, _OPERATIONS[op])
-        self._count_ring(2 * (self.size - 1) / self.size * target.nbytes)
-        landing = self._for_backend(target)
-        return _Launched(
-            "allreduce", self.group_for(landing).allreduce, ([landing], options), landing, target
-        )
+        nbytes = self._ring(2 * (self.size - 1) / self.size * target.nbytes)
+        return self._start("allreduce", "allreduce", ([self._for_backend(target)], options), target, *nbytes)
 
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
         target, options = _bytes_of(buf), dist.BroadcastOptions()
-        options.rootRank, landing = root, self._for_backend(target)
-        _Launched(
-            "broadcast", self.group_for(landing).broadcast, ([landing], options), landing, target
-        ).wait()
+        options.rootRank = root
+        self._start("broadcast", "broadcast", ([self._for_backend(target)], options), target, 0, 0).wait()
 
     def barrier(self) -> None:
         self.allreduce(np.zeros(1, np.int32))  # NCCL's own barrier guesses the device.
@@ -222,12 +252,15 @@ class GroupTransport(Transport):
 
     def split(self, color: int, key: int = 0) -> GroupTransport:
         """See Transport. The ranks keep their order, as in torch's subgroups, which are created only once."""
-        colors = allgather_integers(self, color)[:, 0]
+        table = allgather_integers(self, color, known_groups())
+        colors, may_register = table[:, 0], bool((table[:, 1:] == table[0, 1:]).all())
         parts = [np.flatnonzero(colors == one).tolist() for one in np.unique(colors)]
         if len(parts) == 1:
             return self.dup()
         try:
-            return GroupTransport(*self.members.subgroup(self.group, parts), self.device, self.traffic)
+            return GroupTransport(
+                *self.members.subgroup(self.group, parts, register=may_register), self.device, self.traffic
+            )
         except RuntimeError as error:
             raise translated("creating a subgroup", error) from error
 
@@ -296,4 +329,4 @@ def _tensor_of(buf: Buffer) -> Tensor:
 
 def _bytes_of(buf: Buffer) -> Tensor:
     tensor = _tensor_of(buf)
-    return tensor.view(torch.uint8) if len(tensor) else tensor.new_empty(0, dtype=torch.uint8)
+    return tensor.view(torch.uint8) if tensor.numel() else tensor.new_empty(0, dtype=torch.uint8)

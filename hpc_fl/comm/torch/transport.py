@@ -208,24 +208,27 @@ class TorchTransport(Transport):
         """Return a store that all ranks of the job share, and the address on which this rank is reached."""
         return self._mesh.store, self._mesh.address
 
-    def enqueue(self, kind: Literal["alltoall", "allgather"], send: Tensor, recv: Tensor) -> Request:
+    def enqueue(
+        self, kind: Literal["alltoall", "allgather", "reduce_scatter"], send: Tensor, recv: Tensor
+    ) -> Request:
         """Run NCCL's own collective on tensors of one GPU, with equal sizes on all ranks (collective).
 
         The current stream waits for the result, and the host does not. Wait for the request before trusting
         anything that was computed from ``recv``, because an aborted collective also releases the stream.
+        A reduce-scatter sums in place: ``recv`` must be this rank's part of ``send``.
         """
         nccl, group, flat = self._nccl, self._group, (recv.view(-1), send.view(-1))
         assert nccl is not None
 
         def call(backend: Any) -> Any:
-            return (
-                backend.alltoall_base(*flat, [], []) if kind == "alltoall" else backend._allgather_base(*flat)
-            )
+            if kind == "alltoall":
+                return backend.alltoall_base(*flat, [], [])
+            return (backend._allgather_base if kind == "allgather" else backend._reduce_scatter_base)(*flat)
 
         work = nccl.launch_on_all(kind, group, Channel.COLLECTIVE, PostedTensor(send, nccl), send, call)
         if work is None:
             nccl.notice_staging(SHARED_GPU)
-            getattr(self, kind)(send, recv)
+            self.allreduce(send) if kind == "reduce_scatter" else getattr(self, kind)(send.clone(), recv)
             return RequestGroup([])
         request = BackendRequest(kind, group, group.others, nccl)
         request.order_stream_after(work)

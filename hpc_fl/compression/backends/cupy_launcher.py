@@ -7,9 +7,9 @@ architecture, so later processes do not compile again. Without a writable folder
 import logging
 import os
 import sys
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from hashlib import sha256
 from importlib import import_module
 from pathlib import Path
@@ -105,6 +105,19 @@ class CupyLauncher:
 
     def launch(self, file: str, kernel: str, grid: int, block: int, args: tuple[Any, ...]) -> None:
         """Enqueue ``kernel`` of kernels/cuda/``file``.cu. ``args`` are arrays, None or NumPy scalars."""
+        self._function(file, kernel)((grid,), (block,), tuple([NULL if x is None else x for x in args]))
+
+    def prepare(
+        self, file: str, kernel: str, grid: int, block: int, args: tuple[Any, ...]
+    ) -> Callable[[], object]:
+        """Return a function that repeats :meth:`launch` on the present stream, without any Python code."""
+        arguments, stream = (
+            tuple([NULL if x is None else x for x in args]),
+            self._cupy.cuda.get_current_stream(),
+        )
+        return partial(self._function(file, kernel), (grid,), (block,), arguments, stream=stream)
+
+    def _function(self, file: str, kernel: str) -> Any:
         device = self._cupy.cuda.runtime.getDevice()
         function = self._kernels.get((device, kernel))
         if function is None:
@@ -113,7 +126,7 @@ class CupyLauncher:
                 module.load(self._compiled(source(file)))
                 self._modules[device, file] = module
             function = self._kernels[device, kernel] = self._modules[device, file].get_function(kernel)
-        function((grid,), (block,), tuple([NULL if x is None else x for x in args]))
+        return function
 
     def _architecture(self) -> str:
         """Return the current GPU's compute capability, such as "90". Raise ConfigError below 7.0."""

@@ -118,7 +118,7 @@ def upload(arrays: Sequence[NDArray[Any]], like: Any) -> list[Array]:
 
     with on_device(like):
         # torch's host allocator does not reuse this block before the copy has finished.
-        pinned = torch.empty(max(total, 1), dtype=torch.uint8, pin_memory=True)
+        pinned = torch.empty(max(total, 1), dtype=torch.uint8, device="cpu", pin_memory=True)
         for view, array in zip(views(pinned.numpy()), arrays, strict=True):
             view[...] = array
         return views(import_cupy().from_dlpack(pinned.to(torch.device("cuda", index), non_blocking=True)))
@@ -142,4 +142,6 @@ def download(arrays: Sequence[Array]) -> list[NDArray[Any]]:
 def _start_download(array: Array) -> torch.Tensor:
     with on_device(array):
         source = array if isinstance(array, torch.Tensor) else torch.utils.dlpack.from_dlpack(array)
-        return torch.empty(source.shape, dtype=source.dtype, pin_memory=True).copy_(source, non_blocking=True)
+        return torch.empty(source.shape, dtype=source.dtype, device="cpu", pin_memory=True).copy_(
+            source, non_blocking=True
+        )

@@ -48,7 +48,7 @@ class Takeover:
         if not all(hasattr(unit, "set_all_reduce_hook") for unit in replica.units):
             raise ModelError(
                 f"ddp.compress: a sharded model needs FSDPModule.set_all_reduce_hook, which torch "
-                f"{torch.__version__} lacks. Upgrade torch."
+                f"{torch.__version__} lacks. Upgrade to torch 2.7 or later."
             )
         if any(unit in _TAKEN for unit in replica.units):
             raise ModelError(

@@ -44,13 +44,15 @@ class Bucket:
         self.work_in(torch.zeros(self.n, dtype=dtype or first.dtype, device=first.device))
         self._storage_uses = _storage_uses(self.result)
         self.factor = 1.0 if self.flat.itemsize < 4 else factor
-        self._kinds = dict.fromkeys(self.parameters, NONE)
+        self._kinds = [NONE] * len(self.parameters)
+        self._places = {id(parameter): place for place, parameter in enumerate(self.parameters)}
+        """The index of each parameter, by its id, because hashing a tensor runs Python code."""
         self.carry: dict[nn.Parameter, Tensor] = {}
         self.begin()
 
     def begin(self) -> None:
         """Start a new step by marking every gradient as missing."""
-        self._missing = set(self.parameters)
+        self._missing = set(self._places)
 
     def work_in(self, flat: Tensor) -> None:
         """Use ``flat`` (n,) for the local and for the reduced gradients from now on."""
@@ -78,11 +80,11 @@ class Bucket:
     @property
     def kinds(self) -> str:
         """One character per parameter: ``SPARSE``, ``DENSE`` or ``NONE``. Valid once the bucket is full."""
-        return "".join(self._kinds.values())
+        return "".join(self._kinds)
 
     def has(self, parameter: nn.Parameter) -> bool:
         """Return whether the parameter's gradient of this step has been copied into the bucket."""
-        return parameter not in self._missing
+        return id(parameter) not in self._missing
 
     def take(self, parameter: nn.Parameter) -> bool:
         """Copy the parameter's gradient (zeros if it has none) into the bucket. Return whether it is full."""
@@ -126,13 +128,19 @@ class Bucket:
             torch.mul(gradient.detach(), self.factor, out=view)
         elif gradient.data_ptr() != view.data_ptr():
             view.copy_(gradient.detach())
-        self._kinds[parameter] = NONE if gradient is None else SPARSE if gradient.is_sparse else DENSE
-        self._missing.discard(parameter)
+        self._kinds[self._places[id(parameter)]] = (
+            NONE if gradient is None else SPARSE if gradient.is_sparse else DENSE
+        )
+        self._missing.discard(id(parameter))
         return not self._missing
+
+    def mark_filled(self, kinds: list[str]) -> None:
+        """Note that the caller has written all gradients, whose :attr:`kinds` are given, to ``flat``."""
+        self._kinds, self._missing = kinds, set()
 
     def _reallocate_if_referenced(self) -> None:
         """Allocate a new result buffer if the caller still references gradients of an earlier step."""
-        if _storage_uses(self.result) <= self._storage_uses:
+        if 0 < _storage_uses(self.result) <= self._storage_uses:
             return
         collects = self.flat is not self.result
         self.result = torch.empty_like(self.result)
@@ -142,8 +150,8 @@ class Bucket:
 
     def fill(self) -> None:
         """Copy in every gradient that is still missing."""
-        for parameter in tuple(self._missing):
-            self.take(parameter)
+        for missing in tuple(self._missing):
+            self.take(self.parameters[self._places[missing]])
 
     def results(
         self, everyone: Iterable[str], *, finite: bool = False
@@ -242,6 +250,8 @@ class _Placeholders:
 
 
 def _storage_uses(tensor: Tensor) -> int:
-    """Return the number of tensors, including views, that share this tensor's storage."""
+    """Return the number of tensors, including views, that share this tensor's storage, or 0 if unknown."""
+    if not hasattr(torch._C, "_storage_Use_Count"):  # The CPU builds of torch 2.6 and 2.7 lack it.
+        return 0
     found: int = torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
     return found

@@ -25,7 +25,10 @@ class Module:
         )
         writable = [not parameter.strip().startswith("const ") for parameter in parameters]
 
-        def launch(grid, block, args):
+        def launch(grid, block, args, stream=None):
+            if stream is not None:
+                with stream:
+                    return launch(grid, block, args)
             (blocks,), (threads,) = grid, block
             if blocks < 1 or not 1 <= threads <= 1024:
                 raise RuntimeError(f"CUDA_ERROR_INVALID_VALUE: {name} got grid {grid} and block {block}")
@@ -35,5 +38,6 @@ class Module:
             )
             with _lock:
                 self._interpreter.launch("module", name, blocks, threads, operand(args))
+            return None
 
         return launch

@@ -6,7 +6,7 @@ import pytest
 import torch
 from laws.sparse_laws import buffer
 
-from hpc_fl.collectives import reduction, sharded
+from hpc_fl.collectives import plan, reduction
 from hpc_fl.collectives.sharded_state import whole_residual
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import QSGD, OneBit, Payload, decode
@@ -19,7 +19,7 @@ LAYOUTS = {"pieces": ("aaa", 8), "rows": ("aaa", 1), "two levels": ("aabb", 8)}
 @pytest.fixture(params=LAYOUTS)
 def on_ranks(request, monkeypatch):
     hosts, few_ranks = LAYOUTS[request.param]
-    monkeypatch.setattr(sharded, "FEW_RANKS", few_ranks)
+    monkeypatch.setattr(plan, "FEW_RANKS", few_ranks)
     return lambda work: run_ranks(len(hosts), work, hosts=hosts)
 
 

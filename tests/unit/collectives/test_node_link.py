@@ -91,7 +91,9 @@ def test_all_slices_take_the_bounded_sum_and_one_rank_warns(monkeypatch):
         for k in range(1, width)
         if resolve_scheme(TopKSizes(width, k, count, slices=2), "auto") == "bounded"
     )
-    monkeypatch.setattr("hpc_fl.collectives.sparse.warn_once", lambda _, text: warnings.append(text))
+    monkeypatch.setattr(
+        "hpc_fl.collectives.sparse.sparse_sum.warn_once", lambda _, text: warnings.append(text)
+    )
     hosts = [rank // 2 for rank in range(2 * count)]
     codec = TopK(ratio=(k - 0.5) / width)
     name, _ = reduce_on(hosts, codec, lambda rank: random(rank, 2 * width - 31))

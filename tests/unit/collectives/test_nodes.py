@@ -20,8 +20,8 @@ from hpc_fl.collectives import (
     dense_bytes,
     nodes,
     ownership,
+    plan,
     reduction,
-    sharded,
 )
 from hpc_fl.collectives.rows import FEW_RANKS
 from hpc_fl.collectives.sparse.fixed import KEPT
@@ -69,7 +69,7 @@ def test_rows_give_the_results_of_a_message_per_piece(codec, monkeypatch):
 
     monkeypatch.setattr(ownership, "_PIECE", 100)
     expected = run_ranks(4, work)
-    monkeypatch.setattr(sharded, "FEW_RANKS", 1)
+    monkeypatch.setattr(plan, "FEW_RANKS", 1)
     monkeypatch.setattr(Sharded, "_reduce_piecewise", None)
     torch.testing.assert_close(run_ranks(4, work), expected)
 

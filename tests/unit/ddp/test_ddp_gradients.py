@@ -87,7 +87,7 @@ def test_every_option_of_ddp_conserves_gradients_and_needs_no_copy_of_its_bucket
     def work(group):
         rank = Rank(group, module, MAIN["onebit"], **OPTIONS[name]).train(range(4), set_to_none=False)
         hook = rank.state._hook
-        assert hook._borrowing == set(hook._queue.laid_out)
+        assert all(map(hook._memory.borrows, hook._queue.laid_out))
         return gathered(rank)
 
     assert_conserved(on_ranks(2, work))
@@ -327,7 +327,7 @@ def test_the_first_step_keeps_no_buffer_beside_the_ones_that_ddp_rebuilds():
     def work(group):
         rank = Rank(group, Net(), MAIN["topk"]).train([0])
         hook = rank.state._hook
-        own = [one for one in hook._queue.laid_out if one not in hook._borrowing]
+        own = [one for one in hook._queue.laid_out if not hook._memory.borrows(one)]
         assert own
         assert all(one.flat.numel() == 0 for one in own)
         rank.train([1])

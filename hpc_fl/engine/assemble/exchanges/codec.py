@@ -7,12 +7,12 @@ from typing import Final, cast
 
 import torch
 
-from hpc_fl.compression import Codec, OneBit, TopK
+from hpc_fl.compression import Codec
 from hpc_fl.compression.backends import on_device
 from hpc_fl.compression.backends.choice import cuda
 from hpc_fl.compression.backends.cupy_launcher import import_cupy, why_no_cupy
 from hpc_fl.compression.host_codec import HostCodec
-from hpc_fl.compression.registry import CODECS
+from hpc_fl.compression.registry import CODECS, needs_cupy
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.codecs import CodecSection
 from hpc_fl.config.section import Custom
@@ -125,20 +125,15 @@ def _why_on_host(devices: Sequence[torch.device]) -> str | None:
     return (any(device.type == "cuda" for device in devices) and why_no_cupy()) or None
 
 
-def _needs_cupy(kind: type[Codec]) -> bool:
-    """Return whether a codec has kernels that plain torch operations do not replace."""
-    return kind.uses_kernels and kind not in (TopK, OneBit)
-
-
 def _require_kernels(codec: Codec, device: torch.device) -> None:
-    if why_no_cupy() and (not _needs_cupy(type(codec)) or codec.rounds_to_nearest):
+    if why_no_cupy() and not needs_cupy(codec):
         return
     try:
         import_cupy()
         with on_device(device):
             cuda(device.index)
     except ConfigError as error:
-        others = ", ".join(name for name, kind in CODECS.items() if not _needs_cupy(kind))
+        others = ", ".join(name for name, kind in CODECS.items() if not needs_cupy(kind))
         raise ConfigError(
             f"exchange.codec: {codec.name} cannot run on {device}: {error}. "
             f"These codecs need no CuPy: {others}, and qsgd with rounding=nearest."

@@ -1,0 +1,284 @@
+"""The reduction that selects on each rank, and sums the selections by the planned scheme."""
+
+import logging
+import struct
+from collections.abc import Callable, Mapping
+from dataclasses import KW_ONLY, dataclass, field, replace
+from functools import partial
+from typing import Any, Final
+from zlib import crc32
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl.collectives.agreement import handshake
+from hpc_fl.collectives.call import CollectiveCall, sum_overflow_error
+from hpc_fl.collectives.compressed import Compressed
+from hpc_fl.collectives.messages import Link
+from hpc_fl.collectives.nodes import warn_once
+from hpc_fl.collectives.plan import Network, plan_reduction
+from hpc_fl.collectives.residual import Piece
+from hpc_fl.collectives.rows import Contributions, RowLink, add_entries, attempt, rows_device
+from hpc_fl.collectives.sparse.choice import (
+    ANY_EXACT,
+    AUTO,
+    BOUNDED,
+    EXACT,
+    PADDED_SPLIT,
+    bounded_warning,
+)
+from hpc_fl.collectives.sparse.fixed import Bounded, PaddedSplit, Selection, padded_gather
+from hpc_fl.collectives.sparse.output import output_for
+from hpc_fl.collectives.sparse.scheme import Peers, SparseCall, SparseScheme
+from hpc_fl.collectives.sparse.split import REFRESH, Regions, SplitScheme
+from hpc_fl.collectives.sparse.vector import SparseVector, growth_exponent
+from hpc_fl.comm.phases import Phases
+from hpc_fl.comm.transport import Transport
+from hpc_fl.compression.arrays import HOST, all_finite, as_array, as_tensor, move_all_like
+from hpc_fl.compression.backends import Array
+from hpc_fl.compression.codec import Inputs
+from hpc_fl.compression.sections import codec_for, sections_of
+from hpc_fl.compression.sparse import Sparse, Threshold, TopK, sparse_parts
+from hpc_fl.errors import CodecError, NotFiniteError
+
+logger = logging.getLogger("hpc_fl")
+
+SCHEMES: Final = (AUTO, ANY_EXACT, *EXACT, Regions.name, BOUNDED)
+_LARGEST: Final = float(np.finfo(np.float32).max)
+_NOT_FINITE: Final = -1
+_TOO_LARGE: Final = -2
+_SHARED_STATE: Final = "agreed"
+
+
+@dataclass(eq=False)
+class SparseSum(Compressed):
+    """A sparse allreduce of the elements that a top-k or threshold codec selects on each rank.
+
+    With error feedback, elements that ``global_k``, ``regions`` or ``bounded`` drop from the sum return to
+    the residuals of the ranks that sent them. See :class:`Compressed` for the other arguments and errors.
+
+    Attributes:
+        scheme: ``gather``, ``doubling``, ``split``, ``regions``, ``bounded``, or ``exact`` for the cheapest
+            of the first three. ``auto`` is ``exact`` until its worst case exceeds a quarter of a dense ring's
+            bytes on a node's link. Top-k with error feedback then takes ``bounded`` if that sends less, and
+            warns once. :meth:`describe` returns the choice.
+        global_k: Whether to keep only the k largest elements of the sum, where k is the largest number that
+            any rank selected. Ties go to the lower index.
+        refresh: The number of calls between updates of the shard bounds and of the ``regions`` threshold.
+        link: The network that the choice among the exact schemes assumes.
+
+    Raises:
+        CodecError: If the codec is not top-k or threshold, or an option is out of range.
+        TransportError: On all ranks, if their options differ.
+    """
+
+    name = "sparse"
+    defers = True
+
+    codec: Sparse
+    _: KW_ONLY
+    scheme: str = AUTO
+    global_k: bool = False
+    refresh: int = REFRESH
+    link: Link = field(default_factory=Link)
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.codec, Sparse):
+            raise CodecError(f"sparse: codec {self.codec!r} given; topk or threshold expected")
+        if self.scheme not in SCHEMES:
+            raise CodecError(f"sparse: scheme {self.scheme!r} given; one of {', '.join(SCHEMES)} expected")
+        if self.refresh < 1:
+            raise CodecError(f"sparse: refresh = {self.refresh} given; 1 or more expected")
+        if self.scheme == BOUNDED and (type(self.codec) is not TopK or self.global_k):
+            raise CodecError(
+                "sparse: scheme bounded needs the codec topk without global_k; use regions instead"
+            )
+        super().__post_init__()
+        options = ("scheme", "global_k", "refresh", "link")
+        settings = {option: getattr(self, option) for option in options}
+        self._per_node = int(max(handshake(self._transport, settings, self._transport.local_size).numbers))
+        self._growth, self._chosen = 1.0, self.scheme
+        self._peers = Peers(self._transport, self.ledger)
+        split = {one.name: partial(one, refresh=self.refresh) for one in (SplitScheme, Regions)}
+        makers: dict[str, Callable[[Peers], SparseScheme]] = {**EXACT, **split}
+        names = [self.scheme] if self.scheme in makers else list(EXACT)
+        self._schemes = {name: makers[name](self._peers) for name in names}
+        self._choice: dict[object, SparseScheme] = {}
+        self._contributions = Contributions()
+        self._first_slice: tuple[Sparse, int, int] | None = None
+        self._announces = self._transport.rank == 0
+
+    def share_choice(self, codec: Sparse, n: int, inside: Transport) -> None:
+        """Choose the scheme by the ``codec`` and length of the first slice, as all slices do."""
+        self._first_slice = codec, n, inside.size
+        self._announces = self._transport.rank == inside.rank == 0
+
+    def describe(self) -> str:
+        return f"{self.name} by {self._chosen}"
+
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
+        rank, parts = self._transport.rank, [Piece(one.start, one.stop) for one in sections_of(x.numel())]
+        if len(parts) == 1:
+            left_out = yield from self._reduce_part(x, parts[0], call)
+        else:  # All parts must exclude the same ranks.
+            left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x), commit=False)
+            finite = replace(call, weights=tuple(call.weights_without(left_out)))
+            for part in parts:
+                if (yield from self._reduce_part(x, part, finite)):
+                    raise sum_overflow_error()
+        if self._residual is not None and call.weights[rank] > 0 and rank not in left_out:
+            self._residual.commit()
+        return left_out
+
+    def _reduce_part(self, x: Tensor, part: Piece, call: CollectiveCall) -> Phases[tuple[int, ...]]:
+        """Reduce a part of the buffer, and write its next residual without committing that."""
+        codec = codec_for(self.codec.at(call.number, self._transport.rank), part.start, part.stop, x.numel())
+        name = self._fixed_scheme(x.numel(), call) if codec.most(len(part)) else None
+        if name is None:
+            return (yield from self._reduce_on_host(codec, x, part, call))
+        self._announce(name)
+        link, mine = RowLink(self._transport, self.ledger, call), self._selection(codec, x, part, call)
+        reduce = padded_gather
+        if name == BOUNDED:
+            reduce = Bounded(len(part), len(mine.values), link.size).reduce
+        elif name == PADDED_SPLIT:
+            reduce = PaddedSplit(len(part), link.size).reduce
+        write, left_out, dropped = yield from reduce(link, mine, self._contributions)
+        if self._residual is not None and dropped is not None:
+            add_entries(part.of(self._residual.both()[1]), mine.indices, mine.values * dropped * self.decay)
+        self._write(partial(write, part.of(x)))
+        return left_out
+
+    def _fixed_scheme(self, n: int, call: CollectiveCall) -> str | None:
+        """Return the scheme of :mod:`.fixed` for a buffer (n,), or None for variable messages on the host."""
+        # The plan is for the sizes after a warm-up of the ratio, so that the scheme never changes in a run.
+        codec, n, slices = self._first_slice or (self.codec, n, 1)
+        network = replace(Network.of(self._transport, call.placement), per_node=self._per_node, slices=slices)
+        options: dict[str, Any] = {
+            name: getattr(self, name) for name in ("scheme", "feedback", "global_k", "link")
+        }
+        plan = plan_reduction(codec, n, network, self.name, **options)
+        if plan.sizes and plan.scheme == BOUNDED != self._chosen and self.scheme == AUTO and self._announces:
+            warn_once(f"bounded sum of {network.ranks}", bounded_warning(plan.sizes))
+        return plan.scheme if plan.rows else None
+
+    def _announce(self, name: str) -> None:
+        if name != self._chosen and self._announces:
+            logger.info("Top-k sums over %d ranks use the scheme %s.", self._transport.size, name)
+        self._chosen = name
+
+    def _selection(self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall) -> Selection:
+        """Select on the devices of ``x`` without waiting for them. A rank without a selection sends zeros."""
+        found: list[Array] = []
+        takes_part = call.weights[self._transport.rank] > 0
+        failed = attempt(x, lambda: found.extend(self._select(codec, x, part) if takes_part else ()))
+        if found and found[0].size:
+            indices, values = (as_tensor(one).to(failed.device) for one in found)  # on the host without CuPy
+            return Selection(indices, values, failed)
+        count = codec.most(len(part)) if type(codec) is TopK else 1
+        indices = torch.arange(count, dtype=torch.int32, device=rows_device(x))
+        return Selection(indices, torch.zeros_like(indices, dtype=torch.float32), failed)
+
+    def _reduce_on_host(
+        self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall
+    ) -> Phases[tuple[int, ...]]:
+        rank, output = self._transport.rank, output_for(x if len(part) == x.numel() else part.of(x))
+        selected, code = self._selected(codec, x, part, call)
+        counts = self._gather_counts(code)
+        if _TOO_LARGE in counts:
+            raise sum_overflow_error()
+        left_out = tuple(one for one, count in enumerate(counts) if count == _NOT_FINITE)
+        sizes = tuple(max(0, count) for count in counts)
+        load = SparseCall(len(part), sizes, call.number, self._growth, max(sizes) if self.global_k else None)
+        if not any(load.counts):
+            self._write(part.of(x).zero_)
+            return left_out
+        scheme, scaled = self.choose(load), selected.scaled(call.shares(left_out)[rank])
+        self._announce(scheme.name)
+        union = yield from scheme.reduce(
+            scaled, load, lambda *terms: self._write(partial(output.put, *terms))
+        )
+        self._write(output.flush)
+        if union is not None:
+            self._growth = growth_exponent(union, load.most, load.ranks)
+        if self._residual is not None and len(selected) and (self.global_k or type(scheme) is Regions):
+            # A deferred write runs after the next residual has been stored as the current one.
+            kept = part.of(self._residual.both()[0 if self._in_place else 1])
+            self._write(partial(output.return_dropped, selected, kept, self.decay))
+        return left_out
+
+    def _gather_counts(self, code: int) -> list[int]:
+        """Gather the ranks' counts. Unless all have restored the same choices, reset these on all."""
+        shared = self._shared_state()
+        digest = crc32(struct.pack(f"{len(shared)}d", *shared)) >> 1
+        words = self._peers.allgather((digest << 32) + code - _TOO_LARGE).ravel().tolist()
+        if not min(words) >> 32 == digest == max(words) >> 32:
+            self._load_shared_state([1.0])
+        return [(word & 0xFFFFFFFF) + _TOO_LARGE for word in words]
+
+    def _selected(
+        self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall
+    ) -> tuple[SparseVector, int]:
+        """Select on the devices of ``x``. Return the selection on the host, and its size or an error code."""
+        weight, none = call.weights[self._transport.rank], SparseVector.none(len(part), HOST)
+        if weight == 0:
+            return none, 0
+        try:
+            mine = SparseVector(len(part), *move_all_like(self._select(codec, x, part), HOST))
+        except NotFiniteError:
+            return none, _NOT_FINITE
+        # The shares of a mean are 1 at most.
+        if not call.mean and mine.peak() * weight > _LARGEST:
+            return none, _TOO_LARGE
+        return mine, len(mine)
+
+    def _select(self, codec: Sparse, x: Tensor, part: Piece) -> tuple[Array, Array]:
+        """Return the selected indices and values. A built-in codec skips coding the indices."""
+        if type(codec) not in (TopK, Threshold):
+            return sparse_parts(self._encode(codec, x, part), HOST)
+        if self._residual is None:
+            return codec.select(Inputs(as_array(part.of(x))))[:2]
+        indices, values, others = codec.select(self._residual.inputs(x, part))
+        self._residual.keep(codec, part, others)
+        return indices, values
+
+    def choose(self, load: SparseCall) -> SparseScheme:
+        """Return the cheapest scheme on the host for ``load``. Every rank makes the same choice."""
+        key = load.n, load.counts, load.growth, load.keep
+        if key not in self._choice:
+            self._choice = {key: min(self._schemes.values(), key=lambda one: one.seconds(load, self.link))}
+        return self._choice[key]
+
+    def state(self) -> dict[str, Tensor]:
+        """Return ``residual`` and ``agreed``, with which a resumed run makes the same choices.
+
+        ``agreed`` holds the union's growth exponent, the sum's threshold and the shard bounds.
+        """
+        return super().state() | {_SHARED_STATE: torch.tensor(self._shared_state(), dtype=torch.float64)}
+
+    def restore(self, *states: Mapping[str, Tensor]) -> None:
+        """Load one or several ranks' :meth:`state`. Another job size resets bounds and threshold."""
+        super().restore(*states)
+        self._load_shared_state(
+            states[0][_SHARED_STATE].tolist() if len(states) == 1 and _SHARED_STATE in states[0] else [1.0]
+        )
+
+    def savepoint(self) -> Callable[[], None]:
+        roll_back_residual, shared = super().savepoint(), self._shared_state()
+
+        def roll_back() -> None:
+            roll_back_residual()
+            self._load_shared_state(shared)
+
+        return roll_back
+
+    def _shared_state(self) -> list[float]:
+        split = [one for one in self._schemes.values() if isinstance(one, SplitScheme)]
+        return [self._growth, *(number for one in split for number in one.shared_state())]
+
+    def _load_shared_state(self, shared: list[float]) -> None:
+        self._growth = shared[0]
+        for one in self._schemes.values():
+            if isinstance(one, SplitScheme):
+                one.restore(shared[1:])
