@@ -4,6 +4,8 @@
 #   bash scripts/test.sh                 the quick tests, which need no root and install nothing outside .venv
 #   bash scripts/test.sh --all           every test and the docs; builds Horovod and, as root, installs system packages
 #   bash scripts/test.sh --full          like --all, but with every case of each grid instead of a fixed selection
+#   bash scripts/test.sh --null-cuda     the device tests and a step's cost on CUDA builds of torch and CuPy, without a
+#                                        GPU; installs 4 GB into the user's cache (see tests/null_cuda/README.md)
 #   bash scripts/test.sh [FLAG] ARGS     the tests that these pytest arguments select, e.g. tests/unit/comm -x
 #
 # Paths are relative to the checkout. Every step runs even if an earlier one failed. The exit code is pytest's, or 1
@@ -13,6 +15,17 @@ set -euo pipefail
 cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.."
 # The tests start hundreds of Python processes, each of which would otherwise compile the package again.
 unset PYTHONDONTWRITEBYTECODE
+
+if [[ "${1:-}" == --null-cuda ]]; then
+    shift
+    bash scripts/setup.sh dev
+    export PATH="$PWD/.venv/bin:$PATH"
+    null="${XDG_CACHE_HOME:-${HOME:-.}/.cache}/hpc_fl/null_cuda"
+    bash tests/null_cuda/install.sh "$null"
+    (($#)) || NULL_CUDA_VALUES=0 bash tests/null_cuda/run.sh "$null" python -m null_cuda.step_cost || missed=1
+    OMP_NUM_THREADS=1 bash tests/null_cuda/run.sh "$null" python -m pytest -n auto --dist worksteal "${@:-tests/gpu}"
+    exit "${missed:-0}"
+fi
 
 all=false
 if [[ "${1:-}" == --all || "${1:-}" == --full ]]; then

@@ -1,5 +1,7 @@
 """Run the device tests on real GPUs if there are any, and otherwise on the stand-in (tests/standin).
 
+Under tests/null_cuda/run.sh, torch and CuPy take the null runtime for real GPUs.
+
 The stand-in changes torch for the whole process. If pytest was also given tests outside this folder, each
 file here therefore becomes one test that runs pytest in a child process.
 """
@@ -11,6 +13,7 @@ import threading
 from contextlib import nullcontext
 from functools import cache
 
+import null_cuda
 import pytest
 import standin
 from device_selection import environment_with_gpus, only_device_tests
@@ -19,7 +22,8 @@ from standin.runtime import library
 
 MARKERS = (
     "standin: needs the stand-in's counters or memory limits, so it is deselected on real GPUs",
-    "hardware: needs a real GPU, so it is deselected on the stand-in",
+    "hardware: needs a real GPU, so it is deselected on the stand-in and the null runtime",
+    "not_on_null(reason): needs something that the null runtime lacks, so it is deselected there",
     "gpus(count): needs this many devices",
 )
 
@@ -73,6 +77,8 @@ def pytest_configure(config):
 
 
 def pytest_report_header():
+    if null_cuda.active():
+        return ["devices: null GPUs (tests/null_cuda)"]
     return ["devices: stand-in GPUs (tests/standin)"] if standin.installed() else []
 
 
@@ -83,9 +89,25 @@ def pytest_pycollect_makemodule(module_path, parent):
 
 
 def pytest_collection_modifyitems(config, items):
-    other = "hardware" if standin.installed() else "standin"
-    config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(other)])
-    items[:] = [item for item in items if not item.get_closest_marker(other)]
+    others = (
+        ["hardware"]
+        if standin.installed()
+        else ["standin", *["hardware", "not_on_null"] * null_cuda.active()]
+    )
+    config.hook.pytest_deselected(items=[item for item in items if any(map(item.get_closest_marker, others))])
+    items[:] = [item for item in items if not any(map(item.get_closest_marker, others))]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call():
+    """Skip a test that fails after calling a kernel for which the null runtime has no values."""
+    null_cuda.lacking.clear()
+    try:
+        return (yield)
+    except Exception:
+        if null_cuda.lacking:
+            pytest.skip(f"the null runtime lacks {null_cuda.lacking[0]}")
+        raise
 
 
 @pytest.fixture(autouse=True)

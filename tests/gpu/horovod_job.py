@@ -128,6 +128,6 @@ def main():
 
 if __name__ == "__main__":
     standin = sys.modules.get("standin")  # On real GPUs it is not loaded.
-    with standin.sanitize() if standin else nullcontext() as found:
+    with standin.sanitize() if standin and standin.installed() else nullcontext() as found:
         main()
     assert not found, found

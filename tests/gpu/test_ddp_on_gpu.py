@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from hpc_fl.compression import BF16, OneBit, TopK
 from hpc_fl.ddp import compress
 
-pytestmark = [pytest.mark.standin, pytest.mark.gpus(2)]
+pytestmark = [pytest.mark.standin, pytest.mark.gpus(2), pytest.mark.filterwarnings("ignore:.*share one node")]
 
 
 @pytest.fixture(autouse=True)

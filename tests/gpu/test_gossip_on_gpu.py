@@ -17,6 +17,7 @@ N = 1003
 
 
 @pytest.mark.parametrize("placement", [(range(5),), ((0, 2, 3, 5, 6), (1, 4))])
+@pytest.mark.standin
 def test_an_exchange_gives_the_hosts_rows_with_at_most_four_waits(placement):
     matrix = Schedule(ring(sum(map(len, placement)))).matrix(0)
     updates = torch.randn(matrix.size, N, generator=torch.Generator().manual_seed(0))
@@ -42,6 +43,7 @@ def test_an_exchange_gives_the_hosts_rows_with_at_most_four_waits(placement):
 
 
 @pytest.mark.parametrize("codec", ["onebit", "topk"])
+@pytest.mark.standin
 def test_a_round_with_an_estimate_downloads_no_model_and_scores_as_on_the_host(tmp_path, codec):
     downloaded = {}
 

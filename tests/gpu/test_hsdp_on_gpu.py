@@ -25,7 +25,7 @@ def ranks(tmp_path_factory):
     folder, job = tmp_path_factory.mktemp("sharded"), Path(__file__).with_name("sharded_job.py")
     code, output = run([sys.executable, job, folder], seconds=600, GLOO_SOCKET_IFNAME="lo")
     assert code == 0, output
-    assert "ddp.compress" not in output, output
+    assert "ddp.compress" not in output.replace("ddp.compress: all 2 ranks share one node", ""), output
     saved = {path.stem: torch.load(path, weights_only=False) for path in folder.glob("*.pt")}
     return lambda name, device="cuda": [saved[f"{device} {rank}"][name] for rank in range(RANKS)]
 

@@ -17,6 +17,7 @@ LAYOUT = DeviceLayout.of([(5000, device) for device in GPUS])
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("devices", [GPUS, ("cuda:1", "cpu"), ("cpu", "cuda:0")], ids="+".join)
+@pytest.mark.not_on_null("torch cannot hand the number in 2 ** x to a kernel that is written in Python")
 def test_operations_match_plain_tensors(devices):
     for table in (laws.LOCAL, laws.ON_HOST):
         for statement in laws.statements(table):

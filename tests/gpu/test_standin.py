@@ -61,8 +61,12 @@ def test_two_devices_do_not_mix():
     other = torch.ones(3, device="cuda:1")
     with pytest.raises(RuntimeError, match="same device"):
         torch.ones(3, device="cuda:0") + other
+
+
+@pytest.mark.standin
+def test_an_export_needs_the_current_device_although_real_cupy_would_switch():
     with pytest.raises((BufferError, RuntimeError)):
-        cupy.from_dlpack(other)
+        cupy.from_dlpack(torch.ones(3, device="cuda:1"))
 
 
 LAYERS = {
