@@ -404,6 +404,9 @@ SPECS: Final[dict[str, type[Spec]]] = {
     if isinstance(one, type) and issubclass(one, Spec) and "id" in vars(one)
 }
 """The specifications of all built-in codecs, by configuration name."""
+USUAL_RATIO: Final = 0.01
+GOSSIP_RATIO: Final = 0.05
+"""The default ``ratio`` of a sparsifier, and that of top-k under gossip."""
 _COARSE: Final = (
     "onebit",
     "signsgd",

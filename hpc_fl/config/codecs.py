@@ -9,15 +9,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, get_args
 from pydantic import create_model, model_validator
 
 from hpc_fl.compression import limits, specs
-from hpc_fl.compression.specs import SPECS, Spec
+from hpc_fl.compression.specs import SPECS, USUAL_RATIO, Spec
 from hpc_fl.config.section import Custom, Named, Section, one_of
 from hpc_fl.core.limits import Count
 from hpc_fl.errors import CodecError
 
 S = TypeVar("S", bound=Spec)
-USUAL_RATIO: Final = 0.01
-GOSSIP_RATIO: Final = 0.05
-"""The default ``ratio`` of a sparsifier, and that of top-k under gossip."""
 _PERSONAL: Final = "personal"
 
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, field_validator, model_validator
 
-from hpc_fl.compression.specs import SIGN_BLOCK
+from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK
 from hpc_fl.config.aggregators import Aggregator, Mean
-from hpc_fl.config.codecs import GOSSIP_RATIO, SECTIONS, Codec, CustomCodec
+from hpc_fl.config.codecs import SECTIONS, Codec, CustomCodec
 from hpc_fl.config.privacy import AdaptiveClipSection, ClipSection, NoiseSection, Secure
 from hpc_fl.config.section import Custom, Named, Section, expand, one_of
 from hpc_fl.core.limits import Count, Fraction, Positive, Share

@@ -14,9 +14,8 @@ from typing import Any, Final
 from pydantic import ValidationError
 
 from hpc_fl.checkpoint.migrations import FORMAT, migrate_config
-from hpc_fl.compression.specs import SIGN_BLOCK
+from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK, USUAL_RATIO
 from hpc_fl.config.aggregators import Counting, Robust
-from hpc_fl.config.codecs import GOSSIP_RATIO, USUAL_RATIO
 from hpc_fl.config.compatibility.exchange import compares_too_few_updates, ignores_global_k
 from hpc_fl.config.compatibility.strategy import votes_over_tracked_updates
 from hpc_fl.config.exchange import ExchangeSection

@@ -1,10 +1,10 @@
 """Distributed optimisers for data-parallel training loops that communicate in ``step()``.
 
-DiLoCo, 1-bit Adam, gossip and the other methods that wrap a user's own loop belong here. The algorithms that
-:func:`hpc_fl.train` runs are in :mod:`hpc_fl.strategies`.
+FedAvg, DiLoCo, 1-bit Adam, gossip and the other methods that wrap a user's own loop belong here. The
+algorithms that :func:`hpc_fl.train` runs are in :mod:`hpc_fl.strategies`.
 
-The sub-packages hold DiLoCo (``diloco``), the 1-bit optimisers (``onebit``), and the gradient buckets that
-:mod:`hpc_fl.ddp` and :mod:`hpc_fl.horovod` share (``buckets``).
+The sub-packages hold DiLoCo (``diloco``), federated parties (``parties``), the 1-bit optimisers (``onebit``),
+and the gradient buckets that :mod:`hpc_fl.ddp` and :mod:`hpc_fl.horovod` share (``buckets``).
 """
 
 from typing import TYPE_CHECKING
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from hpc_fl.optimizers.onebit.lamb import OneBitLamb
     from hpc_fl.optimizers.onebit.moments import Moments
     from hpc_fl.optimizers.onebit.zero_one_adam import ZeroOneAdam
+    from hpc_fl.optimizers.parties.fedavg import FedAvg
+    from hpc_fl.optimizers.parties.mesh import party_mesh
     from hpc_fl.optimizers.synchronous import SynchronousOptimizer
     from hpc_fl.training.optim import Combined
 
@@ -30,12 +32,14 @@ __all__ = [
     "DecentralisedOptimizer",
     "DiLoCo",
     "ElasticDiLoCo",
+    "FedAvg",
     "Moments",
     "OneBitAdam",
     "OneBitLamb",
     "RunStopped",
     "SynchronousOptimizer",
     "ZeroOneAdam",
+    "party_mesh",
 ]
 
 __getattr__, __dir__ = lazy_exports(__name__)

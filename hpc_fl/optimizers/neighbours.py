@@ -22,7 +22,7 @@ from hpc_fl.exchange import GossipExchange
 from hpc_fl.exchange.gossip import PendingMixing
 from hpc_fl.gossip import DenseMixer, Mixer
 from hpc_fl.gossip.topology import Schedule, Topology
-from hpc_fl.gossip.training import FEW_STEPS, TrainingMixers, default_mixers
+from hpc_fl.gossip.training import FEW_STEPS, TrainingMixers, default_mixers, rotation_helps
 from hpc_fl.strategies import MODEL, Decentralised, LocalWorkResult, Own, legacy, schedule_of
 from hpc_fl.strategies.decentralised import allocate_mixed_buffers
 
@@ -47,6 +47,7 @@ class NeighbourGossip:
             method and its step.
         every: The number of local steps in a round.
         ledger: Counts the bytes sent.
+        may_rotate: Whether top-k rotates its basis where that helps, as in ``train``.
 
     Raises:
         TopologyError: If the topology does not suit the strategy.
@@ -65,6 +66,7 @@ class NeighbourGossip:
         step: float | None = None,
         every: int = 1,
         ledger: Ledger | None = None,
+        may_rotate: bool = False,
     ) -> None:
         ledger = ledger or Ledger()
         self.schedule = schedule = schedule_of(strategy, topology)
@@ -78,6 +80,7 @@ class NeighbourGossip:
         self._default = self._earlier
         if codec is not None and step is None:
             self._default = _default_mixers(codec, len(params), schedule, self.strategy, every)
+            self._default = replace(self._default, rotates=may_rotate and rotation_helps(codec, len(params)))
         self._exchange = self._connect(self._default)
         self._own = Own({name: row[0] for name, row in self._rows.items()}, {})
         self.strategy.init(self._own)

@@ -101,13 +101,14 @@ class AcrossIslands:
     Attributes:
         transport: The first replicas of this rank's shard, one in each island. Any other replica exchanges
             nothing, and has a transport of one rank.
+        weight: This island's weight in :meth:`shard_mean`.
 
     Raises:
         ConfigError: On all ranks, if the islands or their groups do not fit together.
     """
 
     def __init__(self, ranks: Transport, island: Island, description: Description, ledger: Ledger) -> None:
-        self._ranks, self.island, self._ledger = ranks, island, ledger
+        self._ranks, self.island, self._ledger, self.weight = ranks, island, ledger, 1.0
         [name] = island.max(randbits(62))
         table = allgather_integers(ranks, name, island.shard, island.leads, *description).tolist()
         members = [_Member(row[0], row[1], row[2], Description(*row[3:])) for row in table]
@@ -144,27 +145,34 @@ class AcrossIslands:
         these over the islands that pass ``counts``, if there are any.
         """
         values = self.island.replica_mean(values)
-        priority = int(self.island.all_finite(values)) * (1 + counts)
-        checksums, priorities = self._gather(checksum(values), priority).T
+        priority = int(self.island.all_finite(values)) * (1 + (counts and self.weight > 0))
+        weight = np.float64(self.weight or 1.0)
+        checksums, priorities, weights = self._gather(
+            checksum(values), priority, int(weight.view(np.int64))
+        ).T
         if (checksums != checksums[0]).any():
             if priority < priorities.max():
                 values.zero_()
-            self.transport.allreduce(values)
+            self.transport.allreduce(values.mul_(float(weight)))
             self._ledger.add("allreduce", dense_bytes(len(values), self.transport.size))
-            values.div_(int((priorities == priorities.max()).sum()))
+            values.div_(float(weights[priorities == priorities.max()].view(np.float64).sum()))
         return self.island.from_leader(values)
 
-    def mean(self, values: Tensor) -> Tensor:
+    def mean(self, values: Tensor, weight: float = 1.0) -> Tensor:
         """Return the mean over the islands of each island's mean ``values``. Every rank must call this.
 
-        Vectors that are not finite are excluded, unless all are.
+        Vectors that are not finite are excluded, unless all are. This island counts with ``weight``.
         """
         if not len(values):
             return values
         values = _finite_mean(values.double(), self.island.sum_)  # In float64, equal values stay as they are.
         if self.island.first:
-            values = _finite_mean(values, self.transport.allreduce)
+            values = _finite_mean(values, self.transport.allreduce, weight)
         return self.island.from_first(values.float())
+
+    def mean_inside(self, values: Tensor) -> Tensor:
+        """Return the mean of the finite ``values`` of this island's ranks, which must all call this."""
+        return _finite_mean(values.double(), self.island.sum_).float() if len(values) else values
 
     def _check(self, members: Sequence[_Member]) -> None:
         reached = digest(sorted({member.island for member in members}))
@@ -201,9 +209,9 @@ def _problems(members: Sequence[_Member]) -> dict[_Problem, bool]:
     }
 
 
-def _finite_mean(values: Tensor, sum_: Callable[[Tensor], None]) -> Tensor:
+def _finite_mean(values: Tensor, sum_: Callable[[Tensor], None], weight: float = 1.0) -> Tensor:
     """Return the mean of the finite ``values`` of the ranks over which ``sum_`` adds in place."""
-    terms = torch.cat([values, values.new_ones(1)])
+    terms = torch.cat([values, values.new_ones(1)]).mul_(weight)
     if not values.isfinite().all():
         terms.zero_()
     sum_(terms)

@@ -419,14 +419,8 @@ class DiLoCo:
         shard.write(shard.parameters, self._streams.global_params())
         if isinstance(self.model, FlatModel):
             self.model.load(torch.cat([self._global_parameters(), self._mean_statistics()]))
-            return
-        others = shard.changed_buffers()
-        anywhere = self._across.max(*map(int, others.values())) if others else []
-        buffers = [
-            *shard.statistics,
-            *(name for name, changed in zip(others, anywhere, strict=True) if changed),
-        ]
-        shard.write(buffers, self._across.mean(shard.read(buffers)))
+        else:
+            self._streams.average_buffers()
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return copies of the state, with the fragments in flight but without model and inner optimiser.
@@ -442,7 +436,11 @@ class DiLoCo:
         identity = shard_identity(self._shard, self._island, self._shard.parameters)
         numbers = {STEPS: torch.tensor(self.steps), SHARD: torch.tensor(identity)}
         found = {**numbers, PARAMETERS: self._watch.state(), "params": self._streams.agreed, **state}
-        return {name: tensor.detach().clone() for name, tensor in found.items()}
+        return {name: self._copy(tensor) for name, tensor in found.items()}
+
+    @staticmethod
+    def _copy(tensor: Tensor) -> Tensor:
+        return tensor.detach().clone()
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Continue from a saved state. Every rank must call this.
@@ -456,7 +454,7 @@ class DiLoCo:
                 are of different steps. Nothing is changed then.
         """
         self._streams.make_way()
-        state, names = check_state(state, self._shard, self._across, self.fragments)
+        state, names = check_state(state, self._shard, self._across, self.fragments, self._streams.vectors())
         if names != self._shard.parameters:
             self._select(names)
         self._streams.restore(state, {self._transport.rank: substate(state, KEPT)})

@@ -31,7 +31,6 @@ PARAMETERS: Final = "parameters"
 """The table of :meth:`TrainingWatch.state`."""
 UNSENT: Final = "unsent"
 """The number of a fragment whose ``update`` is this island's own, and whether the island contributes it."""
-_VECTORS: Final = ("params", "momentum", "update")
 
 
 def shard_identity(shard: LocalShard, island: Island, names: Sequence[str]) -> int:
@@ -40,7 +39,11 @@ def shard_identity(shard: LocalShard, island: Island, names: Sequence[str]) -> i
 
 
 def check_state(
-    state: Mapping[str, Tensor], shard: LocalShard, across: AcrossIslands, fragments: int
+    state: Mapping[str, Tensor],
+    shard: LocalShard,
+    across: AcrossIslands,
+    fragments: int,
+    vectors: Sequence[str],
 ) -> tuple[Mapping[str, Tensor], list[str]]:
     """Check that the ranks' saved states are intact and fit the model. Every rank must call this.
 
@@ -49,6 +52,7 @@ def check_state(
         shard: This rank's part of the model.
         across: The connection to the other islands.
         fragments: The number of fragments.
+        vectors: The entries that have the length of the shard.
 
     Returns:
         The entries that this rank loads, and the names of the parameters that were synchronised.
@@ -59,11 +63,13 @@ def check_state(
     island = across.island
     _require_intact(across, tensor_faults(state))
     if not island.leads:  # such a replica needs only the schedule
-        state = {name: one[:0] if name in _VECTORS else one for name, one in state.items() if "." not in name}
-    _require_intact(across, _schedule_faults(state))
+        state = {name: one[:0] if name in vectors else one for name, one in state.items() if "." not in name}
+    _require_intact(across, _schedule_faults(state, vectors))
     steps = int(state[STEPS])
     names = saved_parameters(shard, state.get(PARAMETERS))
-    fits = names is not None and len(state["due"]) == fragments and _fits(state, shard, island, names)
+    fits = (
+        names is not None and len(state["due"]) == fragments and _fits(state, shard, island, names, vectors)
+    )
     misfit, last, negated_first = across.max(int(not fits), steps, -steps)
     if misfit or names is None:
         raise CheckpointError(
@@ -86,8 +92,8 @@ def _require_intact(across: AcrossIslands, faults: Iterator[str]) -> None:
         raise CheckpointError(damage_message("DiLoCo", fault or "another rank names the fault in its own"))
 
 
-def _schedule_faults(state: Mapping[str, Tensor]) -> Iterator[str]:
-    yield from absence_faults(state, [STEPS, "due", *_VECTORS])
+def _schedule_faults(state: Mapping[str, Tensor], vectors: Sequence[str]) -> Iterator[str]:
+    yield from absence_faults(state, [STEPS, "due", *vectors])
     for name in (STEPS, SHARD, KEPT_COUNT):
         if name in state and not is_count(state[name]):
             yield f"{name} is {state[name].tolist()!r:.60}, expected a number from 0"
@@ -99,10 +105,16 @@ def _schedule_faults(state: Mapping[str, Tensor]) -> Iterator[str]:
         yield f"{UNSENT} is {state[UNSENT].tolist()!r:.60}, expected the number of a fragment and a flag"
 
 
-def _fits(state: Mapping[str, Tensor], shard: LocalShard, island: Island, names: Sequence[str]) -> bool:
+def _fits(
+    state: Mapping[str, Tensor],
+    shard: LocalShard,
+    island: Island,
+    names: Sequence[str],
+    vectors: Sequence[str],
+) -> bool:
     identity, n = shard_identity(shard, island, names), shard.numel(names) if island.leads else 0
     saved = int(state.get(SHARD, identity))  # earlier releases saved none
-    return saved == identity and all(state[name].shape == (n,) for name in _VECTORS)
+    return saved == identity and all(state[name].shape == (n,) for name in vectors)
 
 
 def _residual_faults(state: Mapping[str, Tensor], island: Island, lengths: Sequence[int]) -> Iterator[str]:

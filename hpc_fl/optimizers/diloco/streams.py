@@ -27,10 +27,10 @@ logger = logging.getLogger("hpc_fl.optimizers.island_streams")
 
 
 class OuterState(NamedTuple):
-    """The flat global values, the outer momentum and any error-feedback residual of one parameter."""
+    """One parameter's flat global values, outer optimiser's state and error-feedback residual, if any."""
 
     values: Tensor
-    momentum: Tensor
+    server: Mapping[str, Tensor]
     residual: Tensor | None
 
 
@@ -55,6 +55,22 @@ class IslandStreams(Streams):
     names: Mapping[Fragment, Sequence[str]]
     idle: bool = False
     _compared = False
+    _EXCLUDED = (
+        "DiLoCo: the update of island %d is not finite. The island is excluded from this outer step and "
+        "continues from the global model."
+    )
+    _IDENTICAL = (
+        "DiLoCo: all %d islands made the same update. Either they train on the same batches, or a wrapper "
+        "such as DDP averages their gradients in every step. Pass the wrapped model."
+    )
+
+    def server_state(self) -> dict[str, Tensor]:
+        """Return the outer optimiser's vectors, by reference."""
+        return {"momentum": self.momentum}
+
+    def vectors(self) -> list[str]:
+        """Return the entries of a saved state that have the length of the shard."""
+        return ["params", "momentum", "update"]
 
     def sends(self, step: int) -> bool:
         """Return whether a fragment is sent after step number ``step``."""
@@ -104,12 +120,15 @@ class IslandStreams(Streams):
         """Return views of the state by parameter. Only the first replica of a shard has any."""
         states: dict[str, OuterState] = {}
         for fragment, names in self.names.items() if self.across.island.leads else ():
-            values, momentum = (
-                self.shard.split(names, x[fragment.place]) for x in (self.agreed, self.momentum)
-            )
+            values = self.shard.split(names, self.agreed[fragment.place])
+            server = {
+                key: self.shard.split(names, x[fragment.place]) for key, x in self.server_state().items()
+            }
             residual = self._whole_residual(fragment)
             residuals = {} if residual is None else self.shard.split(names, residual)
-            states |= {name: OuterState(values[name], momentum[name], residuals.get(name)) for name in names}
+            for name in names:
+                own = {key: parts[name] for key, parts in server.items()}
+                states[name] = OuterState(values[name], own, residuals.get(name))
         return states
 
     def _whole_residual(self, fragment: Fragment) -> Tensor | None:
@@ -122,7 +141,8 @@ class IslandStreams(Streams):
         own = self.outer_states()
         for name in own.keys() & states.keys():
             own[name].values.copy_(states[name].values)
-            own[name].momentum.copy_(states[name].momentum)
+            for key, vector in own[name].server.items():
+                vector.copy_(states[name].server[key])
         residuals = {name: state.residual for name, state in states.items() if state.residual is not None}
         for fragment, names in self.names.items():
             kept = {}
@@ -147,16 +167,25 @@ class IslandStreams(Streams):
             self._warn_if_identical(change)
         if self.idle and not island.max(int(change.any()))[0]:
             return
-        if island.all_finite(change):
+        if self._is_finite(change):
             yield self._as_updates(change)
             return
         if island.first:
-            logger.warning(
-                "DiLoCo: the update of island %d is not finite. The island is excluded from this outer step "
-                "and continues from the global model.",
-                number,
-            )
+            logger.warning(self._EXCLUDED, number)
         self.shard.write(self.shard.parameters, self.global_params())
+
+    def _is_finite(self, change: Tensor) -> bool:
+        return self.across.island.all_finite(change)
+
+    def average_buffers(self, weight: float = 1.0) -> None:
+        """Average the running statistics and any changed floating-point buffer. Every rank must call this."""
+        shard, others = self.shard, self.shard.changed_buffers()
+        anywhere = self.across.max(*map(int, others.values())) if others else []
+        names = [
+            *shard.statistics,
+            *(name for name, changed in zip(others, anywhere, strict=True) if changed),
+        ]
+        shard.write(names, self.across.mean(shard.read(names), weight))
 
     def _as_updates(self, change: Tensor) -> Updates:
         number = self.across.transport.rank
@@ -231,8 +260,4 @@ class IslandStreams(Streams):
             return
         checksums = allgather_integers(transport, checksum(change))
         if transport.rank == 0 and (checksums == checksums[0]).all() and 0 < change.norm() < torch.inf:
-            logger.warning(
-                "DiLoCo: all %d islands made the same update. Either they train on the same batches, or a "
-                "wrapper such as DDP averages their gradients in every step. Pass the wrapped model.",
-                transport.size,
-            )
+            logger.warning(self._IDENTICAL, transport.size)

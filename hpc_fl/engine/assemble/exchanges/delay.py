@@ -12,11 +12,9 @@ from hpc_fl.config import Config
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.exchange.oscillation import OscillationGuard
-from hpc_fl.strategies import DiLoCo, FedAvgM, Strategy
-from hpc_fl.strategies.momentum import stable_lookahead
+from hpc_fl.strategies import Strategy
+from hpc_fl.strategies.delay import has_momentum, lookahead_of
 
-_LOOKAHEAD: Final = 2.0
-"""In rounds. Less leaves DiLoCo with local Adam oscillating, and more cost FedAvgM accuracy."""
 _REMEDY: Final = "exchange.codec='{name: qsgd, width: 4, rounding: nearest}'"
 
 # The rest are results of `hpc-fl bench compression`, by strategy and local optimiser. Every local optimiser
@@ -72,21 +70,12 @@ def compensation_options(context: ExchangeContext, strategy: Strategy, *, tracke
                 f"{_REMEDY} needs no such damping.",
             )
 
-    has_momentum = getattr(strategy, "momentum", 0) or getattr(strategy, "beta1", 0)
+    is_bounded = config.exchange.codec.name == "onebit" and config.training.optimizer.name != "SGD"
     guard = OscillationGuard(warn, sparse=config.exchange.codec.spec.selects)
     return {
-        "lookahead": _lookahead(config, strategy),
-        "guard": guard if has_momentum and not tracked else None,
+        "lookahead": lookahead_of(strategy, is_bounded=is_bounded),
+        "guard": guard if has_momentum(strategy) and not tracked else None,
     }
-
-
-def _lookahead(config: Config, strategy: Strategy) -> float:
-    # 1-bit delays nearly every element, and the steps of an adaptive local optimiser are bounded.
-    is_bounded = config.exchange.codec.name == "onebit" and config.training.optimizer.name != "SGD"
-    if is_bounded or not isinstance(strategy, FedAvgM):
-        return _LOOKAHEAD
-    nesterov = isinstance(strategy, DiLoCo) and strategy.nesterov
-    return min(_LOOKAHEAD, stable_lookahead(strategy.lr, strategy.momentum, nesterov=nesterov))
 
 
 def accuracy_warnings(config: Config, ranks: int) -> Iterator[str]:

@@ -1,0 +1,196 @@
+"""Federated averaging and gossip between parties of several ranks, for your own training loop."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.optim import Optimizer
+
+from hpc_fl.collectives.reduction import Ranks
+from hpc_fl.compression import Codec
+from hpc_fl.errors import CheckpointError, HpcFlError
+from hpc_fl.gossip.topology import Topology
+from hpc_fl.optimizers.parties.local_work import LocalWork
+from hpc_fl.optimizers.parties.rounds import PartyRounds
+from hpc_fl.optimizers.parties.settings import AnyStrategy, codec_of, strategy_of
+
+if TYPE_CHECKING:
+    from hpc_fl.optimizers.parties.checkpoint import PartyCheckpoint
+
+_WORDS: Final = {"DiLoCo": "FedAvg", "an island": "a party", "islands": "parties", "island": "party"}
+_LOCAL_WORK: Final = "local_work"
+
+
+class FedAvg:
+    """Federated learning between parties that train with DDP or FSDP2. Call :meth:`round` after local work.
+
+    A party is the process group of a DDP module, the mesh of an FSDP2 module, or one rank for a plain module.
+    All parties must start with the same parameters, and every rank must make the same calls. Each shard
+    exchanges with its counterparts in the other parties. Frozen parameters are neither sent nor copied.
+
+    Args:
+        model: The model. Pass the DDP wrapper if there is one.
+        comm: The ranks across the parties, such as ``party_mesh()["across"]``. None means all ranks.
+        weight: The party's weight in the mean, usually the size of its data set.
+        codec: A codec or its name, which gets the settings that ``train`` would give it. None sends float32.
+        strategy: A server optimiser of :mod:`hpc_fl.strategies` or its name: fedavg, fedavgm, fedadam,
+            fedyogi or fedadagrad. With a topology it is dpsgd or sgp. The first of each is the default.
+        topology: A graph or its name, such as "ring". Each party then keeps its own model, and mixes it with
+            those of its neighbours.
+        offload: Whether the global model and the codec are in host memory, and a round runs on the CPU.
+        state: A :meth:`state_dict`, to resume with a model whose checkpoint is already loaded.
+
+    Attributes:
+        ledger: Counts the bytes that this rank sends to other parties.
+
+    Raises:
+        ConfigError: If an argument is invalid, the weights differ under a topology, the model's DDP or FSDP
+            group spans the parties, or the parties differ in their initial parameters or their sharding.
+        ModelError: If the parameters are on several devices, or are not all distributed in the same way.
+
+    Example:
+        ```python
+        mesh = party_mesh()
+        fully_shard(model, mesh=mesh["inside"])
+        federation = FedAvg(model, mesh["across"], weight=len(dataset), codec="onebit")
+        for _ in range(rounds):
+            train_one_epoch(model, loader)  # the parties may take different numbers of steps
+            federation.round()
+        ```
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        comm: Ranks | DeviceMesh | None = None,
+        *,
+        weight: float = 1.0,
+        codec: Codec | str | None = None,
+        strategy: AnyStrategy | str | None = None,
+        topology: Topology | str | None = None,
+        offload: bool = False,
+        state: Mapping[str, Any] | None = None,
+    ) -> None:
+        self.model, gossips = model, topology is not None
+        with _in_terms_of_parties():
+            self._rounds = rounds = PartyRounds(
+                model,
+                comm,
+                codec=codec_of(codec, gossips=gossips),
+                strategy=strategy_of(strategy, gossips=gossips),
+                topology=topology,
+                weight=weight,
+                offload=offload,
+                resumes=state is not None,
+            )
+        self.ledger = rounds.ledger
+        self.frozen = {name for name, one in model.named_parameters() if not one.requires_grad}
+        """The parameters that were frozen at the start."""
+        self.key = f"party_{rounds.party}_rank_{rounds.rank_inside}"
+        """A name that only this rank has."""
+        if state is not None:
+            self.load_state_dict(state)
+
+    @property
+    def party(self) -> int:
+        """This party's number, from 0."""
+        return self._rounds.party
+
+    @property
+    def parties(self) -> int:
+        """The number of parties."""
+        return self._rounds.parties
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds so far."""
+        return self._rounds.steps
+
+    def round(self, weight: float | None = None) -> None:
+        """End this party's round, wait for the others, and load the new model with its running statistics.
+
+        A party whose update or statistics are not finite is excluded, with a warning.
+
+        Args:
+            weight: The party's weight from this round on. None keeps it.
+        """
+        if weight is not None:
+            self._rounds.weight = weight
+        with _in_terms_of_parties():
+            self._rounds.step()
+
+    def finish(self) -> None:
+        """Wait for the parties that take more rounds, and give all parties the same model.
+
+        Steps since the last round count in one more. Under a topology, the result is the mean of the models.
+        """
+        with _in_terms_of_parties():
+            self._rounds.finish()
+        self._rounds.steps = self._rounds.last_round
+
+    def checkpoint(self, *optimizers: Optimizer, **others: Any) -> PartyCheckpoint:
+        """Return the model, ``optimizers`` and federation as one entry for ``dcp.save`` and ``dcp.load``.
+
+        torch.distributed.checkpoint takes equal names for equal values, so by itself it would keep the model
+        and the optimiser of only one party. This entry gives each party's state a name of its own.
+
+        Args:
+            *optimizers: The local optimisers.
+            **others: Further objects with a ``state_dict``, such as a scheduler. Each rank saves its own.
+        """
+        from hpc_fl.optimizers.parties.checkpoint import PartyCheckpoint
+
+        return PartyCheckpoint(self, self.model, optimizers, others)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return host copies of this rank's state, without the model and the local optimiser.
+
+        The state is one opaque value under :attr:`key`, so ``dcp.load`` need not know its entries.
+        """
+        tensors = self._rounds.state_dict() | {_LOCAL_WORK: self._rounds.step_watch.state()}
+        return {self.key: (self._method(), *tensors.items())}
+
+    def _method(self) -> str:
+        rounds = self._rounds
+        parts = type(rounds.strategy).__name__, getattr(rounds.codec, "name", "float32")
+        graph = getattr(rounds.topology, "name", rounds.topology) or "allreduce"
+        return f"{self.parties} parties, {', '.join(parts)}, {graph}"
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from this rank's :meth:`state_dict`.
+
+        Raises:
+            CheckpointError: On all ranks, if a state is damaged, or is of another rank, method or round.
+        """
+        own = state.get(self.key) if isinstance(state, Mapping) else None
+        method, *items = own if isinstance(own, tuple) and own else ("another rank or program",)
+        if self._rounds.anywhere(method != self._method()):
+            raise CheckpointError(
+                f"FedAvg: a state does not fit. {self.key} runs {self._method()}, and got the state of "
+                f"{method}. Load on each rank the state that it saved, with the same options."
+            )
+        tensors = dict(items)
+        with _in_terms_of_parties():
+            self._rounds.load_state_dict(tensors)
+        self._rounds.step_watch.work = LocalWork(*tensors[_LOCAL_WORK].tolist())
+
+    def close(self) -> None:
+        """Free the communication resources."""
+        self._rounds.step_watch.close()
+        self._rounds.close()
+
+
+@contextmanager
+def _in_terms_of_parties() -> Iterator[None]:
+    """Reword the errors of the code that is shared with DiLoCo."""
+    try:
+        yield
+    except HpcFlError as error:
+        if len(error.args) == 1 and isinstance(error.args[0], str):
+            error.args = (re.sub("|".join(_WORDS), lambda found: _WORDS[found[0]], error.args[0]),)
+        raise

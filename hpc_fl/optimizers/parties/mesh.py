@@ -1,0 +1,109 @@
+"""The mesh of parties and their ranks, under any launcher."""
+
+import json
+import os
+import socket
+import warnings
+from datetime import timedelta
+
+import torch
+from torch import distributed as dist
+from torch._C._distributed_c10d import HashStore, TCPStore
+from torch.distributed.device_mesh import DeviceMesh
+
+from hpc_fl.comm import runtime
+from hpc_fl.comm.control import broadcast_bytes
+from hpc_fl.comm.launchers import as_srun_tasks, device_rank, launched
+from hpc_fl.comm.torch import addresses
+from hpc_fl.comm.torch.rendezvous import START_WITHIN, serve_store
+from hpc_fl.errors import ConfigError
+
+
+def party_mesh(
+    ranks_per_party: int | None = None, *, device: str | None = None, timeout: timedelta = timedelta(hours=6)
+) -> DeviceMesh:
+    """Return a mesh with the dimensions "across" and "inside" the parties. Every rank must call this.
+
+    Unless torch.distributed is initialised, this starts it under mpirun, srun or torchrun, and selects each
+    rank's GPU. A script needs no address or port. ``mesh["across"].get_local_rank()`` is the party's number.
+
+    Args:
+        ranks_per_party: The size of a party, which may span nodes. None makes each node one party.
+        device: "cuda" or "cpu". None takes the GPUs if there are any.
+        timeout: The longest wait of a party for the slowest one at the end of a round.
+
+    Raises:
+        ConfigError: If the ranks do not divide into parties of equal size.
+    """
+    device = device or ("cuda" if torch.cuda.is_available() else "cpu")
+    backend = (
+        "cpu:gloo,cuda:nccl" if device == "cuda" else "gloo"
+    )  # With gloo, offloading needs no GPU memory.
+    starts = not dist.is_initialized()
+    if starts:
+        _start(backend, timeout)
+    host = os.environ.get("SLURMD_NODENAME") or socket.gethostname()
+    hosts: list[object] = [None] * dist.get_world_size()
+    dist.all_gather_object(hosts, (host, os.environ.get("GROUP_RANK")))
+    nodes: dict[object, list[int]] = {}
+    for rank, node in enumerate(hosts):
+        nodes.setdefault(node, []).append(rank)
+    if starts and device == "cuda":
+        local_rank = nodes[hosts[dist.get_rank()]].index(dist.get_rank())
+        torch.cuda.set_device(device_rank(local_rank) % torch.cuda.device_count())
+    ranks = _divide(list(nodes.values()), ranks_per_party)
+    groups = [
+        dist.new_subgroups_by_enumeration(rows.tolist(), timeout, backend)[0]  # type: ignore[no-untyped-call]
+        for rows in (ranks.T, ranks)
+    ]
+    return DeviceMesh.from_group(groups, device, ranks, mesh_dim_names=("across", "inside"))
+
+
+def _divide(nodes: list[list[int]], ranks_per_party: int | None) -> torch.Tensor:
+    """Return the ranks (parties, ranks per party), so that a party has as few nodes as possible."""
+    ranks, sizes = [rank for node in nodes for rank in node], sorted({len(node) for node in nodes})
+    if ranks_per_party is None and len(sizes) > 1:
+        raise ConfigError(
+            f"party_mesh: the nodes have {sizes[0]} to {sizes[-1]} ranks. Start as many on each, or pass "
+            "ranks_per_party."
+        )
+    size = sizes[0] if ranks_per_party is None else ranks_per_party
+    if not isinstance(size, int) or size < 1 or len(ranks) % size:
+        raise ConfigError(f"ranks_per_party: got {size!r}, expected a divisor of the {len(ranks)} ranks")
+    if ranks_per_party is None and len(nodes) == 1 < size and dist.get_rank() == 0:
+        warnings.warn(
+            f"party_mesh: all {size} ranks share one node, so they form a single party. For several parties, "
+            "pass ranks_per_party.",
+            RuntimeWarning,
+            stacklevel=3,
+        )
+    return torch.tensor(ranks, device="cpu").view(-1, size).sort().values
+
+
+def _start(backend: str, timeout: timedelta) -> None:
+    """Initialise torch.distributed on the launcher's ranks."""
+    launch = launched()
+    if launch is None:
+        dist.init_process_group(backend, store=HashStore(), rank=0, world_size=1)
+        return
+    if launch.needs_torch:
+        dist.init_process_group(backend, timeout=timeout)
+        return
+    # The tasks of srun meet without MPI, which may not be built for this Slurm.
+    transport = runtime.start(transport="torch" if as_srun_tasks(launch) else "auto")
+    store, place = None, None
+    if transport.rank == 0:
+        is_local = transport.local_size == transport.size
+        address = addresses.loopback() if is_local else addresses.chosen_address(None)
+        store = serve_store(address or addresses.outward_address())
+        place = json.dumps([store.host, store.port]).encode()
+    host, port = json.loads(broadcast_bytes(transport, place))
+    store = store or TCPStore(host, port, timeout=START_WITHIN)
+    # gloo would take the address of this host's name, which is often that of loopback.
+    os.environ.setdefault(
+        "GLOO_SOCKET_IFNAME", addresses.interface_of(addresses.address_towards(host) or host)
+    )
+    dist.init_process_group(
+        backend, store=store, rank=transport.rank, world_size=transport.size, timeout=timeout
+    )
+    transport.close()

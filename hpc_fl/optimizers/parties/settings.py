@@ -1,0 +1,67 @@
+"""The codec, the strategy and the graph of a federation, with the defaults that ``train`` gives them."""
+
+from collections.abc import Mapping
+from dataclasses import fields
+from typing import Any, Final, TypeAlias
+
+from hpc_fl import strategies
+from hpc_fl.compression import Codec, Identity, OneBit
+from hpc_fl.compression.registry import CODECS
+from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK, USUAL_RATIO
+from hpc_fl.errors import CodecError, ConfigError
+from hpc_fl.gossip import topology as graphs
+
+AnyStrategy: TypeAlias = strategies.Strategy | strategies.Decentralised
+_SERVERS: Final[Mapping[str, type[AnyStrategy]]] = {
+    "fedavg": strategies.FedAvg,
+    "fedavgm": strategies.FedAvgM,
+    "fedadam": strategies.FedAdam,
+    "fedyogi": strategies.FedYogi,
+    "fedadagrad": strategies.FedAdagrad,
+}
+_GOSSIP: Final[Mapping[str, type[AnyStrategy]]] = {"dpsgd": strategies.DPSGD, "sgp": strategies.SGP}
+"""These two tables hold the strategies that leave the local loop unchanged. The first is the default."""
+_GRAPHS: Final = (
+    "ring", "directed_ring", "star", "complete", "hypercube", "exponential", "one_peer_exponential",
+    "one_peer_hypercube", "base", "random_matching", "grid", "torus", "random_regular", "erdos_renyi",
+    "small_world", "expander",
+)  # fmt: skip
+
+
+def codec_of(given: Codec | str | None, *, gossips: bool) -> Codec | None:
+    """Return the codec for an object or a name, or None for float32."""
+    if isinstance(given, str) and given in CODECS:
+        kind: Any = CODECS[given]
+        ratio = GOSSIP_RATIO if gossips and given == "topk" else USUAL_RATIO
+        defaults = {"ratio": ratio, "shapes": ((1,),)}  # Each rank puts in the shapes of its shard.
+        given = kind(**{one.name: defaults[one.name] for one in fields(kind) if one.name in defaults})
+    if given is None or type(given) is Identity:
+        return None
+    if not isinstance(given, Codec):
+        raise CodecError(f"codec: got {given!r}, expected a codec or one of {', '.join(CODECS)}")
+    if gossips and not given.mixed_by:
+        raise CodecError(f'codec: {given.name} cannot gossip. Use "onebit" or "topk", or no topology.')
+    return OneBit(block=SIGN_BLOCK) if given == OneBit() else given  # One scale for a shard loses too much.
+
+
+def strategy_of(given: AnyStrategy | str | None, *, gossips: bool) -> AnyStrategy:
+    """Return the strategy for an object or a name."""
+    table = _GOSSIP if gossips else _SERVERS
+    if given is None or (isinstance(given, str) and given in table):
+        return table[given or next(iter(table))]()
+    if isinstance(given, str) or type(given) not in table.values() or getattr(given, "overlap", False):
+        raise ConfigError(
+            f"strategy: got {given!r} {'with' if gossips else 'without'} a topology, expected one of "
+            f"{', '.join(table)}. The others change the local loop, so they need hpc_fl.train."
+        )
+    return given
+
+
+def topology_of(given: graphs.Topology | str, parties: int) -> graphs.Topology:
+    """Return the graph for an object or a name."""
+    made = getattr(graphs, given)(parties) if isinstance(given, str) and given in _GRAPHS else given
+    if not isinstance(made, graphs.Topology):
+        raise ConfigError(f"topology: got {given!r}, expected a Topology or one of {', '.join(_GRAPHS)}")
+    if made.size != parties:
+        raise ConfigError(f"topology: {made.name} has {made.size} nodes, but there are {parties} parties")
+    return made

@@ -1,0 +1,257 @@
+"""The two kinds of round between parties: a weighted mean with a server step, and gossip."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl.compression import Codec
+from hpc_fl.compression.specs import is_coarse
+from hpc_fl.core.state import PartyStates
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.exchange import Updates
+from hpc_fl.exchange.oscillation import OscillationGuard
+from hpc_fl.gossip.topology import Topology
+from hpc_fl.gossip.training import FEW_STEPS
+from hpc_fl.optimizers.diloco.state import KEPT
+from hpc_fl.optimizers.diloco.streams import IslandStreams, OuterState
+from hpc_fl.optimizers.neighbours import NeighbourGossip
+from hpc_fl.strategies import MODEL, Decentralised, Strategy
+from hpc_fl.strategies.delay import has_momentum, lookahead_of
+from hpc_fl.strategies.streams import Fragment, PartyModel
+from hpc_fl.training.context import Round, with_round
+
+logger = logging.getLogger(__name__)
+_STATISTICS: Final = "statistics"
+_SHORT_ROUNDS: Final = "short_rounds"
+_OWN_MODEL: Final = f"row.{MODEL}"
+
+
+@dataclass(eq=False, kw_only=True)
+class PartyStreams(IslandStreams):
+    """Streams of one fragment without a delay, whose ``agreed`` is the model after the last round.
+
+    Attributes:
+        codec: The compression of this shard, or None.
+        local_lr: The parties' highest learning rate in this round.
+        is_adaptive: Whether all parties have used an adaptive optimiser.
+        carries_momentum: Whether some party has taken so few steps that its momentum outlasts the round.
+    """
+
+    codec: Codec | None
+    local_lr: float = 0.0
+    is_adaptive: bool = False
+    carries_momentum: bool = False
+    _EXCLUDED = (
+        "FedAvg: the update of party %d is not finite. The party is excluded from this round, and continues "
+        "from the model of the last one."
+    )
+    _IDENTICAL = (
+        "FedAvg: all %d parties made the same update. Either they train on the same batches, or a wrapper "
+        "such as DDP averages their gradients in every step. Give each party its own data and process group."
+    )
+
+    def __post_init__(self) -> None:
+        self._statistics = self.shard.read(self.shard.statistics)
+        """The running statistics after the last round, to which an excluded party returns."""
+
+    def server_state(self) -> dict[str, Tensor]:
+        return {}
+
+    def vectors(self) -> list[str]:
+        return ["params", *self.server_state()]
+
+    def _is_finite(self, change: Tensor) -> bool:
+        names = self.shard.statistics
+        return super()._is_finite(change) and (not names or super()._is_finite(self.shard.read(names)))
+
+    def shared_state(self) -> dict[str, Tensor]:
+        return {"due": torch.zeros(1, 2), _STATISTICS: self._statistics, **self.server_state()}
+
+    def restore_shared(self, shared: Mapping[str, Tensor]) -> None:
+        for name, tensor in {_STATISTICS: self._statistics, **self.server_state()}.items():
+            tensor.copy_(shared[name])
+
+
+@dataclass(eq=False, kw_only=True)
+class ServerStreams(PartyStreams):
+    """Applies the weighted mean of the updates with the ``server`` optimiser, and averages the buffers."""
+
+    server: Strategy
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._state = self.server.init(len(self.agreed), self.agreed.device)
+        self._exchange = exchange = self.fragments[0].exchange
+        parties = range(self.across.transport.size)
+        exchange.serve(
+            Round(), lambda excluded: Round(counted=(*{*parties} - {*excluded},), local_lr=self.local_lr)
+        )
+        self._is_delayed = len(parties) > 1 and is_coarse(self.codec)
+        if self.codec is not None and self._is_delayed and has_momentum(self.server):
+            exchange.guard = OscillationGuard(self._warn_of_oscillation, sparse=self.codec.selects)
+        self._entered = 0.0
+        """The weight with which this party has entered the present round."""
+        self._size_update(0)
+
+    def _warn_of_oscillation(self) -> None:
+        if self.across.transport.rank == 0:
+            logger.warning(
+                "FedAvg: the updates grow, as when the server's momentum and error feedback oscillate. The "
+                "residuals are now halved in each round, which can cost accuracy. "
+                'QSGD(4, rounding="nearest") needs no such damping.'
+            )
+
+    def _size_update(self, elements: int) -> None:
+        """Resize the memory of a dense update on a GPU, which the local steps can use between the rounds."""
+        if self.codec is None and self.agreed.is_cuda:
+            self._exchange.workspace("update").untyped_storage().resize_(4 * elements)
+
+    def server_state(self) -> dict[str, Tensor]:
+        return self._state
+
+    def _send(
+        self, fragment: Fragment, parties: Mapping[int, PartyModel], round_: int, total: float, *, wait: bool
+    ) -> None:
+        self._size_update(len(self.agreed))
+        # The exchange rescales by the sum of the weights that arrive, so any positive total serves.
+        super()._send(fragment, parties, round_, self.across.weight or 1.0, wait=wait)
+
+    def _updates(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> Iterator[Updates]:
+        self._entered = 0.0
+        for update in super()._updates(fragment, parties):
+            self._entered = self.across.weight
+            if self._entered:
+                yield replace(update, weights=np.array([self._entered], np.float32))
+
+    def _apply(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> None:
+        super()._apply(fragment, parties)
+        self._size_update(0)
+        if not self._entered:
+            self.shard.write(self.shard.statistics, self._statistics)
+        self.average_buffers(self._entered)
+        self._statistics = self.shard.read(self.shard.statistics)
+
+    def _apply_dense(self, fragment: Fragment, *, blends: bool) -> None:
+        if fragment.weight > 0:
+            is_bounded = self.is_adaptive and getattr(self.codec, "name", "") == "onebit"
+            lookahead = lookahead_of(self.server, is_bounded=is_bounded) if self._is_delayed else 0.0
+            with_round(self.server, Round(lookahead=lookahead)).step(
+                self.agreed, fragment.update, self._state
+            )
+        self.shard.write(self.names[fragment], self.agreed)
+
+    def finish(
+        self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
+    ) -> None:
+        """Take one more round among the parties that have trained since their last one, if there are any."""
+        names = self.shard.parameters if self.across.island.leads else ()
+        blocks = zip(self.shard.blocks(names), self.shard.block_places(names), strict=True)
+        has_trained = any(not torch.equal(own, self.agreed[place].to(own)) for own, place in blocks)
+        if self.across.max(int(has_trained))[0]:
+            self.idle = True
+            self.meet(round_, parties, round_, total)
+
+    def shared_state(self) -> dict[str, Tensor]:
+        return super().shared_state() | (guard.state() if (guard := self._exchange.guard) else {})
+
+    def restore_shared(self, shared: Mapping[str, Tensor]) -> None:
+        super().restore_shared(shared)
+        if self._exchange.guard:
+            self._exchange.guard.restore(shared)
+
+
+@dataclass(eq=False, kw_only=True)
+class GossipStreams(PartyStreams):
+    """Mixes each shard with its counterparts in the neighbouring parties. ``agreed`` is this party's own."""
+
+    method: Decentralised
+    topology: Topology
+    ledger: Ledger
+    _gossip: NeighbourGossip | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._start_gossip(short_rounds=False)
+
+    def _start_gossip(self, *, short_rounds: bool) -> None:
+        """Start again from ``agreed``, which must be equal in all parties (collective)."""
+        self.close()
+        self._short_rounds = short_rounds
+        if self.across.island.leads:
+            self._gossip = NeighbourGossip(
+                self.across.transport, self.agreed, self.topology, self.method, self.codec,
+                statistics=self._statistics, every=1 if short_rounds else FEW_STEPS, ledger=self.ledger,
+                may_rotate=True,
+            )  # fmt: skip
+            self.agreed = self._gossip.tensors()[_OWN_MODEL]
+
+    def meet(
+        self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
+    ) -> bool:
+        if steps == 1 and self.carries_momentum:  # Only the first round shows which method is stable.
+            self._start_gossip(short_rounds=True)
+        shard, island, names = self.shard, self.across.island, self.shard.parameters
+        values = shard.empty(names if island.leads else ())
+        mean = self._mean_of_differing_replicas(names)
+        if island.leads:
+            shard.subtract_written(names, self.agreed, values, mean)
+        if not self._is_finite(values):
+            if island.first:
+                logger.warning(self._EXCLUDED, self.across.transport.rank)
+            values.zero_()
+            shard.write(shard.statistics, self._statistics)
+        self._statistics = self.across.mean_inside(shard.read(shard.statistics))
+        if self._gossip is not None:
+            self._gossip.stepped(1.0)
+            self._gossip.mix(values.add_(self.agreed), steps - 1, self._statistics)
+        del values
+        self._statistics = island.from_leader(self._statistics)
+        shard.write(shard.statistics, self._statistics)
+        shard.write(names, self.global_params())
+        return True
+
+    def apply_in_flight(self) -> None:
+        """Average the parties' models, because a gossip over other parameters must start from equal ones."""
+        for name in self.shard.parameters:
+            self.shard.write([name], self.across.shard_mean(self.shard.read([name]), counts=True))
+
+    def finish(
+        self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
+    ) -> None:
+        """Make the mean of the parties' models the model of all."""
+        self.apply_in_flight()
+        self.restart_from(self.shard.read(self.shard.parameters))
+
+    def restart_from(self, values: Tensor) -> None:
+        super().restart_from(values)
+        self._start_gossip(short_rounds=self._short_rounds)
+
+    def outer_states(self) -> dict[str, OuterState]:
+        return {}
+
+    def state(self) -> tuple[dict[str, Tensor], PartyStates]:
+        own = {} if self._gossip is None else self._gossip.state()
+        own.pop(_OWN_MODEL, None)
+        shared = self.shared_state() | {_SHORT_ROUNDS: torch.tensor(self._short_rounds)}
+        return shared, {self.across.transport.rank: own}
+
+    def restore(self, shared: Mapping[str, Tensor], kept: PartyStates) -> None:
+        self.restore_shared(shared)
+        self._start_gossip(short_rounds=bool(shared[_SHORT_ROUNDS]))
+        if self._gossip is not None:
+            for name, tensor in self._gossip.tensors().items():
+                tensor.copy_(shared["params" if name == _OWN_MODEL else f"{KEPT}.{name}"])
+            self._gossip.restore(kept[self.across.transport.rank])
+
+    def close(self) -> None:
+        """Free the mixers. Every rank must call this."""
+        if self._gossip is not None:
+            self._gossip.close()
+        self._gossip = None
