@@ -1,4 +1,4 @@
-"""Gradient compression for Hugging Face Trainer, Lightning and Accelerate, with one import and one line.
+"""Gradient compression, FedAvg and DiLoCo for Hugging Face Trainer, Lightning and Accelerate, in one line.
 
 Each framework has a module of its own, and this package imports none of them.
 

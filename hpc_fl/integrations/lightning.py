@@ -1,9 +1,10 @@
-"""Gradient compression for Lightning's ``Trainer``, of ``lightning`` or of ``pytorch_lightning``.
+"""Gradient compression, FedAvg and DiLoCo for the ``Trainer`` of ``lightning`` or ``pytorch_lightning``.
 
 ```python
-from hpc_fl.integrations.lightning import Compression
+from hpc_fl.integrations.lightning import Compression, Federated
 
 trainer = lightning.Trainer(strategy="ddp", callbacks=[Compression()])
+trainer = lightning.Trainer(strategy=Federated(every=100))
 ```
 """
 
@@ -18,11 +19,12 @@ from torch.utils._pytree import tree_leaves
 from hpc_fl.ddp import CompressionState
 from hpc_fl.ddp.codecs import CodecLike
 from hpc_fl.errors import ConfigError, TransportTimeout
+from hpc_fl.integrations.lightning_parties import Federated
 from hpc_fl.integrations.model import warn_of_other_kind
 from hpc_fl.integrations.packages import import_framework
 from hpc_fl.integrations.training import TrainingCompression, require_exchange
 
-__all__ = ["Compression"]
+__all__ = ["Compression", "Federated"]
 
 _LIGHTNING: Final = import_framework("lightning", "pytorch_lightning")
 _COUNTS: Final = "compression_bytes"

@@ -1,4 +1,4 @@
-"""DiLoCo across DDP, FSDP2 and HSDP islands on six gloo ranks: `python islands_job.py FOLDER [CHECK ...]`.
+"""DiLoCo and FedAvg across DDP, FSDP2 and HSDP groups of six ranks: `islands_job.py FOLDER [CHECK ...]`.
 
 The ranks are forked after the imports, which cost more than the checks. FOLDER is for temporary files.
 The folder `tests` must be on PYTHONPATH.
@@ -14,10 +14,11 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
+import islands_parties as parties
+import islands_trainers as trainers
 import pytest
 import torch
 import transformers
-from islands_trainers import lightning_snippet, trainer_snippet
 from jobs import ROOT
 from laws.diloco_laws import SerialDiLoCo, noise, trainable
 from laws.island_cases import HALVES, HSDP, PAIRS, RANKS, UNEQUAL, ddp, find, fsdp, make, meshes, whole
@@ -324,8 +325,22 @@ CHECKS = {
     "state_of_another_shard_is_rejected": lambda: rejects(
         CheckpointError, "another rank", state_of_another_shard
     ),
-    "lightning_snippet": lightning_snippet,
-    "trainer_snippet": trainer_snippet,
+    "fsdp_parties": partial(parties.matches_parties_of_one_rank, fsdp, strategy="fedadam"),
+    "ddp_parties": partial(parties.matches_parties_of_one_rank, ddp, codec="onebit", strategy="fedavgm"),
+    "fsdp_parties_gossip": partial(parties.matches_parties_of_one_rank, fsdp, topology="star"),
+    "ddp_parties_gossip": partial(parties.matches_parties_of_one_rank, ddp, topology="ring", codec="onebit"),
+    "fsdp_parties_resume": partial(
+        parties.resumes_from_a_distributed_checkpoint, fsdp, codec="onebit", topology="ring"
+    ),
+    "ddp_parties_resume": partial(
+        parties.resumes_from_a_distributed_checkpoint, ddp, codec="topk", strategy="fedavgm"
+    ),
+    "parties_weights_must_agree": partial(parties.weights_inside_a_party_must_agree, fsdp),
+    "lightning_runs_diloco": trainers.lightning_runs_diloco,
+    "trainer_runs_diloco": trainers.trainer_runs_diloco,
+    "frameworks_weight_the_parties_own_data": trainers.frameworks_weight_the_parties_own_data,
+    "trainer_resumes_exactly": trainers.trainer_resumes_exactly,
+    "lightning_resumes_exactly": trainers.lightning_resumes_exactly,
     "example_with_ddp": example_with_ddp,  # last, because it destroys the process group
 }
 
