@@ -63,6 +63,7 @@ nav:
       - federated/text-classifier.md
       - federated/compression.md
       - federated/gossip.md
+      - federated/many-gpus.md
       - federated/vertical.md
       - federated/asynchrony.md
       - federated/executors.md

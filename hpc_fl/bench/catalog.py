@@ -387,6 +387,15 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "text": _TEXT,
         "data": _WORDNET,
     }),
+    "parties": Benchmark(
+        "Loss and bytes of FedAvg with 1-bit against dense, between parties of 2 FSDP2 ranks.",
+        12, "case=allreduce rounds=2 seeds=0", {
+        "case": ("allreduce,ring,link", "allreduce (2 parties), ring (4), link (2 hosts; needs root)."),
+        "rounds": ("30", "allreduce, ring: rounds of each run."),
+        "seeds": _SEEDS,
+        "text": _TEXT,
+        "data": _WORDNET,
+    }),
     "prox": Benchmark("FedProx on its paper's synthetic data, against FedAvg.", 12, "rounds=10 seeds=0", {
         "rounds": ("200", _ROUNDS),
         "seeds": _SEEDS,

@@ -1,13 +1,15 @@
 """DiLoCo across DDP and FSDP2 islands, in real processes. islands_job.py holds the checks."""
 
 import os
+import re
 import sys
 from pathlib import Path
 
 import pytest
-from jobs import ROOT, run, torchrun
+from jobs import ROOT, mpirun, run, torchrun
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
+LOSS_LINE = r"round (\d+), party (\d) with \d+ rows: loss (\d+\.\d{6})"
 
 
 def test_islands_match_a_serial_run_and_misfits_are_rejected(tmp_path):
@@ -24,6 +26,21 @@ def test_example_trains_fsdp2_islands_under_torchrun():
     assert len(accuracies) == 4, output
     assert len(set(accuracies)) == 1, "ranks disagree"
     assert float(accuracies[0].rstrip(",")) > 0.85
+
+
+@pytest.mark.usefixtures("mpi")
+def test_the_llama_parties_train_under_mpirun_and_resume_exactly_under_torchrun(tmp_path):
+    def losses(launch, folder, rounds):
+        script = ROOT / "docs" / "examples" / "llama_parties.py"
+        options = "--ranks-per-party", "2", "--folder", tmp_path / folder, "--rounds", str(rounds)
+        code, output = launch(4, script, *options, seconds=400)
+        assert code == 0, output
+        return {(int(one[0]), int(one[1])): float(one[2]) for one in re.findall(LOSS_LINE, output)}
+
+    whole = losses(mpirun, "whole", 3)
+    assert all(whole[3, party] < 0.9 * whole[1, party] for party in (0, 1))
+    assert losses(mpirun, "parts", 2).keys() == {(1, 0), (1, 1), (2, 0), (2, 1)}
+    assert losses(torchrun, "parts", 3) == {key: whole[key] for key in ((3, 0), (3, 1))}
 
 
 def test_diloco_and_ddp_add_nothing_to_the_process_raise_for_faults_and_restart(tmp_path):

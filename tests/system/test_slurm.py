@@ -418,6 +418,22 @@ def test_the_manuals_lines_run_a_ddp_script_with_srun_alone(desk: Desk) -> None:
     assert len(re.findall(r"sent [1-9]\d* of", job.output)) == 1
 
 
+def test_parties_of_two_ranks_requeue_before_the_time_limit_and_resume(desk: Desk) -> None:
+    script = (EXAMPLES / "llama_parties.py").read_text()
+    pause = "    while federation.rounds == 1 and not complete:\n        __import__('time').sleep(0.1)\n"
+    (desk.folder / "train.py").write_text(script.replace("\nfederation.close", f"{pause}federation.close"))
+    template = str(ROOT / "slurm/parties.sbatch")
+    job = desk.sbatch(_exports(), "--ntasks-per-node=2", template, "train.py", "--rounds=2")
+    job.until(lambda: job.output.count("round 1, party") == 2, "no first round")
+    job.reach_time_limit()
+    job.requeued()
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    assert "so the job requeues" in job.output
+    assert sorted(re.findall(r"round (\d), party (\d)", job.output)) == [
+        *map(tuple, ("10", "11", "20", "21"))
+    ]
+
+
 def test_a_horovod_script_trains_across_nodes(desk: Desk) -> None:
     (desk.folder / "hpc_fl").unlink()  # It needs no checkout.
     job = desk.template("horovod.sbatch", _exports(), str(EXAMPLES / "horovod/simple.py"))

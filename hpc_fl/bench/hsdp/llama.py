@@ -61,8 +61,8 @@ def unigram_loss(source: str) -> float:
     return -float((counts / counts.sum()).log()[targets].mean())
 
 
-def build(run: Run, mesh: DeviceMesh) -> tuple[Job, CompressionState | None]:
-    """Return this rank's job on a mesh of replicas x shards, and its compression (collective)."""
+def sharded_llama(run: Run, mesh: DeviceMesh) -> tuple[CrossEntropy, Any]:
+    """Return the model that maps a batch to its loss, sharded over ``mesh``, and the Llama inside it."""
     text, transformers = text_of(run.source), import_module("transformers")
     config = transformers.LlamaConfig(
         vocab_size=text.symbols,
@@ -76,11 +76,16 @@ def build(run: Run, mesh: DeviceMesh) -> tuple[Job, CompressionState | None]:
     llama = transformers.LlamaForCausalLM(config)
     llama.register_forward_hook(lambda _module, _inputs, output: output.logits)
     model = CrossEntropy(llama)
-    sharded_on = mesh["shards"] if run.exchange in (ONE_D, NO_EXCHANGE) else mesh
     policy = MixedPrecisionPolicy(reduce_dtype=torch.bfloat16 if run.exchange == BF16 else None)
     for module in (*llama.model.layers, model):
-        fully_shard(module, mesh=sharded_on, mp_policy=policy)
+        fully_shard(module, mesh=mesh, mp_policy=policy)
+    return model, llama
 
+
+def build(run: Run, mesh: DeviceMesh) -> tuple[Job, CompressionState | None]:
+    """Return this rank's job on a mesh of replicas x shards, and its compression (collective)."""
+    text = text_of(run.source)
+    model, llama = sharded_llama(run, mesh["shards"] if run.exchange in (ONE_D, NO_EXCHANGE) else mesh)
     optimizers, state = _optimizers(run, llama, mesh["shards"]), None
     if run.exchange in (DEFAULT, ONE_D):
         replicas = mesh["replicas"] if run.exchange == ONE_D else None

@@ -1,0 +1,125 @@
+"""``hpc-fl bench parties``: the loss and the bytes of 1-bit against dense, between parties of FSDP2 ranks."""
+
+from collections.abc import Iterator, Sequence
+from importlib.util import find_spec
+from statistics import fmean
+from typing import Final
+
+import torch
+from torch import Tensor, distributed, nn
+from torch.distributed.device_mesh import DeviceMesh
+
+from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench.collectives.cases import gloo_group
+from hpc_fl.bench.collectives.wire import wire_bytes
+from hpc_fl.bench.hsdp.llama import TEXT, Run, sharded_llama, text_of
+from hpc_fl.bench.processes import TIME_LIMIT, run_worker, worker
+from hpc_fl.bench.record import Record
+from hpc_fl.bench.time_to_loss.workloads import FromScratch, cosine
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.errors import ConfigError, HpcFlError
+from hpc_fl.optimizers import FedAvg, party_mesh
+
+_LOSS_CASES: Final = {"allreduce": (2, 1.02), "ring": (4, 1.04)}
+"""The number of parties, and the highest loss of 1-bit against dense."""
+_BYTES_TARGET: Final = 1 / 18
+_PER_PARTY: Final = 2
+_CODECS: Final = (None, "onebit")
+_STEPS: Final = 10
+"""The steps of the smallest party in a round. Without gossip, each further party has half as many more."""
+_LR, _ROWS, _RATE = 0.003, 4, "1gbit"
+
+
+def run(options: dict[str, str]) -> Iterator[list[Record]]:
+    """Yield the records of each case."""
+    opts = BenchmarkOptions("parties", options)
+    cases, seeds = opts.names("case", dict.fromkeys([*_LOSS_CASES, "link"])), opts.numbers("seeds", 0)
+    if not seeds:
+        raise ConfigError("seeds: got none, expected numbers such as 0,1,2")
+    if "link" in cases and (reason := netns.unavailable_reason(_RATE)):
+        raise ConfigError(f"{reason} Leave out the case link.")
+    if find_spec("transformers") is None:
+        raise HpcFlError('bench parties needs the package transformers: pip install "transformers>=5"')
+    [source] = FromScratch.locate(TEXT, opts)
+    for case in cases:
+        if case == "link":
+            with NetLab(2, _RATE) as lab:
+                dense, ours = run_worker(round_bytes, source, where=lab, per_host=_PER_PARTY)
+            yield [
+                Record.of("1-bit: a host's bytes in a round", ours, "dense", dense, _BYTES_TARGET, unit="B")
+            ]
+            continue
+        parties, target = _LOSS_CASES[case]
+        ranks, limit = parties * _PER_PARTY, TIME_LIMIT * 2 * len(seeds)
+        pairs = run_worker(losses, source, case, opts.number("rounds"), seeds, where=ranks, timeout=limit)
+        named = [(f"seed {seed}", pair, None) for seed, pair in zip(seeds, pairs, strict=True)]
+        yield [
+            Record.of(f"{case}, 1-bit: {name}", ours, "dense", dense, bar, unit="nats", ranks=ranks)
+            for name, (dense, ours), bar in [*named, ("mean", map(fmean, zip(*pairs, strict=True)), target)]
+        ]
+
+
+def losses(source: str, case: str, rounds: int, seeds: Sequence[int]) -> list[list[float]]:
+    """Return the mean held-out loss of the parties' models, for each seed and codec (collective)."""
+    with worker(threads=1) as (transport, _), gloo_group(transport):
+        mesh = party_mesh(_PER_PARTY, device="cpu")
+        runs = (Run(source, "adamw", _LR, 64, rounds, seed) for seed in seeds)
+        return [[_train(one, mesh, codec, gossips=case == "ring") for codec in _CODECS] for one in runs]
+
+
+def _train(run: Run, mesh: DeviceMesh, codec: str | None, *, gossips: bool) -> float:
+    """Train for ``run.steps`` rounds. Each party has one stretch of the text, and so its own topics."""
+    text, party = text_of(run.source), mesh["across"].get_local_rank()
+    steps = [_STEPS if gossips else _STEPS * (2 + one) // 2 for one in range(mesh["across"].size())]
+    share = len(text.training_rows) // sum(steps)
+    rows = text.training_rows[share * sum(steps[:party]) :][: share * steps[party]]
+    model, _ = sharded_llama(run, mesh["inside"])
+    optimizer = torch.optim.AdamW(model.parameters(), run.lr, (0.9, 0.99), weight_decay=0.1, fused=True)
+    federation = FedAvg(
+        model, mesh["across"], weight=len(rows), codec=codec, topology="ring" if gossips else None
+    )
+    random, total = (
+        torch.Generator().manual_seed(run.seed * mesh.size() + mesh.get_rank()),
+        run.steps * steps[party],
+    )
+    for done in range(total):
+        optimizer.param_groups[0]["lr"] = run.lr * cosine(done, steps=total)
+        _step(model, optimizer, rows[torch.randint(len(rows), (_ROWS,), generator=random)])
+        if (done + 1) % steps[party] == 0:
+            federation.round()
+    federation.close()
+    columns = (
+        torch.cat(one).tensor_split(_PER_PARTY) for one in zip(*text.evaluation("held_out"), strict=True)
+    )
+    with torch.no_grad():
+        loss = model(*(one[mesh["inside"].get_local_rank()] for one in columns))
+    distributed.all_reduce(loss)
+    return float(loss) / mesh.size()
+
+
+def _step(model: nn.Module, optimizer: torch.optim.Optimizer, rows: Tensor) -> None:
+    model(rows[:, :-1].long(), rows[:, 1:].long()).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def round_bytes(source: str) -> list[int]:
+    """Return for each codec the bytes of the busier host's interface, in the cheapest of three rounds."""
+    found = torch.zeros(len(_CODECS), 3, dtype=torch.int64)
+    with worker(threads=1) as (transport, _), gloo_group(transport):
+        mesh = party_mesh(_PER_PARTY, device="cpu")
+        for codec, of_codec in zip(_CODECS, found, strict=True):
+            model, _ = sharded_llama(Run(source, "adamw", _LR, 256, 0), mesh["inside"])
+            optimizer = torch.optim.AdamW(model.parameters(), _LR)
+            federation = FedAvg(model, mesh["across"], codec=codec)
+            for number in range(len(of_codec)):
+                before = wire_bytes(with_retransmissions=True)
+                distributed.barrier()
+                _step(model, optimizer, text_of(source).training_rows[mesh.get_rank() :][:_ROWS])
+                federation.round()
+                distributed.barrier()
+                of_codec[number] = wire_bytes(with_retransmissions=True) - before
+            federation.close()
+        distributed.all_reduce(found, distributed.ReduceOp.MAX)
+    return found.amin(1).tolist()
