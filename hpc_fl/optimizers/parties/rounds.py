@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, is_dataclass
 from math import inf
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 from torch import Tensor
@@ -17,7 +17,6 @@ from hpc_fl.compression.specs import Spec
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Exchange
 from hpc_fl.gossip.topology import Topology
-from hpc_fl.gossip.training import FEW_STEPS
 from hpc_fl.optimizers.diloco.across_islands import Description, digest
 from hpc_fl.optimizers.diloco.exchange import fit_codec, open_exchange
 from hpc_fl.optimizers.diloco.optimizer import DiLoCo
@@ -25,6 +24,9 @@ from hpc_fl.optimizers.parties.local_work import LocalWork, StepWatch
 from hpc_fl.optimizers.parties.settings import AnyStrategy, topology_of
 from hpc_fl.optimizers.parties.streams import GossipStreams, PartyStreams, ServerStreams
 from hpc_fl.strategies import Decentralised, schedule_of
+
+_MOMENTUM_LASTS: Final = 30
+"""In steps. With 10, unclipped AdamW and 1-bit lookahead raised a Llama's loss by up to 8%."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -113,7 +115,7 @@ class PartyRounds(DiLoCo):
             _bits(work.lr),
             int(work.is_sgd),
             int(work.steps > 0 and not work.is_sgd),
-            int(work.has_state and work.steps < FEW_STEPS),
+            int(work.has_state and work.steps < _MOMENTUM_LASTS),
         )
         # A replica that does not lead hears of the other parties from its leader, so all ranks raise.
         if invalid or split:

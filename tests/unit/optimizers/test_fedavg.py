@@ -109,7 +109,7 @@ def test_a_named_codec_gets_the_settings_of_train():
     ],
     ids=str,
 )
-@pytest.mark.parametrize("steps", [2, 10])
+@pytest.mark.parametrize("steps", [2, 30])
 def test_a_state_from_the_middle_of_a_round_resumes_exactly(options, steps):
     def on_rank(transport):
         def begin(**more):
