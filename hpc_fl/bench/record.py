@@ -160,6 +160,11 @@ def header(name: str) -> dict[str, Any]:
     }
 
 
+def hardware() -> str:
+    """Return the names of this machine's processor and, if torch uses one, its GPU."""
+    return " with ".join(filter(None, (_processor(), _gpu())))
+
+
 def _gpu() -> str | None:
     """Return the GPU's name and CUDA version, or None without a GPU or if torch is not imported."""
     torch = sys.modules.get("torch")

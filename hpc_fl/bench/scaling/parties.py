@@ -60,7 +60,7 @@ def measure(parties: int, cohort: int, rounds: int) -> dict[str, Any]:
     began = time.perf_counter()
     with worker() as (transport, folder):
         session = Session(make_config(config_for(parties, cohort)), transport, run_dir=folder / "run")
-        federation, spans = session.federation, session.site.spans
+        federation, spans = session.federation, session.context.spans
         federation.begin()
         start, taken = time.perf_counter() - began, []
         for _ in range(rounds):

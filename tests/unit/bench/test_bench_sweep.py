@@ -72,8 +72,9 @@ def jobs(monkeypatch):
     def measure(point, config, *_):
         started.append((point, config))
         parts = config.parties * config.parallel.party_ranks / point.ranks, 0, int(point.ranks > 1), 0
-        machine = {"hosts": 1, "device": "cpu", "links": LINKS.model_dump_json()}
+        machine = {"hosts": 1, "device": "cpu", "hardware": "Z80", "links": LINKS.model_dump_json()}
         more = {"n": N, "bytes": 5, "encode": 0, "largest_party": 1 / config.parties, "learned": "nan"}
+        more |= {"quickest": 0.8 * sum(parts), "slowest": 2 * sum(parts)}
         return dict(zip(PARTS, parts, strict=True)) | {"seconds": sum(parts)} | machine | more
 
     monkeypatch.setattr(sweep, "measure_point", measure)
@@ -123,6 +124,40 @@ def test_the_plain_command_draws_both_scalings_of_six_exchanges(jobs, monkeypatc
             == [False] * 4 + [True] * 4
         )
     assert "assumed link of 1 Gbit/s" in capsys.readouterr().out
+
+
+def test_a_csv_file_is_drawn_again_elsewhere_with_its_hardware_and_ranges_but_no_advice(
+    jobs, monkeypatch, capsys
+):
+    def drawn(name):
+        axis = figures[name].axes[0]
+        lines = [line.get_xydata().tolist() for line in axis.lines]
+        return (
+            figures[name].get_suptitle(),
+            lines,
+            [one.get_segments()[0].tolist() for one in axis.collections],
+        )
+
+    figures = {}
+    monkeypatch.setattr(canvas, "save_figure", lambda figure, path: figures.update({path.name: figure}))
+    run(f"{DENSE} scaling=weak own.yaml")
+    assert "machine=FILE" in capsys.readouterr().out
+    Path("own.yaml").unlink()
+    monkeypatch.setenv("SLURM_JOB_ID", "another")
+    run("measure=0 figure=again.svg")
+    run("measure=0 predict=0 figure=measured.pdf")
+    assert len(jobs) == 2
+    caption, _, ranges = drawn("again.svg")
+    assert drawn("again.svg") == drawn("scaling.pdf")
+    assert "Z80" in caption
+    assert "=" not in caption
+    assert ranges[0] == [[1, 1.25], [1, 0.5]]
+    caption, lines, _ = drawn("measured.pdf")
+    assert "predict" not in caption
+    assert max(ranks for line in lines for ranks, _ in line) == 2
+    for words, said in (("csv=none.csv", "no measurements"), ("ranks=4", "no effect with measure=0")):
+        with pytest.raises(ConfigError, match=said):
+            run(f"measure=0 {words}")
 
 
 @pytest.mark.parametrize("option", ["plot", "figure"])

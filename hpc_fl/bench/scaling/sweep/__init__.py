@@ -10,22 +10,24 @@
 ======================  ================================================================================
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
+from datetime import UTC, datetime
 from pathlib import Path
 
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.record import Record
 from hpc_fl.bench.scaling.sweep import display
-from hpc_fl.bench.scaling.sweep.curves import Curve, RoundTime, ranks_in_words
+from hpc_fl.bench.scaling.sweep.curves import Curve, RoundTime, curves_of, ranks_in_words
 from hpc_fl.bench.scaling.sweep.measurement import measure_point
 from hpc_fl.bench.scaling.sweep.points import plan_series
-from hpc_fl.bench.scaling.sweep.results import SweepResults, digest_of
+from hpc_fl.bench.scaling.sweep.results import SHOWN, SweepResults, digest_of
 from hpc_fl.bench.scaling.sweep.workload import Point as Point
 from hpc_fl.bench.scaling.sweep.workload import SweepWorkload
 from hpc_fl.cluster.prediction.machine import Machine
 from hpc_fl.core.telemetry.track import say, track
 from hpc_fl.core.telemetry.units import terminal
+from hpc_fl.errors import ConfigError
 
 
 def run(opts: BenchmarkOptions, settings: Mapping[str, str] | None = None) -> Iterator[list[Record]]:
@@ -40,7 +42,13 @@ def run(opts: BenchmarkOptions, settings: Mapping[str, str] | None = None) -> It
         HpcFlError: If a point's job fails. The finished points stay in the CSV file.
     """
     table = Path(opts["csv"])
-    results, figure = SweepResults(table), display.figure_path(opts["plot"], table)
+    figures, predicts = display.figure_paths(opts["plot"], table), opts.number("predict", 0)
+    if not opts.number("measure", 0):
+        if idle := [*(settings or ()), *sorted(opts.given - {"csv", "plot", "predict", "measure"})]:
+            raise ConfigError(f"{idle[0]}: has no effect with measure=0; remove it")
+        _show(_stored_curves(table, predicts=bool(predicts)), table, figures)
+        return
+    results, began, keys = SweepResults(table), datetime.now(UTC).isoformat(), {}
     machine = Machine.load(Path(opts["machine"])) if opts["machine"] else None
     rounds, accuracy, turns = opts.number("rounds", 2), opts.number("accuracy", 0), opts.number("turns")
     workload, series = plan_series(opts, SweepWorkload.load(opts["config"], settings or {}))
@@ -62,17 +70,41 @@ def run(opts: BenchmarkOptions, settings: Mapping[str, str] | None = None) -> It
             say(f"{table} has this measurement already")
         if turn == turns:
             time = curve.add(point, row)
-            results.add(key, {"speed_up": curve.speed_up(time), "efficiency": curve.efficiency(time)})
+            about = {"label": curve.label, "name": config.name, "party_ranks": config.parallel.party_ranks}
+            row |= {name: str(value) for name, value in about.items()}
+            scores = {"speed_up": curve.speed_up(time), "efficiency": curve.efficiency(time)}
+            results.add(key, scores | about | {SHOWN: began})
+            keys[point] = key
             yield [_record(curve, time, config.comm.threads)]
 
-    for curve in curves:
+    for curve in curves if predicts else ():
         curve.predict(workload, machine)
+        results.add(keys[curve.anchor.point], {"prediction": curve.stored_prediction()})
+    _show(curves, table, figures)
+
+
+def _stored_curves(table: Path, *, predicts: bool) -> list[Curve]:
+    try:
+        curves = curves_of(SweepResults(table, writes=False).last_sweep())
+        for curve in curves if predicts else ():
+            curve.load_prediction()
+    except (KeyError, ValueError, TypeError) as error:
+        raise ConfigError(f"csv: {table} is damaged ({error!r:.80}); copy it again") from error
+    if not curves:
+        raise ConfigError(f"csv: {table} has no measurements; give the file of a sweep, or remove measure=0")
+    return curves
+
+
+def _show(curves: Sequence[Curve], table: Path, figures: Sequence[Path]) -> None:
+    with_accuracy = any(int(curve.anchor.row["accuracy"]) for curve in curves)
     console = terminal(highlight=False, width=250, color_system=None)  # wide enough to cut no label
-    console.print("", display.table_of(curves, with_accuracy=accuracy > 0))
-    console.print(*display.notes(curves), f"table: {table}", sep="\n", soft_wrap=True)
-    if figure is not None:
-        display.draw(curves, workload.base, figure)
-        console.print(f"figure: {figure}", soft_wrap=True)
+    console.print("", display.table_of(curves, with_accuracy=with_accuracy))
+    console.print(
+        *display.facts(curves), *display.advice(curves), f"table: {table}", sep="\n", soft_wrap=True
+    )
+    if figures:
+        display.draw(curves, figures)
+        console.print(f"figure: {', '.join(map(str, figures))}", soft_wrap=True)
 
 
 def _record(curve: Curve, time: RoundTime, threads: int | None) -> Record:

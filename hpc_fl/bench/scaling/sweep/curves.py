@@ -1,8 +1,9 @@
 """A series' speed-up and efficiency, and its continuation to more ranks by the cost model."""
 
-from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
-from typing import Final
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, Final
 
 from hpc_fl.bench.scaling.sweep.results import Row
 from hpc_fl.bench.scaling.sweep.workload import NONE, Point, SweepWorkload
@@ -41,6 +42,12 @@ class RoundTime:
     def seconds(self) -> float:
         return sum(self.parts)
 
+    @property
+    def extremes(self) -> tuple[float, float]:
+        """The seconds of the quickest and of the slowest measured round."""
+        quickest, slowest = (float(self.row.get(key) or self.seconds) for key in ("quickest", "slowest"))
+        return quickest, slowest
+
 
 @dataclass
 class Curve:
@@ -52,6 +59,7 @@ class Curve:
         measured: The measured rounds. The first is the baseline of speed-up and efficiency.
         predicted: The rounds on more ranks.
         note: A sentence on what the prediction assumes, or on why there is none.
+        advice: A sentence on how to change the prediction.
     """
 
     label: str
@@ -59,6 +67,7 @@ class Curve:
     measured: list[RoundTime] = field(default_factory=list)
     predicted: list[RoundTime] = field(default_factory=list)
     note: str = ""
+    advice: str = ""
 
     @property
     def title(self) -> str:
@@ -111,8 +120,34 @@ class Curve:
         )
         link = f"the {bandwidth.source} link between them"
         if bandwidth.source == "assumed":
-            link = f"an assumed link of {8e-9 * bandwidth.value:g} Gbit/s (to change it, pass machine=FILE)"
+            link = f"an assumed link of {8e-9 * bandwidth.value:g} Gbit/s"
+            self.advice = "To predict for your own links, pass machine=FILE of hpc-fl probe."
         self.note = f"The prediction adds nodes of {nodes}, with {link}."
+
+    def stored_prediction(self) -> str:
+        """Return the prediction as JSON, with which a CSV file can be drawn without the configuration."""
+        return json.dumps([self.note, [[one.point.ranks, one.parts, one.nbytes] for one in self.predicted]])
+
+    def load_prediction(self) -> None:
+        """Take ``predicted`` and ``note`` from the CSV file, if it has them."""
+        anchor = self.anchor
+        self.note, rounds = json.loads(anchor.row.get("prediction") or '["", []]')
+        self.predicted = [
+            RoundTime(replace(anchor.point, ranks=ranks), tuple(parts), nbytes, PREDICTED, anchor.row)
+            for ranks, parts, nbytes in rounds
+        ]
+
+
+def curves_of(rows: Sequence[Row]) -> list[Curve]:
+    """Return the measured curves of a sweep's rows in its CSV file."""
+    curves: dict[Point, Curve] = {}
+    for row in sorted(rows, key=lambda row: int(row["ranks"])):
+        values: dict[str, Any] = {one.name: row[one.name] for one in fields(Point)}
+        point = Point(**values | {name: int(values[name]) for name in ("ranks", "parties", "params")})
+        graph = "allreduce" if point.topology == NONE else f"gossip ({point.topology})"
+        new = Curve(row.get("label") or f"{graph}, {point.codec}", point.scaling)
+        curves.setdefault(replace(point, ranks=0), new).add(point, row)
+    return list(curves.values())
 
 
 def ranks_in_words(ranks: int) -> str:

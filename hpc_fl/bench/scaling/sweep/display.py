@@ -17,7 +17,6 @@ from rich.table import Table
 from hpc_fl.bench.scaling.sweep.curves import MEASURED, SHARED_CORES, Curve, RoundTime, ranks_in_words
 from hpc_fl.bench.scaling.sweep.workload import NONE, Point
 from hpc_fl.cluster.prediction.round_clock import PARTS
-from hpc_fl.config import Config
 from hpc_fl.core.telemetry.track import say
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds, plain_table
 from hpc_fl.errors import ConfigError
@@ -52,7 +51,7 @@ def table_of(curves: Sequence[Curve], *, with_accuracy: bool) -> Table:
     return table
 
 
-def notes(curves: Sequence[Curve]) -> list[str]:
+def facts(curves: Sequence[Curve]) -> list[str]:
     """Return sentences on where the points were measured, and on what the predictions assume."""
     times = [time for curve in curves for time in curve.measured]
     largest = max(times, key=lambda time: time.point.ranks)
@@ -60,14 +59,25 @@ def notes(curves: Sequence[Curve]) -> list[str]:
     place = "one node" if hosts == 1 else f"up to {hosts} nodes"
     if rates := sorted({time.point.link for time in times} - {NONE}):
         place = f"one machine, divided into virtual hosts with links of {' or '.join(rates)}"
-    found = [f"Measured on the {devices} of {place}."]
+    hardware = " and ".join(sorted({time.row["hardware"] for time in times if time.row.get("hardware")}))
+    found = [f"Measured on the {devices} of {place}{f' ({hardware})' * bool(hardware)}."]
+    found.append(
+        f"A point is the median of {int(largest.row['rounds']) - 1} rounds, and its bar their range."
+    )
+    return [*found, *dict.fromkeys(curve.note for curve in curves if curve.predicted)]
+
+
+def advice(curves: Sequence[Curve]) -> list[str]:
+    """Return sentences for the console on how to improve the sweep. They do not belong in a figure."""
+    times = [time for curve in curves for time in curve.measured]
+    found = [curve.advice if curve.predicted else curve.note for curve in curves]
     if any(time.source == SHARED_CORES for time in times):
         found.append("Ranks on shared cores cannot show a speed-up, so the prediction ignores those jobs.")
     if (noise := _noise(times)) > _TOLERATED_NOISE:
         found.append(
             f"Equal local training differed by up to {noise:.0%} between jobs; more turns= reduce that."
         )
-    return [*found, *dict.fromkeys(curve.note for curve in curves)]
+    return list(dict.fromkeys(filter(None, found)))
 
 
 def _noise(times: Sequence[RoundTime]) -> float:
@@ -78,8 +88,8 @@ def _noise(times: Sequence[RoundTime]) -> float:
     return max(max(seconds) / min(seconds) - 1 for seconds in alike.values())
 
 
-def figure_path(given: str, table: Path) -> Path | None:
-    """Return the figure's file, by default beside the table, or None if matplotlib is missing for that one.
+def figure_paths(given: str, table: Path) -> list[Path]:
+    """Return the figure's files: the given one, or else a PNG and a PDF beside the table.
 
     Raises :class:`ConfigError` if the file could not be written, so that a long sweep does not end with that.
     """
@@ -87,7 +97,7 @@ def figure_path(given: str, table: Path) -> Path | None:
         if given:
             raise ConfigError("figure: needs the package matplotlib; install it, or remove the option")
         say("No figure will be drawn, because the package matplotlib is missing.")
-        return None
+        return []
     from matplotlib.backend_bases import FigureCanvasBase
 
     path = Path(given) if given else table.with_suffix(".png")
@@ -95,23 +105,26 @@ def figure_path(given: str, table: Path) -> Path | None:
         raise ConfigError(f"figure: got {path}, expected a file such as scaling.png, .svg or .pdf")
     if path.is_dir() or not os.access(path.parent, os.W_OK):
         raise ConfigError(f"figure: {path} cannot be written; give a file in a folder that exists")
-    return path
+    return [path] if given else [path, path.with_suffix(".pdf")]
 
 
-def draw(curves: Sequence[Curve], config: Config, path: Path) -> None:
+def draw(curves: Sequence[Curve], paths: Sequence[Path]) -> None:
     """Plot speed-up, efficiency and the parts of a round, in one row for each kind of scaling."""
+    from matplotlib import rc_context
+
     from hpc_fl.engine.report import canvas
 
+    about = curves[0].anchor.row
     rows: dict[str, list[Curve]] = {}
     for curve in curves:
         rows.setdefault(curve.scaling, []).append(curve)
     looks = cycle({"color": colour, "marker": marker} for marker, colour in product("os^D", canvas.STACK))
     styles = dict(zip(dict.fromkeys(curve.label for curve in curves), looks, strict=False))
-    with canvas.plotting():
+    with canvas.plotting(), rc_context({"pdf.fonttype": 42}):  # Publishers reject fonts of type 3.
         height = max(3.6, 0.6 * max(map(len, rows.values())))
         figure, panels = canvas.grid(len(rows), 3, height=1.4 + height * len(rows), width=_WIDTH)
         for row, (speed_up, efficiency, parts) in zip(rows.values(), panels, strict=True):
-            _draw_speed_up(speed_up, row, styles, config.parallel.party_ranks)
+            _draw_speed_up(speed_up, row, styles, int(about.get("party_ranks") or 1))
             _draw_efficiency(efficiency, row, styles)
             _draw_parts(parts, row)
         grey = {"color": canvas.INK, "marker": "o"}
@@ -121,15 +134,20 @@ def draw(curves: Sequence[Curve], config: Config, path: Path) -> None:
             "predicted": {**grey, **_PREDICTED},
             "ideal": _IDEAL,
         }
+        if not any(curve.predicted for curve in curves):
+            del keys["predicted"], keys[MEASURED]
         if any(time.source == SHARED_CORES for curve in curves for time in curve.measured):
             keys[SHARED_CORES] = {**grey, **_SHARED}
         handles = [panels[0][0].plot([], [], label=label, **style)[0] for label, style in keys.items()]
         figure.legend(handles=handles, loc="outside lower left", ncols=3)
         figure.legend(*panels[0][2].get_legend_handles_labels(), loc="outside lower right", ncols=2)
         sizes = " or ".join(f"{n:,}" for n in sorted({int(curve.anchor.row["n"]) for curve in curves}))
-        caption = textwrap.fill(" ".join([f"{config.name}, {sizes} parameters.", *notes(curves)]), 180)
+        caption = textwrap.fill(
+            " ".join([f"{about.get('name') or 'Training'}, {sizes} parameters.", *facts(curves)]), 180
+        )
         figure.suptitle(caption, x=0.005, horizontalalignment="left", fontsize="medium")
-        canvas.save_figure(figure, path)
+        for path in paths:
+            canvas.save_figure(figure, path)
 
 
 def _draw_speed_up(
@@ -171,6 +189,9 @@ def _draw_curves(
         for times, style in ((continued, _PREDICTED), (own, _MEASURED), (shared, _SHARED)):
             points = [one.point.ranks for one in times], [value(curve, one) for one in times]
             axis.plot(*points, **{**styles[curve.label], **style})
+        for one in curve.measured:  # Both values are inversely proportional to the round's time.
+            high, low = (value(curve, one) * one.seconds / seconds for seconds in one.extremes)
+            axis.vlines(one.point.ranks, high, low, color=styles[curve.label]["color"], linewidth=1)
     ranks = sorted({time.point.ranks for curve in curves for time in (*curve.measured, *curve.predicted)})
     if (measured := max(curve.measured[-1].point.ranks for curve in curves)) < ranks[-1]:
         axis.axvspan(measured, ranks[-1], color="#F1F3F5", zorder=0)
@@ -188,7 +209,7 @@ def _draw_parts(axis: Axes, curves: Sequence[Curve]) -> None:
         for place, curve in enumerate(curves)
         for offset, time in zip((-0.2, 0.2), (curve.measured[-1], *curve.predicted[-1:]), strict=False)
     ]
-    longest = max(time.seconds for _, time in bars)
+    longest = max(max(time.seconds, time.extremes[1]) for _, time in bars)
     scale, unit = (1e3, "ms") if longest < 2 else (1.0, "s")
     for index, (height, time) in enumerate(bars):
         is_predicted, widths = (
@@ -200,7 +221,9 @@ def _draw_parts(axis: Axes, curves: Sequence[Curve]) -> None:
         labels = list(PARTS) if index == 0 else None
         axis.barh([height] * len(PARTS), widths, 0.36, starts, color=_PART_COLOURS, label=labels, **look)
         text = f" {ranks_in_words(time.point.ranks)}{', predicted' * is_predicted}"
-        axis.text(sum(widths), height, text, va="center", fontsize="x-small")
+        least, most = (time.seconds,) * 2 if is_predicted else time.extremes
+        axis.hlines(height, scale * least, scale * most, color="black", linewidth=1)
+        axis.text(scale * most, height, text, va="center", fontsize="x-small")
     axis.set_yticks(range(len(curves)), [textwrap.fill(curve.label, 26) for curve in curves])
     axis.set(title="Time of a round", xlabel=unit, xlim=(0, 1.45 * scale * longest))
     axis.invert_yaxis()

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from hpc_fl.bench.processes import resident, run_worker
-from hpc_fl.bench.record import timed
+from hpc_fl.bench.record import hardware, timed
 from hpc_fl.bench.scaling.sweep.workload import NONE, Point
 from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.cluster.prediction.probe import measure_links
@@ -77,9 +77,9 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
     config = config.model_copy(update={"rounds": max(config.rounds, rounds)})
     before, clock = resident()["VmRSS"], RoundClock()
     with closing(Session(config, clock.timed(transport), run_dir=folder / "run")) as session:
-        model, sizes = session.site.model, np.asarray(session.parties.sizes)
+        model, sizes = session.context.model, np.asarray(session.parties.sizes)
         n, device = int(model.share.together(torch.tensor([model.n]))), model.devices[0].type
-        clock.watch(session.site.spans, model.devices)
+        clock.watch(session.context.spans, model.devices)
         session.federation.begin()
         timings = [_time_round(session, transport, clock) for _ in range(rounds)][1:]
         memory = max_over_ranks(transport, resident()["VmHWM"] - before)
@@ -93,6 +93,7 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
     return {
         "hosts": hosts,
         "device": device,
+        "hardware": hardware(),
         "n": n,
         **timings[(len(timings) - 1) // 2],  # One round's parts add up, unlike the medians of each.
         "quickest": timings[0]["seconds"],

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.config import Config
@@ -17,6 +17,8 @@ from hpc_fl.errors import ConfigError
 
 Row: TypeAlias = Mapping[str, Any]
 """A point's values by column. Those that are read from the file are text."""
+SHOWN: Final = "shown"
+"""The column with the start of the last sweep that has shown a row."""
 
 
 def digest_of(config: Config) -> str:
@@ -34,13 +36,13 @@ class SweepResults:
     :class:`ConfigError` if ``path`` holds a different table or cannot be written.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, writes: bool = True) -> None:
         self._path = path
         job = os.environ.get("SLURM_JOB_ID")  # A requeued job keeps its id, but seldom its nodes.
         machine = f"Slurm job {job}" if job else platform.node()
         self._here = {"machine": machine, "commit": str(versions()["commit"])}
         self._rows: list[dict[str, str]] = []
-        if path.is_dir() or not os.access(path.parent, os.W_OK):
+        if path.is_dir() or (writes and not os.access(path.parent, os.W_OK)):
             raise ConfigError(f"csv: {path} cannot be written; give a file in a folder that exists")
         if path.exists() and path.stat().st_size:
             with path.open(newline="", encoding="utf-8-sig", errors="replace") as file:
@@ -48,6 +50,16 @@ class SweepResults:
                 if not self._here.keys() <= set(reader.fieldnames or ()):
                     raise ConfigError(f"csv: {path} is another table; give a new file")
                 self._rows = list(reader)
+
+    def last_sweep(self) -> list[dict[str, str]]:
+        """Return the rows that the newest sweep has shown, whatever its machine and commit."""
+
+        def sweep_of(row: Row) -> tuple[str, ...]:
+            return tuple(row.get(key) or "" for key in (SHOWN, "machine", "commit"))
+
+        # Earlier releases did not note the time, so their last row decides.
+        newest = max(reversed(self._rows), key=lambda row: row.get(SHOWN) or "", default={})
+        return [row for row in self._rows if sweep_of(row) == sweep_of(newest)]
 
     def find(self, asked: Row) -> dict[str, str] | None:
         """Return the newest row from this machine and commit that matches ``asked``, or None."""
