@@ -191,7 +191,7 @@ class CompressionState:
 
     def _empty(self) -> Checkpoint:
         hook = self._hook
-        shapes, method = hook.replica.shapes(), repr(hook.method)
+        shapes, method = hook.replica.shapes(), "None" if hook.method is None else hook.method.saved()
         return Checkpoint(hook.steps, repr(self._codec), hook.transport.size, shapes, method=method)
 
     def close(self) -> None:

@@ -21,12 +21,14 @@ from hpc_fl.optimizers.saved_state import (
 _FORMAT: Final = 1
 COMPRESSION: Final = "the compression"
 """The entry of a state's ``job`` that holds the ``repr`` of its compression."""
+METHOD: Final = "the method"
+"""The entry of ``job`` with the fields of a compensated compression's method. Earlier releases saved none."""
 
 
-def saved_compression(state: object) -> str:
+def saved_compression(state: object, entry: str = COMPRESSION) -> str:
     """Return the text that describes a state's compression, or an empty one if the state is damaged."""
     job = state.get("job") if isinstance(state, Mapping) else None
-    return str(job.get(COMPRESSION, "")) if isinstance(job, Mapping) else ""
+    return str(job.get(entry, "")) if isinstance(job, Mapping) else ""
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.errors import ModelError, few
-from hpc_fl.horovod.checkpoint import COMPRESSION, SavedResiduals, saved_compression
+from hpc_fl.horovod.checkpoint import COMPRESSION, METHOD, SavedResiduals, saved_compression
 from hpc_fl.horovod.combine import Adasum, Average, Op, ReduceOptions, Sum
 from hpc_fl.horovod.compressors import Compensated, Compression, Compressor, Encoding
 from hpc_fl.horovod.gossip import ParameterMixer, WithNeighbours, parameters_of, trainable_parameters
@@ -155,7 +155,9 @@ class _Distributed(Optimizer):
 
         The call does not communicate. Each rank has its own residuals, about 4 bytes per parameter.
         """
-        job = self._job()
+        job, compression = self._job(), self._wrapper_args[0]
+        if isinstance(compression, Compensated):
+            job[METHOD] = compression.method.saved()
         return (SavedResiduals(job) if self._gradients is None else self._gradients.save(job)).to_dict()
 
     def load_compression_state(self, state: Mapping[str, Any]) -> None:
@@ -171,7 +173,8 @@ class _Distributed(Optimizer):
         compression, job = self._wrapper_args[0], self._job()
         described = saved_compression(state)
         if isinstance(compression, Compensated) and described.startswith(Compensated.__name__):
-            compression, job[COMPRESSION] = self._resumed(compression, described), described
+            method = saved_compression(state, METHOD) or described
+            compression, job[COMPRESSION] = self._resumed(compression, method), described
         saved = SavedResiduals.from_dict(state, job, parameters_of(self))
         self._wrapper_args = compression, *self._wrapper_args[1:]
         if self._gradients is not None:

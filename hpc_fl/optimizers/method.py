@@ -1,16 +1,17 @@
 """The choice of a gradient compression method from the share of the bytes that may be sent."""
 
+import json
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from itertools import accumulate
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import torch
 from torch import Tensor
 
 from hpc_fl.compression import QSGD, Chunks, Codec, OneBit
-from hpc_fl.errors import CodecError
+from hpc_fl.errors import CheckpointError, CodecError
 
 DEFAULT_RATIO: Final = 1 / 7.5
 LEAST_RATIO: Final = 1 / 100
@@ -31,7 +32,7 @@ _WHOLE_BLOCKS: Final = 1024
 
 @dataclass(frozen=True)
 class Method:
-    """A codec, and the settings that keep the loss with it. Saved states record its ``repr``.
+    """A codec, and the settings that keep the loss with it. Saved states record :meth:`saved`.
 
     Attributes:
         codec: The codec of each gradient bucket.
@@ -71,23 +72,30 @@ class Method:
         codec = next(one for one in _codecs() if _fits(one, ratio))
         return cls._of(codec, _room_beside(codec, ratio))
 
+    def saved(self) -> str:
+        """Return the fields from which :meth:`resumed` recovers this method, as JSON."""
+        return json.dumps(asdict(self) | {"name": self.codec.name})
+
     @classmethod
     def resumed(cls, saved: str, ratio: float) -> Self:
         """Return the method of a saved state if it fits ``ratio``, and otherwise the best one that does.
 
         Args:
-            saved: A text that contains the ``repr`` of a method, or only that of its codec.
+            saved: A result of :meth:`saved`, or the text that an earlier release saved.
             ratio: The largest share of the bytes of float32 gradients.
+
+        Raises:
+            CheckpointError: If the fields are damaged.
         """
         method = cls.within(ratio)
-        codec = next((one for one in _codecs() if repr(one) in saved and _fits(one, ratio)), None)
-        if codec is None:
+        codec, small_share, as_released = _read_fields(saved) if saved.startswith("{") else _read_repr(saved)
+        if codec is None or not _fits(codec, ratio):
             return method
-        if recorded := re.search(r"small_share=(\d+\.\d+(?:e-\d+)?)", saved):
-            method = cls._of(codec, min(float(recorded[1]), _room_beside(codec, ratio)))
+        if small_share is not None:
+            method = cls._of(codec, min(small_share, _room_beside(codec, ratio)))
         elif codec != method.codec:  # The smallest tensors get the least that they can have had.
             method = cls._of(codec, _bits_of(codec) * (1 / _CHUNKS_SHARE - 1) / 16)
-        return replace(method, as_released=method.corrects and "as_released=False" not in saved)
+        return replace(method, as_released=method.corrects and as_released)
 
     @classmethod
     def _of(cls, codec: Codec, small_share: float) -> Self:
@@ -111,6 +119,29 @@ class Method:
         room = self.small_share * sum(map(torch.numel, ordered))
         totals = accumulate(map(torch.numel, ordered))
         return {one for one, total in zip(ordered, totals, strict=True) if 0 < total <= room}
+
+
+def _read_fields(saved: str) -> tuple[Codec | None, float | None, bool]:
+    """Return the codec if a method has it, ``small_share`` and ``as_released`` of :meth:`Method.saved`."""
+    try:
+        found: dict[str, Any] = json.loads(saved)
+        # Only the saved options are compared, so a codec may gain others.
+        options = {**found["codec"], "name": found["name"]}.items()
+        fitting = (
+            one for one in _codecs() if all(getattr(one, key, None) == value for key, value in options)
+        )
+        return next(fitting, None), float(found["small_share"]), bool(found["as_released"])
+    except (ValueError, KeyError, TypeError) as error:
+        raise CheckpointError(
+            f"the saved method {saved:.60} is damaged. Use an earlier checkpoint."
+        ) from error
+
+
+def _read_repr(saved: str) -> tuple[Codec | None, float | None, bool]:
+    """Return the same of an earlier release's text, which contains the ``repr`` of a method or its codec."""
+    share = re.search(r"small_share=(\d+\.\d+(?:e-\d+)?)", saved)
+    codec = next((one for one in _codecs() if repr(one) in saved), None)
+    return codec, float(share[1]) if share else None, "as_released=False" not in saved
 
 
 def _codecs() -> Iterator[Codec]:

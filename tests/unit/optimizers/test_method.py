@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from hpc_fl.compression import QSGD, Chunks, OneBit
-from hpc_fl.errors import CodecError
+from hpc_fl.errors import CheckpointError, CodecError
 from hpc_fl.optimizers.method import DEFAULT_RATIO, Method
 
 
@@ -57,3 +57,12 @@ def test_a_saved_codec_stands_for_its_method():
     assert Method.resumed(repr(Chunks(512, 32, 1)), 0.02).small_share == Method.within(0.02).small_share
     assert 0 < Method.resumed(repr(Chunks(512, 32, 1)), 0.1).small_share <= Method.within(0.02).small_share
     assert Method.resumed(repr(QSGD(4)), 0.1) == Method.within(0.1)
+
+
+@pytest.mark.parametrize("ratio", [1, DEFAULT_RATIO, 1 / 15, 0.05, 0.02, 0.01])
+def test_a_method_is_recovered_from_its_fields_as_from_its_repr(ratio):
+    for method in (Method.within(ratio), Method.within(ratio).evenly_spaced()):
+        assert Method.resumed(method.saved(), 1) == method == Method.resumed(repr(method), 1)
+        assert repr(method.codec) not in method.saved()
+    with pytest.raises(CheckpointError, match="damaged"):
+        Method.resumed(method.saved()[:-9], 1)
