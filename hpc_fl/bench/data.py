@@ -128,7 +128,7 @@ class _PlainLoop:
     """FedAvg by hand, with one persistent DataLoader over the batches that the session's parties train on."""
 
     def __init__(self, session: Session, images: Images, workers: int) -> None:
-        self._context, self._round = session.site, 0
+        self._context, self._round = session.context, 0
         self._rows = make_partition(self._context.config, self._context.parties.dataset).rows
         self._module = copy.deepcopy(self._context.model.module).train()
         self._batches: list[list[int]] = []

@@ -72,7 +72,7 @@ def measure(executor: str, width: int) -> dict[str, Any]:
         session = Session(config, transport, run_dir=folder / "run")
         session.federation.last = _ROUNDS
         session.run()
-        chosen, n = session.site.executor_choice.name, session.federation.model.n
+        chosen, n = session.context.executor_choice.name, session.federation.model.n
         return {
             "peak": max_over_ranks(transport, resident()["VmHWM"]),
             "n": n,

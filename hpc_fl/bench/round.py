@@ -197,7 +197,7 @@ class _RoundComparison:
 
     def theirs(self) -> float:
         """Time one round of the plain loop."""
-        cohort = self._session.site.cohort(self._plain_rounds)
+        cohort = self._session.context.cohort(self._plain_rounds)
         self._plain_rounds += 1
         torch.set_num_threads(self._plain_threads)
         self._transport.barrier()
@@ -207,10 +207,10 @@ class _RoundComparison:
 
     def record(self, name: str, seconds: Sequence[float]) -> Record:
         """Build the record from the slowest rank's times. Every rank must call this."""
-        slowest = np.array([*seconds, self._session.site.ledger.total / self._federation.round])
+        slowest = np.array([*seconds, self._session.context.ledger.total / self._federation.round])
         self._transport.allreduce(slowest, "max")
         ours, theirs, sent = map(float, slowest)
-        title, n = f"{name} ({self._session.site.executor_choice.name})", self._federation.model.n
+        title, n = f"{name} ({self._session.context.executor_choice.name})", self._federation.model.n
         baseline = f"{self._shape.baseline}, {self._plain_threads} thr."
         fields = {"n": n, "ranks": self._transport.size, "threads": self._threads, "bytes": int(sent)}
         return Record.of(title, ours, baseline, theirs, self._shape.target, **fields)

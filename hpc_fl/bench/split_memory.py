@@ -103,7 +103,7 @@ def measure(settings: dict[str, Any], folder: str) -> list[int]:
             session = Session(config, transport, run_dir=f"{folder}/run", resume=rounds > 1)
             session.run()
             session.close()
-            devices = session.site.model.devices
+            devices = session.context.model.devices
             del session
             gc.collect()
         if config.device == "cpu":

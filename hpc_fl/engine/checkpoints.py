@@ -26,7 +26,7 @@ class RoundCheckpoints:
     """Writes the checkpoints of one run, and tracks the best of them. Every rank must make the same calls.
 
     Args:
-        site: The run's objects on this rank.
+        context: The run's objects on this rank.
         checkpointer: Writes the tensors.
         callbacks: Add to the metadata, and may ask for a checkpoint or a stop.
         records: Supplies the run's elapsed time and its bytes.
@@ -37,7 +37,7 @@ class RoundCheckpoints:
 
     def __init__(
         self,
-        site: RunContext,
+        context: RunContext,
         checkpointer: Checkpointer,
         callbacks: Callback,
         records: RoundRecords,
@@ -45,11 +45,11 @@ class RoundCheckpoints:
         monitor: Monitor | None,
         clock: RoundClock | None = None,
     ) -> None:
-        self._settings, self._spans = site.config.checkpoint, site.spans
-        self._clock = clock or RoundClock(site.world, self._settings.seconds)
+        self._settings, self._spans = context.config.checkpoint, context.spans
+        self._clock = clock or RoundClock(context.world, self._settings.seconds)
         self._checkpointer, self._callbacks = checkpointer, callbacks
         self._records, self._recorder = records, recorder
-        self._default_monitor = Monitor.built_in("accuracy" if site.work.loss.classifies else "loss")
+        self._default_monitor = Monitor.built_in("accuracy" if context.work.loss.classifies else "loss")
         self._monitor = monitor or self._default_monitor
         self._best: float | None = None
         """The best score so far, with the sign that makes higher better."""

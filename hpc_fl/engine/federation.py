@@ -86,7 +86,7 @@ class Federation:
     """The round loop of one run. Every rank builds one from equal arguments and must make the same calls.
 
     Args:
-        site: The run's objects on this rank.
+        context: The run's objects on this rank.
         rounds: Executes single rounds.
         checkpoints: Stores the checkpoints.
         recorder: Receives the run's events.
@@ -102,30 +102,30 @@ class Federation:
 
     def __init__(
         self,
-        site: RunContext,
+        context: RunContext,
         rounds: Rounds,
         checkpoints: CheckpointStore | SeparateStores,
         recorder: Recorder,
         callbacks: Iterable[Callback] = (),
     ) -> None:
-        self.rounds, self.model = rounds, site.model
-        self.records = make_records(site)
-        self.checkpointer = Checkpointer(site, rounds, checkpoints)
-        classifies = site.work.loss.classifies
+        self.rounds, self.model = rounds, context.model
+        self.records = make_records(context)
+        self.checkpointer = Checkpointer(context, rounds, checkpoints)
+        classifies = context.work.loss.classifies
         monitor = make_monitor(
-            site.config.evaluate,
+            context.config.evaluate,
             rounds.metrics,
             classifies=classifies,
             own_models=rounds.own_test is not None,
-            private=is_private(site.config),
+            private=is_private(context.config),
         )
-        by_own_models = judges_by_own_models(site, rounds.own_test)
+        by_own_models = judges_by_own_models(context, rounds.own_test)
         configured = make_loop_callbacks(
-            site.config,
+            context.config,
             rounds,
-            site.parties,
-            site.online,
-            site.transport,
+            context.parties,
+            context.online,
+            context.transport,
             classifies=classifies,
             monitor=monitor,
             own_models=by_own_models,
@@ -134,19 +134,22 @@ class Federation:
         )
         self.callbacks = CallbackGroup([*configured, *rounds.callbacks.members, *callbacks])
         self.callbacks.register_state(rounds.registry)
-        self.round, self.last = 0, site.config.rounds
-        self.module: nn.Module = site.model.module
-        self._config, self._transport, self._party = site.config, site.world, site.party
-        self._spans, self._recorder = site.spans, recorder
+        self.round, self.last = 0, context.config.rounds
+        self.module: nn.Module = context.model.module
+        self._config, self._transport, self._party = context.config, context.world, context.party
+        self._spans, self._recorder = context.spans, recorder
         if by_own_models:
             monitor = Monitor.built_in("accuracy" if classifies else "loss", own=True)
-        has_neighbours = isinstance(rounds, GossipRounds) and site.transport.size > 1
-        self.barrier = why_barrier(site, self.callbacks.members) if has_neighbours else ""
-        self._clock = RoundClock(site.world, site.config.checkpoint.seconds)
+        has_neighbours = isinstance(rounds, GossipRounds) and context.transport.size > 1
+        self.barrier = why_barrier(context, self.callbacks.members) if has_neighbours else ""
+        self._clock = RoundClock(context.world, context.config.checkpoint.seconds)
         self._checkpoints = RoundCheckpoints(
-            site, self.checkpointer, self.callbacks, self.records, recorder, monitor, self._clock
+            context, self.checkpointer, self.callbacks, self.records, recorder, monitor, self._clock
         )
-        self._elapsed, self._watches = 0.0, (ReplicationWatch(), MixingWatch(), EvaluationWatch(site.config))
+        self._elapsed, self._watches = (
+            0.0,
+            (ReplicationWatch(), MixingWatch(), EvaluationWatch(context.config)),
+        )
 
     @property
     def params(self) -> Tensor:

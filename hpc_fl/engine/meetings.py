@@ -39,16 +39,18 @@ _PROGRESS_SECONDS: Final = 0.01
 _READS_EACH_ROUND: Final = ("after_round", "after_record", "metrics")
 
 
-def why_barrier(site: RunContext, callbacks: Iterable[Callback]) -> str | None:
+def why_barrier(context: RunContext, callbacks: Iterable[Callback]) -> str | None:
     """Return why all ranks of a gossip run meet in every round, or None if they need not."""
-    if (reason := barrier_reason(site.config)) is not None:
+    if (reason := barrier_reason(context.config)) is not None:
         return reason
     for callback in callbacks:
         for hook in ("around_checkpoint", *(() if callback.may_run_late else _READS_EACH_ROUND)):
             method = getattr(callback, hook)
             if getattr(method, "__func__", None) is not getattr(Callback, hook):
                 return f"the callback {type(callback).__name__} has the hook {hook}"
-    return None if site.world.concurrent else f"{site.world.name} was started without support for threads"
+    return (
+        None if context.world.concurrent else f"{context.world.name} was started without support for threads"
+    )
 
 
 def barrier_fact(reason: str | None, rounds: Rounds) -> str:

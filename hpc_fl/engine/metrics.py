@@ -268,38 +268,38 @@ class RoundRecords:
         return found
 
 
-def make_records(site: RunContext) -> RoundRecords:
+def make_records(context: RunContext) -> RoundRecords:
     """Build the records of a run from its objects on this rank."""
-    is_cross_entropy = site.work.loss is LOSSES["cross_entropy"]
+    is_cross_entropy = context.work.loss is LOSSES["cross_entropy"]
     return RoundRecords(
-        site.world,
-        site.ledger,
-        site.spans,
-        site.counts,
-        peers=site.transport.size,
-        servers=site.config.comm.servers,
-        tokens_per_byte=site.parties.tokens_per_byte if is_cross_entropy else None,
-        further_kinds=(REPLICATION, RECOVERY) if site.config.elastic.enabled else (),
-        simulate=partial(_simulated_bytes, site) if _simulates_collective(site) else None,
+        context.world,
+        context.ledger,
+        context.spans,
+        context.counts,
+        peers=context.transport.size,
+        servers=context.config.comm.servers,
+        tokens_per_byte=context.parties.tokens_per_byte if is_cross_entropy else None,
+        further_kinds=(REPLICATION, RECOVERY) if context.config.elastic.enabled else (),
+        simulate=partial(_simulated_bytes, context) if _simulates_collective(context) else None,
     )
 
 
-def _simulates_collective(site: RunContext) -> bool:
+def _simulates_collective(context: RunContext) -> bool:
     """Return whether one rank stands in for parties that would join one plain collective in each round."""
-    config = site.config
+    config = context.config
     has_own_exchange = config.mode in (Mode.GOSSIP, Mode.VERTICAL, Mode.STREAMING) or config.exchange.secure
-    return site.world.size == 1 and config.keeps_pace == "synchronous" and not has_own_exchange
+    return context.world.size == 1 and config.keeps_pace == "synchronous" and not has_own_exchange
 
 
-def _simulated_bytes(site: RunContext, mixed: ExchangeResult) -> int:
+def _simulated_bytes(context: RunContext, mixed: ExchangeResult) -> int:
     """Return the bytes of a round's collective among one rank for each party, without headers.
 
     A codec that encodes only the ranks' sums is idle on one rank, so such a run counts as dense.
     """
-    others = site.config.parties - 1
-    if site.config.exchange.carrier == "allgather":
+    others = context.config.parties - 1
+    if context.config.exchange.carrier == "allgather":
         return others * mixed.payload_bytes
-    update = mixed.plain_bytes // mixed.parties if mixed.plain_bytes else 4 * site.model.n
+    update = mixed.plain_bytes // mixed.parties if mixed.plain_bytes else 4 * context.model.n
     return 2 * others * update  # A ring allreduce among N ranks sends 2 (N - 1) buffers.
 
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from inspect import signature
 from types import ModuleType
 from typing import Any, Final
 
@@ -164,6 +165,13 @@ _OBSOLETE_ARGUMENTS: Final[dict[str, dict[str, str]]] = {
 device buffers, which the transports now find by themselves.
 """
 
+_ONCE_SITE: Final[dict[str, str]] = {
+    "hpc_fl.engine.assemble.rounds": "make_rounds",
+    "hpc_fl.engine.federation": "Federation.__init__",
+    "hpc_fl.engine.session.files": "write_beginning",
+}
+"""By module: the function whose argument ``context`` was released as ``site``."""
+
 _FORMER_METHODS: Final[dict[str, dict[str, dict[str, str]]]] = {
     "hpc_fl.engine.assemble.description": {"RunContext": {"facts": "describe_run", "remarks": "run_notices"}},
 }
@@ -209,6 +217,23 @@ def restore(package: ModuleType) -> None:
     for class_name, methods in _FORMER_METHODS.get(name, {}).items():
         for method, function in methods.items():
             setattr(getattr(package, class_name), method, getattr(package, function))
+    if name in _ONCE_SITE:
+        class_name, _, function = _ONCE_SITE[name].rpartition(".")
+        owner = getattr(package, class_name) if class_name else package
+        setattr(owner, function, _accepting_site(getattr(owner, function)))
+
+
+def _accepting_site(function: Any) -> Any:
+    """Return ``function`` with ``site`` as another name for its argument ``context``."""
+
+    @wraps(function)
+    def accepting(*args: Any, **kwargs: Any) -> Any:
+        return function(*args, **{"context" if key == "site" else key: one for key, one in kwargs.items()})
+
+    own = signature(function)
+    named = [one.replace(name="site") if one.name == "context" else one for one in own.parameters.values()]
+    vars(accepting)["__signature__"] = own.replace(parameters=named)
+    return accepting
 
 
 def _accept_keywords(cls: Any, keywords: Sequence[str]) -> None:
@@ -251,7 +276,7 @@ class _Finder:
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         renamed = fullname.startswith("hpc_fl.") and fullname.removeprefix("hpc_fl.") in RENAMED
-        tables = _NAMES, _FORMER_FILES, _MOVED_MEMBERS, _OBSOLETE_ARGUMENTS, _FORMER_METHODS
+        tables = _NAMES, _FORMER_FILES, _MOVED_MEMBERS, _OBSOLETE_ARGUMENTS, _ONCE_SITE, _FORMER_METHODS
         if not renamed and all(fullname not in table for table in tables):
             return None
         spec = PathFinder.find_spec(fullname, path, target)

@@ -60,11 +60,11 @@ from hpc_fl.training.executors.whole_gradient import WholeGradients, frozen_epoc
 from hpc_fl.training.objectives.objective import reads_batches
 
 
-def make_rounds(site: RunContext, metrics: Mapping[str, Metric] | None = None) -> Rounds:
+def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None) -> Rounds:
     """Build the rounds of the configured mode. Every rank must call this.
 
     Args:
-        site: The run's context on this rank, from :func:`make_context`.
+        context: The run's context on this rank, from :func:`make_context`.
         metrics: Evaluation metrics by name, besides those of ``evaluate.metrics``.
 
     Returns:
@@ -73,36 +73,36 @@ def make_rounds(site: RunContext, metrics: Mapping[str, Metric] | None = None) -
     Raises:
         ConfigError: If the configuration does not fit the model, the data or the ranks.
     """
-    rounds = _of_mode(site, make_metrics(site, metrics))
-    if site.config.mode is not Mode.VERTICAL:  # Its parties exchange activations instead of updates.
-        warn_of_full_link(site.exchange_context(), prints=site.world.rank == 0)
-    site.parties.register_state(rounds.registry)
-    exchange = site.config.exchange
-    if site.config.keeps_optimizer:
+    rounds = _of_mode(context, make_metrics(context, metrics))
+    if context.config.mode is not Mode.VERTICAL:  # Its parties exchange activations instead of updates.
+        warn_of_full_link(context.exchange_context(), prints=context.world.rank == 0)
+    context.parties.register_state(rounds.registry)
+    exchange = context.config.exchange
+    if context.config.keeps_optimizer:
         rounds.registry.expect_party_state("optimizer")
-    if site.config.training.local is not None:  # The function may keep state that no registry sees.
+    if context.config.training.local is not None:  # The function may keep state that no registry sees.
         rounds.registry.expect_party_state("function")
     if exchange.codec.name != "identity" and exchange.keeps is not False:
         rounds.registry.expect_party_state("exchange")
-    if isinstance(site.drawn, SecretCohort) and site.drawn.rate is None:
-        site.record.party_state = rounds.registry.party_components
-    if (guard := site.executors.guard) is not None:
+    if isinstance(context.drawn, SecretCohort) and context.drawn.rate is None:
+        context.record.party_state = rounds.registry.party_components
+    if (guard := context.executors.guard) is not None:
         reset = rounds.reset_params if isinstance(rounds, GossipRounds) else lambda: None
-        checks = ModelChecks(guard, checks_updates=site.config.training.dp is None, reset_params=reset)
+        checks = ModelChecks(guard, checks_updates=context.config.training.dp is None, reset_params=reset)
         rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
     return rounds
 
 
-def _of_mode(site: RunContext, measured: UserMetrics | None) -> Rounds:
-    if site.config.mode is Mode.VERTICAL:
-        return make_vertical(site, _common_arguments(site, measured))
-    if site.config.mode is Mode.GOSSIP:
-        return _gossip(site, measured)
-    strategy = make_strategy(site.config)
+def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
+    if context.config.mode is Mode.VERTICAL:
+        return make_vertical(context, _common_arguments(context, measured))
+    if context.config.mode is Mode.GOSSIP:
+        return _gossip(context, measured)
+    strategy = make_strategy(context.config)
     # A user's subclass of DiLoCo can stream too, which the configuration cannot know.
     if isinstance(strategy, DiLoCo) and (strategy.fragments > 1 or strategy.delay):
-        return _streaming(site, strategy, measured)
-    return _global_model(site, strategy, measured)
+        return _streaming(context, strategy, measured)
+    return _global_model(context, strategy, measured)
 
 
 def _common_arguments(context: RunContext, metrics: UserMetrics | None) -> dict[str, Any]:

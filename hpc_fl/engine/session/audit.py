@@ -93,16 +93,16 @@ def logged(transport: Transport) -> Iterator[None]:
         gate.flush("end")
 
 
-def make_audit_log(folder: RunDir, site: RunContext, privacy: Callback | None) -> AuditLogging | None:
+def make_audit_log(folder: RunDir, context: RunContext, privacy: Callback | None) -> AuditLogging | None:
     """Return the callback that logs what this rank sends in each round, or None if the run keeps no log."""
-    if not _keeps_log(site.config):
+    if not _keeps_log(context.config):
         return None
-    names, hosted, gate = site.parties.store.names, site.parties.store.party_ids, gate_of(site.world)
+    names, hosted, gate = context.parties.store.names, context.parties.store.party_ids, gate_of(context.world)
     parties = ", ".join(names[party] for party in hosted) if names else f"parties: {len(hosted)}"
-    log = _audit(folder, site.world, parties)
+    log = _audit(folder, context.world, parties)
     if gate is not None:
         gate.open_log = lambda: log
-    return AuditLogging(log, dict if privacy is None else privacy.metrics, site.record, hosted, gate)
+    return AuditLogging(log, dict if privacy is None else privacy.metrics, context.record, hosted, gate)
 
 
 def _keeps_log(config: Config) -> bool:

@@ -184,7 +184,7 @@ class _Worker:
             resume, self._job = request.resume or has_folder, elastic.job
             session = request.session(transport, self._folder, resume, placement, held, elastic)
             self._folder = session.folder
-            self._resolved = session.site.config
+            self._resolved = session.context.config
             if self.ticket is not None and session.keeps_files:
                 self.ticket.write(session.folder / TICKET_FILE)
             return session

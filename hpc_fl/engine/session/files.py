@@ -22,27 +22,27 @@ from hpc_fl.engine.rundir import DATA, FROZEN_NORMS, GIVEN, OWN_FOLDERS, RunDir
 from hpc_fl.models.frozen_norms import held_norms
 
 
-def write_beginning(folder: RunDir, site: RunContext, given: tuple[str, ...]) -> None:
+def write_beginning(folder: RunDir, context: RunContext, given: tuple[str, ...]) -> None:
     """Write a run's configuration, versions, preprocessing and topology. One rank per folder calls this.
 
     ``given`` names the objects that came from Python rather than from the configuration.
     """
-    changing = site.config.data.local or site.config.data.online
+    changing = context.config.data.local or context.config.data.online
     facts = {
-        "transport": site.world.name,
-        "ranks": site.world.size,
+        "transport": context.world.name,
+        "ranks": context.world.size,
         "threads": torch.get_num_threads(),
         GIVEN: list(given),
-        DATA: None if changing else site.parties.fingerprint(),
-        FROZEN_NORMS: len(held_norms(site.model.module)),
+        DATA: None if changing else context.parties.fingerprint(),
+        FROZEN_NORMS: len(held_norms(context.model.module)),
     }
-    folder.create(site.config, facts | ({OWN_FOLDERS: True} if site.config.data.local else {}))
-    if site.parties.recipe is not None and not folder.recipe.exists():
-        folder.recipe.write_text(site.parties.recipe.dumps())
-    if site.schedule is not None and site.world.rank == 0:
-        hosts = {party: rank for rank, ids in enumerate(site.parties.placement) for party in ids}
-        ranks = [hosts[party] for party in range(site.config.parties)]
-        folder.topology.write_text(json.dumps({**site.schedule.describe(), "ranks": ranks}))
+    folder.create(context.config, facts | ({OWN_FOLDERS: True} if context.config.data.local else {}))
+    if context.parties.recipe is not None and not folder.recipe.exists():
+        folder.recipe.write_text(context.parties.recipe.dumps())
+    if context.schedule is not None and context.world.rank == 0:
+        hosts = {party: rank for rank, ids in enumerate(context.parties.placement) for party in ids}
+        ranks = [hosts[party] for party in range(context.config.parties)]
+        folder.topology.write_text(json.dumps({**context.schedule.describe(), "ranks": ranks}))
 
 
 def write_own_recipe(folder: RunDir, parties: Parties) -> None:

@@ -155,11 +155,11 @@ class Recovery:
             if all(allgather_json(transport, round_ in mine or not keeps_files)):
                 return  # Every folder has this round, so the store itself reads it or explains the problem.
 
-    def fetch(self, site: RunContext, store: CheckpointStore) -> Snapshot | None:
+    def fetch(self, context: RunContext, store: CheckpointStore) -> Snapshot | None:
         """Return the committed state with this rank's parties, or None if the checkpoints must serve."""
         if (choice := self.found.choice) is None:
             return None
-        hosted = site.parties.store.party_ids
+        hosted = context.parties.store.party_ids
         snapshot = self._replicas.fetch(self._transport, self.found, hosted)
         if self._replicas.private:
             # A site that returns as a new process has only what it saved before it was lost.
@@ -207,23 +207,23 @@ class Recovery:
             self._note(f"from round {rounds_done + 1} on {text}")
 
     def make_commits(
-        self, site: RunContext, rounds: Rounds, rounds_done: int, before: ResumeInfo
+        self, context: RunContext, rounds: Rounds, rounds_done: int, before: ResumeInfo
     ) -> RoundCommits | None:
         """Report what was recovered, and return the callback that commits an elastic run's rounds."""
         recovery = self._describe(rounds_done)
         if self._elastic is None:
             return None
-        attempt, drops = self._elastic.attempt, site.config.elastic.residuals == "drop"
+        attempt, drops = self._elastic.attempt, context.config.elastic.residuals == "drop"
         # Replicas of the inner state would undo the savings of a lossy codec.
-        drops_inner = site.config.exchange.codec.name != "identity" and not before.replicates_inner_state
+        drops_inner = context.config.exchange.codec.name != "identity" and not before.replicates_inner_state
 
         def droppable(name: str) -> bool:
             return drops and (rounds.is_residual(name) or (drops_inner and rounds.is_inner_state(name)))
 
-        commits = RoundCommits(attempt, site.ledger, site.spans, droppable, recovery)
-        runs_in_main_thread = site.stages is None and not site.config.in_real_time
+        commits = RoundCommits(attempt, context.ledger, context.spans, droppable, recovery)
+        runs_in_main_thread = context.stages is None and not context.config.in_real_time
         if runs_in_main_thread:
-            _interrupt_on_break(attempt, site.model.module, commits.require_group)
+            _interrupt_on_break(attempt, context.model.module, commits.require_group)
         return commits
 
 

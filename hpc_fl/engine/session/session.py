@@ -31,6 +31,7 @@ from hpc_fl.elastic.rescue import remove_rescues
 from hpc_fl.engine.agreement.agree import agree
 from hpc_fl.engine.agreement.proposal import Application
 from hpc_fl.engine.assemble import make_context, make_rounds
+from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
@@ -124,7 +125,7 @@ class Session:
             self._before = before = (
                 read_resume_info(first, RunDir(local_path), transport, agreed, meta) if resume else NEW_RUN
             )
-            self.site = make_context(
+            self.context = make_context(
                 agreed,
                 transport,
                 Spans(self._trace),
@@ -151,21 +152,23 @@ class Session:
         resume: bool,
     ) -> None:
         """Open the run's files, build its rounds, and restore the state that it continues from."""
-        site, agreement, recovery = self.site, self._agreement, self._recovery
-        self._student = None if site.config.student is None else Student.of(site, site.config.student)
+        context, agreement, recovery = self.context, self._agreement, self._recovery
+        self._student = (
+            None if context.config.student is None else Student.of(context, context.config.student)
+        )
         if not recovery.repeated:
-            self._notes += [*run_notices(site), *site.model_notices]
-            self._notes += cluster_notices(site)
+            self._notes += [*run_notices(context), *context.model_notices]
+            self._notes += cluster_notices(context)
         storage = open_storage(
-            site, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
+            context, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
         )
         self._folder, self.keeps_files = storage.folder, storage.keeps_files
         if storage.snapshot is not None:
-            require_same_model(site.identity, storage.snapshot, storage.checkpoints, site.world)
-            self.site = site = replace(site, continues=True)
-        rounds = make_rounds(site, metrics)
+            require_same_model(context.identity, storage.snapshot, storage.checkpoints, context.world)
+            self.context = context = replace(context, continues=True)
+        rounds = make_rounds(context, metrics)
         if not recovery.repeated:
-            self._notes += [*evaluation_notices(site), *own_model_notices(site, rounds.own_test)]
+            self._notes += [*evaluation_notices(context), *own_model_notices(context, rounds.own_test)]
         if elastic is not None:
             elastic.attempt.cleanup.callback(self._discard, rounds)
         self.federation = self._make_federation(storage, rounds, given, resume=resume)
@@ -176,50 +179,54 @@ class Session:
         """Free the threads and files of a session whose generation has ended."""
         self.parties.close()
         self._recorder.close()
-        if self.site.stages is None:  # The next session uses the module, but not its flat buffer.
-            self.site.model.release()
+        if self.context.stages is None:  # The next session uses the module, but not its flat buffer.
+            self.context.model.release()
         # MPI could wait for a dead rank while it frees a shared-memory window.
-        if not self._closed and is_torch(self.site.world):
+        if not self._closed and is_torch(self.context.world):
             rounds.close()
 
     def _make_federation(
         self, storage: Storage, rounds: Rounds, given: tuple[str, ...], *, resume: bool
     ) -> Federation:
         """Write the run's first files, and build the round loop with its callbacks and its recorder."""
-        site, folder, snapshot = self.site, storage.folder, storage.snapshot
+        context, folder, snapshot = self.context, storage.folder, storage.snapshot
         privacy = make_privacy_callback(  # reads the stored run before its files are rewritten
-            site.config,
-            site.record,
-            site.world,
+            context.config,
+            context.record,
+            context.world,
             folder=folder,
             keeps_files=storage.keeps_files,
             resume=resume,
             snapshot=snapshot,
-            scores_are_private=site.parties.test is None,
+            scores_are_private=context.parties.test is None,
             warn=self._warn,
-            names=site.parties.store.names if allows_absent_sites(site.config) else (),
+            names=context.parties.store.names if allows_absent_sites(context.config) else (),
             worker=self._recovery.worker,
             recovering=self._recovery.repeated,
         )
-        limits = self._agreement.make_limits(site, snapshot.round if snapshot else 0, self._on_regroup)
+        limits = self._agreement.make_limits(context, snapshot.round if snapshot else 0, self._on_regroup)
         if storage.keeps_files and not (self._recovery.repeated and folder.config.exists()):
-            write_beginning(folder, site, given)
-        write_own_recipe(folder, site.parties)
+            write_beginning(folder, context, given)
+        write_own_recipe(folder, context.parties)
         recovering = self._recovery.repeated
         after = snapshot.round if snapshot else 0 if recovering else None
-        copies = open_record_copies(storage, site, after, recovering=recovering)
-        sinks = make_sinks(folder, site.config, after, recovering=recovering) if site.world.rank == 0 else []
+        copies = open_record_copies(storage, context, after, recovering=recovering)
+        sinks = (
+            make_sinks(folder, context.config, after, recovering=recovering)
+            if context.world.rank == 0
+            else []
+        )
         self._own_report = self._agreement.make_own_report(
-            site, folder, keeps_files=storage.keeps_files, after_round=after
+            context, folder, keeps_files=storage.keeps_files, after_round=after
         )
         self._recorder = Recorder(sinks if self._own_report is None else [*sinks, self._own_report])
-        audit = make_audit_log(folder, site, privacy)
-        optional = privacy, limits, audit, self._agreement.make_score_sharing(site, folder)
-        commits = self._recovery.make_commits(site, rounds, after or 0, self._before)
+        audit = make_audit_log(folder, context, privacy)
+        optional = privacy, limits, audit, self._agreement.make_score_sharing(context, folder)
+        commits = self._recovery.make_commits(context, rounds, after or 0, self._before)
         callbacks = [
             one for one in (*optional, self._own_report, copies, *self._callbacks, commits) if one is not None
         ]
-        federation = Federation(site, rounds, storage.checkpoints, self._recorder, callbacks)
+        federation = Federation(context, rounds, storage.checkpoints, self._recorder, callbacks)
         # The rounds call the hooks that act inside a round, and the loop calls the others.
         rounds.callbacks = CallbackGroup([*rounds.callbacks.members, *self._callbacks])
         return federation
@@ -228,15 +235,20 @@ class Session:
         """Migrate a checkpoint to today's format and continue from it."""
         if snapshot.format == 1:  # its migration computes with the tensors
             snapshot = snapshot.materialized()
-        migrate_checkpoint(snapshot, self.site.model)
+        migrate_checkpoint(snapshot, self.context.model)
         self.federation.restore(snapshot, self._warn)
-        if not self.site.config.data.online:
+        if not self.context.config.data.online:
             self._notes += size_change_warnings(self.parties, snapshot.meta.get("samples", []))
         if SENT in snapshot.meta:
             self.federation.records.sent = snapshot.meta[SENT]
-        elif self.site.world.rank == 0:
+        elif self.context.world.rank == 0:
             before = JsonlFile(self._folder.metrics)
             self.federation.records.sent = sum(record.get("bytes_total", 0) for record in before)
+
+    @property
+    def site(self) -> RunContext:
+        """``context``, under its name in earlier releases."""
+        return self.context
 
     @property
     def folder(self) -> Path:
@@ -246,7 +258,7 @@ class Session:
     @property
     def parties(self) -> Parties:
         """The parties' sizes and placement, and the samples of those that this rank hosts."""
-        return self.site.parties
+        return self.context.parties
 
     def _warn(self, text: str) -> None:
         """Record a warning: at once during the rounds, otherwise when the run begins."""
@@ -271,17 +283,17 @@ class Session:
         if signals is None:
             with StopSignals() as own:
                 return self.run(own)
-        with logged(self.site.world):
+        with logged(self.context.world):
             return self._run(signals)
 
     def _run(self, signals: StopSignals) -> Result:
-        transport, config = self.site.world, self.site.config
+        transport, config = self.context.world, self.context.config
         with_report = transport.rank == 0 and is_enabled(config.telemetry.report, "matplotlib")
         if with_report:
             from hpc_fl.engine.report import import_plots, write_report
 
             import_plots()
-        with self._recorder, closing(self.parties), deterministic_cudnn(self.site.model.devices):
+        with self._recorder, closing(self.parties), deterministic_cudnn(self.context.model.devices):
             self._emit_beginning()
             end_set_up(transport)
             self._running = True
@@ -301,8 +313,8 @@ class Session:
                 self.federation.checkpointer.write_model(self._folder.model)
             if self._trace is not None:
                 write_trace(self._trace, self._folder, transport)
-            if self.site.stages is not None:
-                step = display.planned(self.site.stages.plan), display.measured(self.site.stages)
+            if self.context.stages is not None:
+                step = display.planned(self.context.stages.plan), display.measured(self.context.stages)
                 self._recorder.emit(StagesRan(*step))
             summary = self._summary(outcome)
             self._recorder.emit(RunFinished(outcome.reason, outcome.rounds_done, outcome.seconds, summary))
@@ -316,7 +328,7 @@ class Session:
 
     def _summary(self, outcome: Outcome) -> dict[str, str]:
         """Train the student, if any, and return the rows of the final table. Every rank must call this."""
-        peak = f"{peak_megabytes(self.site.world):.0f} MB"
+        peak = f"{peak_megabytes(self.context.world):.0f} MB"
         summary = self.federation.records.savings() | {"peak memory of a rank": peak}
         summary |= self.federation.rounds.finish(self._folder.path)
         if self._student is not None:
@@ -324,8 +336,8 @@ class Session:
             score = (
                 f"loss {scores.loss:.4f}" if scores.accuracy is None else f"accuracy {scores.accuracy:.4f}"
             )
-            summary["student"] = f"{score}, {self._student.model.n:,} of {self.site.model.n:,} numbers"
-            if self.site.world.rank == 0:
+            summary["student"] = f"{score}, {self._student.model.n:,} of {self.context.model.n:,} numbers"
+            if self.context.world.rank == 0:
                 write_model(tensors_of(self._student.model.module), self._folder.student)
         summary |= self.federation.callbacks.summary()
         if outcome.reached is not None:
@@ -338,19 +350,19 @@ class Session:
         self.federation.rounds.close()
         self._closed = True
         self.federation.checkpointer.release()
-        self._originals.restore(self.site.model.module)
-        release_norms(self.site.model.module)
+        self._originals.restore(self.context.model.module)
+        release_norms(self.context.model.module)
         if self._student is not None:
             self._student.model.release()
 
     def _emit_beginning(self) -> None:
         """Emit the start event and the notices collected so far."""
-        config, done, size = self.site.config, self.federation.round, self.site.world.size
+        config, done, size = self.context.config, self.federation.round, self.context.world.size
         if done >= config.rounds:
             self._notes.append(
                 f"all {config.rounds} rounds are done already: ask for more with rounds={config.rounds * 2}"
             )
-        model, facts = self.site.model, describe_run(self.site)
+        model, facts = self.context.model, describe_run(self.context)
         if self.federation.barrier != "":
             facts["barrier"] = barrier_fact(self.federation.barrier, self.federation.rounds)
         n = int(model.share.together(torch.tensor([model.n])))  # Each rank of a party has its own layers.
@@ -373,5 +385,5 @@ class Session:
             self._recorder.emit(Notice(note))
         recipe = self.parties.recipe
         if self._is_first:
-            show_own_notes(self.site.world, self.parties.notes, () if recipe is None else recipe.remarks)
+            show_own_notes(self.context.world, self.parties.notes, () if recipe is None else recipe.remarks)
         self._notes.clear()

@@ -40,7 +40,7 @@ class Storage:
 
 
 def open_storage(
-    site: RunContext,
+    context: RunContext,
     first: Path,
     local: Path,
     note: Callable[[str], None],
@@ -51,43 +51,45 @@ def open_storage(
     """Open the run's folder and its checkpoints. Every rank must call this.
 
     Args:
-        site: The run's objects on this rank.
+        context: The run's objects on this rank.
         first: The folder of rank 0.
         local: The folder that this rank uses if it cannot see ``first``, and always under ``data.local``.
         note: Receives notices for the user.
         recovery: Has any state that is newer than the checkpoints.
         resume: Whether to read the newest checkpoint.
     """
-    transport, keep = declare(site.world, FOLDERS), site.config.checkpoint.keep
-    path, same_folder = common_folder(first, local, transport, note, keep_own=site.config.data.local)
+    transport, keep = declare(context.world, FOLDERS), context.config.checkpoint.keep
+    path, same_folder = common_folder(first, local, transport, note, keep_own=context.config.data.local)
     # A checkpoint holds at least the flat parameters and the model file.
-    checkpoint_bytes = 2 * int(site.model.share.together(torch.tensor([4 * site.model.n])))
+    checkpoint_bytes = 2 * int(context.model.share.together(torch.tensor([4 * context.model.n])))
     if not recovery.repeated:  # A run that is in progress pauses if the disk is full.
-        frozen = sum(one.nbytes for one in site.model.module.parameters() if not one.requires_grad)
-        is_unwritten = site.config.checkpoint.frozen and not resume
+        frozen = sum(one.nbytes for one in context.model.module.parameters() if not one.requires_grad)
+        is_unwritten = context.config.checkpoint.frozen and not resume
         require_space(path, checkpoint_bytes, keep, transport, note, frozen if is_unwritten else 0)
     folder = RunDir(path)
     store = CheckpointStore(folder.checkpoints, keep, warn=note)
     checkpoints = store if same_folder is transport else SeparateStores(store, same_folder)
-    rejoins = allows_absent_sites(site.config)
+    rejoins = allows_absent_sites(context.config)
     read = partial(read_for_rejoin, store) if rejoins else partial(checkpoints.read, lazy=True)
     if resume and checkpoints is not store:
         recovery.search_folders(store, keeps_files=same_folder.rank == 0)
-    snapshot = recovery.fetch(site, store)
+    snapshot = recovery.fetch(context, store)
     if resume and snapshot is None:
-        snapshot = read(transport, site.parties.store.party_ids)
+        snapshot = read(transport, context.parties.store.party_ids)
     if resume and snapshot is None:
         note(f"no checkpoint in {path}: starting from the first round")
     return Storage(folder, checkpoints, same_folder.rank == 0, snapshot)
 
 
 def open_record_copies(
-    storage: Storage, site: RunContext, after_round: int | None, *, recovering: bool
+    storage: Storage, context: RunContext, after_round: int | None, *, recovering: bool
 ) -> RecordCopies | None:
     """Return the callback that copies the records, if an elastic run has several folders (collective)."""
-    if not site.config.elastic.enabled or isinstance(storage.checkpoints, CheckpointStore):
+    if not context.config.elastic.enabled or isinstance(storage.checkpoints, CheckpointStore):
         return None
-    copies = RecordCopies(site.world, storage.folder.metrics if storage.keeps_files else None, site.ledger)
+    copies = RecordCopies(
+        context.world, storage.folder.metrics if storage.keeps_files else None, context.ledger
+    )
     copies.open(after_round, recovering=recovering)
     return copies
 

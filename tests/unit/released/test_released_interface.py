@@ -68,6 +68,13 @@ def problems(release: Path, today: Any) -> Iterator[str]:
 
 
 def changes(old: Any, now: Any, today: Any) -> Iterator[str]:
+    if inspect.isfunction(now) and "__signature__" in vars(
+        now
+    ):  # Its source has another name for an argument.
+        released = [one.name for one in old.parameters]
+        if list(inspect.signature(now).parameters)[: len(released)] != released:
+            yield f": no longer begins with the arguments {released}"
+        return
     now = inspect.unwrap(now)
     if get_origin(now) is not None:
         return  # a type, for annotations
@@ -135,3 +142,25 @@ def test_configurations_mean_the_same(release: Path) -> None:
     for tree in yaml.safe_load(release.joinpath("configurations.yaml").read_text()):
         found = list(lost(tree, make_config(tree).model_dump(mode="json")))
         assert not found, f"{tree}\n" + "\n".join(found)
+
+
+def test_a_runs_context_can_still_be_passed_as_site():
+    from hpc_fl.engine.assemble import make_rounds
+    from hpc_fl.engine.federation import Federation
+    from hpc_fl.engine.session import write_beginning
+
+    class ReachedError(Exception):
+        pass
+
+    class Context:
+        def __getattr__(self, name):
+            raise ReachedError
+
+    others = dict.fromkeys(("rounds", "checkpoints", "recorder"))
+    for call, more in (
+        (make_rounds, {}),
+        (Federation, others),
+        (write_beginning, {"folder": None, "given": ()}),
+    ):
+        with pytest.raises(ReachedError):
+            call(site=Context(), **more)
