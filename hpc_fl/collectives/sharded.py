@@ -70,6 +70,7 @@ def sharded_bytes(codec: Codec, n: int, ranks: int, rank: int, servers: int = 0)
         servers: The number of server ranks, as in :class:`Sharded`.
     """
     pieces = ShardOwnership.for_codec(codec, n, ranks, servers).turns(0)
+    # Phase 1 sends each foreign piece to its owner, and phase 2 each own piece to the P-1 others.
     return sum(codec.nbytes(len(piece)) * (ranks - 1 if owner == rank else 1) for owner, piece in pieces)
 
 
@@ -172,8 +173,11 @@ class Sharded(ShardedState):
     def _reduce_rows(self, coder: RowCoder, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Run each phase as one collective."""
         link, n, device = RowLink(self._transport, self.ledger, call), x.numel(), rows_device(x)
+        # Row r holds this rank's encoded part of shard r. The own shard is not encoded, because it need not
+        # travel, and that saves its rounding error.
         own, runs = _own_and_others(link.rank, coder.width, n)
         runs = [Piece(0, n)] if self.encodes_own else runs
+        # One allocation serves both phases: P rows to send, and one more for the encoded sum.
         takes_part, blank = call.weights[link.rank] > 0, coder.blank(link.size + 1, device)
         parts, spare_rows = [part[:-1] for part in blank], [[part[-1:] for part in blank]]
         failed = attempt(x, partial(coder.encode, x, runs if takes_part else [], self._residual, parts))
@@ -183,6 +187,7 @@ class Sharded(ShardedState):
         received = yield from link.exchange("alltoall", Rows(parts, failed))
         sums = own.of(x) if self.encodes_own else self._allocate_sums(x)
 
+        # This runs again with other shares if a rank's buffer turns out not to be finite.
         def spread(shares: list[float]) -> Phases[Rows]:
             row = spare_rows.pop() if spare_rows else coder.blank(1, device)
             self._begin_sums(sums)
@@ -192,9 +197,11 @@ class Sharded(ShardedState):
             return link.exchange("allgather", Rows(row, overflowed))
 
         result, left_out = yield from link.conclude(received.failed, spread)
+        # The residuals change only now, so that an excluded rank keeps those that it had.
         if takes_part and link.rank not in left_out and self._residual is not None:
             self._residual.commit()
         self._commit_sums()
+        # The owner also decodes its own sum. With the exact one, it would differ from the other ranks.
         self._write(partial(coder.decode, result, x))
         return left_out
 
@@ -252,6 +259,7 @@ class Sharded(ShardedState):
         """Run both phases one piece at a time, so that encoding and decoding overlap with sending."""
         rank, peers, shares = self._transport.rank, other_ranks(self._transport), call.shares()
         coder, own, takes_part = self._coder(x, call), self._shards.of[rank], shares[rank] > 0
+        # The receives are posted first, so that no early message needs a copy inside MPI.
         arrivals = [[coder.expect(source, piece) for source in peers] for piece in own]
         kept, sends, finite = self._scatter(coder, takes_part=takes_part)
         yield from fence(self._transport, self.ledger)
@@ -272,6 +280,7 @@ class Sharded(ShardedState):
             left_out = () if finite else (rank,)
             if takes_part and self._residual is not None:
                 self._residual.commit()
+        # A mean over fewer ranks has other shares, and no sum has been sent yet.
         if left_out:
             shares = call.shares(left_out)
             sums = [coder.encode_sum(piece, terms, shares) for piece, terms in zip(own, found, strict=True)]
@@ -317,6 +326,7 @@ class Sharded(ShardedState):
         begun = shares[rank] > 0 and not self.encodes_own
         if begun:
             torch.mul(own, shares[rank], out=out)
+        # Floating-point addition depends on its order, so the order is by rank and not by arrival.
         received_payloads = [
             (source, payload) for source, payload in sorted(found.items()) if payload is not None
         ]

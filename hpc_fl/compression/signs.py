@@ -51,12 +51,15 @@ class Signed(KernelCodec):
     keeps = ("residual", "scales")
 
     def _section_bytes(self, n: int) -> int:
+        # One bit for each element, rounded up to whole bytes, and a float32 scale for each segment.
         return -(-n // 8) + 4 * segments_in(self.layout(n), n)
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         g, layout = inputs.g, self.layout(inputs.g.size)
         backend, bounds = backend_of(g), move_like(self.bounds(g.size), g)
         scales, bits = backend.empty(bounds.size - 1, "float32"), backend.empty(-(-g.size // 8), "uint8")
+        # The residual is c - s sign(c), but the scale s = mean |c| is known only after a pass over c. Forming
+        # the residual now would take a second pass, so the next call subtracts s sign(c) while it reads c.
         before = inputs.kept.get("scales")
         if before is None and inputs.e is not None:  # e is a formed residual or another plain term.
             before = module_of(g).zeros_like(scales)
@@ -87,6 +90,7 @@ def form_sign_residual(kept: Kept, bounds: Array) -> None:
         return  # The residual is already materialised.
     c, scales = as_array(kept["residual"]), as_array(kept["scales"])
     backend_of(c).sign_residual(c, move_like(bounds, c), move_like(scales, c), c)
+    # With scales of 0, the next call subtracts nothing more from the residual.
     kept["scales"].zero_()
 
 
@@ -110,6 +114,8 @@ def sign_reading(host_bounds: Array, scales: Array, bits: Array, like: Array) ->
 
     def add_part(weight: float, start: int, out: Array) -> None:
         stop, segments = start + out.size, slice(None)
+        # The bounds must be relative to the part. With one segment they depend only on its length, and are
+        # cached to save a copy to the device. A part starts on a whole byte of the bits.
         if scales.size == 1:
             local = single_segments.get(out.size)
             if local is None:
@@ -137,7 +143,9 @@ class OneBit(OneBitSpec, Signed):
     """
 
     def contraction(self, n: int) -> float | None:
-        # ||x - s sign(x)||^2 = ||x||^2 - ||x||_1^2 / n, and ||x||_1 >= ||x||_2.
+        # The scale s = ||x||_1 / n minimises the error, ||x - s sign(x)||^2 = ||x||^2 - ||x||_1^2 / n. Since
+        # ||x||_1 >= ||x||_2, at least 1/n of the energy is sent. That is the case of a single spike. Gaussian
+        # data sends 2/pi, and short blocks keep one large element from setting the scale of many.
         longest = max(lengths_of(self.segments, n)) if self.block is None else min(self.block, n)
         return 1.0 / max(1, longest)
 
@@ -172,6 +180,7 @@ class SignSGD(SignSgdSpec, Signed):
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         payload, others = super()._encode(inputs)
+        # Only the signs count in a majority vote, so the measured scale is replaced.
         payload.parts[0].fill(self.scale)
         return payload, others
 

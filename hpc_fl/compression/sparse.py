@@ -43,6 +43,7 @@ class Sparse(KernelCodec):
         """
 
     def _section_bytes(self, n: int) -> int:
+        # A value takes 4 bytes. An index takes fewer, since the gaps between ascending indices are small.
         k = self.most(n)
         return 4 * k + max_index_bytes(k, n)
 
@@ -85,6 +86,8 @@ class TopK(TopKSpec, Sparse):
 
     def contraction(self, n: int) -> float | None:
         lengths = lengths_of(self.segments, n)
+        # The k largest of n elements hold at least k/n of ||x||^2, so ||x - topk(x)||^2 <= (1 - k/n) ||x||^2.
+        # Error feedback and CHOCO converge at a rate that this bound sets. The worst segment decides.
         return min((self.amount(length) / length for length in lengths if length), default=1.0)
 
     def most(self, n: int) -> int:
@@ -93,6 +96,7 @@ class TopK(TopKSpec, Sparse):
     def encode_sum(self, x: Buffer, e: Buffer, spare: Tensor, hints: Kept) -> Payload:
         g = as_array(x, "update")
         known = {name: move_like(as_array(hint, name), g) for name, hint in hints.items()}
+        # Without an output c, the kernel only reads x + e. Gossip keeps a public copy and no residual.
         payload, found = self._encode_on_device(Inputs(g, as_array(e, "second term"), kept=known))
         hints |= found
         return payload
@@ -101,6 +105,7 @@ class TopK(TopKSpec, Sparse):
         g, hints = inputs.g, inputs.kept.get("hint")
         backend, lengths = backend_of(g), lengths_of(self.segments, g.size)
         taken = list(map(self.amount, lengths))
+        # All segments write into one pair of arrays, so that the payload needs no concatenation.
         indices, values = backend.empty(sum(taken), "int32"), backend.empty(sum(taken), "float32")
         found = backend.empty(len(taken), "float32")
         if hints is not None and hints.size != found.size:
@@ -109,8 +114,11 @@ class TopK(TopKSpec, Sparse):
         for s, (length, k) in enumerate(zip(lengths, taken, strict=True)):
             part, slot = slice(start, start + length), slice(place, place + k)
             second, rest = (None if whole is None else whole[part] for whole in (inputs.e, inputs.c))
+            # The k-th magnitude changes little between calls. Starting from the last one, the kernel usually
+            # collects few more than k candidates in the pass that adds the residual.
             hint = 0.0 if hints is None else hints[s]
             found[s] = backend.add_topk(g[part], second, rest, indices[slot], values[slot], hint)
+            # The kernel counts from the start of its segment.
             if start:
                 indices[slot] += start
             start, place = start + length, place + k
@@ -137,6 +145,7 @@ class Threshold(ThresholdSpec, Sparse):
         backend, n = backend_of(inputs.g), inputs.g.size
         indices, values = backend.empty(n, "int32"), backend.empty(n, "float32")
         k = backend.add_threshold(inputs.g, inputs.e, inputs.c, self.eps, indices, values)
+        # A view would keep both arrays of n elements alive.
         return indices[:k].copy(), values[:k].copy(), {}
 
 
@@ -156,6 +165,7 @@ def sparse_parts(payload: Payload, like: Array) -> tuple[Array, Array]:
         len(payload.meta) == 2 and len(payload.parts) == 2, payload, "a sparse payload has 2 meta, 2 parts"
     )
     k, coding = payload.meta
+    # A payload comes from another rank, and an index outside the buffer would corrupt memory.
     site = validation_site(payload, like)
     values, part = validated_parts(payload, site, ("float32", k), (payload.parts[1].dtype, None))
     indices = read_indices(coding, part, k, payload)

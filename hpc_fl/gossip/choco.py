@@ -95,6 +95,8 @@ class ChocoMixer(EncodedMixer):
     def _prepare(self, rows: Tensor, routes: Routes, round_: int) -> Codec:
         n = rows.shape[1]
         self._require_public_copies(n, self._matrix, routes.matrix)
+        # The public copies lag behind the rows, the more so the less a payload carries. Mixing them with a
+        # full step would overshoot, so gamma shrinks with the codec's energy share.
         if self._matrix is None and self._requested_step == "codec":
             self.step = codec_gamma(self.codec, n)
         elif self._matrix is None and self._requested_step is None:
@@ -102,6 +104,7 @@ class ChocoMixer(EncodedMixer):
             self.step = default_choco_step(self.codec, n, self._reach)
             self._adapts = self.step is None
         self._matrix = routes.matrix
+        # All ranks must use one gamma, or the mean of the rows would drift. They measure in the same rounds.
         self._measures = self._adapts and round_ // self.period % _MEASURE_EVERY == 0
         self._chooses = self._measures or self.step is None
         for node in self._nodes:
@@ -121,6 +124,7 @@ class ChocoMixer(EncodedMixer):
 
     def _encode(self, codec: Codec, node: int, x: Tensor, round_: int) -> Payload:
         kept, spare = self._kept[node], self._difference
+        # q_i = Q(x_i - h_i). What Q drops stays in that difference, so no residual is needed.
         return detached(codec.encode_sum(x, kept.minus_h, spare, kept.hints), spare)
 
     def _apply(
@@ -133,10 +137,14 @@ class ChocoMixer(EncodedMixer):
                 reading = self.codec.read(payload, as_array(rows[row]))
                 measures = self._measures or (self._chooses and not kept[row].energy.any())
                 before = self._energy(rows[row], kept[row]) if measures else 0.0
+                # h_i += q_i. The sender applies the decoded payload, as its neighbours do, so all copies
+                # agree.
                 reading.add(-1.0, as_array(kept[row].minus_h))
                 if measures:
                     after = self._energy(rows[row], kept[row])
                     kept[row].energy = torch.tensor([before, after], dtype=torch.float64)
+                # z_i = sum_j w_ij (h_j - h_i) changes by sum_j w_ij q_j - q_i. Keeping z_i up to date thus
+                # replaces a copy of every neighbour's h_j.
                 for receiver, weight in ((row, routes.own[row] - 1.0), *routes.inside[row]):
                     pulls[receiver].take(weight, reading)
         if self._chooses:
@@ -145,6 +153,7 @@ class ChocoMixer(EncodedMixer):
             if arrived is not None:
                 for receiver, weight in receivers:
                     pulls[receiver].take(weight, arrived)
+        # x_i += gamma z_i. The columns of W sum to 1, so the z_i sum to 0 and the mean is preserved.
         for row, pull in enumerate(pulls):
             pull.move(rows[row] if own[row] is not None else None, self.step or 0.0)
 
@@ -160,6 +169,7 @@ class ChocoMixer(EncodedMixer):
         self._transport.allgather(mine, table)
         self._ledger.add("headers", allgather_bytes_sent(mine.nbytes, self._transport.size))
         before, after = table.sum(0).tolist()
+        # The share of ||x - h||^2 that the payloads have removed, but no less than the codec guarantees.
         share = max(1 - after / before, self.codec.contraction(n) or 0.0) if before else 0.0
         self.step = min(1.0, share * (self._reach or 0.0)) or None
 

@@ -71,6 +71,7 @@ class DenseMixer(Mixer):
         rows, n, itemsize = rows.detach(), rows.shape[1], rows.element_size()
         nbytes = n * itemsize
         same_as_first_call = self._agree_once({"dtype": rows.dtype, "elements of a row": n})
+        # A long message of the wrong length could hang the transfer, so neighbours compare lengths first.
         skip_length_check = same_as_first_call or nbytes <= MAX_UNCHECKED_BYTES
         if not skip_length_check:
             lengths = (n, itemsize, self._columns.segment)
@@ -93,6 +94,7 @@ class DenseMixer(Mixer):
     def _mix_on_host(self, array: NDArray[Any], routes: Routes) -> list[bool]:
         """Mix host rows, and return which of them were finite."""
         finite = [all_finite(row) for row in array]
+        # A row with a NaN is not sent, or it would spread through the whole graph in a few rounds.
         outgoing = [row if good else None for row, good in zip(array, finite, strict=True)]
         self._columns.mix(routes, array, outgoing, finite)
         return finite

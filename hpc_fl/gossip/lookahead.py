@@ -54,7 +54,7 @@ from hpc_fl.gossip.topology import MixingMatrix
 _ROTATES_EVERY: Final = 3
 """Rotated calls send the small updates. The others send the large ones, which a rotation would blur."""
 _TREND_KEPT: Final = 0.5
-_GAIN_SLOPE: Final = 0.7
+GAIN_SLOPE: Final = 0.7
 """The gain is this times l_i, up to its bound: about 0.25 for signs and 0.45 for top-k 1%."""
 _MOST_FUSED_SOURCES: Final = 16
 """The fused passes hold all of a node's payloads at once. So many take 3/4 of the memory of its row."""
@@ -190,7 +190,7 @@ class LookaheadMixer(EncodedMixer):
 
     def _gain(self, lost: float) -> float:
         """Return a_i, given l_i. Rounding hides the order of l_i's sums, which depends on the devices."""
-        return min(self._damping.max_gain, _GAIN_SLOPE * round(lost, 3))
+        return min(self._damping.max_gain, GAIN_SLOPE * round(lost, 3))
 
     def _prepare(self, rows: Tensor, routes: Routes, round_: int) -> Codec:
         self._require_public_copies(rows.shape[1], self._matrix, routes.matrix)
@@ -206,17 +206,20 @@ class LookaheadMixer(EncodedMixer):
                     f"{kept.public.numel()}: use one mixer for each buffer, or call reset() on all ranks"
                 )
             self._kept[node] = _NodeState(*(place_like(tensor, rows) for tensor in vars(kept).values()))
+        # The basis depends only on the round, so the receivers know it without a message.
         rotates = self._rotates and not self._introduces and (round_ // self.period + 1) % _ROTATES_EVERY == 0
         self._rotation = Rotation(rows.shape[1], round_) if rotates else None
         return Identity() if self._introduces else self.codec
 
     def _encode(self, codec: Codec, node: int, x: Tensor, round_: int) -> Payload:
         kept = self._kept[node]
+        # d_i = x_i + e_i - h_i takes the place of e_i. Subtracting the payload later leaves d_i - q_i there.
         difference = kept.residual.add_(x).sub_(kept.public)
         try:
             encoded = difference if self._rotation is None else self._rotation.rotated(difference)
             return detached(codec.encode(encoded), encoded)
         except NotFiniteError:
+            # A NaN must not stay in the residual, where it would spoil every later round.
             difference.zero_()
             raise
 
@@ -231,6 +234,8 @@ class LookaheadMixer(EncodedMixer):
             return reading if self._rotation is None else self._rotation.rotated_back(reading, rows[0])
 
         def take(reading: Reading, row: int, weight: float, own_weight: float = 0.0) -> None:
+            # The pull sum_j w_ij (h_j - h_i) gains w_ij q_j from each neighbour, and (w_ii - 1) q_i from the
+            # node itself.
             reading.add(weight - own_weight, as_array(kept[row].pull))
             if not self._introduces:  # A whole model is no trend.
                 reading.add(weight, as_array(kept[row].trend))
@@ -251,6 +256,8 @@ class LookaheadMixer(EncodedMixer):
             if routes.own[row] >= 1:  # A node without neighbours has no reason to drop any of its update.
                 kept[row].residual.zero_()
             else:
+                # x_i = h_i + step * pull + a_i m_i. Starting from h_i and not from x_i takes the unsent part
+                # out of the model.
                 torch.add(kept[row].public, kept[row].pull, alpha=self.step or 1.0, out=rows[row])
                 rows[row].add_(kept[row].trend, alpha=gain)
                 if in_model := self._damping.in_model:

@@ -4,9 +4,10 @@ The limits come from 1,000 rounds of pure averaging on the built-in graphs, with
 signs (tests/unit/gossip/test_lookahead.py), and from ``hpc-fl bench gossip where=defaults``.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
-from typing import Final
+from functools import cached_property, partial
+from typing import Final, NamedTuple
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, OneBit
@@ -24,13 +25,6 @@ from hpc_fl.gossip.topology import Schedule
 FEW_STEPS: Final = 10
 """A local optimiser that keeps its state carries its momentum across rounds of fewer steps than this."""
 
-_USUAL: Final = Damping(kept=0.6, max_gain=0.45)
-_PATIENT: Final = Damping(kept=0.7, max_gain=0.45)
-"""For a mild sparsifier on an undirected graph of low degree, whose weak pull can pile up for longer."""
-_GAIN_PER_PERIOD: Final = 0.45
-_SHORT_PERIOD: Final = 4
-_IN_MODEL: Final = 0.6
-"""On a periodic graph, the unsent difference also holds what the other links have brought, so much stays."""
 _LEAST_SHARE: Final = 0.04
 """The least energy share for lookahead, about that of top-k 0.4%. Below it, most of a model never trains."""
 _MILD_SHARE: Final = 0.2
@@ -88,6 +82,77 @@ class TrainingMixers:
         )
 
 
+@dataclass(frozen=True)
+class _Run:
+    """The facts about a run by which :data:`_RULES` chooses. See :func:`default_mixers` for the fields."""
+
+    codec: Codec
+    n: int
+    schedule: Schedule
+    exact_mean: bool
+    lasting_momentum: bool
+
+    @property
+    def sends_signs(self) -> bool:
+        return isinstance(self.codec, OneBit)
+
+    @property
+    def is_undirected(self) -> bool:
+        return self.schedule.static and self.schedule.symmetric
+
+    @property
+    def has_low_degree(self) -> bool:
+        matrix = self.schedule.matrix(0)
+        return min(map(matrix.self_weight, range(matrix.size))) >= _LOW_DEGREE_SELF_WEIGHT
+
+    @cached_property
+    def sent_share(self) -> float:
+        """The share of a Gaussian difference's energy that a payload carries."""
+        return gaussian_energy_share(self.codec, self.n) if self.n else 0.0
+
+
+class _Rule(NamedTuple):
+    """A kind of run and its method: lookahead with a ``damping``, or else CHOCO with a ``step``."""
+
+    applies: Callable[[_Run], bool]
+    damping: Callable[[_Run], Damping] | None = None
+    step: float | None = None
+
+
+# The first rule that applies decides. CHOCO's step follows from the codec and the graph by default.
+# fmt: off
+_RULES: Final = (
+    # Signs are stable with any step on an undirected graph, so CHOCO does well where lookahead is unsafe.
+    _Rule(lambda run: run.sends_signs and (run.exact_mean or run.lasting_momentum) and run.is_undirected,
+          step=1.0),
+    # Lookahead drops a part of each update, so it keeps neither the parties' mean nor push-sum's masses.
+    _Rule(lambda run: run.exact_mean or not run.schedule.doubly_stochastic),
+    # A sparse payload is late, and with a second momentum beside the lookahead the models oscillate.
+    _Rule(lambda run: not run.sends_signs and run.lasting_momentum),
+    # A linear codec does not select the elements that matter, so lookahead would drop most of them.
+    _Rule(lambda run: not run.sends_signs and run.codec.linear),
+    # With so little in a payload, most of the model would never train.
+    _Rule(lambda run: not run.sends_signs
+          and run.sent_share < (_MILD_SHARE if is_fragile(run.schedule) else _LEAST_SHARE)),
+
+    # On a periodic graph, a link's trend is the move of a whole period, and each round adds one such trend.
+    # The unsent signs also hold what the other links have brought, so much of them stays in the model.
+    _Rule(lambda run: (run.schedule.period or 1) > 1,
+          lambda run: Damping(CAUTIOUS.kept, 0.45 / max(run.schedule.period or 1, 4), 0.6 * run.sends_signs)),
+    # Near a long directed ring, a higher gain amplifies the waves that circle it.
+    _Rule(lambda run: is_fragile(run.schedule), lambda _: CAUTIOUS),
+    # With a gain of 0.25, AdamW already oscillates.
+    _Rule(lambda run: run.lasting_momentum, lambda _: Damping(kept=0.6, max_gain=CAUTIOUS.max_gain)),
+    # Few neighbours pull only weakly, so top-k from 3% can let the unsent pull pile up for longer.
+    _Rule(lambda run: run.codec.selects and run.sent_share >= _MILD_SHARE
+          and run.is_undirected and run.has_low_degree,
+          lambda _: Damping(kept=0.7, max_gain=0.45)),
+    # All others, such as 1-bit on any static graph.
+    _Rule(lambda _: True, lambda _: Damping(kept=0.6, max_gain=0.45)),
+)
+# fmt: on
+
+
 def default_mixers(
     codec: Codec, n: int, schedule: Schedule, *, exact_mean: bool, lasting_momentum: bool
 ) -> TrainingMixers:
@@ -103,33 +168,17 @@ def default_mixers(
     own = TrainingMixers(codec, next(iter(codec.mixed_by), None), schedule.period)
     if own.method != ChocoMixer.name or schedule.period is None or not n:
         return own
-    if isinstance(codec, OneBit):
-        if (exact_mean or lasting_momentum) and schedule.static and schedule.symmetric:
-            return replace(own, step=1.0)  # Signs are stable with any step on an undirected graph.
-        is_safe = True
-    else:  # A linear codec does not select the elements that matter, so it would drop most of them.
-        least = _MILD_SHARE if is_fragile(schedule) else _LEAST_SHARE
-        is_safe = not (lasting_momentum or codec.linear) and gaussian_energy_share(codec, n) >= least
-    if exact_mean or not schedule.doubly_stochastic or not is_safe:
-        return own
-    damping = damping_for(codec, n, schedule, lasting_momentum=lasting_momentum)
-    return replace(own, method=LookaheadMixer.name, damping=damping)
+    run = _Run(codec, n, schedule, exact_mean, lasting_momentum)
+    rule = next(one for one in _RULES if one.applies(run))
+    if rule.damping is None:
+        return replace(own, step=rule.step)
+    return replace(own, method=LookaheadMixer.name, damping=rule.damping(run))
 
 
 def damping_for(codec: Codec, n: int, schedule: Schedule, *, lasting_momentum: bool) -> Damping:
-    """Return the least damping under which lookahead is stable. See :func:`default_mixers`."""
-    if (period := schedule.period or 1) > 1:
-        # A link's trend is the move of a whole period, and each round adds a link's trend.
-        gain = _GAIN_PER_PERIOD / max(period, _SHORT_PERIOD)
-        return CAUTIOUS._replace(max_gain=gain, in_model=_IN_MODEL if isinstance(codec, OneBit) else 0.0)
-    if is_fragile(schedule):
-        return CAUTIOUS
-    if lasting_momentum:  # With a gain of 0.25, AdamW already oscillates.
-        return _USUAL._replace(max_gain=CAUTIOUS.max_gain)
-    matrix = schedule.matrix(0)
-    low_degree = min(map(matrix.self_weight, range(matrix.size))) >= _LOW_DEGREE_SELF_WEIGHT
-    is_mild = codec.selects and n > 0 and gaussian_energy_share(codec, n) >= _MILD_SHARE
-    return _PATIENT if schedule.symmetric and low_degree and is_mild else _USUAL
+    """Return the least damping under which lookahead is stable, for a run that asks for that method."""
+    run = _Run(codec, n, schedule, False, lasting_momentum)
+    return next(one.damping(run) for one in _RULES if one.damping is not None and one.applies(run))
 
 
 def rotation_helps(codec: Codec, n: int) -> bool:

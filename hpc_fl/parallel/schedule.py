@@ -79,6 +79,8 @@ class _Rule(NamedTuple):
 def _warmup_passes(device: int, devices: int, stages_per_device: int) -> int:
     """Return the number of forward passes that a device runs before its first gradient arrives."""
     return (
+        # A micro-batch has D - device stages left before it turns back, so that many can start meanwhile.
+        # With several stages on a device, it first laps all devices again for each further stage.
         devices - device
         if stages_per_device == 1
         else 2 * (devices - device - 1) + (stages_per_device - 1) * devices + 1
@@ -86,8 +88,11 @@ def _warmup_passes(device: int, devices: int, stages_per_device: int) -> int:
 
 
 SCHEDULES: Final[Mapping[str, _Rule]] = {
+    # All forward passes come first, so each stage keeps the activations of all M micro-batches.
     "fill_drain": _Rule(False, lambda *_: ALL),
+    # The same idle share, (S - 1) / (M + S - 1), but at most S micro-batches are kept.
     "1f1b": _Rule(False, _warmup_passes),
+    # No stage waits for weight gradients, so they are put off into the time that would be idle.
     "zero_bubble": _Rule(True, _warmup_passes),
 }
 
@@ -132,6 +137,7 @@ class _Simulation:
         devices, now = len(self._max_in_flight), 0
         lists: list[list[Task]] = [[] for _ in range(devices)]
         free = [0] * devices
+        # Each pair of a kind and a stage runs once for each micro-batch, in ascending order.
         while len(self._ends) < len(self._next) * self._microbatches:
             for device in range(devices):
                 ready = self._ready(device, now) if free[device] <= now else ()
@@ -150,6 +156,7 @@ class _Simulation:
             sum(self._next[kind, stage] for stage in stages)
             for kind in (TaskKind.FORWARD, self._kinds[1], self._kinds[-1])
         )
+        # A forward pass keeps its activations until the backward pass, so these two limits bound the memory.
         may_run_forward = (
             begun - returned < self._max_in_flight[device] and begun - done < self._max_in_flight[0]
         )
@@ -165,6 +172,8 @@ class _Simulation:
     def _preference(self, task: Task) -> tuple[int, ...]:
         """Return a sort key: by kind, then by group of D micro-batches, then by stage in pass order."""
         chunk, group = task.stage // len(self._max_in_flight), task.microbatch // len(self._max_in_flight)
+        # Taking D micro-batches through one stage before the next keeps the other devices supplied. Gradients
+        # flow the other way, so backward passes prefer the later stage.
         return task.kind, group, chunk if task.kind == TaskKind.FORWARD else -chunk, task.microbatch
 
 
@@ -175,6 +184,7 @@ def needs(task: Task, stages: int, backward: TaskKind) -> list[Task]:
         return [Task(kind, stage - 1, microbatch)] if stage else []
     if kind == TaskKind.WEIGHTS:
         return [Task(TaskKind.INPUTS, stage, microbatch)]
+    # A backward pass needs its own activations, and the gradient of its outputs from the next stage.
     later = [Task(backward, stage + 1, microbatch)] if stage < stages - 1 else []
     return [Task(TaskKind.FORWARD, stage, microbatch), *later]
 
@@ -192,6 +202,7 @@ def timeline(schedule: Schedule, seconds: Callable[[Task], float]) -> Timeline:
         for device, tasks in enumerate(left):
             while tasks and all(one in when for one in needs(tasks[-1], stages, backward)):
                 task = tasks.pop()
+                # A task starts when its device is free and its inputs exist. Transfers count as free.
                 begin = max([free[device], *(when[one][1] for one in needs(task, stages, backward))])
                 free[device] = begin + seconds(task)
                 when[task] = begin, free[device]

@@ -54,7 +54,9 @@ class SparseKernels:
             The smallest selected magnitude, or infinity if k = 0. On a GPU it is a 0-d device array.
         """
         total = corrected(g, e)
+        # This is error feedback: what is not selected stays in c, and competes again in the next call.
         _take(total, largest(total, len(indices)), c, indices, values)
+        # The smallest selected magnitude is the next call's hint.
         return float(np.abs(values).min(initial=np.inf))
 
     def add_threshold(
@@ -88,6 +90,7 @@ class SparseKernels:
         check_indices(indices, len(out))
         if not np.isfinite(values).all():
             raise Refusal.SPARSE_VALUE()
+        # Strictly ascending indices are distinct, so no two elements add to the same place.
         out[indices] += np.float32(weight) * values
 
     def write_sparse(
