@@ -1,6 +1,7 @@
 """Benchmarks, each of which compares its measurements with a baseline from the same run."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 
@@ -69,7 +70,8 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
         name: A key of ``BENCHMARKS``.
         options: The benchmark's options, as ``key=value`` strings.
         json_file: A file that is rewritten after each case, so that an interrupted run keeps its results.
-        quick: Whether to apply the benchmark's reduced settings, which ``options`` override.
+        quick: Whether to apply the benchmark's reduced settings, which ``options`` override. No target is
+            then checked.
 
     Returns:
         Whether no record missed its target.
@@ -101,7 +103,12 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
     print(caption(head), "" if show is not print_records else f"\n{TITLES}", flush=True)
     duration = "two minutes at most" if quick else f"about {minutes} minutes on 2 cores; --quick: two at most"
     say(f"bench {name}: {duration}")
-    for measured in module.run({key: value for key, _, value in pairs}):
+    if quick:
+        say("The targets are set for the full size, so --quick checks none.")
+    for found in module.run({key: value for key, _, value in pairs}):
+        measured = [
+            replace(one, bar=None, holds=None) if quick and one.bar is not None else one for one in found
+        ]
         show(measured)
         records += measured
         if json_file is not None:

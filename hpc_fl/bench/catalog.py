@@ -107,7 +107,9 @@ _SCALING_CASES: Final[Mapping[str, Options]] = {
         "accuracy": ("0", "Also measure the time to this test accuracy, in per cent; 0 does not."),
         "machine": ("", "A file of hpc-fl probe, for the prediction (default: the links of each job)."),
         "csv": ("scaling.csv", "The results file. Points that it already has are skipped."),
-        "plot": ("", "The figure's file, for which figure= serves too (default: beside the CSV file)."),
+        "plot": ("", "The figure's file, PNG, PDF or SVG; also figure= (default: beside the CSV file)."),
+        "predict": ("1", "0 shows only the measured points."),
+        "measure": ("1", "0 draws the last sweep in the CSV file again, on any machine."),
     },
 }
 
@@ -128,7 +130,6 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "hosts": _HOSTS,
         "rate": _RATE,
         "ranks": ("2", "Ranks in shared memory."),
-        "subjects": ("all", "overhead and memory: all, or default for only DDP and ddp.compress's default."),
         "p": ("2,4,8", "Numbers of ranks at which bytes are counted, with at most 1e6 elements."),
         "times": _TIMES,
         "warmup": _WARMUP,

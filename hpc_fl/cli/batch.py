@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from time import strftime
@@ -76,37 +77,45 @@ def submit(
     from hpc_fl.cluster.slurm import submit as batch
     from hpc_fl.cluster.slurm.allocation import resolve_request
     from hpc_fl.cluster.slurm.defaults import read_cluster_defaults
-    from hpc_fl.cluster.slurm.submission import remember
+    from hpc_fl.cluster.slurm.submission import noting_rejection, remember
     from hpc_fl.cluster.slurm.sweep import SINGLE_RUN, read_sweep
 
     given = {
         "nodes": nodes, "ntasks-per-node": ntasks_per_node, "cpus-per-task": cpus_per_task,
         "gpus-per-node": gpus_per_node, "time": time, "partition": partition,
     }  # fmt: skip
-    request, site = resolve_request(read_cluster_defaults(), [*map(_option, option or []), *given.items()])
-    sweep = SINGLE_RUN if array is None else read_sweep(array)
-    if doctor:
-        of_training = {"--array": array, "--resume": resume, "--elastic": elastic, "--spares": spares or None}
-        reject(of_training | dict.fromkeys(settings or (), True), "--doctor trains nothing; remove this")
-        runs: dict[str, Config] = {}
-        folder = run_dir or RUNS / strftime("doctor-%Y%m%d-%H%M%S")
-        submission, script = batch.prepare_doctor(request, site, folder, dry_run=dry_run)
-    else:
-        run_dir = newest_run(settings or []) if resume and run_dir is None else run_dir
-        words = with_elastic(settings or []) if elastic else settings or []
-        runs = _configurations(sweep, words, run_dir if resume else None)
-        submission, script = batch.prepare(
-            runs, request, site,
-            run_dir=run_dir, resume=resume, at_once=sweep.at_once, dry_run=dry_run, spares=spares,
-        )  # fmt: skip
-    if dry_run:
-        typer.echo(script, nl=False)
-        batch.warn_if_unschedulable(script)
-    else:
-        description = f"{request}" if sweep is SINGLE_RUN else f"{len(runs)} runs, each with {request}"
-        number = batch.submit_job(submission, script, runs)
-        remember(submission, RUNS)
-        _announce(number, description, submission.folder)
+    with nullcontext() if dry_run else noting_rejection(RUNS):
+        request, site = resolve_request(
+            read_cluster_defaults(), [*map(_option, option or []), *given.items()]
+        )
+        sweep = SINGLE_RUN if array is None else read_sweep(array)
+        if doctor:
+            of_training = {
+                "--array": array,
+                "--resume": resume,
+                "--elastic": elastic,
+                "--spares": spares or None,
+            }
+            reject(of_training | dict.fromkeys(settings or (), True), "--doctor trains nothing; remove this")
+            runs: dict[str, Config] = {}
+            folder = run_dir or RUNS / strftime("doctor-%Y%m%d-%H%M%S")
+            submission, script = batch.prepare_doctor(request, site, folder, dry_run=dry_run)
+        else:
+            run_dir = newest_run(settings or []) if resume and run_dir is None else run_dir
+            words = with_elastic(settings or []) if elastic else settings or []
+            runs = _configurations(sweep, words, run_dir if resume else None)
+            submission, script = batch.prepare(
+                runs, request, site,
+                run_dir=run_dir, resume=resume, at_once=sweep.at_once, dry_run=dry_run, spares=spares,
+            )  # fmt: skip
+        if dry_run:
+            typer.echo(script, nl=False)
+            batch.warn_if_unschedulable(script)
+        else:
+            description = f"{request}" if sweep is SINGLE_RUN else f"{len(runs)} runs, each with {request}"
+            number = batch.submit_job(submission, script, runs)
+            remember(submission, RUNS)
+            _announce(number, description, submission.folder)
 
 
 NEXT = {
@@ -176,10 +185,14 @@ def logs(
 ) -> None:
     """Show the last lines of a job's output."""
     from hpc_fl.cluster.slurm.logs import follow_output, print_output
+    from hpc_fl.cluster.slurm.submission import require_last_submitted
 
+    job = _find(target)
+    if follow and target is None:
+        require_last_submitted(job, RUNS)
     if follow:
-        raise typer.Exit(follow_output(_find(target), lines))
-    print_output(_find(target), lines)
+        raise typer.Exit(follow_output(job, lines))
+    print_output(job, lines)
 
 
 @app.command(epilog=examples("cancel 12345"))

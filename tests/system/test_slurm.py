@@ -378,6 +378,16 @@ def test_logs_wait_for_a_job_and_follow_it_through_a_requeue_to_its_exit_code(de
     assert (code, output.count("first\n"), output.count("second\n")) == (3, 1, 1), output
 
 
+def test_logs_do_not_follow_an_older_job_after_a_rejected_submit(desk: Desk) -> None:
+    older = desk.sbatch("--wrap=echo older")
+    assert desk.hpc_fl("submit", "--partition=gpu").returncode == EXIT_CONFIG
+    logs = desk.hpc_fl("logs", "-f")
+    assert (logs.returncode, logs.stdout) == (EXIT_CONFIG, "")
+    assert f"hpc-fl logs {older.number}" in " ".join(logs.stderr.split())
+    desk.sbatch("--wrap=echo newer")
+    assert "newer" in desk.hpc_fl("logs", "-f").stdout
+
+
 def _exports(environment: Path | str = sys.prefix) -> str:
     """Return the option of sbatch that activates an environment and keeps torch on loopback."""
     return f"--export=ALL,VIRTUAL_ENV={environment},GLOO_SOCKET_IFNAME=lo,MASTER_PORT={free_ports(1)[0]}"

@@ -18,7 +18,7 @@ from hpc_fl.bench.processes import TIME_LIMIT
 from hpc_fl.bench.record import Record
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.cluster.netlab.lab import NetLab
-from hpc_fl.core.telemetry.track import track
+from hpc_fl.core.telemetry.track import say, track
 from hpc_fl.errors import ConfigError, TransportTimeout
 
 _LAB_N: Final = 25_000_000
@@ -32,7 +32,9 @@ show = print_table
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of each series, on the virtual cluster and in shared memory."""
-    opts = BenchmarkOptions("collectives", options)
+    if "subjects" in options:  # Earlier releases listed this option of bench step here, and ignored it.
+        say("subjects: has no effect here. Choose what is measured with schemes= and peers=.")
+    opts = BenchmarkOptions("collectives", {key: one for key, one in options.items() if key != "subjects"})
     # All options are read before anything is measured.
     hosts, in_lab, locally = opts.number("hosts", 2), _lab_series(opts), _local_series(opts)
     records: list[Record] = []

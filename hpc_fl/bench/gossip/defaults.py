@@ -1,13 +1,15 @@
 """The accuracy that compression costs when a run sets only its topology and its codec.
 
 Parties train on a part of Fashion-MNIST, pooled to 14x14, through :func:`hpc_fl.train`. Each codec is
-compared with dense gossip on the same graph, by the mean model and by the parties' own models. For each seed,
-all runs share the partition, the initial model and the batches.
+compared with dense gossip on the same graph, without and with the momentum that lookahead adds, by the mean
+model and by the parties' own models. For each seed, all runs share the partition, the initial model and the
+batches.
 """
 
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache, partial
 from itertools import product
@@ -15,6 +17,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from statistics import mean
 from typing import Any, Final, NamedTuple
+from unittest.mock import patch
 
 import numpy as np
 from torch import nn
@@ -25,6 +28,7 @@ from hpc_fl.core.telemetry.track import track
 from hpc_fl.data import Dataset, fashion_mnist, from_arrays
 from hpc_fl.engine.session import train
 from hpc_fl.engine.session.result import Result
+from hpc_fl.gossip.lookahead import GAIN_SLOPE, LookaheadMixer
 from hpc_fl.models import mlp
 from hpc_fl.training.evaluation.scores import Scores
 
@@ -56,6 +60,11 @@ CODECS: Final[Mapping[str, Any]] = {
     "topk5": {"name": "topk", "ratio": 0.05},
     "topk1": {"name": "topk", "ratio": 0.01},
 }
+GAINS: Final = {"dense with 1-bit's momentum": 0.25, "dense with top-k's momentum": 0.45}
+"""The gain that lookahead derives from a codec's loss, for the baselines that lose nothing."""
+WITH_MOMENTUM: Final = dict(zip(("onebit", "topk5"), GAINS, strict=True))
+"""That baseline of each default codec."""
+_STATIC: Final = ("ring", "exponential", "hypercube")
 ALONE: Final = "none"
 ALLREDUCE: Final = "allreduce"
 TARGETS: Final[Mapping[str, Mapping[str, float | None]]] = {
@@ -82,6 +91,8 @@ class Case(NamedTuple):
         if self.graph == ALONE:  # A graph must be connected, so a neighbour moves a party by next to nothing.
             return {"topology": "ring", "gossip": {"radius": 1e-12}}
         topology = {} if self.graph == ALLREDUCE else {"topology": self.graph}
+        if self.codec in GAINS:
+            return topology | {"codec": {"name": "topk", "ratio": 1.0}, "gossip": {"method": "lookahead"}}
         return topology | ({} if self.codec == DENSE else {"codec": CODECS[self.codec]})
 
 
@@ -127,10 +138,15 @@ class Grid:
     def cases(self) -> list[Case]:
         """Return the selected cases, each after its baselines."""
         graphs = [graph for graph in TARGETS if graph in self.graphs]
+        baselines = [WITH_MOMENTUM[codec] for codec in self.codecs if codec in WITH_MOMENTUM]
         return [
             Case(model, partition, graph, codec)
             for model, partition, graph in product(self.models, self.partitions, graphs)
-            for codec in (DENSE, *(codec for codec in self.codecs if codec in TARGETS[graph]))
+            for codec in (
+                DENSE,
+                *baselines * (graph in _STATIC),
+                *(codec for codec in self.codecs if codec in TARGETS[graph]),
+            )
         ]
 
     def config(self, case: Case, seed: int) -> Config:
@@ -160,7 +176,7 @@ def config_of(case: Case, seed: int, parties: int, rounds: int, **sections: Any)
 
 def records_of(grid: Grid, jobs: int) -> Iterator[list[Record]]:
     """Train the grid in ``jobs`` processes, and yield the records of each case as it finishes."""
-    cases, results = grid.cases(), dict[Case, Accuracy]()
+    cases, results, by_seed = grid.cases(), dict[Case, Accuracy](), dict[Case, list[Accuracy]]()
     for case in cases:
         grid.config(case, 0)  # Refuse an invalid case before any run.
     pool = ProcessPoolExecutor(jobs, get_context("spawn"))
@@ -173,8 +189,9 @@ def records_of(grid: Grid, jobs: int) -> Iterator[list[Record]]:
             for case in cases
         }
         for case, runs in track(pending):
-            results[case] = Accuracy(*map(mean, zip(*(run.result() for run in runs), strict=True)))
-            yield compare(case, results)
+            by_seed[case] = [run.result() for run in runs]
+            results[case] = Accuracy(*map(mean, zip(*by_seed[case], strict=True)))
+            yield [*compare(case, results), *paired_differences(case, by_seed)]
     finally:
         pool.shutdown(cancel_futures=True)  # Start no further run after an interrupt.
 
@@ -200,9 +217,26 @@ def compare(case: Case, results: Mapping[Case, Accuracy]) -> list[Record]:
     return records
 
 
+def paired_differences(case: Case, by_seed: Mapping[Case, Sequence[Accuracy]]) -> Iterator[Record]:
+    """Yield the mean model's gain over each dense baseline, with its standard error over the seeds."""
+    for name in (DENSE, WITH_MOMENTUM.get(case.codec, "")) if case.codec != DENSE else ():
+        ours, theirs = (
+            [one.mean_model for one in by_seed.get(key, ())] for key in (case, case._replace(codec=name))
+        )
+        if len(theirs) > 1:
+            gains = np.subtract(ours, theirs)
+            error = gains.std(ddof=1) / len(gains) ** 0.5
+            title = f"{', '.join(case)}: mean model, {gains.mean():+.1f} ± {error:.1f} points"
+            yield Record.accuracy(title, mean(ours), name, mean(theirs), None)
+
+
 def _train(grid: Grid, case: Case, seed: int) -> Accuracy:
     config, model, data = grid.config(case, seed), MODELS[case.model][0], pooled_fashion(grid.root)
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as patches:
+        if case.codec in GAINS:  # The gain follows the share that a payload loses, so pretend such a loss.
+            gain = LookaheadMixer._gain
+            lost = GAINS[case.codec] / GAIN_SLOPE
+            patches.enter_context(patch.object(LookaheadMixer, "_gain", lambda mixer, _: gain(mixer, lost)))
         return Accuracy.of(train(config, model=model, dataset=data, run_dir=Path(folder, "run")))
 
 

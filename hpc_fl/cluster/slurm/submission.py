@@ -11,7 +11,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -19,10 +20,12 @@ from typing import Final
 from hpc_fl.cluster.slurm import commands as slurm
 from hpc_fl.cluster.slurm.sbatch_job import SbatchJob, submitted_here, writer_of
 from hpc_fl.cluster.slurm.script import JOB_ID_FILE, OUTPUT, SETTINGS
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, HpcFlError
 
 _ELSEWHERE: Final = "elsewhere.txt"
 """A file in the runs folder that lists submission folders outside it, one per line."""
+_REJECTED: Final = "rejected_after.txt"
+"""A file in the runs folder with the id of the job that was the newest when a submission was rejected."""
 _NUMBER: Final = re.compile(r"(\d+)(?:_(\d+))?")
 
 
@@ -99,6 +102,28 @@ def remember(submission: Submission, runs: Path) -> None:
         runs.mkdir(parents=True, exist_ok=True)
         with (runs / _ELSEWHERE).open("a") as file:
             file.write(f"{submission.folder}\n")
+
+
+@contextmanager
+def noting_rejection(runs: Path) -> Iterator[None]:
+    """Record it if the submission inside the block fails, so that no older job is mistaken for its job."""
+    try:
+        yield
+    except HpcFlError:
+        with suppress(HpcFlError, OSError):
+            older = find(None, runs).number
+            runs.mkdir(exist_ok=True)
+            (runs / _REJECTED).write_text(older)
+        raise
+
+
+def require_last_submitted(newest: BatchJob, runs: Path) -> None:
+    """Raise ConfigError if a submission was rejected after the job ``newest``."""
+    if (file := runs / _REJECTED).is_file() and file.read_text() == newest.number:
+        raise ConfigError(
+            "the last submit from here was rejected, so it has no job. For the job before it, run "
+            f"hpc-fl logs {newest.number}"
+        )
 
 
 def submissions(runs: Path) -> Sequence[Submission]:

@@ -97,7 +97,7 @@ def _table(groups: Sequence[RunGroup], target: float | None, columns: Mapping[st
     evaluates = any(any(group.values("evaluation_bytes")) for group in groups)
     reached = [] if target is None else [f"to {target:g}"]
     result = Table(box=box.SIMPLE_HEAD, caption=_footnotes(groups, target), caption_justify="left")
-    for title in columns:
+    for title in ("name", *columns):
         result.add_column(title, overflow="fold")
     titles = ["own\nmodels" if score == "model_accuracy" else score for score in scores]
     for title in (
@@ -110,7 +110,8 @@ def _table(groups: Sequence[RunGroup], target: float | None, columns: Mapping[st
     ):
         result.add_column(title, justify="right", no_wrap=True)
     for group in groups:
-        row = [_format_settings(group, keys) for keys in columns.values()]
+        name = group.runs[0].path.resolve().name + ", ..." * (len(group.runs) > 1)
+        row = [name, *(_format_settings(group, keys) for keys in columns.values())]
         row += [str(len(group.runs)), *(_format_score(group, score) for score in scores)]
         row += [format_bytes(fmean(group.values("training_bytes"))) + "*" * _is_simulated(group)]
         row += [format_bytes(fmean(group.values("evaluation_bytes")))] * evaluates
@@ -138,8 +139,8 @@ def _has_score(group: RunGroup, score: str) -> bool:
 def _format_settings(group: RunGroup, keys: Sequence[str]) -> str:
     """Format a group's settings for one cell: the bare value for one key, or ``key=value`` for several."""
     if len(keys) == 1:
-        return group.settings.get(keys[0], "")
-    return " ".join(f"{short_key(key, keys)}={group.settings[key]}" for key in keys if key in group.settings)
+        return group.shown(keys[0])
+    return " ".join(f"{short_key(key, keys)}={group.shown(key)}" for key in keys if key in group.settings)
 
 
 def _format_score(group: RunGroup, score: str) -> str:

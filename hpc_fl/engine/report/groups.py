@@ -78,8 +78,13 @@ class RunGroup:
     @property
     def name(self) -> str:
         """The group's distinguishing settings as a label, for legends and messages."""
-        named = (f"{short_key(key, self.settings)}={value}" for key, value in self.settings.items())
+        named = (f"{short_key(key, self.settings)}={self.shown(key)}" for key in self.settings)
         return ", ".join(named) or "all runs"
+
+    def shown(self, key: str) -> str:
+        """Return a setting as a reader should see it. A run without a topology uses an allreduce."""
+        value = self.settings.get(key, "")
+        return "allreduce" if (key, value) == ("exchange.topology", "null") else value
 
     def values(self, measure: str) -> list[float]:
         """Return each run's value of ``measure``, a key of :data:`MEASURES`."""

@@ -21,7 +21,7 @@ class RoundCost:
 
     Attributes:
         parts: The seconds spent in each activity.
-        sent: The bytes that one rank sends.
+        sent: The bytes that one rank sends for training, without those of evaluation.
         dense: The bytes that one rank would send without a codec or a topology.
     """
 
@@ -53,7 +53,8 @@ class RoundCost:
         # The number of ranks can change, and records of earlier versions lack it.
         ranks = (sums["world_size"] + most * (rounds - run.history.counts["world_size"])) / rounds
         means = {name: seconds / rounds for name, seconds in parts.items()}
-        return cls(means, run.totals.bytes_total / rounds / ranks, sums["bytes_dense"] / rounds / ranks)
+        sent = run.totals.bytes_total - run.totals.bytes_evaluation
+        return cls(means, sent / rounds / ranks, sums["bytes_dense"] / rounds / ranks)
 
     @property
     def round(self) -> float:

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from hpc_fl.bench import BENCHMARKS, run_benchmark
+from hpc_fl.bench import prox as prox_benchmark
 from hpc_fl.bench.accuracy import run as run_accuracy
 from hpc_fl.bench.memory import config_for
 from hpc_fl.bench.record import TITLES, Record, header, interleave, print_records, write_records
@@ -182,3 +183,10 @@ def test_concurrent_runs_are_compared_with_a_single_run(monkeypatch: pytest.Monk
     ((ours, plain),) = bench.run({"shape": "two-at-once"})
     assert (ours.case, ours.seconds, ours.yardstick_seconds, ours.holds) == ("2 runs at once", 2.0, 1.0, True)
     assert (plain.seconds, plain.yardstick_seconds, plain.holds) == (5.0, 2.0, None)
+
+
+def test_a_quick_run_checks_no_target(monkeypatch, capsys):
+    monkeypatch.setattr(prox_benchmark, "run", lambda _: [[Record.of("slow", 2.0, "baseline", 1.0, 1.0)]])
+    assert run_benchmark("prox", [], None, quick=True)
+    assert "FAILS" not in capsys.readouterr().out
+    assert not run_benchmark("prox", [], None)

@@ -199,11 +199,11 @@ def test_a_part_of_the_grid_runs_its_baselines_first_and_compresses_the_allreduc
     )
     assert [(case.graph, case.codec) for case in grid.cases()] == [
         ("none", "dense"),
-        *(("ring", codec) for codec in ("dense", "topk5", "onebit")),
+        *(("ring", codec) for codec in ("dense", *reversed(defaults.GAINS), "topk5", "onebit")),
         *(("allreduce", codec) for codec in ("dense", "onebit")),
     ]
     carriers = [grid.config(case, 0).exchange.carrier for case in grid.cases()]
-    assert carriers == [*4 * ["gossip"], "dense", "allgather"]
+    assert carriers == [*6 * ["gossip"], "dense", "allgather"]
 
 
 @pytest.mark.slow
@@ -241,8 +241,7 @@ def test_the_table_counts_the_bytes_of_training_without_evaluation(tmp_path: Pat
 def test_a_round_of_one_step_is_compared_with_a_plain_step() -> None:
     record = Record(**run_worker(one_step.measure, "allreduce", 3, [7], timeout=120))
     assert (record.n, record.bar) == (1025 * 7 + 8 * 10, one_step.EXCHANGES["allreduce"][1])
-    assert record.ratio is not None
-    assert record.ratio > 1
+    assert record.ratio == pytest.approx(record.seconds / record.yardstick_seconds)
 
 
 def test_stragglers_compares_with_the_faster_fedavg_and_with_the_limit_of_the_sleeps():

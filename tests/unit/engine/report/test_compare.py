@@ -197,3 +197,11 @@ def test_a_picture_is_drawn_and_another_suffix_refused(sweep: Path, tmp_path: Pa
     assert "codec=topk" in (tmp_path / "x.svg").read_text()
     with pytest.raises(ConfigError, match="cannot be written"):
         draw(groups, tmp_path / "x.docx")
+
+
+def test_the_table_names_the_runs_and_their_exchange(tmp_path):
+    leave_run(tmp_path / "first", (0.5,))
+    leave_run(tmp_path / "second", (0.5,), exchange={"topology": "ring"})
+    lines = CliRunner().invoke(app, ["compare", str(tmp_path)]).output.splitlines()
+    rows = [line.split()[:2] for line in lines if "0.5000" in line]
+    assert rows == [["first", "allreduce"], ["second", "ring"]], lines

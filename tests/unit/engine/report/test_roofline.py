@@ -67,3 +67,9 @@ def test_records_of_earlier_versions_and_without_times_are_read() -> None:
     assert (limits.parts["exchange"], limits.parts["waiting"]) == (8.0, 0.0)
     bare = RunRecords(Path("run"), [{"round": 1, "elapsed": 1.0}])
     assert (roofline(bare), advice(bare)) == (None, "")
+
+
+def test_the_bytes_of_evaluation_are_no_training_traffic() -> None:
+    [first, _] = run_of(train=1.0, exchange=8.0).records
+    first["bytes_sent"]["measuring"] = [7_000_000, 7_000_000]
+    assert RoundCost.of(RunRecords(Path("run"), [first])).sent == 1_000_000
