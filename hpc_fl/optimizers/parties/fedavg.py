@@ -181,7 +181,6 @@ class FedAvg:
 
     def close(self) -> None:
         """Free the communication resources."""
-        self._rounds.step_watch.close()
         self._rounds.close()
 
 

@@ -1,8 +1,11 @@
 """Observes the script's optimiser steps, because the safe settings of a codec depend on them."""
 
+from __future__ import annotations
+
 import weakref
 from collections.abc import Iterable
-from typing import NamedTuple
+from threading import Lock
+from typing import ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -29,11 +32,22 @@ class LocalWork(NamedTuple):
 class StepWatch:
     """Notes the steps of any optimiser of these ``parameters``, in ``work``, for as long as it lives."""
 
+    _all: ClassVar[tuple[weakref.ref[StepWatch], ...]] = ()
+    _lock: ClassVar = Lock()
+
     def __init__(self, parameters: Iterable[Tensor]) -> None:
         self._ids, self.work = set(map(id, parameters)), LocalWork()
-        watch = weakref.proxy(self)  # torch's global hook must not keep this alive.
-        handle = register_optimizer_step_post_hook(lambda stepped, *_: watch.note(stepped))
-        self.close = weakref.finalize(self, handle.remove)
+        # One hook serves all watches and stays, because torch's hooks must not change while a step runs them.
+        with self._lock:
+            if not self._all:
+                register_optimizer_step_post_hook(StepWatch._note_in_all)
+            StepWatch._all = (*(one for one in self._all if one()), weakref.ref(self))
+
+    @classmethod
+    def _note_in_all(cls, optimizer: Optimizer, *_: object) -> None:
+        for reference in cls._all:
+            if (watch := reference()) is not None:
+                watch.note(optimizer)
 
     def note(self, optimizer: Optimizer) -> None:
         """Count a step, unless ``optimizer`` belongs to another model."""

@@ -29,7 +29,7 @@ from hpc_fl.training.context import Round, with_round
 
 logger = logging.getLogger(__name__)
 _STATISTICS: Final = "statistics"
-_SHORT_ROUNDS: Final = "short_rounds"
+_METHOD: Final = "method"
 _OWN_MODEL: Final = f"row.{MODEL}"
 
 
@@ -178,6 +178,7 @@ class GossipStreams(PartyStreams):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        self._has_mixed = False
         self._start_gossip(short_rounds=False)
 
     def _start_gossip(self, *, short_rounds: bool) -> None:
@@ -195,8 +196,9 @@ class GossipStreams(PartyStreams):
     def meet(
         self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
     ) -> bool:
-        if steps == 1 and self.carries_momentum:  # Only the first round shows which method is stable.
+        if self.carries_momentum and not self._has_mixed:  # The first round shows which method is stable.
             self._start_gossip(short_rounds=True)
+        self._has_mixed = True
         shard, island, names = self.shard, self.across.island, self.shard.parameters
         values = shard.empty(names if island.leads else ())
         mean = self._mean_of_differing_replicas(names)
@@ -239,12 +241,13 @@ class GossipStreams(PartyStreams):
     def state(self) -> tuple[dict[str, Tensor], PartyStates]:
         own = {} if self._gossip is None else self._gossip.state()
         own.pop(_OWN_MODEL, None)
-        shared = self.shared_state() | {_SHORT_ROUNDS: torch.tensor(self._short_rounds)}
+        shared = self.shared_state() | {_METHOD: torch.tensor([self._has_mixed, self._short_rounds])}
         return shared, {self.across.transport.rank: own}
 
     def restore(self, shared: Mapping[str, Tensor], kept: PartyStates) -> None:
         self.restore_shared(shared)
-        self._start_gossip(short_rounds=bool(shared[_SHORT_ROUNDS]))
+        self._has_mixed, short_rounds = shared[_METHOD].tolist()
+        self._start_gossip(short_rounds=short_rounds)
         if self._gossip is not None:
             for name, tensor in self._gossip.tensors().items():
                 tensor.copy_(shared["params" if name == _OWN_MODEL else f"{KEPT}.{name}"])

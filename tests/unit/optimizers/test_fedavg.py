@@ -183,6 +183,22 @@ def test_frozen_parameters_are_not_sent_and_an_unfrozen_one_gets_the_weighted_me
     assert run_ranks(2, on_rank) == [3, 3]
 
 
+def test_gossip_is_cautious_under_short_rounds_with_momentum_also_after_a_layer_is_frozen():
+    def on_rank(transport, steps):
+        model, methods = make(), []
+        federation = FedAvg(model, transport, topology="ring", codec="onebit")
+        optimizer = torch.optim.Adam(model.parameters())
+        for _ in range(2):
+            work(model, transport.rank, optimizer, steps)
+            federation.round()
+            methods.append(federation._rounds._streams._gossip._mixers.method)
+            model[0].requires_grad_(False)
+        return methods
+
+    assert run_ranks(3, lambda one: on_rank(one, 10)) == [["choco"] * 2] * 3
+    assert run_ranks(3, lambda one: on_rank(one, 30)) == [["lookahead"] * 2] * 3
+
+
 def test_a_party_with_fewer_rounds_waits_in_finish_and_its_last_steps_count():
     def on_rank(transport):
         model = make()
