@@ -30,6 +30,7 @@ CASES = [
     pytest.param(kind, options, id=f"{name}-{number}")
     for name, kind in inspect.getmembers(optimizers, inspect.isclass)
     if not issubclass(kind, torch.optim.Optimizer | BaseException) and kind is not optimizers.Moments
+    if kind is not optimizers.FedAvg  # It has rounds instead of steps, and tests of its own.
     for number, options in enumerate(OPTIONS.get(name, [{}]))
 ]
 

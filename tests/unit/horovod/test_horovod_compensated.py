@@ -201,7 +201,8 @@ def test_a_saved_method_that_misfits_the_ratio_or_the_optimiser_hands_over_its_r
 
     def work():
         state, total = None, 0.0
-        for make, compression, factors in ((SGD, before, [1]), (RMSprop, now, [0] * 8)):
+        # Adaptive rounding keeps the residual of a block until that has a gradient again, however small.
+        for make, compression, factors in ((SGD, before, [1]), (RMSprop, now, [1e-6] * 8)):
             weight = torch.zeros(1001, requires_grad=True)
             optimizer = hvd.DistributedOptimizer(make([weight]), compression=compression)
             if state is not None:
