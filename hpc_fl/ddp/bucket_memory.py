@@ -71,7 +71,8 @@ class BucketMemory:
                 self.staged[bucket] = buffer
                 bucket.work_in(self._slot(bucket))
             else:
-                if was_shared or len(bucket.flat) < bucket.n:
+                # A released bucket has no elements, and no views even if it needs no elements.
+                if was_shared or not len(bucket.flat):
                     bucket.work_in(bucket.flat.new_empty(bucket.n))
                 continue
             self._twins[buffer.data_ptr()] = bucket
