@@ -86,7 +86,7 @@ DEVICE u32 geometric_scale(const float (&g)[8], const float (&y)[8], u32& most) 
     if (total <= 3 * OCTAVE * count && !has_outlier) return 0;
     const u32 reach = max(3 * total / (2 * count), has_outlier ? deepest : 0u);
     const int spacing = min(max((int)((reach + 3 * OCTAVE / 2) / (3 * OCTAVE)) - 2, 0), SPACINGS - 1);
-    return GEOMETRIC | ((highest + SPACINGS / 2) & -SPACINGS) | spacing;
+    return GEOMETRIC | ((highest + SPACINGS / 2) / SPACINGS * SPACINGS) | spacing;
 }
 
 DEVICE void geometric_levels(const float (&y)[8], u32 scale, int width, u32 (&levels)[8]) {
