@@ -1,6 +1,6 @@
 """A reduction whose buffers, kernel arguments and views are made once, because a GPU outruns Python.
 
-A bucket's 4-bit kernel needs a few microseconds, whereas finding its arguments anew takes thousands of Python
+A bucket's 4-bit kernel needs a few microseconds, but finding its arguments again takes thousands of Python
 calls. :meth:`Compressed.prepare` therefore returns a function that only launches. It has the collectives, the
 bytes and the results of an ordinary call, so each rank may choose either in any step.
 """

@@ -174,7 +174,7 @@ class Sharded(ShardedState):
         """Run each phase as one collective."""
         link, n, device = RowLink(self._transport, self.ledger, call), x.numel(), rows_device(x)
         # Row r holds this rank's encoded part of shard r. The own shard is not encoded, because it need not
-        # travel, and that saves its rounding error.
+        # be sent, and that saves its rounding error.
         own, runs = _own_and_others(link.rank, coder.width, n)
         runs = [Piece(0, n)] if self.encodes_own else runs
         # One allocation serves both phases: P rows to send, and one more for the encoded sum.
