@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -11,7 +12,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore
+from torch._C._distributed_c10d import PrefixStore, Store
 
 from hpc_fl.comm.process_group import backends_of, store_of, timeout_of
 from hpc_fl.errors import ConfigError
@@ -22,6 +23,8 @@ _SUBGROUPS: Final[WeakKeyDictionary[dist.ProcessGroup, dict[object, tuple[dist.P
 """The subgroups of each group, by their ranks. They live as long as their parent."""
 _CONSTRUCTED: Final = ("GLOO", "NCCL")
 _TWIN: Final = "the gloo group of all ranks"
+_LAZY_GLOO: Final = "TORCH_GLOO_LAZY_INIT"
+"""With this variable, gloo tells connections apart by the peer's rank, so groups cannot share a device."""
 
 
 @dataclass(frozen=True)
@@ -101,26 +104,40 @@ def _construct(
     """Construct a subgroup from copies of ``backends``, since ``new_group`` needs all ranks of the job."""
     store, rank = PrefixStore(name, store_of(group)), ranks.index(group.rank())
     made: Any = dist.ProcessGroup(store, rank, len(ranks))
+    copies: dict[str, Any] = {}
     for device_type, backend in backends.items():
+        # One gloo backend serves both "cpu" and "cuda". torch would drop a second copy at once, and so close
+        # its connections while a slower peer is still waiting for them.
         kind = backend.name().upper()
-        if kind not in _CONSTRUCTED:
-            raise ConfigError(
-                f"subgroups of a process group with only some of the job's ranks need gloo or NCCL, but its "
-                f"backend is {backend.name()}. Pass levels=1."
+        if kind not in copies:
+            copies[kind] = _copy_backend(
+                backend, PrefixStore(kind, store), rank, len(ranks), name, _timeout(group)
             )
-        options = backend._Options() if kind == "GLOO" else backend.Options()
-        options._timeout = _timeout(group)
-        if kind == "GLOO":  # They are the network interfaces.
-            options._devices = backend.options._devices
-        if hasattr(options, "group_name"):  # The flight recorder tells the groups apart by it.
-            options.group_name = name
-        new = type(backend)(PrefixStore(device_type, store), rank, len(ranks), options)
         if backend is group:
-            return cast("dist.ProcessGroup", new)
+            return cast("dist.ProcessGroup", copies[kind])
         backend_type = getattr(dist.ProcessGroup.BackendType, kind)
         made._set_default_backend(backend_type)
-        made._register_backend(torch.device(device_type), backend_type, new)
+        made._register_backend(torch.device(device_type), backend_type, copies[kind])
     return cast("dist.ProcessGroup", made)
+
+
+def _copy_backend(backend: Any, store: Store, rank: int, size: int, name: str, timeout: timedelta) -> Any:
+    """Return a new backend of the same kind, which finds its ``size`` ranks through ``store``."""
+    kind = backend.name().upper()
+    if kind not in _CONSTRUCTED:
+        raise ConfigError(
+            f"subgroups of a process group with only some of the job's ranks need gloo or NCCL, but its "
+            f"backend is {backend.name()}. Pass levels=1."
+        )
+    if kind == "GLOO" and _LAZY_GLOO in os.environ:
+        return type(backend)(store, rank, size, timeout)
+    options = backend._Options() if kind == "GLOO" else backend.Options()
+    options._timeout = timeout
+    if kind == "GLOO":  # They are the network interfaces, each with a listening socket and a thread.
+        options._devices = backend.options._devices
+    if hasattr(options, "group_name"):  # The flight recorder tells the groups apart by it.
+        options.group_name = name
+    return type(backend)(store, rank, size, options)
 
 
 def _timeout(group: dist.ProcessGroup) -> timedelta:

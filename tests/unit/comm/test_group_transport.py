@@ -10,6 +10,7 @@ from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
 from hpc_fl.comm.group import transport_on
 from hpc_fl.comm.group.transport import translated
 from hpc_fl.comm.phases import SOON, Pipeline, complete, with_pauses
+from hpc_fl.comm.process_group import backends_of, store_of
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import BF16, QSGD, Chunks, LowRank, OneBit, RandomK, SignSGD, Ternary, Threshold, TopK
 from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
@@ -113,6 +114,36 @@ def test_subgroups_are_created_once_and_know_their_hosts():
         return int(total[0]), first.rank, first.local_size
 
     assert run_process_groups(4, work) == [(2, 0, 1), (4, 0, 1), (2, 1, 1), (4, 1, 1)]
+
+
+def test_a_subgroup_connects_once_if_one_backend_serves_two_types_of_device():
+    """A second backend would be dropped, and a peer that was still connecting to it would fail."""
+
+    def work(group):
+        gloo, kind = group._get_backend(torch.device("cpu")), torch.distributed.ProcessGroup.BackendType.GLOO
+        group._register_backend(torch.device("cuda"), kind, gloo)  # as init_process_group does
+        transport, store = transport_on(group), store_of(group)
+        transport.barrier()
+        before = store.num_keys()
+        part = transport.split(group.rank() % 2)
+        transport.barrier()
+        assert set(backends_of(part.group)) == {"cpu", "cuda"}
+        return store.num_keys() - before
+
+    assert run_process_groups(4, work) == [4] * 4, "each gloo backend publishes one address"
+
+
+def test_groups_connect_when_gloo_makes_its_connections_on_demand(monkeypatch):
+    monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+
+    def work(group):
+        total, transport = np.array([group.rank()]), transport_on(group)
+        transport.split(group.rank() % 2).allreduce(total)
+        transport.barrier()
+        return int(total[0])
+
+    assert run_process_groups(4, work, seconds=20) == [2, 4, 2, 4]
 
 
 def test_a_users_reduction_without_phases_still_works():
