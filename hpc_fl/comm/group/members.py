@@ -84,7 +84,8 @@ def _create(
     NCCL communicator, and not one split for each part.
     """
     backends, ranks = backends_of(group), parts[mine]
-    is_the_job = group in dist.distributed_c10d._world.pg_map and group.size() == dist.get_world_size()
+    is_registered = dist.is_initialized() and group in dist.distributed_c10d._world.pg_map
+    is_the_job = is_registered and group.size() == dist.get_world_size()
     can_construct = all(one.name().upper() in _CONSTRUCTED for one in backends.values())
     if not is_the_job or (can_construct and not register):
         return _construct(group, ranks, name, backends)
