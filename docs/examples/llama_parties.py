@@ -58,19 +58,22 @@ if complete := sorted(args.folder.glob("round_*/.metadata")):
 while federation.rounds < args.rounds:
     # One epoch. The ranks of a party must take equally many steps, but the parties need not.
     order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(federation.rounds))
+    losses = []
     for batch in rows[order[: len(order) // inside.size() * inside.size()]].split(4 * inside.size()):
         own = batch[inside.get_local_rank() :: inside.size()].to(mesh.device_type)
         loss = model(input_ids=own, labels=own, use_cache=False).loss
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
+        losses.append(loss.detach())
     federation.round()
 
     dcp.save(saved, checkpoint_id=args.folder / f"round_{federation.rounds:05d}")
     if dist.get_rank() == 0:
         shutil.rmtree(args.folder / f"round_{federation.rounds - 1:05d}", ignore_errors=True)
     if inside.get_local_rank() == 0:
-        print(f"round {federation.rounds}, party {party} with {len(rows)} rows: loss {loss:.6f}", flush=True)
+        mean = torch.stack(losses).mean()
+        print(f"round {federation.rounds}, party {party} with {len(rows)} rows: loss {mean:.6f}", flush=True)
 
 federation.close()
 dist.destroy_process_group()

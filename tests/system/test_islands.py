@@ -38,7 +38,7 @@ def test_the_llama_parties_train_under_mpirun_and_resume_exactly_under_torchrun(
         return {(int(one[0]), int(one[1])): float(one[2]) for one in re.findall(LOSS_LINE, output)}
 
     whole = losses(mpirun, "whole", 3)
-    assert all(whole[3, party] < whole[1, party] for party in (0, 1)), whole
+    assert all(whole[3, party] < 0.9 * whole[1, party] for party in (0, 1)), whole
     assert losses(mpirun, "parts", 2).keys() == {(1, 0), (1, 1), (2, 0), (2, 1)}
     assert losses(torchrun, "parts", 3) == {key: whole[key] for key in ((3, 0), (3, 1))}
 
