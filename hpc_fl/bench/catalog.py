@@ -336,6 +336,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
             "Factors by which the bytes shrink. Only the first also runs at other rates, nodes and "
             "simulated ranks. Without any, DDP's losses at the rates are compared.",
         ),
+        "against": ("", "Plain codecs to pair with the first saving: nearest (4 bits), onebit, topk."),
         "lr": ("100,50,200", "Learning rates, in per cent of the one that is tuned for DDP."),
         "steps": ("", "Steps of each run (default: 80 to 600, by task)."),
         "nodes": ("1,2", "Nodes that the ranks play. Several have 2 ranks each, and compress in two levels."),

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from statistics import fmean
+from statistics import fmean, stdev
 from typing import Final
 
 from hpc_fl.bench import BenchmarkOptions
@@ -10,7 +10,7 @@ from hpc_fl.bench.final_loss.job import Result, Run
 from hpc_fl.bench.final_loss.ranks import train_each
 from hpc_fl.bench.final_loss.simulation import SECONDS_PER_RUN, simulate_compression
 from hpc_fl.bench.final_loss.stored import StoredRuns
-from hpc_fl.bench.final_loss.tasks import TASKS
+from hpc_fl.bench.final_loss.tasks import CODECS, TASKS
 from hpc_fl.bench.processes import run_worker
 from hpc_fl.bench.record import Record
 from hpc_fl.core.telemetry.track import say, track
@@ -67,14 +67,19 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     opts = BenchmarkOptions("final_loss", options)
     if not (seeds := opts.numbers("seeds", 0)):
         raise ConfigError("seeds: got none, expected numbers such as 0,1,2")
-    savings = _savings(opts["saving"])
+    savings, rivals = _savings(opts["saving"]), opts.names("against", CODECS)
+    if rivals and (len(seeds) < 2 or not savings):
+        raise ConfigError("against: a paired comparison needs a saving and two or more seeds")
     cases = [case for task in opts.names("task", TASKS) for case in _cases(task, savings, opts)]
     sources = {task: TASKS[task].locate(opts) for task in dict.fromkeys(case.task for case in cases)}
 
-    def results_of(case: Case) -> dict[float | None, list[Result]]:
+    def plain_runs(case: Case) -> list[Run]:
         steps = opts.number("steps") if opts["steps"] else TASKS[case.task].steps
-        plain = Run(case.task, sources[case.task], steps, case.percent / 100, 0, None, nodes=case.nodes)
-        runs = [replace(plain, seed=seed, saving=one) for one in (None, *case.savings) for seed in seeds]
+        source, factor = sources[case.task], case.percent / 100
+        return [Run(case.task, source, steps, factor, seed, None, nodes=case.nodes) for seed in seeds]
+
+    def results_of(case: Case) -> dict[float | None, list[Result]]:
+        runs = [replace(plain, saving=one) for one in (None, *case.savings) for plain in plain_runs(case)]
         results: dict[float | None, list[Result]] = {}
         for one, result in zip(runs, _stored_or_trained(case, runs, opts["results"]), strict=True):
             results.setdefault(one.saving, []).append(result)
@@ -84,6 +89,9 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         results = results_of(case)
         for saving in case.savings:
             yield records(case, saving, seeds, results)
+        for codec in rivals:
+            runs = [replace(plain, codec=codec) for plain in plain_runs(case)]
+            yield paired_records(case, codec, _stored_or_trained(case, runs, opts["results"]), results)
         if not savings:
             yield [_rate_record(case, results[None], results_of(replace(case, percent=100))[None])]
 
@@ -172,6 +180,23 @@ def records(
         ),
         Record.of(f"{title}: bytes", sent, "DDP", float32, share, unit="B", ranks=case.ranks),
         Record.of(f"{title}: bytes", sent, "DDP in bf16", float32 / 2, None, unit="B", ranks=case.ranks),
+    ]
+
+
+def paired_records(
+    case: Case, codec: str, theirs: Sequence[Result], results: Mapping[float | None, Sequence[Result]]
+) -> list[Record]:
+    """Return a codec's mean loss against DDP's, and that of the case's first saving against the codec's.
+
+    The second record fails if the saving's loss is higher by more than two paired standard errors.
+    """
+    ours, loss = results[case.savings[0]], _mean_loss(theirs)
+    differences = [a.loss - b.loss for a, b in zip(ours, theirs, strict=True)]
+    target = 1 + 2 * stdev(differences) / len(differences) ** 0.5 / loss
+    fields = {"unit": TASKS[case.task].unit, "ranks": case.ranks}
+    return [
+        Record.of(f"{case}, {codec}: mean", loss, "DDP", _mean_loss(results[None]), None, **fields),
+        Record.of(f"{case}, 1/{case.savings[0]:g}: mean", _mean_loss(ours), codec, loss, target, **fields),
     ]
 
 

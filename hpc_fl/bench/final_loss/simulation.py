@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, vmap
 
 from hpc_fl.bench.final_loss.job import Result, Run
-from hpc_fl.bench.final_loss.tasks import TASKS
+from hpc_fl.bench.final_loss.tasks import CODECS, TASKS
 from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
@@ -21,13 +21,17 @@ Mean: TypeAlias = Callable[[Tensor], object]
 
 
 def simulate_compression(run: Run, ranks: int) -> Result:
-    """Train with the codec that ``ddp.compress`` selects for ``run.saving``, or with exact means.
+    """Train with the run's codec, the one that ``ddp.compress`` selects for its saving, or exact means.
 
     The method must be one that does not correct the optimiser's steps.
     """
-    if run.saving is None:
+    if run.codec:
+        codec = CODECS[run.codec]
+    elif run.saving:
+        codec = Method.within(1 / run.saving).codec
+    else:
         return Result(simulate(run, ranks, None), 0, 0)
-    codec, ledgers = Method.within(1 / run.saving).codec, [Ledger() for _ in range(ranks)]
+    ledgers = [Ledger() for _ in range(ranks)]
     loss = simulate(run, ranks, lambda one: reduction(one, codec, ledger=ledgers[one.rank]).allreduce)
     size = sum(one.nbytes for one in TASKS[run.task].job(run, 0, ranks).model.parameters())
     # The ranks of a ring allreduce together send the buffer 2 (ranks - 1) times.

@@ -14,11 +14,15 @@ from hpc_fl.bench.final_loss.small_tasks import SMALL_TASKS
 from hpc_fl.bench.final_loss.uneven_tasks import UNEVEN_TASKS
 from hpc_fl.bench.time_to_loss import protocol
 from hpc_fl.bench.time_to_loss.workloads import CrossEntropy, FineTuning, FromScratch, Workload, cosine
-from hpc_fl.compression import Codec, OneBit, TopK
+from hpc_fl.compression import QSGD, Codec, OneBit, TopK
 from hpc_fl.data import digits
 from hpc_fl.models.cnn import cnn
 
-CODECS: Final[Mapping[str, Codec]] = {"onebit": OneBit(), "topk": TopK(ratio=0.01)}
+CODECS: Final[Mapping[str, Codec]] = {
+    "onebit": OneBit(),
+    "topk": TopK(ratio=0.01),
+    "nearest": QSGD(4, rounding="nearest"),
+}
 
 
 def _cnn(run: Run, lr: float, rank: int, ranks: int) -> Job:

@@ -31,6 +31,7 @@ _BYTES_TARGETS: Final = {"onebit": 0.55}
 _LOSS_TARGET: Final = 1.01
 _RATES: Final = {"decoder": 2e-3, "minilm": 1e-4, "cnn": 0.05}
 """The learning rates that differ from those of ``bench final_loss``."""
+_ON_THE_LINK: Final = ("onebit", "topk")
 _METHODS: Final = dict.fromkeys((*map(str, TARGETS), *CODECS))
 
 
@@ -39,9 +40,7 @@ def _case(codec: Codec, levels: int) -> Case:
     return Case(made, has_residual=True)
 
 
-CASES: Final = {
-    f"{name} {levels}": _case(codec, levels) for name, codec in CODECS.items() for levels in (1, 2)
-}
+CASES: Final = {f"{name} {levels}": _case(CODECS[name], levels) for name in _ON_THE_LINK for levels in (1, 2)}
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
@@ -62,7 +61,7 @@ def _link(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     with NetLab(_NODES, opts["rate"]) as lab:
         found = run_worker(measure_all, asdict(series), where=lab, per_host=_PER_NODE)
     timings = {one["name"]: Timing(**one) for one in found}
-    for name in CODECS:
+    for name in _ON_THE_LINK:
         one, two = (timings[f"{name} {levels}"] for levels in (1, 2))
         assert one.wire is not None
         assert two.wire is not None

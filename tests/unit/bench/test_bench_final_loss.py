@@ -86,6 +86,17 @@ def test_the_default_is_checked_in_every_variation_and_no_run_is_trained_twice(m
     assert {run.saving for run, _ in trained} == {3.8, 7.5, 15, 20}
 
 
+@pytest.mark.parametrize(("gaps", "holds"), [((0.01, 0.012, 0.011), False), ((0.03, -0.02, 0.023), True)])
+def test_the_default_may_lose_to_a_plain_codec_only_within_the_paired_noise(monkeypatch, gaps, holds):
+    trained = fake_training(monkeypatch, lambda run: 1 + run.seed + (gaps[run.seed] if run.saving else 0))
+    options = {"task": "cnn", "saving": "7.5", "lr": "100", "nodes": "1", "against": "nearest"}
+    [paired] = [one for some in final_loss.run(options) for one in some if one.yardstick == "nearest"]
+    assert paired.holds == holds
+    assert [run.seed for run, _ in trained if run.codec == "nearest"] == [0, 1, 2]
+    with pytest.raises(ConfigError, match="two or more seeds"):
+        verdicts(**options, seeds="0")
+
+
 def test_the_search_reports_a_rate_that_beats_the_tuned_one(monkeypatch):
     fake_training(monkeypatch, lambda run: 1 / run.lr_factor)
     assert verdicts(task="rare_rows", saving="", lr="50,200") == {
