@@ -65,11 +65,16 @@ class SignCoder(PieceCoder):
     def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
         share, residual = shares[self.transport.rank], self.sums_residual
         terms = [(rank, one) for rank, one in sorted(found.items()) if one is not None and shares[rank] > 0]
+        # The fused kernel covers the usual case: a term of this rank's own, others to add to it, and a
+        # residual in the form that the kernel itself has stored.
         if share == 0 or not terms or (residual is not None and residual.is_restored):
             return super().encode_sum(piece, found, shares)
         for rank, payload in terms:
             with sent_by(rank):
                 require_scales(payload.parts[0], payload)
+        # A peer's term is its sign times its scale, so the sum is
+        #     share * own + sum over peers of (scale * peer's share) * sign,
+        # and the weighting costs one product for each scale, instead of one for each element.
         rows = np.array([payload.parts[1] for _, payload in terms])
         steps = np.array([payload.parts[0] * np.float32(shares[rank]) for rank, payload in terms])
         return self._compress(residual, piece, piece.shifted(-self.first), (share, rows, steps))
@@ -91,6 +96,10 @@ class SignCoder(PieceCoder):
         """Encode a piece into its message. ``terms`` makes it a sum, whose residual lies at ``stored``."""
         frame, bounds = self.messages.of(piece)
         (scales, bits), g = frame.parts, self._array[piece.start : piece.stop]
+        # A scale is the mean magnitude of its segment, and so is known only after the pass. The kernel
+        # therefore stores the compensated values in c, and the next call reads them as e and forms
+        #     residual = e - e_scales * sign(e)
+        # on the way. That saves a second pass over memory.
         e, kept, c = (None, None, None) if residual is None else residual.on_host(stored)
         e_scales = None if kept is None else kept[_SCALES].numpy()
         try:
@@ -102,5 +111,6 @@ class SignCoder(PieceCoder):
         except NotFiniteError:
             return None
         if residual is not None:
+            # The scales are copied, because the next call overwrites the message.
             residual.keep(self.codec, stored, {_SCALES: torch.from_numpy(scales.copy())})
         return frame

@@ -89,6 +89,8 @@ class Pipeline:
         ranks, own_rank = (1, 0) if party is None else (party.size, party.rank)
         self._devices, devices_per_rank = ranks * len(workers.devices), len(workers.devices)
         self.rank, self._first_device = own_rank, own_rank * devices_per_rank
+        # The stages are dealt to the party's devices in turn, so with more stages than devices, each device
+        # has several that are not adjacent. The interleaved schedule relies on that.
         rank_of = [number % self._devices // devices_per_rank for number in range(len(stages))]
         self.here = [stage for stage, rank in zip(stages, rank_of, strict=True) if rank == own_rank]
         """The stages of this rank."""
@@ -102,6 +104,7 @@ class Pipeline:
         self.ownership.require_available(uses)
         self.owner = self.ownership.owners
         self._last_rank = rank_of[-1]
+        # The loss counts as one more stage, which shares the device and the rank of the last one.
         devices = [*(stage.device for stage in stages), stages[-1].device]
         self._links = (
             Links(devices)
@@ -199,6 +202,7 @@ class Pipeline:
             TaskKind.WEIGHTS: lambda task, _, __: self.stages[task.stage].weights(task.microbatch),
         }
         with ExitStack() as stack:
+            # After an error, the other devices would wait forever for this one's messages.
             stack.push(lambda _, error, __: self._links.fail() if error else None)
             for kind, dtype in casts.items():
                 stack.enter_context(torch.autocast(kind, dtype))
@@ -241,6 +245,7 @@ class Pipeline:
         _, number, microbatch = task
         stage, last = self.stages[number], microbatch == len(step.batches) - 1
         keep = not recomputes_activations(self._checkpointing, last)
+        # The seed depends only on the step and the micro-batch, so a recomputation draws the same dropout.
         outputs = stage.forward(microbatch, values, key(step.seed, microbatch), keep=keep)
         for name, value in zip(stage.part.gives, outputs, strict=True):
             for consumer in self._consumers[name]:
@@ -252,6 +257,8 @@ class Pipeline:
         """Compute a micro-batch's loss, and send its gradients to the stages that produced the outputs."""
         loss_stage = len(self.stages)
         values = {name: self._receive_value(name, loss_stage, microbatch, step) for name in self._returned}
+        # Detaching ends the loss's backward pass at the outputs. Their gradients are then sent like any
+        # other, and each stage continues when its schedule says so.
         leaves = {
             name: value.detach().to(self.stages[-1].device).requires_grad_(name in step.differentiable)
             if isinstance(value, Tensor)
@@ -275,6 +282,8 @@ class Pipeline:
                 self._links.put(
                     MessageKey(name, number, self._producer[name], microbatch, back=True), gradient
                 )
+        # The earlier stages wait only for the inputs' gradients, so those are sent first. An INPUTS task
+        # leaves the weights' gradients to a later WEIGHTS task, which fills time that would be idle.
         if kind == TaskKind.BACKWARD:
             stage.weights(microbatch)
 
