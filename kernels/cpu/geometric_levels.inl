@@ -20,30 +20,58 @@ inline bool is_zero(const float* g) {
     return !at_least(any, I{} + 1);
 }
 
-// Returns the scale of a block whose largest magnitude has the bits `top`, or 0 if the block is not spread.
-[[gnu::always_inline]] inline uint16_t geometric_scale(const float* g, const F (&x)[NEAREST_BLOCK / W], uint32_t top) {
+// Returns in lane i the combination of all lanes of x[i]. It overwrites x.
+template <I (*combine)(I, I)>
+[[gnu::always_inline]] inline I across_each(I (&x)[W]) {
+#pragma GCC unroll 4
+    for (int distance = 1; distance < W; distance *= 2) {
+        const I is_upper = (lane_numbers() & distance) != 0;
+#pragma GCC unroll 8
+        for (int i = 0; i < W; i += 2 * distance) {
+            const I first = x[i], second = x[i + distance];
+            x[i] = combine(is_upper ? second : first, exchanged(is_upper ? first : second, distance));
+        }
+    }
+    return x[0];
+}
+
+// The counted depths of one block lane by lane, or of W blocks with one in each lane.
+struct Depths {
+    I sums;     // their total from bit 8 on, and their number below
+    I deepest;  // in either half
+};
+
+// Measures the block x, whose update is g and whose largest magnitude has the bits `top`.
+[[gnu::always_inline]] inline Depths depths_of(const float* g, const F (&x)[NEAREST_BLOCK / W], int32_t top) {
     const int16_t highest = static_cast<int16_t>(top >> 16);
-    Heights depths{}, counts{}, deepest_of_lane{};
+    Heights depths{}, counts{};
+    I deepest{};
 #pragma GCC unroll 8
     for (int i = 0; i < NEAREST_BLOCK / W; i += 2) {
         const Heights depth = highest - (upper_halves(x[i], x[i + 1]) & 0x7fff);
         const Heights is_stale = upper_halves((F)(load(g + i * W) == 0), (F)(load(g + (i + 1) * W) == 0));
         const Heights counted = (depth < 24 * OCTAVE + 1) & ~is_stale;
         depths += depth & counted, counts -= counted;
-        deepest_of_lane = (Heights)larger_halves((I)deepest_of_lane, (I)(depth & counted));
+        deepest = larger_halves(deepest, (I)(depth & counted));
     }
-    const int32_t both = across_lanes<plus>((I)(pair_sums(depths) << 8 | pair_sums(counts)));
-    const int32_t total = both >> 8, count = both & 255;
-    const I deepest_of_pair = larger_halves((I)deepest_of_lane, (I)deepest_of_lane >> 16);
-    const int32_t deepest = across_lanes<larger_halves>(deepest_of_pair) & 0xffff;
-    const int32_t by_outlier = deepest * (deepest > 14 * OCTAVE);
-    if (total <= 3 * OCTAVE * count && !by_outlier) return 0;
-    // The quotient of floats is that of the integers, because they are small, and it is faster.
-    const int32_t by_mean = static_cast<int32_t>(static_cast<float>(3 * total) / static_cast<float>(2 * count));
-    const int32_t reach = by_mean > by_outlier ? by_mean : by_outlier;
-    const int32_t wanted = (reach + 3 * OCTAVE / 2) / (3 * OCTAVE), most = wanted < SPACINGS + 1 ? wanted : SPACINGS + 1;
-    const int32_t scale = GEOMETRIC | ((highest + SPACINGS / 2) & -SPACINGS) | ((most > 2 ? most : 2) - 2);
-    return static_cast<uint16_t>(scale);
+    return {(I)(pair_sums(depths) << 8 | pair_sums(counts)), deepest};
+}
+
+// Vectors can divide only floats. Their quotient is that of the integers, because these are small.
+inline I quotient(I a, I b) {
+    return __builtin_convertvector(__builtin_convertvector(a, F) / __builtin_convertvector(b, F), I);
+}
+
+// Returns the scales of W blocks, or 0 for one that is not spread.
+inline I geometric_scales(I tops, Depths depths) {
+    const I total = depths.sums >> 8, count = depths.sums & 255;
+    const I deepest = larger(depths.deepest & 0xffff, depths.deepest >> 16);
+    const I by_outlier = deepest & (deepest > 14 * OCTAVE);
+    const I reach = larger(quotient(3 * total, larger(2 * count, I{} + 1)), by_outlier);
+    const I wanted = quotient(reach + 3 * OCTAVE / 2, I{} + 3 * OCTAVE) - 2;
+    const I spacing = larger(wanted < SPACINGS ? wanted : I{} + (SPACINGS - 1), I{});
+    const I is_spread = (total > 3 * OCTAVE * count) | (by_outlier > 0);
+    return (GEOMETRIC | (((tops >> 16) + SPACINGS / 2) & -SPACINGS) | spacing) & is_spread;
 }
 
 constexpr int32_t height_step(int spacing, int width) { return (spacing + 2) * (width == 4 ? 64 : 6); }
@@ -100,31 +128,67 @@ template <int width>
     }
 }
 
+// Writes the sum of a block of g and e to `total`, and returns the largest magnitude of each lane.
+[[gnu::always_inline]] inline I add_block(const float* g, const float* e, F (&total)[NEAREST_BLOCK / W]) {
+    I top{};
+    for (int i = 0; i < NEAREST_BLOCK; i += LINE) {
+        prefetch(g + i);
+        if (e) prefetch(e + i);
+    }
+    for (int i = 0; i < NEAREST_BLOCK / W; ++i) {
+        total[i] = e ? load(g + i * W) + load(e + i * W) : load(g + i * W);
+        top = larger(top, magnitude(total[i]));
+    }
+    return top;
+}
+
+// Encodes a block with the `geometric` scale, or evenly if that is 0.
+template <int width>
+[[gnu::always_inline]] inline void encode_adaptive(const float* g, const F (&total)[NEAREST_BLOCK / W], uint32_t top,
+                                                   uint16_t geometric, float* residual, uint8_t* codes, uint16_t* scale) {
+    F x[NEAREST_BLOCK / W];
+    for (int i = 0; i < NEAREST_BLOCK / W; ++i) x[i] = total[i];
+    const bool is_sent = top >= LEAST_SENT && !is_zero(g);
+    if (is_sent && geometric)
+        round_geometric<width>(x, *scale = geometric, codes);
+    else
+        round_evenly(x, is_sent ? top : 0, width, codes, scale);
+    if (residual)
+        for (int i = 0; i < NEAREST_BLOCK / W; ++i) store(residual + i * W, total[i] - x[i]);
+}
+
 // Rounds whole blocks, and returns the largest magnitude.
+//
+// A block's levels depend on its depths, and these on its largest magnitude. Taken one block at a time, the processor
+// would mostly wait for that chain. So each turn of the loop works on three batches of W blocks: it adds one, measures
+// the one before, and encodes the one before that. Between turns, one vector computes for all blocks of a batch.
 template <int width>
 uint32_t round_adaptive(const float* g, const float* e, float* residual, int64_t n, int, uint8_t* codes,
                         uint16_t* scales) {
-    constexpr int count = NEAREST_BLOCK / W;
+    constexpr int64_t SIZE = NEAREST_BLOCK, RING = 4 * W;  // a power of two that holds three batches
+    const int64_t blocks = n / SIZE;
+    F totals[RING][SIZE / W];
+    I tops_to_measure{}, tops_to_encode{}, geometric{};
     uint32_t highest = 0;
-    for (int64_t at = 0; at + NEAREST_BLOCK <= n; at += NEAREST_BLOCK, ++scales) {
-        for (int i = 0; i < NEAREST_BLOCK; i += LINE) {
-            prefetch(g + at + i);
-            if (e) prefetch(e + at + i);
+    for (int64_t first = 0; first < blocks + 2 * W && highest < ROUNDING_LIMIT; first += W) {
+        I tops[W], sums[W], deepest[W];
+        for (int lane = 0; lane < W; ++lane) {
+            tops[lane] = sums[lane] = deepest[lane] = I{};  // An initialiser would become a slow call of memset.
+            if (const int64_t b = first + lane; b < blocks)
+                tops[lane] = add_block(g + b * SIZE, e ? e + b * SIZE : nullptr, totals[b % RING]);
+            if (const int64_t b = first + lane - W; b >= 0 && b < blocks) {
+                const Depths depths = depths_of(g + b * SIZE, totals[b % RING], tops_to_measure[lane]);
+                sums[lane] = depths.sums, deepest[lane] = depths.deepest;
+            }
+            if (const int64_t b = first + lane - 2 * W; b >= 0 && b < blocks)
+                encode_adaptive<width>(g + b * SIZE, totals[b % RING], static_cast<uint32_t>(tops_to_encode[lane]),
+                                       static_cast<uint16_t>(geometric[lane]), residual ? residual + b * SIZE : nullptr,
+                                       codes + b * SIZE / 8 * width, scales + b);
         }
-        F total[count], x[count];
-        for (int i = 0; i < count; ++i)
-            total[i] = x[i] = e ? load(g + at + i * W) + load(e + at + i * W) : load(g + at + i * W);
-        const uint32_t top = top_of(x);
-        if (top >= ROUNDING_LIMIT) return top;
+        geometric = geometric_scales(tops_to_measure, {across_each<plus>(sums), across_each<larger_halves>(deepest)});
+        tops_to_encode = tops_to_measure, tops_to_measure = across_each<larger>(tops);
+        const uint32_t top = static_cast<uint32_t>(across_lanes<larger>(tops_to_measure));
         highest = top > highest ? top : highest;
-        const bool is_sent = top >= LEAST_SENT && !is_zero(g + at);
-        *scales = is_sent ? geometric_scale(g + at, x, top) : 0;
-        if (*scales)
-            round_geometric<width>(x, *scales, codes + at / 8 * width);
-        else
-            round_evenly(x, is_sent ? top : 0, width, codes + at / 8 * width, scales);
-        if (residual)
-            for (int i = 0; i < count; ++i) store(residual + at + i * W, total[i] - x[i]);
     }
     return highest;
 }
