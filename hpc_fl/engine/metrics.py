@@ -49,7 +49,7 @@ _EXCHANGED: Final = 7
 
 @dataclass(frozen=True)
 class Measurement:
-    """What one rank has measured in a round.
+    """One rank's measurements of a round.
 
     Attributes:
         values: The seconds by phase, the bytes by kind and the events of ``COUNTS``.
