@@ -210,7 +210,14 @@ def as_dataset(made: Dataset | LocalData) -> Dataset:
     own = ConcatSource(held_out, groups=owners) if held_out else None
     test = made.test or ConcatSource(held_out)
     return Dataset(
-        made.name, train, test, made.classes, party_test=own, provenance=made.provenance, loading=made.loading
+        made.name,
+        train,
+        test,
+        made.classes,
+        party_test=own,
+        provenance=made.provenance,
+        loading=made.loading,
+        group_names=tuple(made.parties),
     )
 
 

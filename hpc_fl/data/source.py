@@ -249,6 +249,7 @@ class Dataset:
         party_test: Test samples whose groups identify their party, if the groups of ``test`` do not.
         provenance: The data-dependent steps that produced the samples.
         loading: How batches are read, if the samples are read on demand.
+        group_names: The name of each group by its number, such as a site's, if the groups have names.
 
     Raises:
         DataError: If the two parts differ in sample shape, a part is empty, or a label is not below
@@ -264,6 +265,7 @@ class Dataset:
     party_test: Source | None = None
     provenance: Provenance = AS_GIVEN
     loading: LoaderOptions = DEFAULT_LOADING
+    group_names: tuple[str, ...] = field(default=(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
         collated = isinstance(self.train, BatchSource) or isinstance(self.test, BatchSource)

@@ -6,7 +6,7 @@ the user's cache folder, which the ranks of a machine memory-map.
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fcntl import LOCK_EX, flock
 from functools import partial
 from hashlib import blake2b
@@ -152,7 +152,8 @@ def text(
         notes.append(f"{short} of {len(names)} documents are shorter than data.length, {length} tokens")
     provenance = PUBLIC if train is None else _provenance(by_length, overlap=(stride or length) < length)
     named = tuple(f"{site or 'text'}: {note}" for note in notes)
-    return Dataset(site or "text", train_source, test_source, encoder.classes, named, provenance=provenance)
+    made = Dataset(site or "text", train_source, test_source, encoder.classes, named, provenance=provenance)
+    return replace(made, group_names=tuple(Path(name).stem for name in names))
 
 
 def _cut(corpus: Corpus, share: float) -> Corpus:

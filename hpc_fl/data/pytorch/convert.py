@@ -66,7 +66,7 @@ class Conversion:
             raise DataError("from_torch: sizes is for {party: iterable data set}. Leave it out.")
         train = _opened(self.train, "the training set")
         test = None if self.test is None else _opened(self.test, "the test set", finite=True)
-        groups, test_groups = self._groups(train, test)
+        names, (groups, test_groups) = self._groups(train, test)
         source = self._source(train, "the training set", self.labels, groups)
         if source is None:
             raise DataError("the training set has no samples")
@@ -77,18 +77,22 @@ class Conversion:
         if tested is None:  # a site of a run under data.local
             party = {self.name: LocalParty(source)}
             return LocalData(self.name, party, classes, provenance=provenance, loading=self.loading)
-        return Dataset(self.name, source, tested, classes, provenance=provenance, loading=self.loading)
+        return Dataset(
+            self.name, source, tested, classes, provenance=provenance, loading=self.loading, group_names=names
+        )
 
-    def _groups(self, train: Any, test: Any) -> Sequence[Int64Array | None]:
-        """Return the group numbers of the training and test samples, which share one numbering."""
+    def _groups(self, train: Any, test: Any) -> tuple[tuple[str, ...], Sequence[Int64Array | None]]:
+        """Return the groups' names, if any, and the group numbers of the training and the test samples."""
         if self.groups is None:
-            return None, None
+            return (), (None, None)
         if is_stream(train):
             raise DataError("from_torch: an iterable data set has no groups. Pass {party: dataset} instead.")
         own = columns.resolve(train, self.groups, "groups", "the training set")
         by_name = isinstance(self.groups, str) and test is not None
         tested = columns.find_column(test, self.groups) if by_name else None
-        return (*columns.numbered(own), None) if tested is None else columns.numbered(own, tested)
+        parts = [own] if tested is None else [own, tested]
+        names = {name for part in parts if part.dtype.kind in "UO" for name in part.tolist()}
+        return tuple(map(str, sorted(names))), [*columns.numbered(*parts), None][:2]
 
     def _by_party(self) -> LocalData:
         names = check_parties(self.train, "train")

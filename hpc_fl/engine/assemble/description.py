@@ -182,6 +182,7 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
     if context.schedule is not None and strategy not in DECENTRALISED:
         yield f"{strategy} without a server is D-PSGD: all parties have equal weight, whatever their size"
     if context.schedule is not None:
+        yield from context.schedule.notes
         yield from stall_notices(context.exchange_context(), context.schedule)
     if context.schedule is not None and exchange.method == "squeeze":
         yield (

@@ -30,6 +30,7 @@ from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import with_sites_as_parties
 from hpc_fl.errors import ConfigError, TopologyError
 from hpc_fl.gossip import Placement, topology
+from hpc_fl.gossip.topology.names import matched_by_name
 from hpc_fl.training.cohort import Clustered, Cohort, FixedCohort, Poisson, RandomCohort
 
 COHORTS: Final[dict[str, Callable[[Any, Config, Any], Cohort]]] = {
@@ -207,13 +208,16 @@ def pick_device(name: str, local_rank: int) -> torch.device:
     return device
 
 
-def make_schedule(config: Config, transport: Transport, placement: Placement) -> topology.Schedule | None:
+def make_schedule(
+    config: Config, transport: Transport, placement: Placement, names: Sequence[str] = ()
+) -> topology.Schedule | None:
     """Build the gossip mixing matrices, or return None without a topology. Every rank must call this.
 
     Args:
         config: The run's configuration.
         transport: The ranks that host parties.
         placement: Each rank's party ids.
+        names: The parties' names by id, if a graph's named nodes are to be matched to them.
 
     Raises:
         ConfigError: If the topology does not suit the parties or the strategy.
@@ -222,21 +226,20 @@ def make_schedule(config: Config, transport: Transport, placement: Placement) ->
         return None
     section = config.exchange.topology
     try:
-        return _schedule(config, _topology(section, config, transport, placement))
+        return _schedule(config, _topology(section, config, transport, placement), names)
     except TopologyError as error:
         if isinstance(section, FromFile) and section.directed is None:
-            with suppress(
-                TopologyError
-            ):  # A file is directed by default only if the run can use it that way.
-                return _schedule(
-                    config, topology.from_file(section.path, directed=False, size=config.parties)
-                )
+            # A file is directed by default only if the run can use it that way.
+            with suppress(TopologyError):
+                undirected = topology.from_file(section.path, directed=False, size=config.parties)
+                return _schedule(config, undirected, names)
         raise ConfigError(f"exchange.topology: {error}") from error
 
 
-def _schedule(config: Config, graphs: topology.Topology) -> topology.Schedule:
+def _schedule(config: Config, graphs: topology.Topology, names: Sequence[str]) -> topology.Schedule:
     if graphs.size != config.parties:
         raise TopologyError(f"{graphs.name} has {graphs.size} nodes, parties are {config.parties}")
+    graphs = matched_by_name(graphs, names)
     strategy, weights = make_decentralised(config), config.exchange.gossip.weights
     try:
         schedule = strategies.schedule_of(

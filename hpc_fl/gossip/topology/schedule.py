@@ -60,7 +60,7 @@ class Schedule:
     ) -> None:
         self._topology, self._lazy, self._join = topology, lazy, join
         self.name, self.size, self.groups = topology.name, topology.size, topology.groups
-        self.period, self.static = topology.period, topology.static
+        self.period, self.static, self.notes = topology.period, topology.static, topology.notes
         self._given = topology.given if weights is None else None
         self._weights = weights
         self._target = _shares(target, topology)

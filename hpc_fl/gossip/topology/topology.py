@@ -28,6 +28,9 @@ class Topology:
         window: The number of rounds within which all nodes must be connected.
         given: The topology's own weights, if any: one matrix, or one for each round of the period.
         groups: The groups of a hierarchical topology, within which nodes average first.
+        namings: The nodes' names by number, once for each way in which a file names them, such as ids and
+            labels. A run matches its parties to the nodes by these names.
+        notes: What a run tells its user about that matching.
     """
 
     name: str
@@ -37,6 +40,8 @@ class Topology:
     window: int = 1
     given: MixingMatrix | tuple[MixingMatrix, ...] | None = None
     groups: Groups = ()
+    namings: tuple[tuple[str, ...], ...] = ()
+    notes: tuple[str, ...] = ()
 
     @property
     def static(self) -> bool:

@@ -38,6 +38,15 @@ def make_partition(config: Config, dataset: data.Dataset) -> data.Partition:
     return partition
 
 
+def natural_names(config: Config, dataset: data.Dataset) -> tuple[str, ...]:
+    """Return the parties' names by id, if the partition makes each named group of samples one party."""
+    if config.partition.name != "natural" or not dataset.group_names or dataset.train.groups is None:
+        return ()
+    groups = np.unique(dataset.train.groups).tolist()
+    are_parties = len(groups) == config.parties and 0 <= groups[0] <= groups[-1] < len(dataset.group_names)
+    return tuple(str(dataset.group_names[group]) for group in groups) if are_parties else ()
+
+
 def _check_partition(name: str, source: BatchSource) -> None:
     """Raise DataError, naming the argument of ``from_torch`` that is missing, if the partition needs more."""
     if source.sequential:
@@ -120,6 +129,7 @@ class Parties:
         stores: Built the stores, and owns the data loader that reads those that are on demand.
         facts: The fingerprint of the data, if it is known already.
         people: The person of each of this rank's samples.
+        node_names: The names by which the parties are matched to the nodes of a gossip graph, by id.
     """
 
     dataset: data.Dataset
@@ -138,6 +148,7 @@ class Parties:
     stores: Stores | None = None
     facts: Fingerprint | None = None
     people: RunPeople = field(default_factory=RunPeople)
+    node_names: tuple[str, ...] = ()
 
     def fingerprint(self) -> Fingerprint:
         """Return the metadata by which a resumed run recognises its data; see :func:`fingerprint`."""

@@ -37,7 +37,13 @@ from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.data_privacy import is_private, privacy_claim, unbounded_steps
 from hpc_fl.engine.assemble.data.in_memory import require_splittable_batches
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
-from hpc_fl.engine.assemble.data.parties import Parties, make_partition, text_size, tokens_per_byte
+from hpc_fl.engine.assemble.data.parties import (
+    Parties,
+    make_partition,
+    natural_names,
+    text_size,
+    tokens_per_byte,
+)
 from hpc_fl.engine.assemble.data.placing import place_parties
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import pooling_warnings
@@ -83,7 +89,8 @@ def make_parties(
     stores = stores or Stores(config, made.loading, declare(transport, PARTY_METADATA), device)
     found = _load_parties(config, made, transport, stores, placement, before)
     require_splittable_batches(config, found.dataset.train)
-    found = replace(found, stores=stores, notes=(*found.notes, *stores.notes))
+    names = () if before.unnamed_nodes else found.node_names or found.store.names
+    found = replace(found, stores=stores, notes=(*found.notes, *stores.notes), node_names=names)
     pooled = not config.data.local and (isinstance(made, data.Dataset) or made.named is None)
     parties = _with_privacy(config, found, before, pooled=pooled)
     if config.attack is not None and config.attack.name == "label_flip":
@@ -167,7 +174,8 @@ def _load_parties(
         dataset = replace(dataset, columns=partition.columns)
     stores.on_demand("training", [dataset.train])  # Rejects options before the hold-out reads any sample.
     partition, tested = _with_party_tests(config, dataset, partition)
-    placement = placement or place_parties(config, partition.sizes, transport, before)
+    names = () if config.exchange.topology is None else natural_names(config, dataset)
+    placement = placement or place_parties(config, partition.sizes, names, transport, before)
     hosted, seldom = placement[transport.rank], is_seldom_needed(config, dataset.train, partition)
     store = judged = stores.of_partition("training", dataset.train, partition, hosted, seldom=seldom)
     if tested is not None:
@@ -183,6 +191,7 @@ def _load_parties(
         tokens_per_byte([text_size(dataset.test)]),
         recipe,
         facts=facts,
+        node_names=names,
         people=RunPeople(
             _people_by_party(dataset.train, partition, hosted),
             _people_by_party(*(tested or (dataset.train, partition)), hosted),
@@ -222,7 +231,8 @@ def _named_parties(
     facts = {NAMED_PARTIES: few(named.names), "checksum of their names": crc32(repr(named.names).encode())}
     sizes = ANY if named.sizes is None else checksum(np.array(named.sizes))
     _check_same("from_torch", facts | {"checksum of their sizes": sizes}, transport)
-    placement = placement or place_parties(config, named.sizes or [1] * len(named.names), transport, before)
+    loads = named.sizes or [1] * len(named.names)
+    placement = placement or place_parties(config, loads, named.names, transport, before)
     hosted = [named.names[party] for party in placement[transport.rank]]
     mine = named.open(hosted or named.names[:1])  # A rank without parties needs an example for its model.
     example = next(iter(mine.parties.values())).train

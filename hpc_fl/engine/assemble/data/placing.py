@@ -18,7 +18,11 @@ from hpc_fl.gossip.blocks import with_neighbours_together
 
 
 def place_parties(
-    config: Config, sizes: Sequence[int] | Int64Array, transport: Transport, before: ResumeInfo
+    config: Config,
+    sizes: Sequence[int] | Int64Array,
+    names: Sequence[str],
+    transport: Transport,
+    before: ResumeInfo,
 ) -> tuple[Sequence[int], ...]:
     """Balance the parties over the ranks that are not servers, and follow any gossip graph (collective).
 
@@ -32,7 +36,8 @@ def place_parties(
     # The groups of a hierarchical topology follow from the placement.
     if ranks == 1 or topology is None or "group" in topology.options() or before.earlier_gossip:
         return balanced
-    schedule = make_schedule(config.model_copy(update={"parties": len(sizes)}), transport, balanced)
+    names = () if before.unnamed_nodes else names
+    schedule = make_schedule(config.model_copy(update={"parties": len(sizes)}), transport, balanced, names)
     assert schedule is not None
     # The ranks that share a party's layers each decide with other peers, and must come to one result.
     machines = host_names(transport) if config.parallel.party_ranks == 1 else [""] * ranks
