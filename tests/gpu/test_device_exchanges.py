@@ -216,22 +216,34 @@ def test_ranks_that_share_a_gpu_fall_back_to_the_host(monkeypatch, caplog):
     assert "two ranks share a GPU" in caplog.text
 
 
-def test_an_aborted_collective_is_an_error_and_no_result(monkeypatch):
+@pytest.mark.parametrize("moment", ["launch", "poll"])
+def test_an_aborted_collective_is_an_error_and_no_result(moment, monkeypatch):
     """An abort releases the stream, so that the flags read as if nothing had gone wrong."""
+    transports = {}
 
     class Aborted:
-        is_completed = staticmethod(lambda: False)
-        wait = staticmethod(lambda: True)
+        def __init__(self, backend, out):
+            out.zero_()
+            self.end, self.transport = torch.cuda.current_stream().record_event(), transports[backend._rank]
+            if moment == "launch":
+                self.transport.revoke()
+
+        def wait(self):
+            torch.cuda.current_stream().wait_event(self.end)  # NCCL's work does so after an abort too.
+
+        def is_completed(self):
+            self.transport.revoke()
+            return True
 
     def work(transport):
+        transports[transport.rank] = transport
         reducer = reduction(transport, TopK(ratio=0.01))
-        monkeypatch.setattr(
-            "standin.nccl.ProcessGroupNCCL._allgather_base",
-            lambda _, out, __: (out.zero_(), transport.revoke(), Aborted())[2],
-        )
         with pytest.raises(TransportError):
             reducer.allreduce(buffer(transport.rank, N).cuda())
 
+    monkeypatch.setattr(
+        "standin.nccl.ProcessGroupNCCL._allgather_base", lambda backend, out, _: Aborted(backend, out)
+    )
     over_nccl("aa", work)
 
 
