@@ -5,12 +5,15 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from hpc_fl.data.builtin.dialogues import chat_text, dialogue_text
 from hpc_fl.errors import DataError, few
 
 _SUFFIXES: Final = (".json", ".jsonl", ".ndjson")
 _USUAL_FIELD: Final = "text"
 _BETWEEN_RECORDS: Final = "\n\n"
 _AS_IT_IS: Final = "or data.field=false to learn the file as it is"
+_MESSAGES: Final = "messages with a role and text as content"
+_FORMS: Final = f"{_MESSAGES}, or prompt and completion, or instruction and output"
 
 
 def text_of(content: str, file: str, field: str | None) -> str:
@@ -19,7 +22,8 @@ def text_of(content: str, file: str, field: str | None) -> str:
     Args:
         content: The file's content.
         file: Its path.
-        field: The key of the text. None takes ``text``, or else the only key whose values are strings.
+        field: The key of the text or of a chat. None takes ``text``, or the only key with text, or else all
+            parts of fine-tuning records.
 
     Raises:
         DataError: If the key is unknown or missing from a record, or a line of JSON Lines is damaged.
@@ -29,7 +33,9 @@ def text_of(content: str, file: str, field: str | None) -> str:
         return content
     if all(isinstance(record, str) for record in records):
         return _BETWEEN_RECORDS.join(records)
-    return _BETWEEN_RECORDS.join(_texts(records, file, field or _only_text_field(records, file)))
+    key = field or _only_text_field(records)
+    text = _BETWEEN_RECORDS.join(_dialogues(records, file) if key is None else _texts(records, file, key))
+    return text.encode(errors="replace").decode()  # An escape may be half of a surrogate pair.
 
 
 def _records(content: str, file: str) -> list[Any] | None:
@@ -59,29 +65,40 @@ def _keys(records: Iterable[Any]) -> list[str]:
     return list({key: None for record in records if isinstance(record, dict) for key in record})
 
 
-def _only_text_field(records: list[Any], file: str) -> str:
-    keys = _keys(records)
-    if _USUAL_FIELD in keys:
+def _only_text_field(records: list[Any]) -> str | None:
+    if _USUAL_FIELD in _keys(records):
         return _USUAL_FIELD
     # Beside a list of messages, the only string would be an id or a title, so lists count as text too.
     entries = (entry for record in records if isinstance(record, dict) for entry in record.items())
     candidates: set[str] = {key for key, value in entries if isinstance(value, str | list | dict)}
-    if len(candidates) != 1:
+    return candidates.pop() if len(candidates) == 1 else None
+
+
+def _dialogues(records: list[Any], file: str) -> Iterator[str]:
+    texts = list(map(dialogue_text, records))
+    if not any(texts):
         raise DataError(
-            f"{file} holds JSON records with the keys {few(keys) or '(none)'}. Which is the text? Set "
-            f"data.field to that key, {_AS_IT_IS}."
+            f"{file} holds JSON records with the keys {few(_keys(records)) or '(none)'}. Which is the text? "
+            f"Give each record {_FORMS}. Otherwise set data.field to one key, {_AS_IT_IS}."
         )
-    return candidates.pop()
+    if None in texts:
+        raise DataError(
+            f"{file}: record {texts.index(None) + 1} lacks a part, or has one that is no text. Give it "
+            f"{_FORMS}, or remove it."
+        )
+    return filter(None, texts)
 
 
 def _texts(records: list[Any], file: str, field: str) -> Iterator[str]:
     for number, record in enumerate(records, 1):
         value = record.get(field, ...) if isinstance(record, dict) else ...
-        if isinstance(value, str):
-            yield value.encode(errors="replace").decode()  # An escape may be half of a surrogate pair.
+        if (text := value if isinstance(value, str) else chat_text(value)) is not None:
+            yield text
         elif value is not None:
             found = "no such key" if value is ... else f"a {type(value).__name__} there"
+            others = [key for key in _keys(records) if key != field]
+            choice = f"set data.field to another key ({few(others)}), " if others else ""
             raise DataError(
-                f"{file}: record {number} has no string under {field!r}, but {found}. Set data.field to the "
-                f"key of the text (the records have {few(_keys(records)) or 'none'}), {_AS_IT_IS}."
+                f"{file}: record {number} has no string under {field!r}, but {found}. Give it a string or "
+                f"{_MESSAGES}, {choice}{_AS_IT_IS}."
             )

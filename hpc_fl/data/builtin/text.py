@@ -115,7 +115,7 @@ def text(
         stride: The number of tokens between the starts of training samples. By default, and at most,
             ``length``.
         field: The key of the text in the records of JSON or JSON Lines files. None takes ``text``, or the
-            only key with text. False takes such files as they are.
+            only key with text, or all parts of fine-tuning records. False takes such files as they are.
         site: The data set's name.
         grows: Documents may be added later, and none may then move between training and test data.
         split: Any rule but "stratified" chooses the test files by their names alone, not by their lengths.

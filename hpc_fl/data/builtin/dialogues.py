@@ -1,0 +1,63 @@
+"""Writes fine-tuning records as plain text: chats, prompts with completions, and Alpaca's instructions."""
+
+import json
+from typing import Any, Final
+
+_CHATS: Final = ("messages", "conversations", "conversation")
+_QUESTIONS: Final = ("instruction", "prompt")
+_CONTEXTS: Final = ("input", "context")
+_ANSWERS: Final = ("completion", "output", "response")
+_CALLS: Final = ("tool_calls", "function_call")
+
+
+def dialogue_text(record: Any) -> str | None:
+    """Return all parts of a record, each beginning on a new line, or None if its form is unknown."""
+    if not isinstance(record, dict):
+        return chat_text(record)
+    if chats := [chat for chat in _values(record, _CHATS) if isinstance(chat, list)]:
+        parts = chats[:1]
+    elif record.keys() & _QUESTIONS and record.keys() & _ANSWERS:
+        asked = [*_values(record, _QUESTIONS)[:1], *_values(record, _CONTEXTS)]
+        parts = [*_earlier_turns(record.get("history")), *asked, *_values(record, _ANSWERS)[:1]]
+    else:
+        return "" if any(record.get(key) == [] for key in _CHATS) else None
+    text = ""
+    for part in (*_values(record, ("system",)), *parts):
+        if (more := str(part) if isinstance(part, str | int | float) else chat_text(part)) is None:
+            return None
+        # A completion such as " blue." brings its own separator.
+        text += more if not text or text[-1].isspace() or more[:1].isspace() else f"\n{more}"
+    return text
+
+
+def chat_text(messages: Any) -> str | None:
+    """Return a line "role: content" for each message of OpenAI's or ShareGPT's form, or None for others."""
+    if not isinstance(messages, list) or not all(isinstance(message, dict) for message in messages):
+        return None
+    lines = []
+    for message in messages:
+        role = message.get("role", message.get("from"))
+        parts = [_content_text(part) for part in _values(message, ("content", "value"))]
+        if not isinstance(role, str) or None in parts or not message.keys() & {"content", "value", *_CALLS}:
+            return None
+        parts += [json.dumps(call, ensure_ascii=False) for call in _values(message, _CALLS)]
+        lines.append(f"{role}: {' '.join(filter(None, parts))}")
+    return "\n".join(lines)
+
+
+def _content_text(content: Any) -> str | None:
+    """Return a string, or the text of a list of parts. Return None if a part is no text, like an image."""
+    parts = content if isinstance(content, list) else [content]
+    texts: list[Any] = [part.get("text") if isinstance(part, dict) else part for part in parts]
+    return "\n".join(texts) if all(isinstance(text, str) for text in texts) else None
+
+
+def _earlier_turns(history: Any) -> list[Any]:
+    """Flatten Alpaca's pairs of earlier questions and answers."""
+    if isinstance(history, list) and all(isinstance(pair, list) for pair in history):
+        return [turn for pair in history for turn in pair]
+    return [history] if history else []
+
+
+def _values(record: dict[str, Any], keys: tuple[str, ...]) -> list[Any]:
+    return [record[key] for key in keys if record.get(key) not in (None, "", [])]

@@ -1,0 +1,46 @@
+"""Fine-tuning records become text with both the question and the answer."""
+
+import json
+
+import pytest
+
+from hpc_fl.data.builtin.json_text import text_of
+from hpc_fl.errors import DataError
+
+ASK, REPLY = {"role": "user", "content": "Q"}, {"role": "assistant", "content": "A"}
+CHAT = "user: Q\nassistant: A"
+
+
+def read(*records, field=None):
+    return text_of("\n".join(map(json.dumps, records)), "a.jsonl", field)
+
+
+@pytest.mark.parametrize(
+    ("record", "text"),
+    [
+        ({"messages": [ASK, REPLY]}, CHAT),
+        ({"id": "7", "prompt": "Q", "messages": [ASK, REPLY]}, CHAT),
+        ({"messages": [ASK | {"content": [{"type": "text", "text": "Q"}]}, REPLY]}, CHAT),
+        ({"messages": [REPLY | {"content": None, "tool_calls": ["f"]}]}, 'assistant: ["f"]'),
+        ({"system": "S", "conversations": [{"from": "human", "value": "Q"}]}, "S\nhuman: Q"),
+        ({"prompt": [ASK], "completion": [REPLY]}, CHAT),
+        ({"prompt": "Q", "completion": "A", "conversation": "7"}, "Q\nA"),
+        ({"prompt": "Q", "completion": " A"}, "Q A"),
+        ({"output": 0, "input": "I", "instruction": "Q"}, "Q\nI\n0"),
+        ({"instruction": "Q", "input": "", "output": "A", "history": [["q", "a"]]}, "q\na\nQ\nA"),
+        ({"instruction": "Q", "output": "A", "text": "T"}, "T"),
+    ],
+)
+def test_all_parts_of_a_record_are_read(record, text):
+    assert read(record, record) == f"{text}\n\n{text}"
+
+
+def test_a_field_selects_one_part_which_may_be_a_chat():
+    record = {"prompt": "Q", "completion": "A", "chosen": [ASK, REPLY]}
+    assert (read(record, field="completion"), read(record, field="chosen")) == ("A", CHAT)
+
+
+@pytest.mark.parametrize("record", [{"prompt": "Q"}, {"messages": [ASK | {"content": [{"type": "image"}]}]}])
+def test_a_record_that_cannot_be_read_whole_is_named(record):
+    with pytest.raises(DataError, match="record 2 lacks a part"):
+        read({"prompt": "Q", "completion": "A"}, record)
