@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -26,6 +27,7 @@ class Backend(StrEnum):
 
 HOSTS = "Hosts and their slots: h1:2,h2:2. Each needs this installation and ssh access."
 HOSTFILE = "An mpirun hostfile, with a line such as 'h1 slots=2' for each host."
+EXPORT = "Pass this environment variable to the ranks on other hosts. Repeat it for each name."
 SPARES = "With --elastic: this many workers wait, in the last slots, to replace lost ones."
 BACKEND = (
     "With --elastic: ulfm uses MPI on one machine, and store uses torch.distributed on any number of hosts. "
@@ -35,6 +37,7 @@ SPARE = "With --join: wait as a spare until a worker is lost."
 
 Hosts = Annotated[str | None, typer.Option("-H", "--hosts", help=HOSTS)]
 Hostfile = Annotated[Path | None, typer.Option("--hostfile", help=HOSTFILE)]
+Exports = Annotated[list[str] | None, typer.Option("-x", metavar="NAME", help=EXPORT)]
 Spares = Annotated[int, typer.Option("--spares", min=0, show_default=False, help=SPARES)]
 ElasticBackend = Annotated[Backend, typer.Option("--elastic-backend", show_default=False, help=BACKEND)]
 Spare = Annotated[bool, typer.Option("--spare", help=SPARE)]
@@ -52,13 +55,14 @@ def _given(options: Mapping[str, object]) -> list[str]:
 
 @dataclass(frozen=True)
 class Layout:
-    """The values of ``-n``, ``-H``, ``--hostfile``, ``--spares`` and ``--elastic-backend``."""
+    """The values of ``-n``, ``-H``, ``--hostfile``, ``--spares``, ``--elastic-backend`` and ``-x``."""
 
     ranks: int | None = None
     hosts: str | None = None
     hostfile: Path | None = None
     spares: int = 0
     backend: Backend = Backend.AUTO
+    exports: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if self.hosts is not None and self.hostfile is not None:
@@ -81,8 +85,13 @@ class Layout:
         return {"-n": self.ranks, **self.host_options, **self.elastic_options}
 
     def words(self) -> list[str]:
-        """Return the options that were given, as on a command line."""
-        return [str(word) for pair in self.options.items() if pair[1] is not None for word in pair]
+        """Return the options that were given, as on a command line. ``-x`` alone starts no ranks."""
+        words = [str(word) for pair in self.options.items() if pair[1] is not None for word in pair]
+        return words and [*words, *(word for name in self.exports for word in ("-x", name))]
+
+    def variables(self) -> dict[str, str]:
+        """Return the environment variables that ``-x`` names."""
+        return {name: os.environ[name] for name in self.exports}
 
     def mpirun_hosts(self) -> list[str]:
         """Return the mpirun options that name the hosts."""

@@ -12,7 +12,8 @@ from typer.core import TyperCommand
 
 from hpc_fl.cli.app import app
 from hpc_fl.cli.help import examples
-from hpc_fl.cli.layout import Backend, ElasticBackend, Hostfile, Hosts, Layout, Spare, Spares, reject
+from hpc_fl.cli.layout import Backend, ElasticBackend, Exports, Hostfile, Hosts, Layout, Spare, Spares, reject
+from hpc_fl.comm.launch.variables import export, user_variables
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -73,6 +74,7 @@ def run(
     ticket: Annotated[Path | None, typer.Option(help=TICKET)] = None,
     join: Annotated[Path | None, typer.Option(help=JOIN)] = None,
     spare: Spare = False,
+    exports: Exports = None,
 ) -> None:
     """Run your own MPI or Horovod script, as horovodrun does.
 
@@ -81,7 +83,7 @@ def run(
     """
     from hpc_fl.comm.launch.mpirun import run_program
 
-    layout = Layout(ranks, hosts, hostfile, spares, backend)
+    layout = Layout(ranks, hosts, hostfile, spares, backend, export(exports or ()))
     given: HorovodrunOptions = context.obj
     limits = {"--silence": silence, "--wait": wait, "--round-timeout": round_timeout}
     needs_store = {"--min-np": min_np, **limits, "--ticket": ticket}
@@ -98,7 +100,13 @@ def run(
     else:
         _mention_unused(given.unused)
         code = run_program(
-            layout.ranks, program, layout.mpirun_hosts(), given, as_horovod=as_horovod, elastic=elastic
+            layout.ranks,
+            program,
+            layout.mpirun_hosts(),
+            given,
+            as_horovod=as_horovod,
+            elastic=elastic,
+            exports=layout.exports,
         )
     raise typer.Exit(code)
 
@@ -147,6 +155,7 @@ def _run_over_store(
     layout.require_ranks("--min-np", rules.min_ranks)
     variables = _worker_variables(given, as_horovod=as_horovod)
     interface = variables.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or None
+    variables = (user_variables() if layout.mpirun_hosts() else {}) | layout.variables() | variables
     ssh = shlex.split(" ".join(given.ssh))
     return run_job(
         StoreJob(

@@ -22,8 +22,9 @@ from hpc_fl.cli.app import (
     with_elastic,
 )
 from hpc_fl.cli.help import examples
-from hpc_fl.cli.layout import Backend, ElasticBackend, Hostfile, Hosts, Layout, Spare, Spares, reject
+from hpc_fl.cli.layout import Backend, ElasticBackend, Exports, Hostfile, Hosts, Layout, Spare, Spares, reject
 from hpc_fl.comm.launch.python import module_command
+from hpc_fl.comm.launch.variables import export, portable_variables
 from hpc_fl.errors import EXIT_CONFIG, EXIT_OK, EXIT_RESUME, ConfigError, StoppedRunWarning
 
 if TYPE_CHECKING:
@@ -65,6 +66,7 @@ def train(
     dry_run: Annotated[bool, typer.Option("--dry-run", help=DRY_RUN)] = False,
     policy: PolicyFile = None,
     array: Annotated[str | None, typer.Option("--array", help=ARRAY)] = None,
+    exports: Exports = None,
 ) -> None:
     """Train a model, on one or several ranks.
 
@@ -73,7 +75,7 @@ def train(
     Exit codes: 0 done, 1 failed, 2 invalid input (nothing was started), 75 stopped after a checkpoint, by a
     signal or for lack of workers (run again with --resume).
     """
-    layout, words = Layout(ranks, hosts, hostfile, spares, backend), settings or []
+    layout, words = Layout(ranks, hosts, hostfile, spares, backend, export(exports or ())), settings or []
     if join is not None:
         others = {**layout.options, "--resume": resume, "--no-ulfm": no_ulfm, "--array": array}
         reject(others, "--join adds one worker to a running job; remove this option")
@@ -215,9 +217,8 @@ def _over_store(request: _Request, layout: Layout) -> int:
     from hpc_fl.engine.rundir import resume_command, started_since
 
     config, places = request.config, layout.places()
-    job = StoreJob(
-        request.program(), places, len(places) - layout.spares, config.elastic.rules(), config.comm.interface
-    )
+    ranks, rules, interface = len(places) - layout.spares, config.elastic.rules(), config.comm.interface
+    job = StoreJob(request.program(), places, ranks, rules, interface, variables=layout.variables())
     if request.dry_run:
         return request.show(job.describe())
     began = time.time()
@@ -236,7 +237,8 @@ def _under_mpirun(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
     # cohort.first counts arrivals in an MPI window, which Open MPI warns may hang after a rank dies.
     supports_ulfm = config.comm.transport in runtime.FAULT_TOLERANT_TRANSPORTS and config.cohort.first is None
     ulfm = elastic or (None if supports_ulfm and not no_ulfm and not options else False)
-    options += mpirun.remote_options(mpirun.portable_variables()) if options else []
+    if options or layout.exports:
+        options += mpirun.remote_options(portable_variables() | layout.variables())
     if request.dry_run:
         command = mpirun.mpirun_command(layout.ranks, request.program(), ulfm=ulfm, options=options)
         return request.show(shlex.join(command))

@@ -24,6 +24,7 @@ from typing import Final
 from hpc_fl.comm.launch.horovodrun import HorovodrunOptions
 from hpc_fl.comm.launch.job import MpirunJob
 from hpc_fl.comm.launch.liveness import RollCall
+from hpc_fl.comm.launch.variables import user_variables
 from hpc_fl.comm.launch.watchdog import children
 from hpc_fl.errors import ConfigError
 
@@ -31,9 +32,6 @@ SSH_VARIABLE: Final = "HPC_FL_SSH"
 """The environment variable with a command to use in place of ssh."""
 _ULFM_SINCE: Final = 5
 _FORWARDED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
-_PORTABLE: Final = re.compile(
-    r"PATH|LD_LIBRARY_PATH|VIRTUAL_ENV|PYTHON\w+|(HPC_FL|HOROVOD|(PY)?TORCH|NCCL|GLOO|CUBLAS|G?OMP|MKL|HF)_\w+"
-)
 _HOSTFILE_VARIABLES: Final = (
     "PBS_NODEFILE",
     "LSB_DJOB_HOSTFILE",
@@ -41,6 +39,8 @@ _HOSTFILE_VARIABLES: Final = (
     "PRTE_MCA_prte_default_hostfile",
 )
 """Variables that name other hosts to mpirun, besides Slurm's."""
+_HYDRA_CHOICE: Final = re.compile(r"--?g?env(all|none|list)")
+"""The options with which the user chooses the variables that MPICH forwards."""
 _SLURM_RESERVED_STEPS: Final = 0xFFFFFFF0
 """The first of Slurm's reserved step ids, which denote the batch script or the shell of salloc."""
 _GPU_BINDING: Final = ("SLURM_GPUS_PER_TASK", "SLURM_TRES_PER_TASK", "SLURM_TRES_BIND")
@@ -87,10 +87,14 @@ def find_mpirun() -> Path:
     return Path(found)
 
 
+def _version_text(mpirun: Path) -> str:
+    answer = subprocess.run([mpirun, "--version"], capture_output=True, text=True, check=False, timeout=30)
+    return answer.stdout
+
+
 def open_mpi_major(mpirun: Path) -> int | None:
     """Return the major Open MPI version of an mpirun, or None if it belongs to another MPI library."""
-    answer = subprocess.run([mpirun, "--version"], capture_output=True, text=True, check=False, timeout=30)
-    version = re.search(r"\(Open MPI\) (\d+)\.", answer.stdout)
+    version = re.search(r"\(Open MPI\) (\d+)\.", _version_text(mpirun))
     return int(version[1]) if version else None
 
 
@@ -224,11 +228,6 @@ def terminal_variables() -> dict[str, str]:
     return {"HPC_FL_LIVE": "1", "COLUMNS": str(shutil.get_terminal_size().columns)}
 
 
-def portable_variables() -> dict[str, str]:
-    """Return the part of this process's environment that ranks on other hosts need as well."""
-    return {name: value for name, value in os.environ.items() if _PORTABLE.fullmatch(name)}
-
-
 @contextmanager
 def handling_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
     """Handle SIGINT, SIGTERM and SIGUSR1 within the block. Call this from the main thread."""
@@ -314,6 +313,7 @@ def run_program(
     *,
     as_horovod: bool,
     elastic: bool,
+    exports: Sequence[str] = (),
 ) -> int:
     """Run a user's program on several ranks for ``hpc-fl run``, prefixing each output line with its rank.
 
@@ -324,6 +324,7 @@ def run_program(
         given: Translated horovodrun options.
         as_horovod: Whether ``import horovod.torch`` yields hpc_fl.horovod.
         elastic: Whether to run under ULFM and tolerate dead ranks. This needs `ranks`, and no `hosts`.
+        exports: Variables to forward even if they describe a host or launcher. All others are forwarded.
 
     Returns:
         The job's exit code, as from :func:`launch`.
@@ -336,9 +337,15 @@ def run_program(
     given = given or HorovodrunOptions()
     variables = script_variables(as_horovod=as_horovod, report_exits=True) | given.variables
     options = [*hosts, *given.mpirun]
+    is_remote = bool(hosts) or any(name in os.environ for name in _HOSTFILE_VARIABLES)
+    exported = sorted({*exports, *(user_variables() | variables if is_remote else ())})
     if major := open_mpi_major(find_mpirun()):
         options += ["--output", "rank"] if major >= _ULFM_SINCE else ["--tag-output"]
-        options += remote_options(variables if hosts else (), given.ssh)
+        # A variable that --mpi-args exports keeps the value that it has there.
+        own = {word.partition("=")[0] for flag, word in itertools.pairwise(given.mpirun) if flag == "-x"}
+        options += remote_options((name for name in exported if name not in own), given.ssh)
+    elif hosts and not any(map(_HYDRA_CHOICE.fullmatch, options)) and "HYDRA" in _version_text(find_mpirun()):
+        options += ["-genvlist", ",".join(exported)]  # MPICH would forward this host's variables too.
     return launch(
         ranks, program, ulfm=elastic, options=options, variables=variables, survives=elastic, asks=False
     )

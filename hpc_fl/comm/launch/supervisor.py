@@ -19,20 +19,23 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from fcntl import ioctl
+from fcntl import F_GETPIPE_SZ, F_SETPIPE_SZ, fcntl, ioctl
 from pathlib import Path
 from termios import FIONREAD
 from typing import Final, Self
 
 from hpc_fl.comm.launch import agent
 from hpc_fl.comm.launch.hosts import Host, Place
-from hpc_fl.comm.launch.mpirun import SSH_VARIABLE, portable_variables, terminal_variables, with_all_gpus
+from hpc_fl.comm.launch.mpirun import SSH_VARIABLE, terminal_variables, with_all_gpus
+from hpc_fl.comm.launch.variables import portable_variables
 from hpc_fl.core.activity import ACTIVITY_FILE
 from hpc_fl.errors import ConfigError
 
 SSH_FAILED: Final = 255
 """The exit code of an ssh that has lost, or never had, its connection."""
 _AGENT: Final = (sys.executable, "-I", "-S", agent.__file__)
+_READ_LIBRARIES: Final = 'IFS= read -r LD_LIBRARY_PATH; export LD_LIBRARY_PATH; exec "$@"'
+"""A Python from an environment module needs this path to start, so the path precedes the agent's input."""
 _SRUN: Final = (
     "srun", "--nodes=1", "--ntasks=1", "--overlap", "--mpi=none", "--export=ALL",
     "--input=all", "--quiet",
@@ -74,9 +77,13 @@ def agent_command(host: Host, ssh_options: Sequence[str] = ()) -> list[str]:
         return [*_SRUN, f"--nodelist={host.name}", *_AGENT]
     # Without a terminal, ssh cannot ask for a password.
     ssh = shlex.split(os.environ.get(SSH_VARIABLE) or "ssh -o BatchMode=yes")
-    libraries = os.environ.get("LD_LIBRARY_PATH")  # A Python from an environment module needs it to start.
-    remote = [*(["env", f"LD_LIBRARY_PATH={libraries}"] if libraries else []), *_AGENT]
+    remote = [*(["sh", "-c", _READ_LIBRARIES, "sh"] if _libraries(host) else []), *_AGENT]
     return [*ssh, *ssh_options, host.name, shlex.join(remote)]
+
+
+def _libraries(host: Host) -> list[str]:
+    """Return the line that :data:`_READ_LIBRARIES` reads, if the host needs one."""
+    return os.environ.get("LD_LIBRARY_PATH", "").splitlines()[:1] if host.via == "ssh" else []
 
 
 class Supervisor:
@@ -114,7 +121,7 @@ class Supervisor:
             "activity_variable": ACTIVITY_FILE,
             "label": f"[worker{slot}] " if self._labelled else "",
         }
-        self._starting[slot] = _Start(place.host, json.dumps(job))
+        self._starting[slot] = _Start(place.host, "\n".join([*_libraries(place.host), json.dumps(job)]))
         self._start_agents()
 
     def _start_agents(self) -> None:
@@ -197,8 +204,13 @@ class Supervisor:
 
     def _tell(self, slot: int, line: str) -> None:
         if (pipe := self._running[slot].stdin) is not None:
+            message = f"{line}\n".encode()
+            # A large environment must fit, or a host that is slow to log in would block the launcher.
+            with suppress(OSError):
+                if 2 * len(message) > fcntl(pipe, F_GETPIPE_SZ):
+                    fcntl(pipe, F_SETPIPE_SZ, 2 * len(message))
             with suppress(BrokenPipeError):  # The agent has ended, which `exits` reports.
-                pipe.write(f"{line}\n".encode())
+                pipe.write(message)
 
     def _wait(self, seconds: float) -> None:
         deadline = time.monotonic() + seconds

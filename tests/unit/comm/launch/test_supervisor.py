@@ -56,6 +56,18 @@ def test_a_remote_worker_gets_folder_and_variables_but_not_through_arguments(tmp
     assert "s3cret" not in arguments
 
 
+def test_the_library_path_and_a_large_environment_wait_in_the_input_of_a_slow_ssh(monkeypatch, capfd):
+    Path("ssh").write_text(f"until [ -e go ]; do sleep 0.02; done\n{SSH}")
+    monkeypatch.setenv("LD_LIBRARY_PATH", "/s3cret lib", prepend=":")
+    script = 'grep -zc "^LD_LIBRARY_PATH=/s3cret lib" /proc/$PPID/environ; echo ${#LARGE}'
+    with Supervisor(["sh", "-c", script]) as workers:
+        workers.start(0, REMOTE, {"LARGE": "x" * 70_000})
+        Path("go").touch()
+        assert exits(workers) == {0: 0}
+    assert capfd.readouterr().out == "1\n70000\n"
+    assert "s3cret" not in Path("ssh-arguments").read_text()
+
+
 @both_ways
 def test_exit_codes_and_signals_are_reported(place):
     with Supervisor(["sh", "-c", 'eval "$END"']) as workers:
