@@ -21,12 +21,15 @@ def memory_limit() -> int:
 
     Memory that other processes occupy is not subtracted, so that their load does not decide what is rejected.
     """
-    page = os.sysconf("SC_PAGE_SIZE")
-    limits = [page * os.sysconf("SC_PHYS_PAGES"), *_cgroup_limits()]
-    if (address_space := resource.getrlimit(resource.RLIMIT_AS)[0]) != resource.RLIM_INFINITY:
-        used = page * int((_read(_PROC / "statm") or "0").split()[0])
-        limits.append(max(0, address_space - used))
-    return min(limits)
+    machine, left = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), address_space_left()
+    return min(machine, *_cgroup_limits(), machine if left is None else left)
+
+
+def address_space_left() -> int | None:
+    """Return the bytes that ``ulimit -v`` still allows this process, or None without that limit."""
+    if (limit := resource.getrlimit(resource.RLIMIT_AS)[0]) == resource.RLIM_INFINITY:
+        return None
+    return max(0, limit - os.sysconf("SC_PAGE_SIZE") * int((_read(_PROC / "statm") or "0").split()[0]))
 
 
 def _cgroup_limits() -> Iterator[int]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.gossip.routes import Placement
-from hpc_fl.gossip.topology import Schedule
+from hpc_fl.gossip.topology import Graph, Schedule, Topology
 
 Integers = NDArray[np.int64]
 
@@ -21,14 +21,14 @@ _ROUNDS: Final = 16
 
 
 def with_neighbours_together(
-    balanced: Placement, loads: Integers, schedule: Schedule, machines: Sequence[Hashable]
+    balanced: Placement, loads: Integers, period: Iterable[Integers], machines: Sequence[Hashable]
 ) -> Placement:
     """Return contiguous blocks if they send fewer models between machines, or else between ranks.
 
     Args:
         balanced: The placement that only balances the load. It is the result if blocks are no better.
         loads: Each party's work in a round.
-        schedule: The mixing matrices.
+        period: The edges of each round, as from :func:`period_edges`.
         machines: The machine of each rank.
     """
     first_ranks: dict[Hashable, int] = {}
@@ -36,7 +36,7 @@ def with_neighbours_together(
     blocks = _blocks(loads, machine)
     if _most_load(blocks, loads) > _IMBALANCE * _most_load(balanced, loads):
         return balanced
-    rounds = [edges_of(schedule, round_) for round_ in range(schedule.period or _ROUNDS)]
+    rounds = list(period)
 
     def traffic(placement: Placement) -> tuple[int, int]:
         sent = [models_sent(placement, edges) for edges in rounds]
@@ -46,9 +46,19 @@ def with_neighbours_together(
     return blocks if traffic(blocks) < traffic(balanced) else balanced
 
 
+def period_edges(graphs: Schedule | Topology) -> Iterator[Integers]:
+    """Yield the edges (2, edges) of each round of a period, or of the first rounds if there is no period."""
+    for round_ in range(graphs.period or _ROUNDS):
+        yield edges_of(graphs, round_) if isinstance(graphs, Schedule) else _as_array(graphs.graph(round_))
+
+
 def edges_of(schedule: Schedule, round_: int, present: frozenset[int] | None = None) -> Integers:
     """Return the sources and the targets (2, edges) of a round."""
-    return np.array(list(schedule.matrix(round_, present).graph().edges), np.int64).reshape(-1, 2).T
+    return _as_array(schedule.matrix(round_, present).graph())
+
+
+def _as_array(graph: Graph) -> Integers:
+    return np.array(list(graph.edges), np.int64).reshape(-1, 2).T
 
 
 def models_sent(placement: Placement, edges: Integers) -> Integers:
@@ -56,9 +66,9 @@ def models_sent(placement: Placement, edges: Integers) -> Integers:
     host = np.empty(sum(map(len, placement)), np.int64)
     for rank, parties in enumerate(placement):
         host[list(parties)] = rank
-    sources, targets = edges
+    sources, targets = edges[:, host[edges[0]] != host[edges[1]]]
     model, receiver = np.divmod(np.unique(sources * len(placement) + host[targets]), len(placement))
-    return np.stack([host[model], receiver])[:, host[model] != receiver]
+    return np.stack([host[model], receiver])
 
 
 def _blocks(loads: Integers, machine: Integers) -> Placement:

@@ -16,6 +16,7 @@ from torch import nn
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.memory_limit import address_space_left
 from hpc_fl.core.slots import named_tensors
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.errors import ModelError
@@ -89,6 +90,9 @@ def require_fit(demands: Mapping[torch.device, Demand], weights: float, world: T
         ModelError: On every rank, if the demands on any pool exceed it.
     """
     mine = [(pool, demand) for device, demand in demands.items() for pool in pools_of(device)]
+    if (left := address_space_left()) is not None:
+        own = Pool(f"rank {world.rank}", "the address space (ulimit -v)", left)
+        mine += [(own, demand) for device, demand in demands.items() if device.type == "cpu"]
     users: dict[str, list[tuple[int, Pool, Demand]]] = {}
     for rank, theirs in enumerate(allgather_json(world, mine)):
         for pool, demand in theirs:

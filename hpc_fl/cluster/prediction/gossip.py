@@ -12,7 +12,7 @@ from hpc_fl.collectives.cluster_model import ClusterModel, Work
 from hpc_fl.compression import Codec
 from hpc_fl.data import place
 from hpc_fl.data.source import Int64Array
-from hpc_fl.gossip.blocks import edges_of, models_sent, with_neighbours_together
+from hpc_fl.gossip.blocks import edges_of, models_sent, period_edges, with_neighbours_together
 from hpc_fl.gossip.topology import Schedule, one_peer_exponential, ring
 from hpc_fl.training.cohort import Cohort, FixedCohort
 
@@ -73,7 +73,9 @@ class Gossip:
         ranks = min(ranks, len(self.sizes))
         loads = self.sizes if self.loads is None else self.loads
         machines = [rank // per_node for rank in range(ranks)]
-        placement = with_neighbours_together(place(self.sizes, ranks), loads, self.schedule, machines)
+        placement = with_neighbours_together(
+            place(self.sizes, ranks), loads, period_edges(self.schedule), machines
+        )
         return [models_sent(placement, edges) for edges in self._edges]
 
     @property

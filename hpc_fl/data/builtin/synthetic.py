@@ -54,6 +54,9 @@ class _Synthetic(ABC):
     @repeatable
     def rows(self, indices: Int64Array) -> tuple[Array, Array]:
         indices = check_indices(indices, self._samples)
+        if len(indices) > 2 * self._samples:  # Most rows repeat, and copying is faster than generating.
+            x, y = self.rows(np.arange(self._samples))
+            return x[indices], y[indices]
         x, y = self._make(indices[:0])
         x = np.empty((len(indices), *x.shape[1:]), x.dtype)
         y = np.empty((len(indices), *y.shape[1:]), y.dtype)

@@ -29,6 +29,10 @@ class Rows(Sequence[Int64Array], ABC):
             return np.sort(self._unsorted(chosen)).astype(np.int64, copy=False)
         return [self[one] for one in chosen]
 
+    def concatenated(self, parties: Sequence[int]) -> Int64Array:
+        """Return the indices of these parties, one party after the other."""
+        return np.concatenate([np.empty(0, np.int64), *(self[party] for party in parties)])
+
     @abstractmethod
     def _unsorted(self, party: int) -> Int64Array:
         """Return one party's sample indices, in any order."""
@@ -59,6 +63,12 @@ class SampledRows(Rows):
     key: int
     samples: int
     sizes: Int64Array
+
+    def concatenated(self, parties: Sequence[int]) -> Int64Array:
+        ids = np.asarray(parties, np.int64)
+        if len(sizes := np.unique(self.sizes[ids])) != 1:
+            return super().concatenated(parties)
+        return np.sort(rng.below(self.samples, self.key, ids, int(sizes[0]))).ravel()
 
     def _unsorted(self, party: int) -> Int64Array:
         [drawn] = rng.below(self.samples, self.key, np.array([party]), int(self.sizes[party]))

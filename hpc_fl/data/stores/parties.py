@@ -319,8 +319,7 @@ class PartyStore:
 
 
 def _read_rows(source: Source, partition: Partition, party_ids: Sequence[int]) -> tuple[Array, Array]:
-    nothing = np.empty(0, np.int64)
-    return source.rows(np.concatenate([nothing, *(partition.rows[party] for party in party_ids)]))
+    return source.rows(partition.rows.concatenated(party_ids))
 
 
 def _read_columns(source: Source, partition: Partition, party_ids: Sequence[int]) -> tuple[Array, Array]:

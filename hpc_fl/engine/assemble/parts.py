@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from inspect import signature
@@ -15,6 +15,7 @@ import torch
 from hpc_fl import data, strategies
 from hpc_fl.collectives.intranode import host_names
 from hpc_fl.comm.missing_gpus import usable_gpus, why_no_gpu
+from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.data import unset_division
@@ -30,7 +31,10 @@ from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import with_sites_as_parties
 from hpc_fl.errors import ConfigError, TopologyError
 from hpc_fl.gossip import Placement, topology
+from hpc_fl.gossip.blocks import period_edges
+from hpc_fl.gossip.topology.finite import base_edges
 from hpc_fl.gossip.topology.names import matched_by_name
+from hpc_fl.gossip.topology.topology import one_peer_exponential_edges, one_peer_hypercube_edges
 from hpc_fl.training.cohort import Clustered, Cohort, FixedCohort, Poisson, RandomCohort
 
 COHORTS: Final[dict[str, Callable[[Any, Config, Any], Cohort]]] = {
@@ -48,6 +52,12 @@ COHORTS: Final[dict[str, Callable[[Any, Config, Any], Cohort]]] = {
     "fixed": lambda section, _, __: FixedCohort(section.rounds),
 }
 """The builder of each cohort rule, which takes its section, the configuration and the parties' sizes."""
+_PERIODIC: Final[dict[str, Callable[..., list[Int64Array]]]] = {
+    "base": base_edges,
+    "one_peer_exponential": one_peer_exponential_edges,
+    "one_peer_hypercube": one_peer_hypercube_edges,
+}
+"""The functions that return the edges of each round of a periodic topology."""
 _RUN_ARGUMENTS: Final = ("round_", "columns")
 """The arguments that a user's function may ask for: the finished rounds, and each party's feature columns."""
 
@@ -236,10 +246,41 @@ def make_schedule(
         raise ConfigError(f"exchange.topology: {error}") from error
 
 
-def _schedule(config: Config, graphs: topology.Topology, names: Sequence[str]) -> topology.Schedule:
+def graph_edges(config: Config, names: Sequence[str]) -> Iterator[Int64Array]:
+    """Yield the edges of each round of a topology without groups. See :func:`make_schedule` for the errors.
+
+    This avoids the mixing matrices, which take minutes on a large graph that may then not fit into memory.
+    """
+    section = config.exchange.topology
+    assert section is not None
+    try:
+        if section.name in _PERIODIC:
+            yield from _PERIODIC[section.name](config.parties, **section.options())
+        elif not isinstance(section, FromFile):
+            yield from period_edges(_for_parties(config, _topology(section, config, solo(), ()), names))
+        elif schedule := make_schedule(config, solo(), (), names):  # The weights decide a file's direction.
+            yield from period_edges(schedule)
+    except TopologyError as error:
+        raise ConfigError(f"exchange.topology: {error}") from error
+
+
+def graph_period(config: Config) -> int | None:
+    """Return the period of a topology without groups, but build no mixing matrix. May raise TopologyError."""
+    section = config.exchange.topology
+    assert section is not None
+    if section.name in _PERIODIC:
+        return len(_PERIODIC[section.name](config.parties, **section.options()))
+    return _topology(section, config, solo(), ()).period
+
+
+def _for_parties(config: Config, graphs: topology.Topology, names: Sequence[str]) -> topology.Topology:
     if graphs.size != config.parties:
         raise TopologyError(f"{graphs.name} has {graphs.size} nodes, parties are {config.parties}")
-    graphs = matched_by_name(graphs, names)
+    return matched_by_name(graphs, names)
+
+
+def _schedule(config: Config, graphs: topology.Topology, names: Sequence[str]) -> topology.Schedule:
+    graphs = _for_parties(config, graphs, names)
     strategy, weights = make_decentralised(config), config.exchange.gossip.weights
     try:
         schedule = strategies.schedule_of(

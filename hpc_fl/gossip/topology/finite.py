@@ -4,20 +4,25 @@ Takezawa, Sato, Bao, Niwa, Yamada: Beyond Exponential Graph: Communication-Effic
 Decentralized Learning via Finite-time Convergence, NeurIPS 2023.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import cache
-from itertools import chain, combinations, zip_longest
+from itertools import chain, zip_longest
 from math import ceil, factorial, gcd, log
 
+import numpy as np
+from numpy.typing import NDArray
+
 from hpc_fl.errors import TopologyError
-from hpc_fl.gossip.topology.graph import Edge, require_edges_fit
+from hpc_fl.gossip.topology.graph import EdgeArray, require_edges_fit
 from hpc_fl.gossip.topology.matrix import MixingMatrix
 from hpc_fl.gossip.topology.topology import Topology, periodic
 from hpc_fl.gossip.topology.weights import rounded
 
-Round = dict[Edge, float]
-"""The undirected edges of one round, with their symmetric weights."""
+Round = list[tuple[EdgeArray, float]]
+"""The undirected edges of one round, in sets that have one symmetric weight each."""
+NodeSets = NDArray[np.int64]
+"""Disjoint sets of nodes (sets, nodes), which all follow the same schedule at the same time."""
 
 
 def base(size: int, degree: int = 1) -> Topology:
@@ -35,32 +40,46 @@ def base(size: int, degree: int = 1) -> Topology:
     Raises:
         TopologyError: If ``size`` or ``degree`` is below 1.
     """
-    if size < 1 or degree < 1:
-        raise TopologyError(f"base: {size} nodes of degree {degree}; 1 or more of both expected")
-    radix, nodes = min(degree + 1, max(size, 2)), range(size)
-    require_edges_fit("base", size, size * (radix - 1), ceil(log(size, radix)))  # the shortest period
-    # size = smooth * rest, where ``smooth`` holds all prime factors up to ``radix``.
-    smooth = gcd(size, pow(factorial(radix), size.bit_length(), size))
-    rest = size // smooth
-    blocks = _merge_rounds(_simple_base(nodes[first : first + rest], radix) for first in range(0, size, rest))
-    across = _merge_rounds(_hyper_hypercube(nodes[first::rest], radix) for first in range(rest))
-    rounds = min(_simple_base(nodes, radix), blocks + across, key=len) or [{}]
-    weights = tuple(_matrix(size, round_) for round_ in rounds)
+    weights = tuple(_matrix(size, round_) for round_ in _rounds(size, degree))
     return replace(periodic("base", size, [matrix.graph() for matrix in weights]), given=weights)
 
 
-def _hyper_hypercube(nodes: Sequence[int], radix: int) -> list[Round]:
+def base_edges(size: int, degree: int = 1) -> list[EdgeArray]:
+    """Return the edges of each round of :func:`base`, in both directions."""
+    none = np.empty((2, 0), np.int64)
+    return [
+        np.hstack([none, *(edges for pairs, _ in round_ for edges in (pairs, pairs[::-1]))])
+        for round_ in _rounds(size, degree)
+    ]
+
+
+def _rounds(size: int, degree: int) -> list[Round]:
+    if size < 1 or degree < 1:
+        raise TopologyError(f"base: {size} nodes of degree {degree}; 1 or more of both expected")
+    radix = min(degree + 1, max(size, 2))
+    require_edges_fit("base", size, size * (radix - 1), ceil(log(size, radix)))  # the shortest period
+    # size = smooth * rest, where ``smooth`` holds all prime factors up to ``radix``.
+    smooth = gcd(size, pow(factorial(radix), size.bit_length(), size))
+    blocks = np.arange(size).reshape(smooth, -1)
+    in_two_phases = _simple_base(blocks, radix) + _hyper_hypercube(blocks.T, radix)
+    return min(_simple_base(blocks.reshape(1, size), radix), in_two_phases, key=len) or [[]]
+
+
+def _pairs(first: NDArray[np.int64], second: NDArray[np.int64]) -> EdgeArray:
+    return np.stack(np.broadcast_arrays(first, second)).reshape(2, -1)
+
+
+def _hyper_hypercube(nodes: NodeSets, radix: int) -> list[Round]:
     """Arrange the nodes in a box with sides of at most ``radix``, and average along one axis per round."""
     rounds, step = [], 1
-    for side in _sides(len(nodes), radix):
-        corners = (i for i in range(len(nodes)) if i // step % side == 0)
-        lines = (nodes[i : i + step * side : step] for i in corners)
-        rounds.append({pair: 1 / side for line in lines for pair in combinations(line, 2)})
+    for side in _sides(nodes.shape[1], radix):
+        lines, (lower, upper) = nodes.reshape(-1, side, step), np.triu_indices(side, 1)
+        rounds.append([(_pairs(lines[:, lower], lines[:, upper]), 1 / side)])
         step *= side
     return rounds
 
 
-def _simple_base(nodes: Sequence[int], radix: int) -> list[Round]:
+def _simple_base(nodes: NodeSets, radix: int) -> list[Round]:
     """Return the rounds of the simple Base graph.
 
     The digits of the node count in base ``radix`` divide the nodes into parts of ``digit * width`` nodes,
@@ -73,23 +92,23 @@ def _simple_base(nodes: Sequence[int], radix: int) -> list[Round]:
     tracks = [_hyper_hypercube(part, radix) for part, _, _ in parts]
     start = max(map(len, tracks), default=0)
     for order, (part, width, smaller) in enumerate(parts[:-1]):
-        share = width / (len(part) + len(smaller))
-        blocks = [part[first : first + width] for first in range(0, len(part), width)]
-        meeting = {pair: share for block in blocks for pair in zip(block, smaller, strict=False)}
+        share = width / (part.shape[1] + smaller.shape[1])
+        blocks = part.reshape(len(part), -1, width)
+        meeting = [(_pairs(blocks[:, :, : smaller.shape[1]], smaller[:, None]), share)]
         waiting = [Round() for _ in range(start + order)]
-        tracks.append([*waiting, meeting, *_merge_rounds(_hyper_hypercube(block, radix) for block in blocks)])
+        tracks.append([*waiting, meeting, *_hyper_hypercube(blocks.reshape(-1, width), radix)])
     return _merge_rounds(tracks)
 
 
-def _parts(nodes: Sequence[int], radix: int) -> Iterator[tuple[Sequence[int], int, Sequence[int]]]:
+def _parts(nodes: NodeSets, radix: int) -> Iterator[tuple[NodeSets, int, NodeSets]]:
     """Yield (nodes, power of the base, remaining nodes) for each non-zero digit, highest first."""
-    while nodes:
+    while size := nodes.shape[1]:
         width = 1
-        while width * radix <= len(nodes):
+        while width * radix <= size:
             width *= radix
-        count = len(nodes) // width * width
-        yield nodes[:count], width, nodes[count:]
-        nodes = nodes[count:]
+        count = size // width * width
+        yield nodes[:, :count], width, nodes[:, count:]
+        nodes = nodes[:, count:]
 
 
 @cache
@@ -101,14 +120,13 @@ def _sides(count: int, radix: int) -> tuple[int, ...]:
 
 def _merge_rounds(tracks: Iterable[list[Round]]) -> list[Round]:
     """Merge the schedules of disjoint sets of nodes so that they run concurrently."""
-    return [
-        dict(chain.from_iterable(round_.items() for round_ in at))
-        for at in zip_longest(*tracks, fillvalue={})
-    ]
+    return [list(chain.from_iterable(at)) for at in zip_longest(*tracks, fillvalue=Round())]
 
 
 def _matrix(size: int, round_: Round) -> MixingMatrix:
     rows: list[dict[int, float]] = [{} for _ in range(size)]
-    for (a, b), weight in round_.items():
-        rows[a][b] = rows[b][a] = rounded(weight)
+    for pairs, share in round_:
+        weight = rounded(share)
+        for a, b in pairs.T.tolist():
+            rows[a][b] = rows[b][a] = weight
     return MixingMatrix.from_others(rows)

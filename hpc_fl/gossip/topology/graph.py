@@ -5,11 +5,16 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, Self
 
+import numpy as np
+from numpy.typing import NDArray
+
 from hpc_fl.core.memory_limit import require_memory
 from hpc_fl.errors import TopologyError, listed
 
 Edge = tuple[int, int]
 """(source j, target i): node j sends to node i."""
+EdgeArray = NDArray[np.int64]
+"""The sources and the targets (2, edges), which are far cheaper to build than a :class:`Graph`."""
 _EDGE_BYTES: Final = 350
 _NODE_BYTES: Final = 500
 """The measured peak bytes for each edge and each node while a graph and its mixing matrix are built."""

@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
+import numpy as np
+
 from hpc_fl.errors import TopologyError
-from hpc_fl.gossip.topology.graph import Graph, require_edges_fit
+from hpc_fl.gossip.topology.graph import EdgeArray, Graph, require_edges_fit
 from hpc_fl.gossip.topology.matrix import MixingMatrix
 
 Groups = tuple[tuple[int, ...], ...]
@@ -31,6 +33,7 @@ class Topology:
         namings: The nodes' names by number, once for each way in which a file names them, such as ids and
             labels. A run matches its parties to the nodes by these names.
         notes: What a run tells its user about that matching.
+        decimals: The fewest decimals to which the given weights may have been rounded.
     """
 
     name: str
@@ -42,6 +45,7 @@ class Topology:
     groups: Groups = ()
     namings: tuple[tuple[str, ...], ...] = ()
     notes: tuple[str, ...] = ()
+    decimals: int = 4
 
     @property
     def static(self) -> bool:
@@ -178,7 +182,7 @@ def hypercube(size: int) -> Topology:
         TopologyError: If ``size`` is not a power of two.
     """
     require_edges_fit("hypercube", size, size * _doublings(size))
-    first, *others = _dimensions("hypercube", size)
+    first, *others = _graphs(size, _dimensions("hypercube", size))
     return fixed("hypercube", first.union(others))
 
 
@@ -196,9 +200,15 @@ def one_peer_exponential(size: int) -> Topology:
     In round t, node i sends to i + 2^(t mod ceil(log2 size)) (mod size), with weights 1/2. If ``size`` is a
     power of two, one period gives the exact mean.
     """
+    return periodic("one_peer_exponential", size, _graphs(size, one_peer_exponential_edges(size)))
+
+
+def one_peer_exponential_edges(size: int) -> list[EdgeArray]:
+    """Return the edges of each round of :func:`one_peer_exponential`. A single node has a self-loop."""
     steps = [2**k for k in range(_doublings(size))] or [1]
     require_edges_fit("one_peer_exponential", size, size, len(steps))
-    return periodic("one_peer_exponential", size, [circulant(size, [step]) for step in steps])
+    nodes = np.arange(size)
+    return [np.stack([nodes, (nodes + step) % size]) for step in steps]
 
 
 def one_peer_hypercube(size: int) -> Topology:
@@ -210,8 +220,13 @@ def one_peer_hypercube(size: int) -> Topology:
     Raises:
         TopologyError: If ``size`` is not a power of two.
     """
+    return periodic("one_peer_hypercube", size, _graphs(size, one_peer_hypercube_edges(size)))
+
+
+def one_peer_hypercube_edges(size: int) -> list[EdgeArray]:
+    """Return the edges of each round of :func:`one_peer_hypercube`. A single node has a self-loop."""
     require_edges_fit("one_peer_hypercube", size, size, _doublings(size))
-    return periodic("one_peer_hypercube", size, _dimensions("one_peer_hypercube", size))
+    return _dimensions("one_peer_hypercube", size)
 
 
 def circulant(size: int, steps: list[int]) -> Graph:
@@ -249,12 +264,17 @@ def _sized(graph: Graph, size: int, name: str, round_: int) -> Graph:
     return graph
 
 
-def _dimensions(name: str, size: int) -> list[Graph]:
-    """Return one graph per bit, which pairs the nodes whose numbers differ only in that bit."""
+def _graphs(size: int, rounds: Iterable[EdgeArray]) -> list[Graph]:
+    """Return the graph of each round, without self-loops."""
+    return [Graph(size, frozenset((j, i) for j, i in edges.T.tolist() if j != i)) for edges in rounds]
+
+
+def _dimensions(name: str, size: int) -> list[EdgeArray]:
+    """Return, for each bit, the edges between the nodes whose numbers differ only in that bit."""
     if size < 1 or size & (size - 1):
         raise TopologyError(f"{name}: {size} nodes; a power of two expected, or use the exponential graph")
-    bits = range(max(_doublings(size), 1))
-    return [Graph.undirected(size, ((i, (i ^ 1 << bit) % size) for i in range(size))) for bit in bits]
+    nodes = np.arange(size)
+    return [np.stack([nodes, (nodes ^ 1 << bit) % size]) for bit in range(max(_doublings(size), 1))]
 
 
 def _rectangle(name: str, size: int, rows: int | None) -> tuple[int, int]:

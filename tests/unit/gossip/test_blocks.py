@@ -12,12 +12,13 @@ from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.data import place
 from hpc_fl.engine.session.session import Session
 from hpc_fl.gossip import topology
-from hpc_fl.gossip.blocks import edges_of, models_sent, with_neighbours_together
+from hpc_fl.gossip.blocks import edges_of, models_sent, period_edges, with_neighbours_together
 
 
 def placed(graph, loads, machines):
     schedule, balanced = topology.Schedule(graph), place(loads, len(machines))
-    return balanced, with_neighbours_together(balanced, np.array(loads), schedule, machines), schedule
+    placement = with_neighbours_together(balanced, np.array(loads), period_edges(schedule), machines)
+    return balanced, placement, schedule
 
 
 def sent(placement, schedule):

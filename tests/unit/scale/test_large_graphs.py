@@ -6,11 +6,17 @@ import torch
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit
+from hpc_fl.config import make_config
 from hpc_fl.core.telemetry import Ledger
+from hpc_fl.data.splits.rows import SampledRows
+from hpc_fl.engine.assemble.parts import graph_edges, graph_period
+from hpc_fl.engine.session.session import Session
+from hpc_fl.errors import ModelError
 from hpc_fl.gossip import DenseMixer
 from hpc_fl.gossip import topology as t
 from hpc_fl.gossip.steps import stable_step_factor
 from hpc_fl.gossip.topology import Schedule, matrix, spectrum
+from hpc_fl.parallel import capacity
 
 N = 64
 LOPSIDED = t.Graph(N, frozenset([*((i, (i + 1) % N) for i in range(N)), (0, 9), (20, 3)]))
@@ -66,3 +72,39 @@ def test_a_large_ring_mixes_without_a_dense_matrix(topology, monkeypatch):
     mixed = torch.cat(run_ranks(2, work))
     assert mixed.tolist() == pytest.approx([sum(j * w for j, w in row.items()) for row in weights.rows])
     assert float(mixed.sum()) == pytest.approx(sum(range(size)))
+
+
+periodic = pytest.mark.parametrize(
+    ("name", "size"), [("one_peer_exponential", 600), ("one_peer_hypercube", 1024), ("base", 600)]
+)
+
+
+@periodic
+def test_placement_and_the_memory_check_see_the_edges_of_the_real_graph(name, size):
+    config, graphs = make_config({"parties": size, "exchange": {"topology": name}}), getattr(t, name)(size)
+    found = [set(map(tuple, edges.T.tolist())) for edges in graph_edges(config, ())]
+    assert found == [graphs.graph(round_).edges for round_ in range(graphs.period)]
+    assert graph_period(config) == graphs.period
+
+
+@periodic
+def test_oversized_gossip_is_refused_before_its_graph_is_built(name, size, monkeypatch, tmp_path):
+    built = []
+    monkeypatch.setattr(t.Graph, "__post_init__", lambda graph: built.append(graph.size))
+    # The models fit, and so would the copies of one round of the period.
+    monkeypatch.setattr(capacity, "address_space_left", lambda: 10**9)
+    data = {"data": {"name": "synthetic", "samples": 99}, "partition": {"name": "sample", "size": 2}}
+    exchange = {"topology": name, "codec": "onebit"}
+    config = make_config({"parties": size, "model": "mlp", "exchange": exchange, **data})
+
+    def start(transport):
+        with pytest.raises(ModelError, match="does not fit"):
+            Session(config, transport, run_dir=tmp_path / "run")
+
+    run_ranks(2, start)
+    assert size not in built
+
+
+def test_sampled_rows_are_the_same_when_drawn_together():
+    rows = SampledRows(7, 100, np.full(9, 4))
+    assert rows.concatenated([5, 2]).tolist() == [*rows[5], *rows[2]]

@@ -12,7 +12,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.assemble.parts import make_schedule
+from hpc_fl.engine.assemble.parts import graph_edges
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.blocks import with_neighbours_together
 
@@ -37,11 +37,10 @@ def place_parties(
     if ranks == 1 or topology is None or "group" in topology.options() or before.earlier_gossip:
         return balanced
     names = () if before.unnamed_nodes else names
-    schedule = make_schedule(config.model_copy(update={"parties": len(sizes)}), transport, balanced, names)
-    assert schedule is not None
+    edges = list(graph_edges(config.model_copy(update={"parties": len(sizes)}), names))
     # The ranks that share a party's layers each decide with other peers, and must come to one result.
     machines = host_names(transport) if config.parallel.party_ranks == 1 else [""] * ranks
-    return with_neighbours_together(balanced, round_loads(config, sizes), schedule, machines)
+    return with_neighbours_together(balanced, round_loads(config, sizes), edges, machines)
 
 
 def round_loads(config: Config, sizes: Sequence[int] | Int64Array) -> Int64Array:

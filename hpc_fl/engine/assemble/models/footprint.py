@@ -19,10 +19,11 @@ from hpc_fl.compression import Codec
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.config import Config
 from hpc_fl.config.exchange import CHANGING, DIRECTED
+from hpc_fl.config.section import Custom
 from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
 from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
 from hpc_fl.engine.assemble.models.model import BuiltModule
-from hpc_fl.engine.assemble.parts import component, make_decentralised, make_strategy
+from hpc_fl.engine.assemble.parts import component, graph_period, make_decentralised, make_strategy
 from hpc_fl.errors import CodecError, TopologyError
 from hpc_fl.gossip import topology
 from hpc_fl.parallel.memory import Footprint
@@ -33,6 +34,8 @@ from hpc_fl.training.optimizer_state import state_elements_per_parameter
 
 _PROBE: Final = 8
 """The number of parameters of the model on which a strategy's buffers are counted."""
+_MOST_NODES: Final = 512
+"""A graph of this size stands for larger ones, which take long to build and get the same gossip method."""
 
 _STRATEGY_TEMPORARIES: Final = {
     "scaffold": (2, 0),
@@ -346,16 +349,22 @@ class RunBuffers:
     @cached_property
     def _links(self) -> int:
         """The number of times that a mixer holds its public copies: once for each round of the period."""
-        return self._schedule.period or 1 if self.config.exchange.method in ("choco", "lookahead") else 1
+        config, section = self.config, self.config.exchange.topology
+        if section is None or config.exchange.method not in ("choco", "lookahead"):
+            return 1
+        if config.parties > _MOST_NODES and (section.name in CHANGING or isinstance(section, Custom)):
+            with suppress(TopologyError):  # Building the run reports this with the configuration key.
+                return graph_period(config) or 1
+        return self._schedule.period or 1
 
     @cached_property
     def _schedule(self) -> topology.Schedule:
-        """The run's graph if it changes or is directed. A ring stands for others, which may need ranks."""
+        """The run's kind of graph if it changes or is directed. A ring stands for the other kinds."""
         section = self.config.exchange.topology
         if section is not None and section.name in (*CHANGING, *DIRECTED):
             with suppress(TopologyError):  # Building the run reports this with the configuration key.
                 make = component(section, "exchange.topology", topology, seed=self.config.seed)
-                return topology.Schedule(make(self.config.parties))
+                return topology.Schedule(make(min(self.config.parties, _MOST_NODES)))
         return topology.Schedule(topology.ring(3))
 
     @cached_property
