@@ -16,6 +16,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.state import PartyStates
 from hpc_fl.errors import TopologyError
 from hpc_fl.gossip.topology import Rule, Schedule, Topology, push_sum
+from hpc_fl.gossip.topology.rounding import with_exact_sums
 from hpc_fl.strategies.legacy import DecentralisedNames
 from hpc_fl.training.context import Round
 from hpc_fl.training.executor import StepHook
@@ -175,6 +176,8 @@ def schedule_of(strategy: Decentralised, topology: Topology, weights: Rule | Non
     """
     pushes = strategy.directed and topology.given is None
     schedule = Schedule(topology, push_sum if pushes else weights, lazy=strategy.lazy)
+    if not (strategy.directed or schedule.doubly_stochastic):  # Rounding may have spared only the columns.
+        schedule = Schedule(with_exact_sums(topology), weights, lazy=strategy.lazy)
     name = type(strategy).__name__
     if not (strategy.directed or schedule.doubly_stochastic):
         raise TopologyError(

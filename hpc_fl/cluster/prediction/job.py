@@ -18,11 +18,13 @@ from hpc_fl.config import Config
 from hpc_fl.config.barrier import barrier_reason
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.modes import Mode
+from hpc_fl.data import Dataset, LocalData, as_dataset
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.assemble import make_dataset, make_model, make_partition
+from hpc_fl.engine.assemble import make_model, make_partition
+from hpc_fl.engine.assemble.data.parties import natural_names
 from hpc_fl.engine.assemble.data.placing import round_loads
 from hpc_fl.engine.assemble.exchanges.exchange import sparse_scheme
-from hpc_fl.engine.assemble.parts import make_cohort, make_decentralised, make_schedule
+from hpc_fl.engine.assemble.parts import make_cohort, make_decentralised, make_schedule, read_divided
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.training.batching.batches import LocalSteps
 
@@ -105,8 +107,9 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
         raise ConfigError(f"exchange.secure.by: got {secure.by!r}, of which no cost is known; expected masks")
     training, samples, sizes = config.training, 0, np.ones(config.parties, np.int64)
     shapes: tuple[tuple[int, ...], ...] = ()
+    names: tuple[str, ...] = ()
     if parameters is None or training.steps is None:
-        dataset = make_dataset(config)
+        config, dataset, names = _divided_data(config)
         samples, sizes = max(1, len(dataset.train) // config.parties), make_partition(config, dataset).sizes
     if parameters is None:
         model, _ = make_model(config, dataset, solo(), torch.device("cpu"), None)
@@ -121,13 +124,22 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
         shapes=shapes,
         codec=_codec(config, parameters, shapes),
         collective="" if config.exchange.codec.name == "auto" else config.exchange.carrier,
-        gossip=_gossip(config, sizes),
+        gossip=_gossip(config, sizes, names),
         compared=tuple(compared(sizes)) if cohort == config.parties else (),
         levels=config.exchange.levels,
         masked=secure is not None,
         on_gpus=_on_gpus(config),
         scheme=sparse_scheme(config.exchange),
     )
+
+
+def _divided_data(config: Config) -> tuple[Config, Dataset, tuple[str, ...]]:
+    """Return the configuration with a run's division of sites, the pooled data, and the parties' names."""
+    config, made = read_divided(config)
+    dataset, named = as_dataset(made), made.named if isinstance(made, LocalData) else None
+    if config.data.local:
+        return config, dataset, tuple(sorted(dataset.group_names))
+    return config, dataset, natural_names(config, dataset) if named is None else tuple(named.names)
 
 
 def _on_gpus(config: Config) -> bool | None:
@@ -159,7 +171,7 @@ def _codec(config: Config, n: int, shapes: Shapes) -> Codec | None:
     return codec
 
 
-def _gossip(config: Config, sizes: Int64Array) -> Gossip | None:
+def _gossip(config: Config, sizes: Int64Array, names: Sequence[str]) -> Gossip | None:
     """Return the cost model of the configured topology, or None without one."""
     topology, strategy = config.exchange.topology, make_decentralised(config)
     if topology is None:
@@ -169,7 +181,7 @@ def _gossip(config: Config, sizes: Int64Array) -> Gossip | None:
             f"exchange.topology: got {topology.name!r} with strategy: {config.strategy.name}, of which no "
             "cost is known; expected exponential, ring or another without groups, and strategy: dpsgd"
         )
-    schedule = make_schedule(config, solo(), (range(config.parties),))
+    schedule = make_schedule(config, solo(), (range(config.parties),), names)
     assert schedule is not None
     buffers = 1 + sum(length > 1 for length in strategy.travels(2).values())
     barrier, intervals = barrier_reason(config), (config.evaluate.every, config.checkpoint.every)

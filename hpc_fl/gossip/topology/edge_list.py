@@ -92,15 +92,20 @@ def without_heading(lines: Sequence[Line], name: str, size: int | None) -> Seque
     )
 
 
+def node_names(lines: Sequence[Line]) -> tuple[str, ...]:
+    """Return the sorted names of the edges' nodes, or nothing if all are numbers."""
+    nodes = {node for line in lines for node in line.fields[:2]}
+    return () if all(map(is_number, nodes)) else tuple(sorted(nodes))
+
+
 def numbered_edges(lines: Sequence[Line], name: str) -> list[list[float]]:
     """Return the edges with their nodes numbered from 0, in the order of their numbers or names."""
-    nodes = {node for line in lines for node in line.fields[:2]}
-    if all(map(is_number, nodes)):
+    if not (names := node_names(lines)):
         edges = numbers_of(lines, name)
         values = sorted({node for edge in edges for node in edge[:2]})
         if not all(value >= 0 and value.is_integer() for value in values):
             return edges  # from_edges names the invalid ones.
         place = {value: float(number) for number, value in enumerate(values)}
         return [[*map(place.__getitem__, edge[:2]), *edge[2:]] for edge in edges]
-    places = {node: str(number) for number, node in enumerate(sorted(nodes))}
+    places = {node: str(number) for number, node in enumerate(names)}
     return numbers_of((Line(at, [*map(places.__getitem__, row[:2]), *row[2:]]) for at, row in lines), name)

@@ -2,8 +2,9 @@
 
 import codecs
 import json
+import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
@@ -15,6 +16,7 @@ from hpc_fl.gossip.topology.edge_list import (
     Line,
     is_number,
     lines_of,
+    node_names,
     numbered_edges,
     numbers_of,
     without_heading,
@@ -24,6 +26,9 @@ from hpc_fl.gossip.topology.matrix import TOLERANCE
 from hpc_fl.gossip.topology.topology import Topology
 
 __all__ = ["from_edges", "from_file", "from_matrix", "from_networkx"]
+
+_NAME_ATTRIBUTES: Final = ("label", "name", "Label", "Name")
+_GML_WORDS: Final = re.compile(r'"[^"]*"|#.*|\b(?P<graph>graph\s*\[)|\b(?P<key>key)\b')
 
 
 def from_file(path: str | Path, *, directed: bool | None = None, size: int | None = None) -> Topology:
@@ -59,7 +64,10 @@ def from_file(path: str | Path, *, directed: bool | None = None, size: int | Non
         text = content.decode("utf-16" if is_wide else "utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:
         raise TopologyError(f"{path}: cannot be read: {error}") from None
-    return _READERS[suffix](_GraphFile(path, text, directed, size))
+    made = _READERS[suffix](_GraphFile(path, text, directed, size))
+    # Only the text tells a rounded 0.333 from a wrong 0.3330.
+    has_three_decimals = re.search(r"\.\d{3}", text) and not re.search(r"\.\d{4}", text)
+    return replace(made, decimals=3) if has_three_decimals else made
 
 
 @dataclass(frozen=True)
@@ -78,8 +86,7 @@ class _GraphFile:
     def table(self) -> Topology:
         """Read a matrix, or else an edge list."""
         lines = lines_of(self.text)
-        is_labelled = len(lines) > 2 and [line.fields[0] for line in lines[1:]] == lines[0].fields
-        if is_labelled and all(len(line.fields) == len(lines) for line in lines[1:]):
+        if labels := _matrix_labels(lines):
             lines = [Line(number, fields[1:]) for number, fields in lines[1:]]
         if self._has_attributes or _is_edge_list(lines):
             return self.edge_list()
@@ -87,8 +94,8 @@ class _GraphFile:
         given, matrix = from_matrix(rows, self.name), np.array(rows)
         # A permutation is a mixing matrix too.
         if np.isin(matrix, (0, 1)).all() and (self.directed is False or matrix.sum(1).max() > 1):
-            return self._oriented(sorted(given.graph(0).edges), given.size, may_be_directed=True)
-        return given
+            given = self._oriented(sorted(given.graph(0).edges), given.size, may_be_directed=True)
+        return _named(given, labels)
 
     @property
     def _has_attributes(self) -> bool:
@@ -102,7 +109,8 @@ class _GraphFile:
         listing = without_heading(lines, self.name, self.size)
         edges = numbered_edges(listing, self.name)
         is_plain = all(is_number(field) for line in lines for field in line.fields)
-        return self._oriented(edges, None, may_be_directed=is_plain and numbers_of(lines, self.name) == edges)
+        made = self._oriented(edges, None, may_be_directed=is_plain and numbers_of(lines, self.name) == edges)
+        return _named(made, node_names(listing))
 
     def _parse_with_attributes(self, networkx: Any) -> Any:
         delimiter = next((mark for mark in ",;|\t" if f"{mark}{{" in self.text), None)
@@ -133,10 +141,7 @@ class _GraphFile:
         if keys == {"matrix"}:
             return from_matrix(content["matrix"], self.name)
         if keys - {"size", "undirected"} == {"edges"} and isinstance(content.get("size", 1), int):
-            as_listed = from_edges(**content, name=self.name)
-            if "undirected" in keys:
-                return as_listed
-            return self._oriented(content["edges"], as_listed.size, may_be_directed=True)
+            return self._json_edges(content)
         if {"nodes", "adjacency"} <= keys:
             return self.by_networkx(lambda networkx: networkx.adjacency_graph(content))
         if "nodes" in keys and (links := next(iter(keys & {"links", "edges"}), None)):
@@ -146,11 +151,27 @@ class _GraphFile:
             "with the optional keys size (an integer) and undirected, or nodes and links"
         )
 
+    def _json_edges(self, content: dict[str, Any]) -> Topology:
+        """Read the key ``edges``, whose nodes are all numbers or all names."""
+        edges, lines = content["edges"], []
+        are_rows = isinstance(edges, list) and all(isinstance(edge, list) for edge in edges)
+        if are_rows and all(isinstance(node, str) for edge in edges for node in edge[:2]):
+            lines = [Line(number, list(map(str, edge))) for number, edge in enumerate(edges, 1)]
+        if names := node_names(lines):
+            edges = numbered_edges(lines, self.name)
+        made = from_edges(**content | {"edges": edges}, name=self.name)
+        if "undirected" not in content:
+            made = self._oriented(edges, made.size, may_be_directed=not names)
+        return _named(made, names)
+
     def gml(self) -> Topology:
         """Read GML. Its nodes are ordered by their labels, or by their ids unless labels are unique."""
 
         def parse(networkx: Any) -> Any:
-            graph = networkx.parse_gml(self.text, label=None)
+            try:
+                graph = networkx.parse_gml(self.text, label=None)
+            except networkx.NetworkXError:  # The Internet Topology Zoo does not declare its parallel edges.
+                graph = networkx.parse_gml(_GML_WORDS.sub(_for_multigraph, self.text), label=None)
             labels = networkx.get_node_attributes(graph, "label")
             return networkx.relabel_nodes(graph, labels) if len(set(labels.values())) == len(graph) else graph
 
@@ -181,7 +202,29 @@ class _GraphFile:
         is_weighted = any(weight not in (None, 1) for _, _, weight in graph.edges(data="weight"))
         if not is_weighted:
             graph.remove_edges_from(list(networkx.selfloop_edges(graph)))
-        return from_networkx(graph, weight="weight" if is_weighted else None, name=self.name)
+        made = from_networkx(graph, weight="weight" if is_weighted else None, name=self.name)
+        labels = filter(None, (networkx.get_node_attributes(graph, key) for key in _NAME_ATTRIBUTES))
+        return _named(made, *([str(label.get(node, node)) for node in sorted(graph)] for label in labels))
+
+
+def _named(topology: Topology, *namings: Sequence[str]) -> Topology:
+    """Add the namings that cover all nodes to a topology."""
+    complete = (tuple(names) for names in namings if len(names) == topology.size)
+    return replace(topology, namings=(*topology.namings, *complete))
+
+
+def _for_multigraph(word: re.Match[str]) -> str:
+    """Declare GML's graph a multigraph, and rename ``key``, which parallel edges could not share."""
+    return word[0] + (" multigraph 1 " if word["graph"] else "Ignored" if word["key"] else "")
+
+
+def _matrix_labels(lines: Sequence[Line]) -> list[str]:
+    """Return the labels of a square matrix that has them above its columns and before its rows."""
+    if len(lines) < 3 or any(len(line.fields) != len(lines) for line in lines[1:]):
+        return []
+    heading, labels = lines[0].fields, [line.fields[0] for line in lines[1:]]
+    has_corner = heading[1:] == labels and not any(map(is_number, heading))
+    return labels if heading == labels or has_corner else []
 
 
 def _is_edge_list(lines: Sequence[Line]) -> bool:

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from math import inf
 from typing import Any
 
@@ -125,7 +126,8 @@ def from_networkx(graph: Any, *, weight: str | None = "weight", name: str = "net
     rows = [
         (number[a], number[b], *([] if unweighted else [attributes[weight]])) for a, b, attributes in edges
     ]
-    return from_edges(rows, len(number), undirected=not graph.is_directed(), name=name)
+    made = from_edges(rows, len(number), undirected=not graph.is_directed(), name=name)
+    return replace(made, namings=(tuple(map(str, number)),))
 
 
 def _rows(edges: Iterable[Sequence[float]], name: str) -> list[tuple[float, ...]]:

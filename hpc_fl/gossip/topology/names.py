@@ -30,7 +30,7 @@ def matched_by_name(topology: Topology, parties: Sequence[str]) -> Topology:
         return topology
     order = listed(f"{name} is party {party}" for party, name in enumerate(parties))
     note = f"the nodes of {topology.name} are matched to the parties by name, not by their order: {order}"
-    return replace(matched, notes=(note,))
+    return replace(matched, notes=(note,), decimals=topology.decimals)
 
 
 def _partial_match(graph: str, nodes: Sequence[str], parties: Sequence[str]) -> str:

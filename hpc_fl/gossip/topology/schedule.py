@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from hpc_fl.errors import TopologyError, listed
 from hpc_fl.gossip.topology.hierarchy import contract_to_groups, expand_to_nodes, group_graph, restrict_groups
 from hpc_fl.gossip.topology.matrix import MixingMatrix, keeps_mean, second_eigenvalue, without_absent
+from hpc_fl.gossip.topology.rounding import with_exact_sums
 from hpc_fl.gossip.topology.spectrum import contraction_of, dense_product, second_eigenvalue_of
 from hpc_fl.gossip.topology.topology import Groups, Topology
 from hpc_fl.gossip.topology.weights import Rule, auto, metropolis
@@ -32,7 +33,7 @@ class Schedule:
     Args:
         topology: The graph of each round.
         weights: The rule that assigns weights to a graph. The default is the topology's own weights if it has
-            any, and :func:`auto` otherwise.
+            any, and :func:`auto` otherwise. Own weights that are rounded to 4 or more decimals are corrected.
         target: A positive weight for each node, to preserve the weighted mean instead of the plain one. The
             default rule is then :func:`metropolis`.
         lazy: Whether to use (I + W) / 2 instead of W. In a hierarchical topology this applies between groups.
@@ -61,9 +62,9 @@ class Schedule:
         self._topology, self._lazy, self._join = topology, lazy, join
         self.name, self.size, self.groups = topology.name, topology.size, topology.groups
         self.period, self.static, self.notes = topology.period, topology.static, topology.notes
-        self._given = topology.given if weights is None else None
         self._weights = weights
         self._target = _shares(target, topology)
+        self._given = self._own_weights() if weights is None else None
         self._all = frozenset(range(topology.size))
         self._matrix = lru_cache(maxsize=topology.window + _CACHED_MATRICES)(self._make)
         self._steps: list[MixingMatrix] = []
@@ -193,6 +194,16 @@ class Schedule:
                 f"nodes 0..{self.size - 1}"
             )
         return known
+
+    def _own_weights(self) -> MixingMatrix | tuple[MixingMatrix, ...] | None:
+        """Return the topology's weights, corrected for rounding unless they are valid as they stand."""
+        given = self._topology.given
+        if isinstance(given, MixingMatrix):
+            try:
+                keeps_mean(halved(given) if self._lazy else given, self._target, self.name)
+            except TopologyError:
+                return with_exact_sums(self._topology, self._target).given
+        return given
 
     def _check(self) -> None:
         kinds = [keeps_mean(w, self._target, f"{self.name}, round {t}") for t, w in enumerate(self._steps)]

@@ -4,6 +4,7 @@ import json
 import tracemalloc
 
 import networkx as nx
+import numpy as np
 import pytest
 
 from hpc_fl.comm.threads.transport import solo
@@ -17,10 +18,10 @@ from hpc_fl.gossip.topology import Graph
 PATH = Graph.undirected(4, [(0, 1), (1, 2), (2, 3)])
 
 
-def schedule_of(path, parties, strategy="dpsgd", **options):
+def schedule_of(path, parties, strategy="dpsgd", names=(), **options):
     exchange = {"topology": {"name": "file", "path": path, **options}}
     config = make_config({"parties": parties, "strategy": strategy, "exchange": exchange})
-    return make_schedule(config, solo(), (range(parties),))
+    return make_schedule(config, solo(), (range(parties),), names)
 
 
 @pytest.mark.parametrize(
@@ -119,3 +120,94 @@ def test_a_graph_that_cannot_fit_is_rejected_before_it_is_built(monkeypatch, bui
         assert tracemalloc.get_traced_memory()[1] < 1e6
     finally:
         tracemalloc.stop()
+
+
+SITES = ("zurich", "bern", "geneva", "basel")
+STAR = topology.star(4).graph(0)
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_named_nodes_are_the_parties_of_those_names(tmp_path, name):
+    WRITERS[name](nx.star_graph(SITES), tmp_path / name)
+    schedule = schedule_of(tmp_path / name, 4, names=SITES)
+    assert schedule.matrix(0).graph() == STAR
+    assert "zurich is party 0" in schedule.notes[0]
+    assert not schedule_of(tmp_path / name, 4, names=sorted(SITES)).notes
+
+
+@pytest.mark.parametrize(("name", "key"), [("g.graphml", "label"), ("g.gexf", "label"), ("g.gml", "name")])
+def test_an_attribute_names_numbered_nodes(tmp_path, name, key):
+    graph = nx.convert_node_labels_to_integers(nx.star_graph(SITES), ordering="sorted", label_attribute=key)
+    WRITERS[name](graph, tmp_path / name)
+    assert schedule_of(tmp_path / name, 4, names=SITES).matrix(0).graph() == STAR
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("w.edges", "a b 0.25\nb c 0.5"),
+        ("w.json", '{"edges": [["a", "b", 0.25], ["b", "c", 0.5]]}'),
+        ("w.csv", ",c,b,a\nc,0.5,0.5,0\nb,0.5,0.25,0.25\na,0,0.25,0.75"),
+        ("w.csv", "site,c,b,a\nc,0.5,0.5,0\nb,0.5,0.25,0.25\na,0,0.25,0.75"),
+    ],
+)
+def test_weights_follow_their_named_nodes(tmp_path, name, text):
+    (tmp_path / name).write_text(text)
+    found = schedule_of(tmp_path / name, 3, names=["b", "c", "a"]).matrix(0).dense()
+    assert found.tolist() == [[0.25, 0.5, 0.25], [0.5, 0.5, 0], [0.25, 0, 0.75]]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "names", "warns"),
+    [("abcd", "bacx", 1), ("abcd", "BACD", 1), ("abcd", "xwyz", 0), ("1234", "2134", 0)],
+)
+def test_other_names_keep_the_order_and_a_partial_match_warns(tmp_path, nodes, names, warns):
+    nx.write_gml(nx.path_graph(nodes), path := tmp_path / "g.gml")
+    schedule = schedule_of(path, 4, names=list(names))
+    assert schedule.matrix(0).graph() == PATH
+    assert [note[:8] for note in schedule.notes] == ["warning:"] * warns
+
+
+@pytest.mark.parametrize("labels", ["abcd", "zzab"])
+@pytest.mark.parametrize("more", ["", 'key 0 id "e1"'])
+def test_undeclared_parallel_edges_of_gml_count_once(tmp_path, labels, more):
+    nodes = "".join(f'node [ id {number} label "{name}" ]\n' for number, name in enumerate(labels))
+    edges = "".join(
+        f"edge [ source {a} target {b} {more} ]\n" for a, b in ["01", "01", "10", "12", "22", "23"]
+    )
+    (path := tmp_path / "g.gml").write_text(f'Creator "a graph [tool]"\ngraph\n[\n{nodes}{edges}]')
+    assert schedule_of(path, 4).matrix(0).graph() == PATH
+
+
+RING = sum(np.roll(np.eye(5), shift, 1) for shift in (-1, 0, 1)) / 3
+UNEVEN = topology.metropolis(Graph.undirected(30, nx.barabasi_albert_graph(30, 3, seed=0).edges)).dense()
+PUSHED = np.array([[2, 0, 3], [2, 3, 0], [2, 3, 3]]) / 6
+
+
+@pytest.mark.parametrize("digits", ["%.3f", "%.4f", "%.4g", "%f"])
+@pytest.mark.parametrize(
+    ("matrix", "strategy"),
+    [(RING, "dpsgd"), (UNEVEN, "dpsgd"), ((1 - np.eye(7)) / 6, "dpsgd"), (PUSHED, "sgp")],
+)
+def test_rounded_weights_are_corrected(tmp_path, matrix, strategy, digits):
+    np.savetxt(path := tmp_path / "w.csv", matrix, digits)
+    schedule = schedule_of(path, len(matrix), strategy)
+    found = schedule.matrix(0).dense()
+    assert found == pytest.approx(matrix, abs=1e-3 if digits == "%.3f" else 1e-4)
+    assert found.sum(0) == pytest.approx(1, abs=1.1e-6)
+    assert np.array_equal(found == 0, matrix == 0)
+    assert schedule.symmetric == schedule.doubly_stochastic == (strategy == "dpsgd")
+
+
+def test_rounded_rows_are_corrected_only_where_the_strategy_needs_them(tmp_path):
+    matrix = [[0.3334, 0.3334, 0.3333], [0.3333, 0.3333, 0.3334], [0.3333, 0.3333, 0.3333]]
+    np.savetxt(path := tmp_path / "w.csv", matrix, "%.4f")
+    assert schedule_of(path, 3).doubly_stochastic
+    assert schedule_of(path, 3, "sgp").matrix(0).dense().tolist() == matrix
+
+
+@pytest.mark.parametrize(("factor", "digits"), [(0.9, "%g"), (0.999, "%.4f"), (0.99995, "%f")])
+def test_weights_that_rounding_does_not_explain_are_refused(tmp_path, factor, digits):
+    np.savetxt(path := tmp_path / "w.csv", factor * RING, digits)
+    with pytest.raises(ConfigError, match="must sum to one"):
+        schedule_of(path, 5)
