@@ -25,7 +25,7 @@ from hpc_fl.core.forward import Arguments, split_keywords
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.core.slots import named_tensors, named_weights, replace_tensors
 from hpc_fl.errors import ModelError
-from hpc_fl.models.compiled import disable_compilation, uncompiled_name
+from hpc_fl.models.compiled import EAGER, disable_compilation, uncompiled_name
 from hpc_fl.models.deferred import deferred_tensors
 from hpc_fl.parallel.aliases import reached_by_gradients
 from hpc_fl.parallel.python_state import PythonState, Snapshot, comparable
@@ -236,7 +236,7 @@ def without_compilation(module: nn.Module) -> Iterator[None]:
     """Run compiled modules and functions as the Python code that they are. Hold :data:`TRACING` meanwhile."""
     with ExitStack() as stack:
         stack.callback(disable_compilation(module))
-        stack.enter_context(torch.compiler.set_stance("force_eager"))
+        stack.enter_context(EAGER)
         yield
 
 

@@ -7,34 +7,39 @@ gradients, scaled by a and b::
 
     r alone  |####|                 m alone  |##########|       in a mean:  a = c / (c + d), b = d / (c + d)
              |##########|####|                                  in a sum:   a = b = 1
+
+The probe has only the first micro-batch's outputs, so :mod:`.loss_check` then judges its weights on all.
 """
 
-import warnings
 from collections.abc import Callable, Sequence
-from functools import partial
+from contextlib import suppress
 from typing import Any, Final
 
 import torch
 from torch import Tensor
 from torch.utils import _pytree as pytree
 
-from hpc_fl.parallel.standard_losses import Intercept, denominator_of, share_of_mean
+from hpc_fl.models.compiled import EAGER
+from hpc_fl.parallel.loss_check import Scored, adds_up, compared_together, joined
+from hpc_fl.parallel.loss_trace import LossTrace, placeholder
+from hpc_fl.parallel.samples import divide
+from hpc_fl.parallel.standard_losses import StandardLoss, Term, TermShares
 
 Loss = Callable[[Any, Any], Tensor]
 """A function from outputs and targets to a scalar."""
 _ROUNDING: Final = 1e-5
 """The relative tolerance for float32 gradients."""
-_NO_MEAN: Final = (
-    "the loss's normalisation cannot be inferred from the module's outputs, so each micro-batch is weighted "
-    "by its number of samples; use microbatches=1 for the loss of whole batches"
-)
+_PROBE_SCALES: Final = (0.125, 1.0)
+"""Shrunk outputs are tried first, because the gradients of well-fitted ones vanish in rounding errors."""
 
 
 class _LossProbe:
     """Probes the loss function with one micro-batch's outputs, whose samples may be repeated."""
 
-    def __init__(self, loss: Loss, outputs: Any, samples: int, dims: Sequence[int | None]) -> None:
-        self._loss, self._samples, self._dims = loss, samples, dims
+    def __init__(
+        self, loss: Loss, outputs: Any, samples: int, dims: Sequence[int | None], scale: float
+    ) -> None:
+        self._loss, self._samples, self._dims, self._scale = loss, samples, dims, scale
         self._leaves, self._spec = pytree.tree_flatten(outputs)
 
     def output_gradients(self, samples: Sequence[int], targets: Any) -> Tensor:
@@ -47,9 +52,11 @@ class _LossProbe:
                 rows = _rows(leaves[number], dim, self._samples, indices)
                 leaves[number] = rows
                 if rows.is_floating_point():
-                    leaves[number] = rows.to(torch.promote_types(rows.dtype, torch.float32)).requires_grad_()
+                    rows = rows.to(torch.promote_types(rows.dtype, torch.float32))
+                    scale = self._scale if self._leaves[number].requires_grad else 1.0
+                    leaves[number] = rows.mul_(scale).requires_grad_()
                     inputs.append((leaves[number], dim))
-        loss = self._loss(pytree.tree_unflatten(leaves, self._spec), targets)
+        loss = self._loss(pytree.tree_unflatten(leaves, self._spec), _copy(targets))
         tensors, dims = zip(*inputs, strict=True)
         gradients = torch.autograd.grad(loss, tensors, allow_unused=True, materialize_grads=True)
         by_sample = (one.movedim(dim, 0) for one, dim in zip(gradients, dims, strict=True))
@@ -60,8 +67,8 @@ class BatchLoss:
     """A batch's loss as a weighted sum of the losses of its micro-batches.
 
     Args:
-        loss: The loss function, a sum or a weighted mean.
-        targets: The targets of each micro-batch.
+        loss: The loss function.
+        targets: The targets of the batch.
         sizes: The number of samples in each micro-batch.
         output_dims: The batch dimension of each leaf of the outputs, or None if it has none.
         target_dims: The batch dimension of each leaf of the targets.
@@ -70,94 +77,134 @@ class BatchLoss:
     def __init__(
         self,
         loss: Loss,
-        targets: Sequence[Any],
+        targets: Any,
         sizes: Sequence[int],
         output_dims: Sequence[int | None],
         target_dims: Sequence[int],
     ) -> None:
-        self._loss, self._targets, self._sizes = loss, targets, sizes
+        self._loss, self._all_targets, self._sizes = loss, targets, sizes
+        self._targets = divide(targets, target_dims, sizes)
         self._output_dims, self._target_dims = output_dims, target_dims
+        self._terms: list[Term] = []
+        self._sample_shapes: list[list[float]] = []
         self._weights: list[float] = []
-        self._total: Tensor | None = None
-        """The weight of the whole batch's labels, on the device, for a standard mean over those."""
+        self._unchecked: dict[int, Scored] = {}
+        self._exact = True
 
     def __call__(self, outputs: Any, number: int) -> Tensor:
-        """Return the weighted loss of micro-batch ``number``."""
-        if not self._weights and self._total is None:
-            self._weigh(outputs, self._sizes[number])
-        if self._total is not None:
-            with Intercept(partial(share_of_mean, total=self._total)):
-                return self._loss(outputs, self._targets[number])
+        """Return the weighted loss of micro-batch ``number``, to be differentiated before the next call."""
+        size, targets, leaves = self._sizes[number], self._targets[number], pytree.tree_leaves(outputs)
+        if not self._weights and not self._terms:
+            with EAGER:  # A compiled loss would be compiled again for each extra call.
+                self._weigh(outputs, size)
+        if self._terms:
+            shares = TermShares(self._terms, size / sum(self._sizes))
+            with shares:
+                loss = self._loss(outputs, targets)
+            # The number of the outputs' rows may depend on the data, as after x[mask].
+            self._exact &= shares.as_traced and self._shapes(outputs, size) == self._sample_shapes
+            return loss
+        if len(self._unchecked) >= compared_together(sum(o.nbytes for o in leaves if isinstance(o, Tensor))):
+            self.check()
+        kept = pytree.tree_map(lambda leaf: leaf, outputs)  # The function may pop a dictionary's entries.
         if share := self._weights[number]:
-            return self._loss(outputs, self._targets[number]) * share
-        return torch.zeros((), requires_grad=True)  # all labels are ignored: a mean would be 0 / 0
+            loss = self._loss(outputs, _copy(targets)) * share
+        else:  # All labels are ignored, so a mean would be 0 / 0.
+            loss = torch.zeros((), requires_grad=True)
+        self._unchecked[number] = Scored(kept, targets, loss.detach())
+        return loss
+
+    def check(self) -> bool:
+        """Return whether the micro-batches so far got the whole batch's gradient, and free their outputs."""
+        parts, self._unchecked = self._unchecked, {}
+        if self._exact and len(parts) > 1:
+            is_sum = set(self._weights) == {1.0}
+            share = 1.0 if is_sum else sum(self._weights[number] for number in parts)
+            try:
+                with EAGER:
+                    self._exact = adds_up(
+                        lambda outputs, targets: self._loss(outputs, targets) * share,
+                        list(parts.values()),
+                        self._output_dims,
+                        self._target_dims,
+                    )
+            except Exception:  # The function takes only micro-batches, so nothing shows that they add up.
+                self._exact = False
+        return self._exact
 
     def _weigh(self, outputs: Any, samples: int) -> None:
-        """Set the weights or the total, given the ``outputs`` of one micro-batch with so many samples."""
-        counts = self._standard_counts(outputs, samples)
-        if counts and all(one is None for one in counts):
-            self._weights = [1.0] * len(counts)
-        elif counts and all(isinstance(one, Tensor) for one in counts):
-            self._total = torch.stack(counts).sum()
-        elif counts and all(isinstance(one, int) for one in counts) and any(counts):
-            self._weights = [count / sum(counts) for count in counts]
-        else:
+        """Set the terms or the weights, given the ``outputs`` of one micro-batch with so many samples."""
+        pairs = zip(pytree.tree_leaves(outputs), self._output_dims, strict=True)
+        # A torch.fx trace takes every output for a batch.
+        self._output_dims = [dim if isinstance(leaf, Tensor) and leaf.dim() else None for leaf, dim in pairs]
+        self._sample_shapes = self._shapes(outputs, samples)
+        with suppress(Exception):  # An invalid batch is reported when its real loss is computed.
+            self._terms = self._standard_terms(outputs)
+        if not self._terms:
             self._weights = self._find_weights(outputs, samples)
 
-    def _standard_counts(self, outputs: Any, samples: int) -> list[Any]:
-        """Return what each micro-batch's loss divides by, or nothing if the loss is not a standard one."""
-        leaves, spec = pytree.tree_flatten(outputs)
-        counts = []
-        for targets, size in zip(self._targets, self._sizes, strict=True):
-            # Only the shapes of the outputs matter, so those of one micro-batch stand in for the others.
-            like = [
-                leaf if dim is None or size == samples else _resized(leaf, dim, samples, size)
-                for leaf, dim in zip(leaves, self._output_dims, strict=True)
-            ]
-            try:
-                found = denominator_of(partial(self._loss, pytree.tree_unflatten(like, spec), targets))
-            except Exception:  # an invalid batch is reported when its real loss is computed
-                found = None
-            if found is None:
-                return []
-            counts.append(found.value)
-        return counts
+    def _tensor_dims(self, outputs: Any) -> list[tuple[Tensor, int | None]]:
+        pairs = zip(pytree.tree_leaves(outputs), self._output_dims, strict=True)
+        return [(leaf, dim) for leaf, dim in pairs if isinstance(leaf, Tensor)]
+
+    def _shapes(self, outputs: Any, samples: int) -> list[list[float]]:
+        """Return the shape that each tensor of the outputs has for one of its ``samples``."""
+        return [
+            [size / samples if place == dim else size for place, size in enumerate(leaf.shape)]
+            for leaf, dim in self._tensor_dims(outputs)
+        ]
+
+    def _standard_terms(self, outputs: Any) -> list[Term]:
+        """Return the terms of a standard loss, and raise UnprovenError for any other."""
+        dims, total = [dim for _, dim in self._tensor_dims(outputs)], sum(self._sizes)
+
+        def trace(targets: Any, samples: int) -> LossTrace:
+            shapes = (
+                [round(size * samples if place == dim else size) for place, size in enumerate(shape)]
+                for shape, dim in zip(self._sample_shapes, dims, strict=True)
+            )
+            like = pytree.tree_map_only(Tensor, lambda leaf: placeholder(leaf, next(shapes)), outputs)
+            return LossTrace(self._loss, like, targets)
+
+        proof = StandardLoss(trace(self._all_targets, total), [*dims, *self._target_dims], total)
+        for size, targets in dict(zip(self._sizes, self._targets, strict=True)).items():
+            proof.require_equal(trace(targets, size), size)
+        return proof.terms
 
     def _find_weights(self, outputs: Any, samples: int) -> list[float]:
         """Return each micro-batch's weight, probed with one micro-batch's ``outputs``, or else by size."""
         by_size = [size / sum(self._sizes) for size in self._sizes]
-        try:
-            found = self._probe_weights(_LossProbe(self._loss, outputs, samples, self._output_dims))
-        except Exception:  # an invalid batch is reported when its real loss is computed
-            found = None
-        if found is None:
-            warnings.warn(_NO_MEAN, stacklevel=2)
-        if not found or all(abs(a - b) <= _ROUNDING * b for a, b in zip(found, by_size, strict=True)):
-            return by_size
-        return found
+        for scale in _PROBE_SCALES:
+            with suppress(Exception):  # The check warns if the sizes are not the weights.
+                if found := self._probe_weights(
+                    _LossProbe(self._loss, outputs, samples, self._output_dims, scale)
+                ):
+                    is_even = all(abs(a - b) <= _ROUNDING * b for a, b in zip(found, by_size, strict=True))
+                    return by_size if is_even else found
+        return by_size
 
     def _probe_weights(self, outputs: _LossProbe) -> list[float] | None:
-        """Return the weights; [] if no sample has a gradient, None if the loss is not a sum or a mean."""
+        """Return the weights, or None if no sample has a gradient or the loss is not a sum or a mean."""
         for targets, size in zip(self._targets, self._sizes, strict=True):
             norms = outputs.output_gradients(range(size), targets).norm(dim=1)
             if norms.isfinite().all() and norms.any():
                 break
         else:
-            return []
-        r = int(norms.argmax())
+            return None
+        r = [int(norms.argmax())] * 2  # Twice, because squeeze() would remove the dimension of one sample.
         dims = pytree.tree_unflatten(self._target_dims, pytree.tree_structure(targets))
-        reference_target = pytree.tree_map(lambda leaf, dim: _rows(leaf, dim, size, [r]), targets, dims)
+        reference_target = pytree.tree_map(lambda leaf, dim: _rows(leaf, dim, size, r), targets, dims)
         reference_gradient, counts, sums = (
-            outputs.output_gradients([r], reference_target),
+            outputs.output_gradients(r, reference_target),
             list[float](),
             set[int](),
         )
         for targets, size in zip(self._targets, self._sizes, strict=True):
-            both = pytree.tree_map(lambda dim, *parts: torch.cat(parts, dim), dims, reference_target, targets)
-            joint = outputs.output_gradients([r, *range(size)], both)
+            both = joined([reference_target, targets], self._target_dims)
+            joint = outputs.output_gradients([*r, *range(size)], both)
             a, b = (
-                _factor(joint[:1], reference_gradient),
-                _factor(joint[1:], outputs.output_gradients(range(size), targets)),
+                _factor(joint[:2], reference_gradient),
+                _factor(joint[2:], outputs.output_gradients(range(size), targets)),
             )
             if not a or b is None:
                 return None
@@ -176,11 +223,9 @@ def _factor(part: Tensor, whole: Tensor) -> float | None:
     return factor if (part - factor * whole).norm() <= 1e-3 * part.norm() else None
 
 
-def _resized(leaf: Tensor, dim: int, samples: int, size: int) -> Tensor:
-    """Return rows of ``leaf`` for ``size`` samples, repeated if it has too few."""
-    leaf = leaf.detach()
-    repeated = leaf if size <= samples else torch.cat([leaf] * -(-size // samples), dim)
-    return repeated.narrow(dim, 0, leaf.shape[dim] // samples * size).contiguous()
+def _copy(targets: Any) -> Any:
+    """Return targets that a loss function may change in place."""
+    return pytree.tree_map_only(Tensor, torch.clone, targets)
 
 
 def _rows(leaf: Tensor, dim: int, samples: int, places: Sequence[int]) -> Tensor:

@@ -29,13 +29,18 @@ from hpc_fl.parallel.profile import planning_device
 from hpc_fl.parallel.randomness import seeded
 from hpc_fl.parallel.remote import RankDispatcher
 from hpc_fl.parallel.retrace import checksum, layers_of_stages, outdated, require_one_path, trace_again
-from hpc_fl.parallel.samples import BatchDim, divide, find_target_dim
+from hpc_fl.parallel.samples import BatchDim, find_target_dim
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.tensor_parallel import shardable, sharded
 from hpc_fl.parallel.workers import Workers
 
 _KEPT_TRACES: Final = 8
 """A script that alternates between this many modes is traced once for each."""
+_INEXACT: Final = (
+    "the loss's normalisation cannot be inferred, so the gradient of the micro-batches may differ from that "
+    "of the whole batch. The loss is no sum or weighted mean over samples, or the module computes the loss "
+    "or its weights. Set microbatches (parallel.microbatches in a configuration) to 1 for the exact gradient."
+)
 
 
 class Split:
@@ -169,21 +174,40 @@ class Split:
         Args:
             x: The module's input: a tensor (b, ...) or a tuple of arguments.
             y: The targets (b, ...), or a tuple or dict of them. See :func:`split` for other layouts.
-            loss: A function of outputs and targets that is a sum or one weighted mean. It is called a few
-                extra times to find each micro-batch's weight.
+            loss: A function of outputs and targets, which is called a few extra times. A sum or a weighted
+                mean has the whole batch's gradient. Any other loss warns in a step in which it does not.
 
         Returns:
             The scalar loss of the batch.
         """
         sizes, batches = self.plan.capture.divide(_arguments(x), self.plan.options.microbatches)
+        return self.backward_divided(batches, sizes, y, loss)
+
+    def backward_divided(
+        self, batches: Sequence[Arguments], sizes: Sequence[int], y: Any, loss: Callable[[Any, Any], Tensor]
+    ) -> Tensor:
+        """Like :meth:`backward`, given the module's arguments for each micro-batch.
+
+        Args:
+            batches: The arguments of each micro-batch.
+            sizes: The number of samples in each micro-batch.
+            y: The targets of the whole batch.
+            loss: A function of outputs and targets.
+
+        Returns:
+            The scalar loss of the batch.
+        """
         trace = self._select_trace(batches)
         y = pytree.tree_map_only(Tensor, lambda target: target.to(self.loss_device), y)
         if len(sizes) == 1:
             return self._step(trace, batches, lambda outputs, _: loss(outputs, y))
-        dims = self._target_dims(trace, y, sum(sizes))
-        return self._step(
-            trace, batches, BatchLoss(loss, divide(y, dims, sizes), sizes, trace.output_dims, dims)
-        )
+        weighted = BatchLoss(loss, y, sizes, trace.output_dims, self._target_dims(trace, y, sum(sizes)))
+        total = self._step(trace, batches, weighted)
+        with torch.cuda.device(self.loss_device if self.loss_device.type == "cuda" else -1):
+            inexact = torch.tensor([float(not weighted.check())], device="cpu")
+        if self.together(inexact):  # Only the last stage's rank has seen the loss.
+            warnings.warn(_INEXACT, stacklevel=3)
+        return total
 
     def _target_dims(self, trace: Capture, y: Any, samples: int) -> list[int]:
         output_dim = next((dim for dim in trace.output_dims if dim is not None), max(trace.dims))

@@ -1,102 +1,261 @@
-"""Weight the micro-batches of torch's own losses without probing them, and so without waiting for a GPU.
+"""Prove from its operations that a loss adds up over micro-batches, which needs no wait for a GPU.
 
-A loss function is *standard* if it returns the result of one call of a function below, whatever it does to
-the outputs and targets first. That call's arguments say what its mean divides by. For a class-index loss,
-this is the weight of the labels that are not ignored, which stays on the device and may change with every
-batch.
+A loss is *standard* if it is a linear combination of *terms*. A term is a sum, a mean or one of torch's
+losses, over values that each depend on one sample. The proof follows the samples' dimension through the
+trace of the whole batch, as here for a language model::
+
+    logits (B, T, V) -- [:, :-1] -- reshape(-1, V) --+-- cross_entropy -- / 4
+    labels (B, T) ----- [:, 1:] --- reshape(-1) -----'
+
+A micro-batch must have an equal trace, which rules out numbers such as ``len(outputs)``. The proof is
+repeated in every step, because the function or the values that it captures may change.
 """
 
-import inspect
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from math import prod
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn import functional
 from torch.overrides import TorchFunctionMode
+from torch.utils import _pytree as pytree
 
-_BY_CLASS: Final = (functional.cross_entropy, functional.nll_loss)
-_ELEMENTWISE: Final = (
-    functional.binary_cross_entropy,
-    functional.binary_cross_entropy_with_logits,
-    functional.huber_loss,
-    functional.kl_div,
-    functional.l1_loss,
-    functional.mse_loss,
-    functional.poisson_nll_loss,
-    functional.smooth_l1_loss,
-    functional.soft_margin_loss,
+from hpc_fl.parallel.loss_trace import (
+    CASTS,
+    CLASS_LOSSES,
+    LOSSES,
+    PERMUTATIONS,
+    POINTWISE,
+    REDUCTIONS,
+    RESHAPES,
+    SOFTMAXES,
+    LossTrace,
+    Operation,
+    Ref,
+    UnprovenError,
+    dims_of,
+    loss_arguments,
+    require,
 )
-_SIGNATURES: Final = {one: inspect.signature(one) for one in (*_BY_CLASS, *_ELEMENTWISE)}
-_DIVIDE_BY_WEIGHT: Final = (functional.l1_loss, functional.mse_loss)
-"""With ``weight``, their mean divides by the sum of the weights."""
 
 
-class Intercept(TorchFunctionMode):
-    """Hands each call of a standard loss to ``replace``, with its arguments by name."""
+class Term(NamedTuple):
+    """A call that reduces the samples to a scalar.
 
-    def __init__(self, replace: Callable[[Any, dict[str, Any]], Tensor]) -> None:
+    Attributes:
+        name: The function's name.
+        is_mean: Whether the call divides by a multiple of the number of samples.
+        labels: For a mean over class indices, the weight of the batch's labels, which stays on the device.
+    """
+
+    name: str
+    is_mean: bool = False
+    labels: Tensor | None = None
+
+
+class _Axis(NamedTuple):
+    """Dimension ``dim`` runs through the samples ``repeats`` times: T times if it flattens (T, B)."""
+
+    dim: int
+    repeats: int = 1
+
+
+class StandardLoss:
+    """The proof that a loss is standard, and its ``terms`` in the order of their calls.
+
+    Args:
+        trace: The trace of the whole batch.
+        dims: The batch dimension of each tensor of the outputs and the targets, or None if it has none.
+        samples: The batch size, at least 2.
+
+    Raises:
+        UnprovenError: If the loss is not standard.
+    """
+
+    def __init__(self, trace: LossTrace, dims: Sequence[int | None], samples: int) -> None:
+        self.terms: list[Term] = []
+        self._trace, self._samples = trace, samples
+        self._axes = {Ref(index): _Axis(dim) for index, dim in enumerate(dims) if dim is not None}
+        self._sums: set[Ref] = set()  # the linear combinations of terms
+        unbatched = {Ref(index) for index, dim in enumerate(dims) if dim is None}
+        for call in trace.operations:
+            used = [
+                one for one in pytree.tree_leaves((call.arguments, call.keywords)) if isinstance(one, Ref)
+            ]
+            used = used[:1] if call.name in CASTS or call.name in RESHAPES else used
+            require(unbatched.isdisjoint(used))
+            if self._sums.intersection(used):
+                require(self._is_linear(call))
+                self._sums.add(call.result)
+            elif not self._axes.keys() & used:
+                require(call.name not in LOSSES | REDUCTIONS)  # TermShares would take the call for a term.
+            elif isinstance(found := self._follow(call, used), Term):
+                require(not self._shape(call.result))
+                self.terms.append(found)
+                self._sums.add(call.result)
+            else:
+                self._axes[call.result] = found
+        require(trace.result in self._sums)
+
+    def require_equal(self, part: LossTrace, samples: int) -> None:
+        """Raise UnprovenError unless a micro-batch's trace differs only in its number of ``samples``."""
+        require(_without_sizes(part) == _without_sizes(self._trace))
+        for index, tensor in enumerate(part.tensors):
+            shape = list(self._shape(Ref(index)))
+            if axis := self._axes.get(Ref(index)):
+                shape[axis.dim] = shape[axis.dim] // self._samples * samples
+            require(list(tensor.shape) == shape)
+
+    def _shape(self, ref: Ref) -> torch.Size:
+        return self._trace.tensors[ref.index].shape
+
+    def _is_linear(self, call: Operation) -> bool:
+        if call.keywords or self._shape(call.result):
+            return False
+        sums = [one in self._sums for one in call.arguments]
+        if call.name in ("add", "sub"):  # Python's sum() starts from 0.
+            return all(one in self._sums or one == 0 for one in call.arguments)
+        if call.name == "mul":
+            return sum(sums) == 1
+        return sums == [True, False] if call.name == "div" else call.name in ("neg", "float", "double")
+
+    def _follow(self, call: Operation, used: Sequence[Ref]) -> _Axis | Term:
+        """Return where the call's result has its samples, or the term that the call computes."""
+        name, result = call.name, self._shape(call.result)
+        if name in LOSSES:
+            require(call.keywords.get("size_average") is None and call.keywords.get("reduce") is None)
+            return self._class_loss(call) if name in CLASS_LOSSES else self._pointwise_loss(call, used)
+        if name in POINTWISE or name in CASTS:
+            return self._broadcast(used, result)
+        require(used == [call.arguments[0]])
+        if name in REDUCTIONS and not result:
+            return Term(name, is_mean=name == "mean")
+        return self._moved(call, self._axes[used[0]], self._shape(used[0]))
+
+    def _moved(self, call: Operation, axis: _Axis, shape: Sequence[int]) -> _Axis:
+        """Return the axis after a call on one tensor of this ``shape``, which must keep the samples apart."""
+        name, result = call.name, self._shape(call.result)
+        if name in RESHAPES:
+            require(prod(shape) == prod(result))  # unlike view(dtype)
+            return _reshaped(prod(shape[: axis.dim]) * axis.repeats, self._samples, result)
+        if name in PERMUTATIONS:
+            marked = torch.empty([int(dim != axis.dim) for dim in range(len(shape))], device="cpu")
+            moved = getattr(marked, name)(*call.arguments[1:], **call.keywords)
+            return axis._replace(dim=moved.shape.index(0))
+        if name == "__getitem__":
+            return axis._replace(dim=_indexed(axis.dim, len(shape), call.arguments[1]))
+        if name == "pad":  # The widths come in pairs, from the last dimension on.
+            require(not any(call.arguments[1][2 * (len(shape) - 1 - axis.dim) :][:2]))
+            return axis
+        require(name in REDUCTIONS | SOFTMAXES)
+        dims = dims_of(len(shape), call.arguments, call.keywords)
+        require(axis.dim not in dims)
+        dropped = sum(dim < axis.dim for dim in dims) if len(result) < len(shape) else 0
+        return axis._replace(dim=axis.dim - dropped)
+
+    def _broadcast(self, used: Sequence[Ref], result: Sequence[int]) -> _Axis:
+        """Return the axis of a pointwise result, in which each sample must meet only itself and constants."""
+        axes = {
+            axis._replace(dim=axis.dim + len(result) - len(self._shape(ref)))
+            for ref in used
+            if (axis := self._axes.get(ref))
+        }
+        require(len(axes) == 1)
+        found = axes.pop()
+        from_end = len(result) - found.dim
+        constants = [self._shape(ref) for ref in used if ref not in self._axes]
+        require(all(len(shape) < from_end or shape[-from_end] == 1 for shape in constants))
+        return found
+
+    def _pointwise_loss(self, call: Operation, used: Sequence[Ref]) -> _Axis | Term:
+        given, shape = call.keywords, self._shape(call.keywords["input"])
+        require(shape == self._shape(given["target"]))
+        # With weights, these two divide by the sum of the weights.
+        require(call.name not in ("l1_loss", "mse_loss") or given.get("weight") is None)
+        axis, reduction = self._broadcast(used, shape), given["reduction"]
+        is_mean = axis.dim == 0 if reduction == "batchmean" else reduction != "sum"
+        return axis if reduction == "none" else Term(call.name, is_mean)
+
+    def _class_loss(self, call: Operation) -> _Axis | Term:
+        given, tensors = call.keywords, self._trace.tensors
+        require({key for key, one in given.items() if one in self._axes} == {"input", "target"})
+        scores, target = self._axes[given["input"]], tensors[given["target"].index]
+        axis = scores._replace(dim=max(0, scores.dim - 1))  # The classes are in dimension 1.
+        require(scores.dim != 1 and len(self._shape(given["input"])) > 1)
+        require(self._axes[given["target"]] == (scores if target.is_floating_point() else axis))
+        if given["reduction"] == "none":
+            return axis
+        if given["reduction"] == "sum" or target.is_floating_point():
+            return Term(call.name, is_mean=given["reduction"] != "sum")
+        require(given["target"] not in self._trace.placeholders)
+        counted = target != given["ignore_index"]
+        if given["weight"] is None:
+            return Term(call.name, labels=counted.sum())
+        weights = tensors[given["weight"].index][target.long() * counted] * counted
+        return Term(call.name, labels=weights.sum(dtype=torch.float64))
+
+
+def _without_sizes(trace: LossTrace) -> object:
+    """Return what must not depend on the batch size."""
+    calls = [(one.name, one.arguments[0]) if one.name in RESHAPES else one for one in trace.operations]
+    return calls, trace.captured, trace.result
+
+
+def _reshaped(runs: int, samples: int, shape: Sequence[int]) -> _Axis:
+    """Return the axis in ``shape`` of elements that, in row-major order, pass the samples ``runs`` times."""
+    for dim, size in enumerate(shape):
+        repeats, rest = divmod(runs, prod(shape[:dim]))
+        if not rest and size % (repeats * samples) == 0:
+            return _Axis(dim, repeats)
+    raise UnprovenError
+
+
+def _indexed(dim: int, ndim: int, index: Any) -> int:
+    """Return the place of dimension ``dim`` after indexing, which must keep all of that dimension."""
+    items = list(index) if isinstance(index, tuple) else [index]
+    require(all(one is None or one is ... or type(one) in (int, slice) for one in items))
+    bounds = [(one.start, one.stop, one.step) for one in items if isinstance(one, slice)]
+    require(not any(isinstance(one, Tensor) for one in pytree.tree_leaves(bounds)))
+    rest = items.index(...) if ... in items else len(items)
+    items[rest : rest + 1] = [slice(None)] * (ndim - sum(type(one) in (int, slice) for one in items))
+    place = [place for place, one in enumerate(items) if one is not None][dim]
+    require(items[place] == slice(None))
+    return sum(not isinstance(one, int) for one in items[:place])
+
+
+class TermShares(TorchFunctionMode):
+    """Makes each of a standard loss's ``terms`` return a micro-batch's part of the whole batch's term.
+
+    Args:
+        terms: The terms of the whole batch.
+        share: The micro-batch's fraction of the samples.
+    """
+
+    def __init__(self, terms: Sequence[Term], share: float) -> None:
         super().__init__()
-        self._replace = replace
+        self._terms, self._share, self._called = terms, share, list[str]()
+
+    @property
+    def as_traced(self) -> bool:
+        """Whether the function has computed the terms of its trace. One with a state may not."""
+        return self._called == [term.name for term in self._terms]
 
     def __torch_function__(
-        self, func: Any, types: object, args: Iterable[Any] = (), kwargs: Mapping[str, Any] | None = None
+        self, func: Any, types: object, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        if func not in _SIGNATURES:
-            return func(*args, **kwargs or {})
-        bound = _SIGNATURES[func].bind(*args, **kwargs or {})
-        bound.apply_defaults()
-        return self._replace(func, dict(bound.arguments))
-
-
-class Denominator(NamedTuple):
-    """The ``value`` by which a standard loss divides. It is None for a sum."""
-
-    value: Tensor | int | None
-
-
-def denominator_of(loss: Callable[[], Tensor]) -> Denominator | None:
-    """Call a loss function without computing the loss itself. Return None unless it is standard."""
-    calls: list[tuple[Tensor, Denominator | None]] = []
-
-    def note(function: Any, given: dict[str, Any]) -> Tensor:
-        if (found := _denominator(function, given)) is None:
-            calls.append((function(**given), None))
-        else:
-            calls.append((given["input"].new_empty(()), found))
-        return calls[-1][0]
-
-    with torch.no_grad(), Intercept(note):
-        result = loss()
-    is_one_call = len(calls) == 1 and result is calls[0][0] and not result._version
-    return calls[0][1] if is_one_call else None
-
-
-def _denominator(function: Any, given: Mapping[str, Any]) -> Denominator | None:
-    outputs, target, weight = given["input"], given["target"], given.get("weight")
-    has_legacy_options = given.get("size_average") is not None or given.get("reduce") is not None
-    if (
-        given["reduction"] == "none"
-        or has_legacy_options
-        or (function in _DIVIDE_BY_WEIGHT and weight is not None)
-    ):
-        return None
-    if given["reduction"] != "mean":
-        return Denominator(len(outputs) if given["reduction"] == "batchmean" else None)
-    if function in _ELEMENTWISE:
-        return Denominator(torch.broadcast_shapes(outputs.shape, target.shape).numel())  # type: ignore[no-untyped-call]
-    if target.is_floating_point():  # Class probabilities are averaged over all but the classes' dimension.
-        return Denominator(target.numel() // outputs.shape[min(1, outputs.ndim - 1)])
-    counted = target != given["ignore_index"]
-    return Denominator(
-        counted.sum()
-        if weight is None
-        else (weight[target.long() * counted] * counted).sum(dtype=torch.float64)
-    )
-
-
-def share_of_mean(function: Any, given: dict[str, Any], total: Tensor) -> Tensor:
-    """Return a micro-batch's part of a class-index mean over the ``total`` weight of the whole batch."""
-    losses: Tensor = function(**given | {"reduction": "none"})
-    # A sum of many 16-bit losses could overflow.
-    return (losses.sum(dtype=torch.promote_types(losses.dtype, torch.float32)) / total).to(losses.dtype)
+        name, kwargs = func.__name__, kwargs or {}
+        if name not in LOSSES and name not in REDUCTIONS:
+            return func(*args, **kwargs)
+        term = self._terms[len(self._called) % len(self._terms)]
+        if term.labels is not None and name == term.name:
+            given = loss_arguments(name, args, kwargs)
+            if given["reduction"] != "none":
+                self._called.append(name)
+                losses = func(**given | {"reduction": "none"})
+                # A sum of many 16-bit losses could overflow.
+                total = losses.sum(dtype=torch.promote_types(losses.dtype, torch.float32))
+                return (total / term.labels).to(losses.dtype)
+        if (result := func(*args, **kwargs)).dim():
+            return result
+        self._called.append(name)
+        return result * self._share if term.is_mean else result

@@ -136,3 +136,24 @@ def test_a_standard_loss_makes_no_host_wait_and_copies_reuse_their_streams(monke
     with standin.record() as activity:
         model.backward(x, y, torch.nn.CrossEntropyLoss())
     assert not [entry for entry in activity if entry.blocking], activity
+
+
+@pytest.mark.standin
+@pytest.mark.gpus(2)
+@pytest.mark.filterwarnings("error:the loss's normalisation")
+def test_a_shifted_cross_entropy_makes_no_host_wait_and_equals_its_probed_form():
+    x = torch.arange(28, device="cuda:0").view(7, 4) % 5
+    y = x.masked_fill(x == 0, -100).to("cuda:1")
+    module = torch.nn.Sequential(torch.nn.Embedding(5, 8), torch.nn.Linear(8, 5))
+    model = split(module, x, devices=["cuda:0", "cuda:1"], cuts=["1"], microbatches=4)
+    model.place()
+
+    def shifted(logits, labels, reduction="mean"):
+        scores = logits[:, :-1].float().contiguous().view(-1, 5)
+        return torch.nn.functional.cross_entropy(scores, labels[:, 1:].flatten(), reduction=reduction)
+
+    probed = model.backward(x, y, lambda logits, y: shifted(logits, y, "sum") / (y[:, 1:] >= 0).sum())
+    with standin.record() as activity:
+        proven = model.backward(x, y, shifted)
+    assert not [entry for entry in activity if entry.blocking], activity
+    torch.testing.assert_close(proven.cpu(), probed.cpu())

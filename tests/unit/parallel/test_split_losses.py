@@ -1,5 +1,6 @@
 """With users' own losses and arguments, a split model matches plain torch on the whole batch."""
 
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -9,8 +10,9 @@ from laws.split_models import gradients
 from torch import Tensor, nn
 from torch.nn import functional
 
+from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.errors import ModelError
-from hpc_fl.parallel import loss_weights, split
+from hpc_fl.parallel import loss_check, loss_weights, split
 
 CLASSES, TOKENS = 7, 5
 WEIGHTS = torch.linspace(0.1, 2, CLASSES, dtype=torch.float64)
@@ -87,6 +89,130 @@ def test_the_weights_follow_a_padding_that_changes_and_only_an_unknown_loss_is_p
         labels = y.index_fill(0, torch.tensor(padded, dtype=torch.int64), -100)
         torch.testing.assert_close(model.backward(x, labels, LOSSES[name]), LOSSES[name](module(x), labels))
     assert bool(probes) == (name == "a mean of one's own")
+
+
+ce, bce, mse = functional.cross_entropy, functional.binary_cross_entropy_with_logits, functional.mse_loss
+FIXED = WEIGHTS.float()
+# The outputs are (b, TOKENS, CLASSES), and the targets are padded labels y, real numbers t and a mask w.
+PROVEN = {
+    "shifted": lambda o, y, _t, _w: ce(
+        o[..., :-1, :].contiguous().view(-1, o.size(-1)), y[:, 1:].reshape(-1)
+    ),
+    "shifted by padding": lambda o, y, _t, _w: ce(
+        o.float().view(len(o) * TOKENS, -1),
+        functional.pad(y, (0, 1), value=-100)[:, 1:].flatten().to(o.device),
+    ),
+    "time first": lambda o, y, _t, _w: ce(o.transpose(0, 1).flatten(0, 1), y.permute(1, 0).flatten()),
+    "scaled": lambda o, y, _t, _w: ce(o.movedim(2, 1) / 2, y.masked_fill(y == 1, -100), FIXED.to(o)).div_(4),
+    "three denominators": lambda o, y, t, w: sum(
+        [ce(o[:, 2], y[:, 2]), 0.5 * mse(o, t), (o * w).abs().sum()]
+    ),
+    "focal": lambda o, _y, t, _w: ((1 - (-(e := bce(o, t, reduction="none"))).exp()) ** 2 * e).sum(2).mean(),
+    "batchmean": lambda o, _y, t, _w: functional.kl_div(o.log_softmax(2), t, reduction="batchmean"),
+}
+WEIGHTED_MEANS = {
+    "normalised sum": lambda o, _y, t, w: bce(o, t, w / w.sum(), reduction="sum"),
+    "normalised mean": lambda o, _y, t, w: bce(o, t, w / w.mean()),
+    "a Python denominator": lambda o, _y, t, w: bce(o, t, w / w.sum().item(), reduction="sum"),
+    "a guarded denominator": lambda o, _y, t, w: ((o - t).square() * w).sum() / (w.sum() + 1e-8),
+    "divided by the length": lambda o, _y, t, _w: functional.l1_loss(o / len(o), t / len(o), reduction="sum"),
+    "times the length": lambda o, _y, t, _w: mse(o, t) * len(o),
+    "weights of the length": lambda o, y, _t, _w: ce(o[:, 0], y[:, 0], FIXED / len(y), reduction="sum"),
+    "with a constant": lambda o, y, _t, _w: ce(o[:, 2], y[:, 2]) + 1,
+    "selected": lambda o, y, _t, _w: ce(o[y > 0], y[y > 0]),
+    "targets changed in place": lambda o, _y, t, _w: mse(o, t.sub_(1)),
+}
+NO_MEANS = {
+    "InfoNCE": lambda o, _y, t, _w: ce(o[:, 0] @ t[:, 0].T, torch.arange(len(o))),
+    "RMSE": lambda o, _y, t, _w: mse(o, t).sqrt(),
+    "a product": lambda o, _y, t, w: mse(o, t) * mse(o, w),
+    "counted classes": lambda o, y, _t, _w: ce(
+        o[:, 0], y[:, 0], 1 / (1 + y[:, 0].bincount(minlength=CLASSES))
+    ),
+    "softmax over samples": lambda o, _y, t, _w: mse(o.softmax(0), t),
+    "samples as classes": lambda o, _y, t, _w: ce(o.transpose(0, 1), t.transpose(0, 1)),
+    "shifted samples": lambda o, _y, t, _w: mse(o[1:], t[:-1]),
+    "shifted after flattening": lambda o, y, _t, _w: ce(o.flatten(0, 1)[:-1], y.flatten()[1:]),
+    "two orders": lambda o, y, _t, _w: ce(o.transpose(0, 1).flatten(0, 1), y.flatten()),
+    "all pairs": lambda o, _y, t, _w: (o[:, None] - t).abs().mean(),
+    "confident only": lambda o, y, _t, _w: ce(o.transpose(1, 2), y.where(o.amax(2) > 1, -100)),
+    "confident by comparison": lambda o, y, _t, _w: ce(o.transpose(1, 2), y.where(o[..., 0] > 0, -100)),
+    "a sum with a constant": lambda o, _y, t, _w: mse(o, t, reduction="sum") + 1,
+}
+
+
+def _judged(loss, outputs, targets, sizes=(3, 3, 3, 2)):
+    """Return whether micro-batches give the batch's loss and gradient, and whether the check says so."""
+    whole = outputs.clone().requires_grad_()
+    right = loss(whole, *map(torch.clone, targets))
+    right.backward()
+    weighted = loss_weights.BatchLoss(lambda o, y: loss(o, *y), targets, sizes, [0], [0] * len(targets))
+    total, found = 0, []
+    for number, part in enumerate(outputs.split(sizes)):
+        (value := weighted(part.requires_grad_(), number)).backward()
+        total += value.detach()
+        found.append(torch.zeros_like(part) if part.grad is None else part.grad)
+    error = (torch.cat(found) - whole.grad).norm() / whole.grad.norm() + (total / right - 1).abs()
+    return bool(error < 2e-5), weighted.check()
+
+
+def _batch(seed=0):
+    torch.manual_seed(seed)
+    outputs, t = torch.randn(11, TOKENS, CLASSES), torch.rand(11, TOKENS, CLASSES)
+    y, w = torch.randint(CLASSES, (11, TOKENS)), (torch.rand_like(t) < torch.rand(11, 1, 1)).float()
+    y[:4, 1:], y[7, 3:], w[:3] = -100, -100, 0
+    return outputs, (y, t, w)
+
+
+@pytest.mark.parametrize("name", PROVEN)
+def test_a_loss_that_treats_each_sample_by_itself_is_exact_without_a_probe(name, monkeypatch):
+    monkeypatch.setattr(loss_weights, "_LossProbe", lambda *_: pytest.fail("the loss was probed"))
+    for sizes in ((3, 3, 3, 2), (2, *[1] * 9)):
+        assert _judged(PROVEN[name], *_batch(), sizes) == (True, True)
+
+
+@pytest.mark.parametrize("joint_bytes", [1, 10**6], ids=["in pairs", "whole"])
+@pytest.mark.parametrize("name", [*WEIGHTED_MEANS, *NO_MEANS])
+def test_a_weighted_mean_is_exact_and_any_other_loss_fails_the_check(name, joint_bytes, monkeypatch):
+    monkeypatch.setattr(loss_check, "_JOINT_BYTES", joint_bytes)
+    assert _judged((WEIGHTED_MEANS | NO_MEANS)[name], *_batch()) == (name in WEIGHTED_MEANS,) * 2
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("margin", [0, 8, 14])
+def test_the_rounding_errors_of_a_well_fitted_model_pass_the_check(dtype, margin):
+    outputs, targets = _batch()
+    fitted = outputs + margin * functional.one_hot(targets[0].clamp(min=0), CLASSES)
+    assert _judged(WEIGHTED_MEANS["selected"], fitted.to(dtype), targets)[1]
+
+
+@pytest.mark.slow
+def test_the_extra_calls_do_not_compile_a_loss_again():
+    graphs = []
+    loss = torch.compile(
+        WEIGHTED_MEANS["a guarded denominator"],
+        backend=lambda graph, _: graphs.append(graph) or graph,
+        dynamic=False,
+    )
+    assert _judged(loss, *_batch()) == (True, True)
+    assert len(graphs) == 3  # the whole batch, and micro-batches of two sizes
+
+
+def test_every_rank_warns_in_the_first_step_whose_batch_shows_the_fault():
+    x = torch.linspace(-1, 1, 32).view(8, 4)
+
+    def steps(party):
+        model = split(nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2)), x, cuts=["1"], party=party)
+
+        def loss(outputs, y):
+            return ce(outputs, y, 1 / (1 + y.bincount(minlength=2)))
+
+        model.backward(x, torch.zeros(8, dtype=torch.int64), loss)
+        with pytest.raises(UserWarning, match="Set microbatches"):
+            model.backward(x, torch.tensor([0, 0, 0, 0, 0, 1, 1, 1]), loss)
+
+    with warnings.catch_warnings(action="error", category=UserWarning):
+        run_ranks(2, steps)
 
 
 class _WithLoss(nn.Module):

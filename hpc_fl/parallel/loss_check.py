@@ -1,0 +1,89 @@
+"""Compare the weighted losses of micro-batches with the loss of their real outputs taken together."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils import _pytree as pytree
+
+_JOINT_BYTES: Final = 1 << 26
+_TOLERANCE: Final = 3e-5
+_NOISE_MARGIN: Final = 4
+_OTHER_SCALE: Final = 0.7
+"""A backward pass from this value instead of 1 differs only in its rounding errors."""
+
+
+class Scored(NamedTuple):
+    """A micro-batch's outputs, whose ``.grad`` come from its weighted ``loss``, and its targets."""
+
+    outputs: Any
+    targets: Any
+    loss: Tensor
+
+
+def compared_together(nbytes: int) -> int:
+    """Return how many micro-batches of ``nbytes`` each a check may join, since a large batch may not fit."""
+    return max(2, _JOINT_BYTES // max(1, nbytes))
+
+
+def joined(parts: Sequence[Any], dims: Sequence[int | None]) -> Any:
+    """Return a detached concatenation of pytrees. A leaf without a batch dimension is the first part's."""
+    columns = zip(*map(pytree.tree_leaves, parts), strict=True)
+    leaves = [one[0] if dim is None else torch.cat(one, dim) for one, dim in zip(columns, dims, strict=True)]
+    whole = pytree.tree_unflatten(leaves, pytree.tree_structure(parts[0]))
+    return pytree.tree_map_only(Tensor, Tensor.detach, whole)
+
+
+def adds_up(
+    loss: Callable[[Any, Any], Tensor],
+    parts: Sequence[Scored],
+    output_dims: Sequence[int | None],
+    target_dims: Sequence[int],
+) -> bool:
+    """Return whether the parts have the value and the gradient of their joint ``loss``, within rounding."""
+    columns = list(zip(*(pytree.tree_leaves(part.outputs) for part in parts), strict=True))
+    leaves, spec = pytree.tree_flatten(joined([part.outputs for part in parts], output_dims))
+    inputs: dict[int, Tensor] = {}  # A module may return one tensor twice.
+    used = []
+    for place, (column, dim) in enumerate(zip(columns, output_dims, strict=True)):
+        if not isinstance(first := column[0], Tensor) or not first.requires_grad:
+            continue
+        if id(first) not in inputs:
+            inputs[id(first)] = leaves[place].requires_grad_()
+            grads = [torch.zeros_like(one) if one.grad is None else one.grad for one in column]
+            used.append(torch.stack(grads).sum(0) if dim is None else torch.cat(grads, dim))
+            if dim is None and used[-1].any() and not all(torch.equal(one, first) for one in column):
+                return False  # Only the module could compute this value, such as its own loss, for the batch.
+        leaves[place] = inputs[id(first)]
+    whole = loss(pytree.tree_unflatten(leaves, spec), joined([part.targets for part in parts], target_dims))
+    if not whole.isfinite():
+        return True  # The unsplit model has no result either.
+    tolerance = max(_TOLERANCE, *(2 * torch.finfo(one.dtype).eps for one in (whole, *used)))
+    values = torch.stack([part.loss.to(whole).reshape(()) for part in parts]).double()
+    # The terms of a loss near zero may cancel, so its rounding error is at least that of small terms.
+    error = float((values.sum() - whole.detach()).abs() / values.abs().sum().clamp(min=0.1))
+    if not inputs or not whole.requires_grad:
+        return error <= tolerance
+
+    def gradients(scale: float) -> Sequence[Tensor]:
+        return torch.autograd.grad(
+            whole * scale, [*inputs.values()], retain_graph=True, materialize_grads=True
+        )
+
+    right = gradients(1.0)
+    error += _distance(used, right)
+    if error <= tolerance or not all(one.isfinite().all() for one in right):  # as under a large loss scale
+        return True
+    # The gradient of a saturated softmax, for example, is much less precise than its dtype.
+    noise = _distance([one / _OTHER_SCALE for one in gradients(_OTHER_SCALE)], right)
+    return error <= tolerance + _NOISE_MARGIN * noise
+
+
+def _distance(found: Sequence[Tensor], right: Sequence[Tensor]) -> float:
+    """Return the sum of the tensors' relative errors, so that a large gradient does not hide a small one."""
+    errors = (
+        (one - other).float().norm() / other.float().norm().clamp(min=torch.finfo(torch.float32).tiny)
+        for one, other in zip(found, right, strict=True)
+    )
+    return float(sum(errors))
