@@ -27,6 +27,7 @@ from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.models.fit import materialized, single_layers_fit
 from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, initial_values
+from hpc_fl.engine.assemble.models.own_loss_check import OwnLossCheck
 from hpc_fl.errors import ConfigError, DataError, MicrobatchError
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.memory import Footprint
@@ -37,7 +38,7 @@ from hpc_fl.parallel.workers import Workers
 from hpc_fl.privacy.packages import can_compare
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.executors.loop import Backward
-from hpc_fl.training.objectives.losses import Loss, batch_weight
+from hpc_fl.training.objectives.losses import CustomLoss, Loss, batch_loss, batch_weight
 from hpc_fl.training.objectives.objective import OwnLoss, loss_shares, mean_loss
 
 _MOST_UNSHARDED: Final = 0.2
@@ -205,7 +206,7 @@ def _options(config: Config, workers: Workers) -> PipelineOptions:
 
 
 def require_separable_loss(config: Config, model: FlatModel, loss: Loss, dataset: Dataset) -> None:
-    """Check that the losses of micro-batches add up to that of a whole batch. The plan checks the outputs.
+    """Refuse a loss that plainly compares samples. The steps judge any other on their batches, and warn.
 
     Args:
         config: The run's configuration. Nothing is checked without pipeline micro-batches.
@@ -228,30 +229,80 @@ def require_separable_loss(config: Config, model: FlatModel, loss: Loss, dataset
 
 @torch.no_grad()
 def _scores_each_sample(model: FlatModel, loss: Loss, dataset: Dataset) -> bool:
-    """Return whether two samples have the same losses together as alone."""
+    """Return whether two samples have the losses that they have alone, or else share only targets."""
     batch, training = example_of(dataset.train, 2, model.device), model.module.training
     assert batch.targets is not None, "only a model's own loss needs no targets"
     model.module.eval()
     logits, targets = model.call.align(logits_of(model.run(batch.inputs, batch.targets)), batch.targets)
     model.module.train(training)
-    alone = list(map(loss.per_sample, logits.chunk(2), targets.chunk(2)))
-    return torch.allclose(loss.per_sample(logits, targets), torch.cat(alone), 1e-3, 1e-4, equal_nan=True)
+    together = loss.per_sample(logits, targets)
+    alone = torch.cat(list(map(loss.per_sample, logits.chunk(2), targets.chunk(2))))
+    if torch.allclose(together, alone, 1e-3, 1e-4, equal_nan=True):
+        return True
+    # A weighted mean divides by the weights of all targets, but ignores the other samples' outputs.
+    repeated = loss.per_sample(logits[:1].expand_as(logits).contiguous(), targets)
+    return torch.allclose(together[0], repeated[0], 1e-3, 1e-4, equal_nan=True)
 
 
-def pipeline_backward(model: FlatModel, stages: Split, work: LocalWork, *, batched: bool = False) -> Backward:
+def pipeline_backward(
+    model: FlatModel, stages: Split, work: LocalWork, *, batched: bool = False, by_size: bool = False
+) -> Backward:
     """Return the function that runs a batch forward and backward through the pipeline stages.
 
-    With ``batched``, it takes a list of batches instead of (x, y).
+    With ``batched``, it takes a list of batches instead of (x, y). With ``by_size``, the micro-batches of a
+    user's loss are weighted by their sizes, as in runs of earlier releases.
     """
-    return partial(_backward_batches if batched else _backward, model, stages, work.loss, work.steps.smallest)
+    loss, is_divided = work.loss, stages.plan.options.microbatches > 1
+    given = model, stages, loss, work.steps.smallest
+    if is_divided and isinstance(loss, CustomLoss) and not by_size:
+        return partial(_backward_custom_batches if batched else _backward_custom, *given)
+    check = OwnLossCheck(model, stages, loss) if is_divided and isinstance(loss, OwnLoss) else None
+    return partial(_backward_batches, *given, check) if batched else partial(_backward, *given)
+
+
+def _microbatches(stages: Split, rows: int, smallest: int) -> int:
+    return max(1, min(stages.plan.options.microbatches, rows // smallest))
+
+
+def _backward_custom(
+    model: FlatModel, stages: Split, loss: Loss, smallest: int, x: Tensor, y: Tensor
+) -> Tensor:
+    """Like :func:`_backward`, for a user's loss, in which a sample's weight may depend on the batch."""
+    count = _microbatches(stages, len(y), smallest)
+    sizes, calls = stages.plan.capture.divide((cast_input(model.module, x),), count)
+    with model.casting():
+        total = stages.backward_divided(
+            calls, sizes, y, lambda outputs, targets: batch_loss(loss, outputs.float(), targets)
+        )
+    return total if total.is_cpu else total.to(model.device)
+
+
+def _backward_custom_batches(
+    model: FlatModel, stages: Split, loss: Loss, smallest: int, batches: Sequence[Batch]
+) -> Tensor:
+    """Like :func:`_backward_custom`, for a batch of any form."""
+    (batch,) = batches  # Several stages exclude training.accumulate.
+    parts = batch.split(_microbatches(stages, batch.rows, smallest))
+    calls = [model.arguments(part.inputs, part.targets) for part in parts]
+    with model.casting():
+        total = stages.backward_divided(
+            calls, [part.rows for part in parts], batch.targets, partial(mean_loss, model.call, loss)
+        )
+    return total if total.is_cpu else total.to(model.device)
 
 
 def _backward_batches(
-    model: FlatModel, stages: Split, loss: Loss, smallest: int, batches: Sequence[Batch]
+    model: FlatModel,
+    stages: Split,
+    loss: Loss,
+    smallest: int,
+    check: OwnLossCheck | None,
+    batches: Sequence[Batch],
 ) -> Tensor:
     """Like :func:`_backward`, for batches of any form and for a model's own loss."""
-    options = stages.plan.options
-    parts = [part for one in batches for part in one.split(min(options.microbatches, one.rows // smallest))]
+    parts = [part for one in batches for part in one.split(_microbatches(stages, one.rows, smallest))]
+    if check is not None and len(parts) > 1:
+        check(batches[0], parts)
     shares = loss_shares(model.call, loss, parts)
     counted = [(part, share) for part, share in zip(parts, shares, strict=True) if share]
     if not counted:
@@ -270,7 +321,7 @@ def _backward_batches(
 
 def _backward(model: FlatModel, stages: Split, loss: Loss, smallest: int, x: Tensor, y: Tensor) -> Tensor:
     """Accumulate the gradients of a batch over its micro-batches, and return the loss of the whole batch."""
-    count = max(1, min(stages.plan.options.microbatches, len(y) // smallest))
+    count = _microbatches(stages, len(y), smallest)
     y = y.to(stages.loss_device)
     targets, weight = torch.tensor_split(y, count), batch_weight(loss, y)
     with model.casting():

@@ -101,6 +101,67 @@ def test_micro_batches_reject_models_and_losses_that_mix_samples(
             Session(whole, solo(), model=make, run_dir=tmp_path / "run")
 
 
+def weighted_mean(outputs, y):
+    weights = torch.tensor([1.0, 5.0, 0.2])[y]
+    return nn.functional.cross_entropy(outputs, y, reduction="none") * weights / weights.mean()
+
+
+def counted_classes(outputs, y):
+    return nn.functional.cross_entropy(outputs, y, reduction="none") / y.bincount()[y]
+
+
+class _OwnLoss(nn.Module):
+    def __init__(self, counts_classes):
+        super().__init__()
+        self.first, self.last, self.counts_classes = nn.Linear(5, 8), nn.Linear(8, 3), counts_classes
+
+    def forward(self, x, labels):
+        logits = self.last(self.first(x).tanh())
+        counts = (labels[:, None] == torch.arange(3)).sum(0)
+        weights = 1 / (1 + counts) if self.counts_classes else None
+        return {"loss": nn.functional.cross_entropy(logits, labels, weights), "logits": logits}
+
+
+def _trained(folder, parallel, loss=None, model=None, world=None):
+    training = SMALL["training"] | {"batch_size": 11} | ({"loss": f"{__name__}:{loss}"} if loss else {})
+    settings = SMALL | {"rounds": 1, "telemetry": QUIET, "training": training, "parallel": parallel}
+    session = Session(config(**settings), world or solo(), model=model, run_dir=folder)
+    session.run()
+    return session
+
+
+@pytest.mark.filterwarnings("error:.*micro-batches")
+@pytest.mark.parametrize(
+    ("loss", "model"),
+    [("weighted_mean", None), ("weighted_mean", lambda: _OwnLoss(False)), (None, lambda: _OwnLoss(False))],
+    ids=["a weighted mean", "with labels as an argument", "the model's own mean"],
+)
+def test_stages_train_a_mean_like_the_unsplit_model(loss, model, tmp_path):
+    whole, divided = (_trained(tmp_path / str(stages), {"stages": stages}, loss, model) for stages in (1, 2))
+    torch.testing.assert_close(params_of(divided), params_of(whole))
+
+
+def test_a_run_of_an_earlier_release_keeps_weighting_micro_batches_by_size(tmp_path, monkeypatch):
+    training = SMALL["training"] | {"loss": f"{__name__}:weighted_mean"}
+    settings = SMALL | {"training": training, "parallel": {"stages": 2}}
+    run(solo(), tmp_path / "run", **settings, rounds=1)
+    monkeypatch.setattr("hpc_fl.engine.assemble.data.resume._WEIGHS_MICROBATCHES_SINCE", 99)
+    monkeypatch.setattr(
+        "hpc_fl.parallel.Split.backward_divided", lambda *_: pytest.fail("the weights changed")
+    )
+    run(solo(), tmp_path / "run", resume=True, **settings, rounds=2)
+
+
+def test_stages_warn_of_class_weights_from_the_batch(tmp_path):
+    with pytest.warns(UserWarning, match="the loss's normalisation cannot be inferred"):
+        _trained(tmp_path / "custom", {"stages": 2}, "counted_classes")
+    with pytest.warns(UserWarning, match="the model's own loss is not a plain mean"):
+        run_ranks(
+            2,
+            lambda world: _trained(tmp_path / "own", {"party_ranks": 2}, None, lambda: _OwnLoss(True), world),
+        )
+
+
 def test_micro_batches_reject_a_time_first_layer_on_batch_first_data(tmp_path):
     def make():
         layer = nn.TransformerEncoderLayer(4, 2, 8)
