@@ -72,6 +72,7 @@ nav:
       - federated/privacy.md
       - federated/dp-sgd.md
       - federated/private-data.md
+      - federated/search.md
       - federated/telemetry.md
       - federated/extending.md
   - Run on a cluster:

@@ -25,6 +25,7 @@ from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
 from hpc_fl.engine.session.stopped import exit_if_stopped, note_stop
+from hpc_fl.engine.session.successive import RUNS
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
@@ -54,6 +55,9 @@ def train(
     limit that the next round would exceed. The run then warns, and returns the unfinished model. The process
     may resume that run, but starting another one exits with code 75, except after Ctrl-C in an interactive
     session.
+
+    The global generators of torch, NumPy and :mod:`random` are restored afterwards. The module is trained in
+    place, so a run warns if ``model`` returns layers that an earlier run has trained.
 
     Each metric gets logits and targets as CPU tensors, and returns a number or a mapping. Token sequences are
     flattened without the positions labelled -100, while masks keep their shape and those positions.
@@ -110,17 +114,20 @@ def train(
     rules = None if policy is None else run_hooks().as_rules(policy)
     request = Request(config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks), local)
     watched = signals or StopSignals()
-    if ticket is not None and transport is None and comm is None:
-        if not elastic:
-            raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")
-        exit_if_stopped(request)
-        result = train_with_ticket(request, ticket, signals)
-    elif join is not None:
-        raise ConfigError("join: a worker that joins gets its ranks from the run. Remove comm and transport.")
-    else:
-        section = config.comm
-        started = transport or runtime.start(comm, section.timeout, section.transport, section.interface)
-        result = _train(request, started, watched)
+    with RUNS.run():
+        if ticket is not None and transport is None and comm is None:
+            if not elastic:
+                raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")
+            exit_if_stopped(request)
+            result = train_with_ticket(request, ticket, signals)
+        elif join is not None:
+            raise ConfigError(
+                "join: a worker that joins gets its ranks from the run. Remove comm and transport."
+            )
+        else:
+            section = config.comm
+            started = transport or runtime.start(comm, section.timeout, section.transport, section.interface)
+            result = _train(request, started, watched)
     note_stop(result, config.rounds, watched, own_signals=signals is None)
     return result
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from torch import nn
@@ -22,6 +22,7 @@ from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.session.recovery import ElasticSession
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
+from hpc_fl.engine.session.successive import RUNS
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
 
@@ -39,6 +40,8 @@ class Request:
     rules: object
     callbacks: tuple[Callback, ...] = ()
     local: LocalFunction | None = None
+    token: object = field(default_factory=object)
+    """Identifies the call across its sessions, without keeping its arguments alive."""
 
     def session(
         self,
@@ -50,7 +53,7 @@ class Request:
         elastic: ElasticSession | None = None,
     ) -> Session:
         """Build a session of the run. Every rank must call this. See :class:`Session` for the arguments."""
-        return Session(
+        session = Session(
             self.config,
             transport,
             model=self.model,
@@ -65,6 +68,8 @@ class Request:
             callbacks=self.callbacks,
             local=self.local,
         )
+        RUNS.note_module(session.context.model.module, self.token, continues=session.context.continues)
+        return session
 
 
 def run_sessions(
