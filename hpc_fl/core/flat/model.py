@@ -32,7 +32,7 @@ class FlatModel:
     """A module whose trainable parameters and averaged buffers are views of one float32 vector.
 
     Create it on every rank from an identical module. Tied weights are stored once. Parameters with
-    ``requires_grad=False`` stay where they are and are never sent.
+    ``requires_grad=False`` stay where they are and are in no update.
 
     By default, a floating-point buffer that training changes has the rule ``mean``, an integer one ``local``,
     and every other buffer (masks, tables, class counts) ``constant``.
@@ -43,7 +43,7 @@ class FlatModel:
             integer buffer with the rule ``mean`` is rounded to nearest.
         changing: The names of the buffers that training changes, as found by
             :func:`hpc_fl.models.checks.trial_forward`. The default is the running statistics of torch's
-            normalisation layers.
+            normalisation layers. A frozen parameter that is named here is treated like a ``local`` buffer.
         share: The part of the module that this rank trains, if other ranks hold the rest. ``values`` and the
             rules then cover only this part. A callable share also computes the forward pass.
         personal: Name patterns of the parameters and changing buffers that each party keeps for itself. They
@@ -57,6 +57,7 @@ class FlatModel:
         values: The flat vector (n,): the trainable parameters, then the buffers with the rule ``mean``.
         params: The trainable part of ``values``, of shape (trainable,).
         shared: The number of elements before the personal parameters.
+        changing_frozen: The names of the frozen parameters of which each party keeps its own.
         layout: The device of each element of ``values``.
         device: The first device of ``layout``, where batches and scalars belong.
         devices: All devices on which this rank has tensors of the module.
@@ -128,12 +129,13 @@ class FlatModel:
         self._parameters = tuple(module.get_parameter(name) for name in parameters)
         self.has_grad = [False] * len(parameters)
         self._left_out = {k: p for k, p in module.named_parameters() if not p.requires_grad and holds(k)}
+        self.changing_frozen = tuple(name for name in self._left_out if name in changing)
         self._places = [
             (Slot(module, name), p, parts_of(p)[0], parts_of(p)[0].data_ptr())
             for name, p in zip(parameters, self._parameters, strict=True)
         ]
         self._statistics = [(segment, Slot(module, segment.name)) for segment in self.buffer_segments]
-        self._local = {name: Slot(module, name) for name in by_rule["local"]}
+        self._local = {name: Slot(module, name) for name in (*by_rule["local"], *self.changing_frozen)}
         self._unchanged = [Slot(module, name) for name in by_rule["constant"]]
         self.keep_constants()
 
@@ -334,12 +336,19 @@ class FlatModel:
         if self._personal_segments:
             self.publish()
         for name, slot in self._local.items():
+            if name in self._left_out and self.aliases_trained(slot.tensor):
+                slot.tensor.data = torch.empty_like(slot.tensor)
             slot.tensor.copy_(state[name])
+
+    def aliases_trained(self, tensor: Tensor) -> bool:
+        """Return whether a tensor views a trained parameter, as after ``teacher.data = student.data``."""
+        start = parts_of(tensor)[0].data_ptr()
+        return any(start == address for _, _, _, address in self._places)
 
     @property
     def has_local_state(self) -> bool:
         """Whether the model has personal parameters or ``local`` buffers; equal on all of a party's ranks."""
-        return self._has_local_buffers or bool(self._personal_segments)
+        return self._has_local_buffers or bool(self._personal_segments or self.changing_frozen)
 
     @property
     def _personal_segments(self) -> tuple[Segment, ...]:

@@ -24,6 +24,7 @@ from hpc_fl.comm.gate.kinds.control import MACHINE, SPEED, SPLIT_MODEL
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.compatibility import check_party_counts
+from hpc_fl.config.training import ScheduleSection
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
@@ -40,6 +41,7 @@ from hpc_fl.engine.assemble.data.site_division import is_by_site, with_sites_as_
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
 from hpc_fl.engine.assemble.exchanges.codec import with_own_codec_collective
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.models.changing_frozen import changing_frozen_notices, with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
@@ -183,6 +185,7 @@ def make_context(
     kept: KeptModule | None = None,
     local: LocalFunction | None = None,
     unset: Sequence[str] = (),
+    own_schedule: ScheduleSection | None = None,
 ) -> RunContext:
     """Build the data, the model and the executor of a run on this rank. Every rank must call this.
 
@@ -200,6 +203,7 @@ def make_context(
         kept: Has the module of an earlier session, which is used again unless the model is split.
         local: The local training function from Python, if any.
         unset: Which of ``partition`` and ``parties`` the user has left open, so that the data may set them.
+        own_schedule: The learning-rate schedule as this rank was given it, with any functions from Python.
 
     Returns:
         The context, with the resolved configuration.
@@ -222,7 +226,7 @@ def make_context(
     opened = read(0)
     if not before.resumed and is_by_site(asked, opened):  # Rank 0's settings count.
         asked = with_sites_as_parties(asked, opened, allgather_json(world, unset)[0])
-    parties = make_parties(asked, opened, transport, device, placement, before)
+    parties = make_parties(asked, opened, transport, device, placement, before, unset=unset)
     try:
         built = _build_module(asked, model, parties, world, kept, before)
         # A model needs the data's shapes, so the precision of its inputs is known only now. Tables are
@@ -230,13 +234,15 @@ def make_context(
         if takes_float64(built.module, before) and parties.recipe is None and parties.linked is None:
             parties.close()
             float64 = True
-            parties = make_parties(asked, with_float64_inputs(opened), transport, device, placement, before)
+            parties = make_parties(
+                asked, with_float64_inputs(opened), transport, device, placement, before, unset=unset
+            )
         elif not parties.private:  # The warning is computed from the samples, without noise.
             parties = replace(parties, notes=(*parties.notes, *rounding_warnings(opened)))
         del opened
         placed = _place_model(asked, built, parties, world, transport, party, before)
         context = _with_training(
-            placed, read, world, transport, party, spans, local, own_model=model is not None
+            placed, read, world, transport, party, spans, local, own_schedule, own_model=model is not None
         )
         context.parties.start()
     except BaseException:
@@ -273,7 +279,7 @@ class _PlacedModel:
     flat: FlatModel
     stages: Split | None
     identity: ModelIdentity
-    unguarded: bool
+    before: ResumeInfo
 
 
 def _build_module(
@@ -302,6 +308,9 @@ def _build_module(
     built = (
         build() if kept is None or workers is not None else kept.get((device, parties.dataset.classes), build)
     )
+    built = with_changing_frozen(asked, built, parties, world, before)
+    if kept is not None:
+        kept.keep_frozen(built)
     return built if asked.training.local is None else trained_by_function(built, before)
 
 
@@ -339,9 +348,7 @@ def _place_model(
             chosen = config.parallel.model_copy(update={"microbatches": stages.plan.options.microbatches})
             config = config.model_copy(update={"parallel": chosen})
     require_writable(flat.state_dict())
-    return _PlacedModel(
-        config, why_codec, parties, built, flat, stages, ModelIdentity.of(flat, party), before.unguarded
-    )
+    return _PlacedModel(config, why_codec, parties, built, flat, stages, ModelIdentity.of(flat, party), before)
 
 
 def _with_training(
@@ -352,22 +359,23 @@ def _with_training(
     party: Transport | None,
     spans: Spans,
     local: LocalFunction | None,
+    own_schedule: ScheduleSection | None,
     *,
     own_model: bool,
 ) -> RunContext:
     """Add the cohort, the local work and the executor to a placed model."""
     parties, flat, record = placed.parties, placed.flat, PrivacyRecord()
     # An unusable graph is reported before the executors are timed, which can take minutes.
-    schedule = make_schedule(placed.config, transport, parties.placement)
+    schedule = make_schedule(placed.config, transport, parties.placement, parties.node_names)
     for reason in filter(None, (*parties.unbounded, why_no_epsilon(placed.config, parties.placement))):
         record.no_bound(reason)
     secret = make_secret_cohort(placed.config, world)
     drawn = secret or make_cohort(placed.config, parties.sizes)
     cohort = in_virtual_time(placed.config, drawn, parties.sizes, transport)
     buffers, ledger = make_local_buffers(placed.config, flat), Ledger()
-    guard = make_model_guard(placed.config, placed.built, flat, record, unguarded=placed.unguarded)
+    guard = make_model_guard(placed.config, placed.built, flat, record, unguarded=placed.before.unguarded)
     with as_trial(guard):
-        config, work, choice = _plan_training(placed, cohort, record, transport)
+        config, work, choice = _plan_training(placed, cohort, record, transport, own_schedule)
     executors = ExecutorContext(
         config=config,
         store=parties.store,
@@ -378,6 +386,8 @@ def _with_training(
         record=record,
         guard=guard,
         function=local,
+        shares_frozen=placed.before.shares_frozen,
+        weighs_by_size=placed.before.weighs_by_size,
     )
 
     def after_reload(sizes: Int64Array) -> Cohort:
@@ -407,12 +417,16 @@ def _with_training(
         stages=placed.stages,
         spans=spans,
         build_fallback=placed.built.fallback,
-        model_notices=tuple(first_call_notices(placed.built)),
+        model_notices=(*first_call_notices(placed.built), *changing_frozen_notices(flat.changing_frozen)),
     )
 
 
 def _plan_training(
-    placed: _PlacedModel, cohort: Cohort, record: PrivacyRecord, transport: Transport
+    placed: _PlacedModel,
+    cohort: Cohort,
+    record: PrivacyRecord,
+    transport: Transport,
+    own_schedule: ScheduleSection | None,
 ) -> tuple[Config, LocalWork, auto.ExecutorChoice]:
     """Resolve the local work, its noise and its executor, and return the configuration that names them."""
     config, parties, flat, built, stages = (
@@ -422,7 +436,7 @@ def _plan_training(
         placed.built,
         placed.stages,
     )
-    work = make_work(config, built.trial, parties, transport)
+    work = make_work(config, built.trial, parties, transport, own_schedule)
     require_usable_groups(work.optimizer, flat)
     if config.training.steps_by is not None and config.training.speeds is None:
         config = with_speeds(config, flat, parties, work, transport)

@@ -1,6 +1,7 @@
 """The executor that trains many parties at once, as rows of one buffer."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from typing import Final
 
@@ -73,6 +74,8 @@ class VmapExecutor:
         self._store = store
         self._work = work
         self.optimizers: PartyStates = {}
+        self.watch: Callable[[int], AbstractContextManager[object]] = nullcontext
+        """Surrounds each call of :meth:`train`, given its round."""
         self._steps = PartySteps(model, work.loss)
         some = store.of(store.party_ids[:MAX_PARTIES])
         check_batchable(model, work.loss, self._steps, some)
@@ -89,15 +92,16 @@ class VmapExecutor:
         store = self._store.of(party_ids)
         starts, counts = store.extents(party_ids)
         steps = step_count(self._work, round_)
-        for chosen in _groups(steps.of(counts, party_ids), counts.tobytes(), self.side_by_side):
-            ids = [party_ids[i] for i in chosen]
-            extents = starts.take(chosen), counts.take(chosen)
-            with activity.training(ids, round_):
-                trained = self._train_group(
-                    store, ids, extents, starting_rows(received, chosen), round_, hook
-                )
-            yield trained
-            del trained  # The next group needs its memory.
+        with self.watch(round_):
+            for chosen in _groups(steps.of(counts, party_ids), counts.tobytes(), self.side_by_side):
+                ids = [party_ids[i] for i in chosen]
+                extents = starts.take(chosen), counts.take(chosen)
+                with activity.training(ids, round_):
+                    trained = self._train_group(
+                        store, ids, extents, starting_rows(received, chosen), round_, hook
+                    )
+                yield trained
+                del trained  # The next group needs its memory.
 
     def _train_group(
         self,

@@ -8,6 +8,7 @@ both), cleaned of operations that do nothing, and replayed.
 
 import random
 from collections.abc import Callable, Sequence
+from threading import Lock
 from typing import Any, Final
 
 import numpy as np
@@ -24,6 +25,9 @@ from hpc_fl.errors import ModelError
 from hpc_fl.training.determinism import default_generators
 from hpc_fl.training.executors.rewrite import Descent, replayable, simplify
 from hpc_fl.training.objectives.losses import Loss, batch_loss
+
+_TRACING: Final = Lock()
+"""``make_fx`` patches ``nn.Module`` for the whole process, so only one thread may trace at a time."""
 
 _SAMPLES: Final = 5
 _FILLERS: Final = 27
@@ -105,7 +109,8 @@ class PartySteps:
         inputs = tuple(t.clone() if t.is_inference() else t for t in (x, *targets, *parameters))
         self._model.module.train()
         try:
-            graph = make_fx(self._step)(*inputs)
+            with _TRACING:
+                graph = make_fx(self._step)(*inputs)
         except (RuntimeError, NotImplementedError, torch.fx.proxy.TraceError) as error:
             reason = str(error).strip().splitlines()[0]
             raise ModelError(
@@ -146,6 +151,8 @@ def check_batchable(model: FlatModel, loss: Loss, steps: PartySteps, store: Part
     therefore take one reference step and three batched steps with different padding. Nothing is compared if
     the store is empty. The model's values are preserved.
     """
+    if model.changing_frozen:
+        raise _refusal(f"forward changes the frozen parameter {model.changing_frozen[0]}")
     if not model.plain or model.has_local_state or model.buffer_segments:
         raise _refusal("it is for float32 models whose buffers stay as they are (no BatchNorm)")
     if not len(store.x):

@@ -6,7 +6,7 @@ plain SGD: each parameter without a gradient then costs one synchronisation per 
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from math import nan
@@ -84,6 +84,8 @@ class LoopExecutor:
         self.part = slice(None)
         """The steps of the round that the next calls take, where a round is trained in parts."""
         self.before_step: Callable[[], object] = lambda: None
+        self.watch: Callable[[int], AbstractContextManager[object]] = nullcontext
+        """Surrounds each call of :meth:`train`, given its round."""
 
     def train(
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
@@ -91,7 +93,8 @@ class LoopExecutor:
         self._model.module.train()
         seed = key(self._work.seed, self.leg) if self.leg else self._work.seed
         kind = BatchFeed if self._batched else TensorFeed
-        with closing(kind(self._store.of(party_ids), self._work, party_ids, seed, round_, self.part)) as feed:
+        feed = kind(self._store.of(party_ids), self._work, party_ids, seed, round_, self.part)
+        with closing(feed), self.watch(round_):
             for place, party_id in enumerate(party_ids):
                 values = received if isinstance(received, Tensor) else received[place]
                 naming = naming_failures(party_name(feed.store, party_id)) if self._batched else nullcontext()

@@ -118,9 +118,13 @@ def test_a_write_outside_the_noise_ends_the_epsilon_or_the_run(target, when, tmp
         with pytest.raises(ConfigError, match="buffers"):
             train(tmp_path, lambda: Writer(target, when), PARTY)
         return
-    _, record, _ = train(tmp_path / "without budget", lambda: Writer(target, when), PARTY)
-    assert "epsilon" not in record
-    assert target in record["no_guarantee"]
+    if target == "frozen" and when is in_training:
+        with pytest.raises(ModelError, match="would leak from each party"):
+            train(tmp_path / "without budget", lambda: Writer(target, when), PARTY)
+    else:
+        _, record, _ = train(tmp_path / "without budget", lambda: Writer(target, when), PARTY)
+        assert "epsilon" not in record
+        assert target in record["no_guarantee"]
     for name, keys in {"budget": PARTY | BUDGET, "dp_sgd": DP_SGD}.items():
         with pytest.raises(ModelError, match=rf"no epsilon would hold.*{target}"):
             train(tmp_path / name, lambda: Writer(target, when), keys, checkpoint={"every": 1})

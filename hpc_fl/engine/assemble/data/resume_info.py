@@ -31,6 +31,9 @@ class ResumeInfo:
         scores_all_samples: The run began in a release that scored a party on all its samples or on none.
         earlier_gossip: The run began in a release that placed parties without regard to the graph, and whose
             top-k gossip did not rotate.
+        shares_frozen: The run began in a release whose parties shared a frozen parameter that changes.
+        weighs_by_size: The run began in a release that weighted a custom loss's micro-batches by size.
+        unnamed_nodes: The run began in a release that did not match a graph file's nodes to parties by name.
     """
 
     recipe: Preprocessing | None = None
@@ -48,6 +51,9 @@ class ResumeInfo:
     trains_all_norms: bool = False
     scores_all_samples: bool = False
     earlier_gossip: bool = False
+    shares_frozen: bool = False
+    weighs_by_size: bool = False
+    unnamed_nodes: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 
+from torch import Tensor
+
 from hpc_fl.checkpoint.split.original_parameters import InitialValues
 from hpc_fl.engine.assemble.models.model import BuiltModule
 
@@ -13,12 +15,17 @@ class KeptModule:
 
     def __init__(self) -> None:
         self._kept: tuple[Hashable, BuiltModule, InitialValues] | None = None
+        self._frozen: dict[str, Tensor] = {}
 
     def get(self, key: Hashable, build: Callable[[], BuiltModule]) -> BuiltModule:
         """Return the kept module with its initial values, or build one if ``key`` has changed."""
         if self._kept is not None:
             kept_key, built, initial = self._kept
             initial.restore(built.module)  # The model function may return the same module again.
+            while self._frozen:
+                name, value = self._frozen.popitem()
+                parameter = built.module.get_parameter(name)
+                parameter.data = value.to(parameter.device)
             if kept_key == key:
                 return built
             del built, initial
@@ -26,3 +33,8 @@ class KeptModule:
         built = build()
         self._kept = key, built, InitialValues(built.module)
         return built
+
+    def keep_frozen(self, built: BuiltModule) -> None:
+        """Also copy the frozen parameters that training will change, for the next :meth:`get`."""
+        parameters, changing = built.module.named_parameters(), built.trial.changing
+        self._frozen = {name: one.to("cpu", copy=True) for name, one in parameters if name in changing}

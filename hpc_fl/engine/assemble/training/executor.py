@@ -16,6 +16,7 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.config.training import Training
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.engine.assemble.models.changing_frozen import make_frozen_watch
 from hpc_fl.engine.assemble.models.stages import pipeline_backward
 from hpc_fl.engine.assemble.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
 from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
@@ -54,6 +55,8 @@ class ExecutorContext:
         record: Counts the noisy gradients of DP-SGD.
         guard: Checks the main thread's model in a run with noise, and is None otherwise.
         function: The user's local training function, if any.
+        shares_frozen: Whether a resumed run began by letting parties share a frozen parameter that changes.
+        weighs_by_size: Whether a resumed run began by weighting a custom loss's micro-batches by size.
     """
 
     config: Config
@@ -65,6 +68,8 @@ class ExecutorContext:
     record: PrivacyRecord
     guard: ModelGuard | None = None
     function: LocalFunction | None = None
+    shares_frozen: bool = False
+    weighs_by_size: bool = False
 
     def forecast(self, work: LocalWork) -> None:
         """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
@@ -177,6 +182,20 @@ def make_executor(
         secure = masks_scores(context.config)
         masked = masked_sum(context.transport, context.ledger, DUALITY_GAP) if secure else None
         return Cocoa(model, store, context.sizes, training.solver.options()["l2"], measure, masked)
+    executor = _gradient_executor(context, model, work, buffers)
+    shared = len(context.sizes) > context.transport.size or len(store.party_ids) > 1
+    refuses = shared and not context.shares_frozen
+    # Whether a write happens may depend on the samples, so a site gives no warning that others could read.
+    if refuses or not context.config.data.local:
+        executor.watch = make_frozen_watch(model, refuses=refuses)
+    return executor
+
+
+def _gradient_executor(
+    context: ExecutorContext, model: FlatModel, work: LocalWork, buffers: LocalBuffers
+) -> LoopExecutor | VmapExecutor:
+    """Build an executor that takes the local steps itself, by calling the module."""
+    training, store = context.config.training, context.store
     if training.dp is not None:
         require_packages()
         settings = dp_sgd_of(context.config, context.sizes)
@@ -189,6 +208,8 @@ def make_executor(
     backward = (
         None
         if context.stages is None
-        else pipeline_backward(model, context.stages, work, batched=reads_batches(model, store))
+        else pipeline_backward(
+            model, context.stages, work, batched=reads_batches(model, store), by_size=context.weighs_by_size
+        )
     )
     return LoopExecutor(model, store, work, buffers, backward)

@@ -1,0 +1,85 @@
+"""Keeps a frozen parameter that ``forward`` changes from leaking between the parties of a rank.
+
+Where a trial finds such a parameter, each party keeps its own, like a ``local`` buffer. Any other change is
+detected in training, and is an error if parties share a module.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from typing import Final
+
+from torch import nn
+
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.modes import Mode
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.assemble.models.model import BuiltModule
+from hpc_fl.errors import ModelError, few
+from hpc_fl.models.frozen_writes import FrozenWatch, changed_in_trial, frozen_parameters
+
+_TRIAL_SAMPLES: Final = 4
+"""More than the first trial had, so that a write that depends on the samples shows again."""
+_ADVICE: Final = (
+    "Make each such tensor, and any step counter, a buffer (register_buffer) with the rule local or mean in "
+    "training.buffers. Under differential privacy, remove the write."
+)
+
+
+def with_changing_frozen(
+    config: Config, built: BuiltModule, parties: Parties, world: Transport, before: ResumeInfo
+) -> BuiltModule:
+    """Add the frozen parameters that each party keeps to the trial's findings. Every rank must call this."""
+    # The mean of the parties' own state is sent for testing, which a protected run must ask for by a rule.
+    protected = config.data.local or config.exchange.secure is not None or is_private(config)
+    own_steps = config.training.local is not None or config.mode is Mode.VERTICAL
+    if protected or own_steps or before.shares_frozen or len(parties.sizes) == 1:
+        return built
+    if not frozen_parameters(built.module):
+        return built
+
+    def forward(module: nn.Module) -> None:
+        device = next(module.parameters()).device
+        batch = example_of(parties.dataset.train, _TRIAL_SAMPLES, device)
+        built.trial.call(module, batch.inputs, batch.targets)
+
+    by_rank = allgather_json(world, sorted(changed_in_trial(built.module, forward)))
+    names = frozenset[str]().union(*by_rank)
+    if not config.parallel.splits:
+        return replace(built, trial=replace(built.trial, changing=built.trial.changing | names))
+    # A split's trace drops an assignment to .data, which the watch would therefore never see.
+    if names and len(parties.sizes) * config.parallel.party_ranks > world.size:
+        raise ModelError(
+            f"forward changes the frozen parameter {few(sorted(names))}, which a split model cannot keep for "
+            f"each party. Write in place, not by assigning to .data. {_ADVICE}"
+        )
+    return built
+
+
+def changing_frozen_notices(names: Collection[str]) -> Iterator[str]:
+    """Yield a line about the frozen parameters that each party keeps, if there are any."""
+    if names:
+        yield f"forward changes the frozen {few(list(names))}: each party keeps its own"
+
+
+def make_frozen_watch(model: FlatModel, *, refuses: bool) -> FrozenWatch:
+    """Build the watch of an executor. A change raises ModelError if ``refuses``, and otherwise warns."""
+
+    def report(names: list[str]) -> None:
+        found = f"training has changed the frozen parameter {few(names)}"
+        if refuses:
+            raise ModelError(f"{found}, which would leak from each party of a rank into the next. {_ADVICE}")
+        warnings.warn(
+            f"{found}. Each rank has its own value, which is neither averaged nor resumed. {_ADVICE}",
+            stacklevel=2,
+        )
+
+    return FrozenWatch(model, report)

@@ -1,0 +1,124 @@
+"""Find the frozen parameters that ``forward`` changes, such as an EMA teacher.
+
+A write through ``.data`` leaves a tensor's version counter as it is, so only values can be compared.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from math import gcd
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.multidevice import parts_of
+from hpc_fl.core.rng import GLOBAL_GENERATORS
+from hpc_fl.core.slots import Slot, as_bytes
+from hpc_fl.models.preserve import digest_in_place
+
+_SMALL_BYTES: Final = 16 << 20
+"""Frozen parameters of this size may always be copied for a trial."""
+_CACHE_LINE: Final = 64
+_WATCHED_ELEMENTS: Final = 1 << 20
+_WATCHED_PER_TENSOR: Final = 4096
+"""A watch compares about this many elements in all, but at least this many of each tensor."""
+
+
+def frozen_parameters(module: nn.Module) -> dict[str, Tensor]:
+    """Return the frozen parameters by name, without tables whose ``max_norm`` acts before every read."""
+    tables = (layer for layer in module.modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag))
+    renormed = {id(table.weight) for table in tables if table.max_norm is not None}
+    return {
+        name: one
+        for name, one in module.named_parameters()
+        if not one.requires_grad and id(one) not in renormed and one.layout == torch.strided
+    }
+
+
+def changed_in_trial(module: nn.Module, forward: Callable[[nn.Module], object]) -> frozenset[str]:
+    """Return the frozen parameters that ``forward`` changes in a copy of the module with other weights.
+
+    The result is empty if the copy would need more memory than training does, or cannot be made or called. It
+    is also empty if ``forward`` counts in a Python attribute, since the writes may depend on that count.
+    :class:`FrozenWatch` covers these modules.
+    """
+    frozen, parameters = frozen_parameters(module), list(module.parameters())
+    if not frozen or any(type(one) is not nn.Parameter for one in parameters):  # deferred or quantised
+        return frozenset()
+    trained = sum(one.nbytes for one in parameters if one.requires_grad)
+    size = sum(one.numel() * one.element_size() for one in (*parameters, *module.buffers()))
+    if size > 2 * trained + _SMALL_BYTES:
+        return frozenset()
+    gpus = list({one.device for one in parameters if one.is_cuda})
+    with GLOBAL_GENERATORS, torch.random.fork_rng(devices=gpus), torch.no_grad():
+        try:
+            twin = deepcopy(module).train()
+            for one in twin.parameters():
+                if one.requires_grad:  # A teacher that equals its student would not move.
+                    one.mul_(0.5).add_(0.05)
+            numbers = _counters(twin)
+            forward(twin)
+        except Exception:
+            return frozenset()
+    if _counters(twin) != numbers:
+        return frozenset()
+    after = dict(twin.named_parameters())
+    return frozenset(
+        name for name, one in frozen.items() if digest_in_place(one) != digest_in_place(after.get(name, one))
+    )
+
+
+def _counters(module: nn.Module) -> list[int]:
+    return [value for layer in module.modules() for value in vars(layer).values() if type(value) is int]
+
+
+class FrozenWatch:
+    """Detects changes to the frozen parameters that are no party's own state.
+
+    Of a large tensor, evenly spaced cache lines are compared, and other ones in each round. The cost is
+    a few megabytes and one wait for each device, whatever the model's size.
+
+    Args:
+        model: The model that the parties train in.
+        report: Receives the names of the changed parameters. It is called at most once.
+    """
+
+    def __init__(self, model: FlatModel, report: Callable[[list[str]], None]) -> None:
+        self._model, self._report = model, report
+        self._slots = [
+            Slot(model.module, name)
+            for name, one in frozen_parameters(model.module).items()
+            if not one.is_meta and one.numel() and name not in model.changing_frozen
+        ]
+
+    @contextmanager
+    def __call__(self, round_: int) -> Iterator[None]:
+        """Report what the block changes. A callback may change frozen parameters between two blocks."""
+        before = self._samples(round_)
+        yield
+        after = self._samples(round_)
+        for device in self._model.devices if after else ():
+            if device.type == "cuda":
+                torch.cuda.current_stream(device).synchronize()
+        names = [
+            slot.name
+            for slot, old, new in zip(self._slots, before, after, strict=True)
+            if not all(map(torch.equal, old, new)) and not self._model.aliases_trained(slot.tensor)
+        ]
+        if names:
+            self._slots = []
+            self._report(names)
+
+    def _samples(self, round_: int) -> list[list[Tensor]]:
+        """Start to copy the round's bytes of each part of each tensor to the host, as a GPU may be full."""
+        quota = max(_WATCHED_PER_TENSOR, _WATCHED_ELEMENTS // max(1, len(self._slots)))
+
+        def sample(part: Tensor) -> Tensor:
+            step = part.numel() // quota | 1  # An even step would meet only a few columns.
+            values = as_bytes(part)
+            lines = values.view(-1, gcd(len(values), _CACHE_LINE))[round_ % step :: step]
+            return lines.to("cpu", non_blocking=part.is_cuda, copy=True)
+
+        return [list(map(sample, parts_of(slot.tensor))) for slot in self._slots]

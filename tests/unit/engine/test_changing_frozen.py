@@ -1,0 +1,130 @@
+"""A frozen parameter that forward changes is each party's own, or an error where it would leak."""
+
+import json
+from copy import deepcopy
+from functools import partial
+
+import pytest
+import torch
+from dying_ranks import Death, train_with_deaths
+from laws.training_laws import QUIET
+from torch import nn
+
+import hpc_fl
+from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.errors import ModelError
+from hpc_fl.models.frozen_writes import FrozenWatch
+
+DATA = {"name": "synthetic", "samples": 96, "shape": [6], "classes": 3, "test_samples": 20}
+SETTINGS = {"rounds": 3, "parties": 2, "data": DATA, "partition": "shuffle", "telemetry": QUIET}
+TRAINING = {"executor": "loop", "batch_size": 8}
+GOSSIP = {"exchange": {"topology": "ring"}}
+WRITES = {
+    "data": lambda slow, fast: slow.data.lerp_(fast.data, 0.1),
+    "in place": lambda slow, fast: slow.lerp_(fast, 0.1),
+    "assigned": lambda slow, fast: setattr(slow, "data", slow.lerp(fast, 0.1)),
+    "aliased": lambda slow, fast: setattr(slow, "data", fast.data),
+    "copied": lambda slow, fast: slow.copy_(fast),
+    "clamped": lambda slow, _: slow.clamp_(-0.1, 0.1),
+}
+
+pytestmark = pytest.mark.filterwarnings("error:training has changed")
+
+
+class Taught(nn.Module):
+    def __init__(self, write="data", delay=0, buffer=False):
+        super().__init__()
+        self.student, self.head = nn.Linear(6, 4), nn.Linear(4, 3)
+        self.write, self.delay = WRITES[write], delay
+        weight = deepcopy(self.student.weight).requires_grad_(False)
+        self.teacher = nn.Buffer(weight.data) if buffer else weight
+
+    def forward(self, x):
+        if self.training and self.delay:
+            self.delay -= 1
+        elif self.training:
+            with torch.no_grad():
+                self.write(self.teacher, self.student.weight)
+        return self.head(self.student(x) + x @ self.teacher.T)
+
+
+LATE = partial(Taught, delay=12)
+
+
+def train(model, folder, ranks=1, **changes):
+    config = hpc_fl.make_config(SETTINGS | {"training": TRAINING} | changes)
+
+    def work(transport):
+        return hpc_fl.train(config, model=model, run_dir=folder, resume=True, transport=transport)
+
+    return (work(solo()) if ranks == 1 else run_ranks(ranks, work)[-1]).model.state_dict()
+
+
+@pytest.mark.parametrize(
+    ("write", "changes"), [("data", {}), ("in place", GOSSIP), ("assigned", {}), ("aliased", {})]
+)
+def test_a_teacher_trains_like_a_local_buffer_on_any_ranks_and_after_a_resume(write, changes, tmp_path):
+    as_buffer = partial(Taught, write.replace("aliased", "copied"), buffer=True)
+    local = TRAINING | {"buffers": {"teacher": "local"}}
+    expected = train(as_buffer, tmp_path / "buffer", training=local, **changes)
+    train(partial(Taught, write), tmp_path / "run", rounds=2, **changes)
+    found = train(partial(Taught, write), tmp_path / "run", ranks=2, **changes)
+    if write == "aliased":  # An alias also follows the last step.
+        del found["teacher"], expected["teacher"]
+    torch.testing.assert_close(found, expected)
+
+
+@pytest.mark.parametrize(
+    ("model", "changes"),
+    [
+        (LATE, {}),
+        (LATE, GOSSIP),
+        (LATE, {"training": TRAINING | {"executor": "hogwild"}}),
+        (Taught, {"training": {"executor": "vmap"}}),
+        (partial(Taught, "assigned"), {"parallel": {"stages": 2}}),
+    ],
+)
+def test_a_change_that_parties_would_share_is_an_error(model, changes, tmp_path):
+    with pytest.raises(ModelError, match=r"frozen parameter .?teacher"):
+        train(model, tmp_path, **changes)
+
+
+@pytest.mark.parametrize("parties", [1, 2])
+def test_a_late_change_only_warns_if_each_party_has_a_rank(parties, tmp_path):
+    with pytest.warns(UserWarning, match="Each rank has its own value"):
+        train(LATE, tmp_path, ranks=parties, parties=parties)
+
+
+@pytest.mark.filterwarnings("error:model. an earlier run")
+def test_the_teachers_survive_the_loss_of_a_rank(tmp_path):
+    config = hpc_fl.make_config(SETTINGS | {"training": TRAINING})
+    (survivor,) = train_with_deaths(2, config, tmp_path / "run", {1: Death(1)}, model=Taught).survivors
+    torch.testing.assert_close(survivor.model.state_dict(), train(Taught, tmp_path / "whole"))
+
+
+def test_a_stored_run_continues_with_its_shared_teacher(tmp_path):
+    train(partial(Taught, delay=1000), tmp_path, rounds=1)
+    file = tmp_path / "versions.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 7}))
+    with pytest.warns(UserWarning, match="Each rank has its own value"):
+        train(Taught, tmp_path)
+
+
+def test_writes_that_do_not_depend_on_training_are_allowed(tmp_path):
+    class Table(nn.Embedding):
+        def forward(self, x):
+            return super().forward((100 * x[:, 0]).long() % 50)
+
+    train(lambda: nn.Sequential(Table(50, 6, max_norm=0.5, _freeze=True), Taught("clamped")), tmp_path)
+
+
+def test_the_rounds_together_watch_every_element_of_a_large_tensor():
+    module, reported = nn.Linear(2048, 1536), []
+    module.weight.requires_grad = False
+    watch = FrozenWatch(FlatModel(module), reported.append)
+    for round_ in range(3):
+        assert not reported
+        with watch(round_):
+            module.weight.data[0, 32] += 1
+    assert reported == [["weight"]]
