@@ -128,7 +128,7 @@ def _some_rows(source: Source, seed: int = 0) -> tuple[Array, ...]:
 
     try:
         with seeded(seed):
-            batch = read_batch(source, rows)
+            batch = source.peek(rows) if isinstance(source, BatchSource) else read_batch(source, rows)
     except DataError:  # Training reports the sample, along with its party.
         return ()
     if not isinstance(source, BatchSource):

@@ -96,11 +96,15 @@ class NamedParties:
         names: The parties' names, in the order of their ids.
         sizes: Their numbers of training samples, or None if only opening them would tell.
         open: Returns the data of the named parties.
+        given_order: The names in the order of the user's dictionary.
+        datasets: The map-style data sets that exist on this rank without being opened, by owner and role.
     """
 
     names: tuple[str, ...]
     sizes: tuple[int, ...] | None
     open: Callable[[Sequence[str]], "LocalData"]
+    given_order: tuple[str, ...] = ()
+    datasets: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -104,6 +104,10 @@ class BatchSource(ABC):
     def batch(self, indices: Int64Array) -> "Batch":
         """Read and collate at least one sample. Raise DataError, naming the sample, if that fails."""
 
+    def peek(self, indices: Int64Array) -> "Batch":
+        """Like :meth:`batch`, for a check before training. It leaves nothing open for workers to inherit."""
+        return self.batch(indices)
+
     @abstractmethod
     def example(self, count: int) -> "Batch":
         """Return a batch of ``count`` samples that are known to be readable, repeating them if needed."""
@@ -115,6 +119,10 @@ class BatchSource(ABC):
     @abstractmethod
     def form(self) -> str:
         """Describe the structure of a batch, which all samples of a run must share."""
+
+    def described(self) -> str:
+        """Describe a batch for an error message, with the columns that are no tensors too."""
+        return self.form()
 
     def in_float64(self) -> Self:
         """Return a source with these samples that does not round float64 inputs to float32."""

@@ -7,13 +7,11 @@ flight are first collected for the reader that asked for them, so none is lost o
 
 from __future__ import annotations
 
-import gc
 import multiprocessing
 import os
 import pickle
 import signal
 import threading
-import traceback
 import warnings
 import weakref
 from collections import deque
@@ -21,19 +19,18 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from multiprocessing.reduction import ForkingPickler
-from typing import Any, Final, cast
+from typing import Any, cast
 
 import torch
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from hpc_fl.data.batch import Batch
+from hpc_fl.data.loading.forking import LIFE_CHECK_SECONDS, detach_from_rank, for_the_rank, read_positions
 from hpc_fl.data.loading.loader_options import LoaderOptions
 from hpc_fl.data.loading.reading import Job, describe, read_job
 from hpc_fl.data.loading.seeded import seed_globals
 from hpc_fl.data.source import Source
 from hpc_fl.errors import DataError, few
-
-_PARENT_CHECK_SECONDS: Final = 0.5
 
 
 @dataclass(eq=False)
@@ -85,15 +82,8 @@ class _JobDataset(Dataset[Any]):
         seed_globals(job.key)
         try:
             return _Pickled(read_job(self._sources[job.source], job))
-        except DataError as error:
-            if error.__cause__ is not None:
-                error.add_note(f"In the worker:\n{''.join(traceback.format_exception(error.__cause__))}")
-            return error
         except Exception as error:  # It is raised in the rank.
-            return DataError(
-                f"{job.owner}: a data loader worker cannot send its batch ({describe(error)}). Let "
-                "collate_fn return only tensors and plain values, free /dev/shm, or set workers=0."
-            )
+            return for_the_rank(error, f"{job.owner}: ")
 
 
 class WorkerPool:
@@ -115,6 +105,7 @@ class WorkerPool:
         self._current: _Reader | None = None
         self._failure: str | None = None
         self._working_on = context.RawArray("q", options.workers)
+        positions = read_positions()
         with warnings.catch_warnings(), nullcontext() if pin_for is None else torch.cuda.device(pin_for):
             warnings.filterwarnings("ignore", "This DataLoader will create")
             self._loader = DataLoader(
@@ -124,7 +115,7 @@ class WorkerPool:
                 num_workers=options.workers,
                 collate_fn=_unchanged,
                 pin_memory=pin_for is not None,
-                worker_init_fn=_detach_from_rank,
+                worker_init_fn=lambda _: detach_from_rank(positions),
                 multiprocessing_context=context,
                 generator=torch.Generator(),  # The default would draw from the generator of dropout.
                 prefetch_factor=options.prefetch,
@@ -183,7 +174,7 @@ class WorkerPool:
         job = next(iter(in_flight.values()), None) or next(self._feed.jobs, None)
         what = f"the data loader failed ({describe(error)})"
         for worker, number in zip(self._results._workers, self._working_on, strict=True):
-            worker.join(_PARENT_CHECK_SECONDS / len(self._working_on))  # It may be dying at this moment.
+            worker.join(LIFE_CHECK_SECONDS / len(self._working_on))  # It may be dying at this moment.
             if (code := worker.exitcode) is not None:
                 job = in_flight.get(number, job)
                 how = (
@@ -210,26 +201,3 @@ def _stop_workers(results: Any, rank_pid: int) -> None:
     for worker in results._workers:  # torch leaves them running at exit, or if they are stuck in a sample.
         worker.kill()
         worker.join()
-
-
-def _detach_from_rank(_worker: int) -> None:
-    """Undo what a forked worker must not inherit from its rank.
-
-    A batch system sends its stop signals to every process of a job. The rank then finishes its round and
-    needs its workers for that, so they obey only a SIGTERM from the rank itself.
-    """
-    gc.freeze()  # Finalisers of the rank's garbage, such as communicators, must not run here.
-    threading.excepthook = threading.__excepthook__
-    for signum in (signal.SIGINT, signal.SIGUSR1):
-        signal.signal(signum, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    threading.Thread(target=_exit_with_rank, args=(os.getppid(),), daemon=True).start()
-
-
-def _exit_with_rank(rank_pid: int) -> None:
-    """End this worker when its rank asks or is gone. It would keep the rank's sockets and locks open."""
-    while os.getppid() == rank_pid:
-        received = signal.sigtimedwait({signal.SIGTERM}, _PARENT_CHECK_SECONDS)
-        if received is not None and received.si_pid == rank_pid:
-            break
-    os._exit(0)

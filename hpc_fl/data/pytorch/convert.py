@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import islice
@@ -23,7 +22,8 @@ from hpc_fl.data.provenance import AS_GIVEN, Provenance, of_inferred_classes
 from hpc_fl.data.pytorch import columns
 from hpc_fl.data.pytorch.collate import Collator
 from hpc_fl.data.pytorch.kinds import check_dataset, check_parties, is_factory, is_stream
-from hpc_fl.data.pytorch.sources import IterableSource, MapSource
+from hpc_fl.data.pytorch.nesting import length_of
+from hpc_fl.data.pytorch.sources import IterableSource, MapSource, about, probe
 from hpc_fl.data.source import Array, ArraySource, BatchSource, Dataset, Int64Array, Source, target_labels
 from hpc_fl.errors import DataError, few
 
@@ -107,6 +107,7 @@ class Conversion:
             keys = check_parties(given, argument) if isinstance(given, Mapping) else ()
             if unknown := sorted(set(keys) - set(names)):
                 raise DataError(f"from_torch: {argument} has the party {few(unknown)}, which train lacks")
+        given_order = tuple(names)
         names.sort(key=int if all(name.isdecimal() for name in names) else None)
         named = NamedParties(tuple(names), None, self._open)
         if not any(map(is_factory, self.train.values())):
@@ -118,7 +119,25 @@ class Conversion:
             named = NamedParties(
                 tuple(names), tuple(len(one.train) for one in opened.parties.values()), select
             )
+        named = replace(named, given_order=given_order, datasets=self._at_hand(names))
         return LocalData(self.name, loading=self.loading, named=named)
+
+    def _at_hand(self, names: Sequence[str]) -> dict[str, dict[str, Any]]:
+        """Return the map-style data sets that were given as such, and not as functions, by owner and role."""
+
+        def map_style(train: Any, test: Any) -> dict[str, Any]:
+            roles = {"the training set": train, "the test set": test}
+            return {
+                role: one
+                for role, one in roles.items()
+                if not (isinstance(one, Mapping) or is_stream(one)) and length_of(one)
+            }
+
+        train, test = _by_name(self.train), _by_name(self.test)
+        found = {f"party {name}": map_style(train[name], test.get(name)) for name in names}
+        return {
+            owner: sets for owner, sets in (found | {"the run": map_style(None, self.test)}).items() if sets
+        }
 
     def _open(self, names: Sequence[str]) -> LocalData:
         """Open the named parties, and the shared test set."""
@@ -174,8 +193,8 @@ class Conversion:
         if is_stream(dataset):
             if self.loading.on_demand is False:
                 raise DataError(f"{name}: on_demand=False cannot keep an iterable data set in memory")
-            with _about(name):
-                return IterableSource(dataset, collate, weight or _length(dataset))
+            with about(name):
+                return IterableSource(dataset, collate, weight or length_of(dataset))
         if not len(dataset):
             return None
         values = (
@@ -183,22 +202,28 @@ class Conversion:
             if labels is None
             else columns.resolve(dataset, labels, "labels", name)
         )
-        with _about(name):
+        with about(name):
             as_arrays = self.collate_fn is None and labels is None and not self.loading.on_demand
             if as_arrays and (pair := _tensor_pair(dataset)) is not None:
                 x, y = (part.detach().cpu().numpy() for part in pair)
                 return ArraySource(x, y, groups)
-            source = MapSource(dataset, collate, values, groups, labels_given=labels is not None)
-            if self.loading.on_demand is not False:
-                return source
+            on_demand = self.loading.on_demand is not False
+            source = MapSource(
+                dataset, collate, values, groups, labels_given=labels is not None, renewed=on_demand
+            )
+        if on_demand:
+            return source
+        probe({name: source}, for_workers=False)
+        with about(name):
             return _in_memory(source, collated=self.collate_fn is not None)
 
     def _classes(
         self, train: Mapping[str, Source], test: Mapping[str, Source | None]
     ) -> tuple[int | None, Provenance]:
-        """Return the number of classes, as given, as declared by the data sets or as read from the labels."""
+        """Probe the sources, and return the number of classes: as given, as declared or from the labels."""
         tested = {name: source for name, source in test.items() if source is not None}
         sources = {**train, **tested}
+        probe(sources, for_workers=self.loading.workers > 0)
         names = columns.same_class_names(
             {name: getattr(one, "class_names", None) for name, one in sources.items()}
         )
@@ -220,15 +245,6 @@ class Conversion:
         return classes, of_inferred_classes(classes, in_test, "pass classes to from_torch")
 
 
-@contextmanager
-def _about(name: str) -> Iterator[None]:
-    """Begin the message of a DataError with the name of the data set."""
-    try:
-        yield
-    except DataError as error:
-        raise DataError(f"{name}: {error}") from error.__cause__
-
-
 def _learns_classes(source: Source) -> bool:
     """Return whether the targets are the source's labels, or one class per sample if it has no labels."""
     if source.labels is not None:
@@ -238,14 +254,6 @@ def _learns_classes(source: Source) -> bool:
 
 def _by_name(given: Any) -> dict[str, Any]:
     return {str(party): value for party, value in given.items()} if isinstance(given, Mapping) else {}
-
-
-def _length(stream: Any) -> int | None:
-    """Return the length of an iterable data set, or None if it has none."""
-    try:
-        return len(stream)
-    except (TypeError, NotImplementedError):
-        return None
 
 
 def _opened(given: Any, name: str, *, finite: bool = False) -> Any:
@@ -272,7 +280,10 @@ def _opened(given: Any, name: str, *, finite: bool = False) -> Any:
 def _tensor_pair(dataset: Any) -> tuple[Tensor, Tensor] | None:
     """Return (x, y) if the data set only indexes two tensors that an ArraySource serves unchanged."""
     if type(dataset) is Subset:
-        pair, rows = _tensor_pair(dataset.dataset), torch.from_numpy(np.array(dataset.indices, np.int64))
+        pair, rows = (
+            _tensor_pair(dataset.dataset),
+            torch.from_numpy(np.asarray(dataset.indices).astype(np.int64)),
+        )
         return None if pair is None else (pair[0][rows], pair[1][rows])
     if type(dataset) is ConcatDataset:
         pairs = [pair for part in dataset.datasets if (pair := _tensor_pair(part)) is not None]

@@ -33,14 +33,15 @@ def from_torch(
     sample may have any number of rows, as with crops, nodes or packed sequences.
 
     Parties are numbered in the sorted order of their keys, and weighted as ``strategy.weighting`` says.
-    A party's function must always return the same samples.
+    A party's function must always return the same samples, and all ranks must split the data alike.
 
     A resumed run notices other party names, sizes and labels, but compares the inputs of only four samples,
     and none of an iterable data set. Under ``data.local`` and ``data.online`` it compares nothing.
 
     Before each batch, the global generators of torch, NumPy and ``random`` are seeded from the seed, party,
     round and step. Augmentation is therefore new in every epoch, and independent of workers, ranks and
-    resuming. A data set's private generator is not seeded, and would be identical in all workers.
+    resuming. The same holds for transforms with ``set_random_state``, such as MONAI's. Other generators in
+    the attributes of a map-style data set or of its transforms are seeded for each batch only in workers.
 
     With an iterable data set, each round continues where the party stopped. An iterable test set is kept in
     memory, and may have at most 100,000 samples. A resumed run reads each stream again up to its saved

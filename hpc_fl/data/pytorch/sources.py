@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import replace
 from itertools import islice
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.data import get_worker_info
 
 from hpc_fl.data.batch import Batch
+from hpc_fl.data.loading.forking import in_fork, open_files
 from hpc_fl.data.loading.reading import describe
 from hpc_fl.data.loading.seeded import seeded
 from hpc_fl.data.pytorch.collate import Collator
 from hpc_fl.data.pytorch.columns import class_names, numbered, transforms_targets
+from hpc_fl.data.pytorch.generators import OwnGenerators
+from hpc_fl.data.pytorch.nesting import attributes, held_objects
 from hpc_fl.data.source import Array, BatchSource, Int64Array, check_indices
 from hpc_fl.data.stores.streams import StreamSource
 from hpc_fl.errors import DataError, few
@@ -44,6 +48,8 @@ class _Probed(BatchSource):
         inputs, targets = example.inputs, example.targets
         self.class_names, self.flat_targets = names, example.flat_targets
         self._form = f"inputs {_structure(inputs)}, targets {_structure(targets)}"
+        entries = inputs.items() if isinstance(inputs, dict) else ()
+        self._other_columns = [str(name) for name, value in entries if not isinstance(value, Tensor)]
         self.plain_inputs = isinstance(inputs, Tensor)
         self.one_class_per_sample = (
             targets is not None and targets.dim() == 1 and not targets.is_floating_point()
@@ -51,22 +57,26 @@ class _Probed(BatchSource):
         if isinstance(inputs, dict) and len(inputs) == 1:  # such as {"image": x, "label": y}
             (inputs,) = inputs.values()
         self.shape = tuple(inputs.shape[1:]) if isinstance(inputs, Tensor) else ()
-        example_inputs = inputs if isinstance(inputs, Tensor) else torch.empty(0)
+        dtype = inputs.dtype if isinstance(inputs, Tensor) else None
         self._no_rows = (
-            np.empty((0, *self.shape), _as_rows(example_inputs.new_empty(0)).dtype),
-            np.empty(0, np.int64) if targets is None else targets[:0].cpu().numpy().copy(),
+            np.empty((0, *self.shape), _as_rows(torch.empty(0, dtype=dtype)).dtype),
+            np.empty(0, np.int64) if targets is None else _without_rows(targets).numpy(),
         )
 
     def form(self) -> str:
         return self._form
 
+    def described(self) -> str:
+        return self._form + (f" and the columns {few(self._other_columns)}" if self._other_columns else "")
+
     def rows(self, indices: Int64Array) -> tuple[Array, Array]:
         if not len(indices):
             return self._no_rows
-        batch = self.batch(check_indices(indices, len(self)))
+        batch = self.peek(check_indices(indices, len(self)))
         if not isinstance(batch.inputs, Tensor) or batch.targets is None:
             raise DataError(
-                f"a batch has {self._form}, but one tensor of inputs and one of targets are needed"
+                f"a batch has {self.described()}, but one tensor of inputs and one of targets are needed. "
+                "Pass from_torch a collate_fn that returns (x, y)."
             )
         if not len(batch.inputs) == batch.rows == len(indices):
             raise DataError(
@@ -76,8 +86,16 @@ class _Probed(BatchSource):
         return _as_rows(batch.inputs), batch.targets.cpu().numpy()
 
 
+class _Findings(NamedTuple):
+    """Some readable rows, the shapes and dtypes of their batch, and whether the labels are its targets."""
+
+    readable: Int64Array
+    example: Batch
+    labels_are_targets: bool
+
+
 class MapSource(_Probed):
-    """A map-style data set with at least one sample.
+    """A map-style data set with at least one sample, which :func:`probe` makes ready for use.
 
     Args:
         dataset: Has ``__len__``, and ``__getitem__`` or ``__getitems__``.
@@ -85,9 +103,7 @@ class MapSource(_Probed):
         labels: One integer or text per sample, or None.
         groups: Each sample's group number, or None.
         labels_given: Whether the user chose the labels, which are then often only the key of a partition.
-
-    Raises:
-        DataError: If none of the first, middle and last samples can be read and collated.
+        renewed: Whether the data set's own generators are seeded for each batch.
     """
 
     def __init__(
@@ -98,19 +114,32 @@ class MapSource(_Probed):
         groups: Int64Array | None,
         *,
         labels_given: bool,
+        renewed: bool,
     ) -> None:
         self._dataset, self._collate, self._length = dataset, collate, len(dataset)
-        self.groups = groups
+        self.groups, self._values, self._labels_given = groups, labels, labels_given
+        self._generators = OwnGenerators(dataset, collate.collate_fn) if renewed else None
+        self._probed = self._opens_lazily = False
+
+    def _examine(self) -> _Findings:
+        """Read a few samples. Raise DataError if none of the first, middle and last ones can be collated."""
         with seeded(0):
-            self._readable, example = self._probe()
-        self._learn(example, class_names(dataset, collate.target_key))
+            readable, example = self._first_readable()
+        labels_are_targets = (
+            self._values is not None
+            and not transforms_targets(self._dataset)
+            and _has_targets(example, self._values[readable])
+            and self._more_targets_equal(self._values, _COMPARED if self._labels_given else 0)
+        )
+        return _Findings(readable, example.map(_without_rows), labels_are_targets)
+
+    def _adopt(self, findings: _Findings, *, opens_lazily: bool) -> None:
+        self._readable, example, self.labels_are_targets = findings
+        self._learn(example, class_names(self._dataset, self._collate.target_key))
+        labels, self._values = self._values, None
+        self._probed, self._opens_lazily = True, opens_lazily
         if labels is None:
             return
-        self.labels_are_targets = (
-            not transforms_targets(dataset)
-            and _has_targets(example, labels[self._readable])
-            and self._more_targets_equal(labels, _COMPARED if labels_given else 0)
-        )
         self.labels = labels.astype(np.int64) if self.labels_are_targets else numbered(labels)[0]
         if self.labels.min() < 0:
             raise DataError(
@@ -122,11 +151,18 @@ class MapSource(_Probed):
         return self._length
 
     def batch(self, indices: Int64Array) -> Batch:
+        if self._generators is not None:
+            self._generators.seed(indices)
         rows: list[int] = indices.tolist()
         return self._collate(self._samples(rows), len(rows), f"samples {few(rows)}")
 
+    def peek(self, indices: Int64Array) -> Batch:
+        if self._opens_lazily and get_worker_info() is None:
+            return in_fork(lambda: self.batch(indices))
+        return self.batch(indices)
+
     def example(self, count: int) -> Batch:
-        return self.batch(np.resize(self._readable, count))
+        return self.peek(np.resize(self._readable, count))
 
     def _more_targets_equal(self, labels: Array, spread: int) -> bool:
         """Compare the largest label, which sets the number of classes, and ``spread`` others with targets."""
@@ -156,7 +192,7 @@ class MapSource(_Probed):
             return False
         return True
 
-    def _probe(self) -> tuple[Int64Array, Batch]:
+    def _first_readable(self) -> tuple[Int64Array, Batch]:
         """Return some readable rows and their batch. Training reports a bad sample, along with its party."""
         last = self._length - 1
         for rows in ([0, last], [last // 2] * _PROBED):
@@ -200,6 +236,61 @@ class IterableSource(_Probed, StreamSource):
     def example(self, count: int) -> Batch:
         # Copies, because a collate_fn may change its samples, for example by popping their labels.
         return self.collate([copy(self._first[number % len(self._first)]) for number in range(count)])
+
+
+def probe(sources: Mapping[str, object], *, for_workers: bool) -> None:
+    """Let each new :class:`MapSource` learn the form of its batches. An error begins with the source's key.
+
+    A data set may open its file or connection on first use, so that each worker gets its own. With
+    ``for_workers``, one forked process therefore reads the samples. If that leaves anything open, the rank
+    does not read these sources later either.
+    """
+    new = {name: one for name, one in sources.items() if isinstance(one, MapSource) and not one._probed}
+
+    def examine() -> Iterator[_Findings]:
+        for name, source in new.items():
+            with about(name):
+                yield source._examine()
+
+    def examine_and_watch() -> tuple[list[_Findings], bool]:
+        held = held_objects(source._dataset for source in new.values())
+        datasets = [one for one in held if hasattr(type(one), "__getitem__")]
+        before = _handles(datasets)
+        return list(examine()), not _handles(datasets) <= before
+
+    found, opens = in_fork(examine_and_watch) if for_workers and new else (list(examine()), False)
+    for (name, source), findings in zip(new.items(), found, strict=True):
+        with about(name):
+            source._adopt(findings, opens_lazily=opens)
+
+
+@contextmanager
+def about(name: str) -> Iterator[None]:
+    """Begin the message of a DataError with the name of the data set."""
+    try:
+        yield
+    except DataError as error:
+        raise DataError(f"{name}: {error}") from error.__cause__
+
+
+def _handles(datasets: list[Any]) -> set[object]:
+    """Return this process's open files, and the data sets' attributes that are set and are not samples."""
+    return {
+        *open_files(),
+        *(
+            (id(dataset), name)
+            for dataset in datasets
+            for name, value in attributes(dataset).items()
+            if not isinstance(value, Tensor | np.ndarray | list | None)
+        ),
+    }
+
+
+def _without_rows(tensor: Tensor) -> Tensor:
+    """Return a plain tensor of this dtype and sample shape. Subclasses such as MetaTensor may need rows."""
+    if tensor.is_nested:
+        return tensor
+    return torch.empty((0, *tensor.shape[1:]) if tensor.dim() else (), dtype=tensor.dtype, device="cpu")
 
 
 def _as_rows(inputs: Tensor) -> Array:

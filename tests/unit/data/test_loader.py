@@ -68,6 +68,7 @@ def test_one_pool_serves_all_parties_rounds_and_evaluations_and_then_ends(tmp_pa
     before = workers()
     session = open_session(from_torch(train, test, workers=2), tmp_path / "run", rounds=3)
     pool = workers() - before
+    (tmp_path / "pids").unlink()  # Other processes have read the first samples.
     for pid in pool:  # A batch system's warning reaches every process of a job.
         list(session.parties.store.scan([0], 1))
         os.kill(pid, signal.SIGUSR1), os.kill(pid, signal.SIGINT)
@@ -124,7 +125,7 @@ def test_a_batch_that_a_worker_cannot_send_is_an_error_instead_of_a_hang(tmp_pat
         x, y = torch.utils.data.default_collate(samples)
         return {"input": x, "labels": y, "unsendable": lambda: None}
 
-    with pytest.raises(DataError, match="test set: a data loader worker cannot send"):
+    with pytest.raises(DataError, match="a data loader worker cannot send"):
         fit(from_torch(Points(9), Points(4), collate_fn=collate, workers=1), tmp_path)
 
 

@@ -1,0 +1,81 @@
+"""Seeds the generators that a data set and its transforms own, whose copies would repeat each other."""
+
+import pickle
+import random
+from collections.abc import Iterator
+from inspect import getattr_static
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import ConcatDataset, Subset, get_worker_info
+
+from hpc_fl.core.rng import key
+from hpc_fl.data.pytorch.nesting import attributes, held_objects, inner_rows
+from hpc_fl.data.source import Int64Array
+
+_KINDS: Final = (np.random.RandomState, np.random.Generator, torch.Generator, random.Random)
+_GLOBAL: Final = (torch.default_generator, vars(np.random.mtrand)["_rand"], vars(random)["_inst"])
+
+
+class _Attribute(NamedTuple):
+    """An attribute with a generator. ``seedable`` says that its owner has MONAI's ``set_random_state``."""
+
+    owner: Any
+    name: str
+    stream: int
+    seedable: bool
+
+
+class OwnGenerators:
+    """The generators in the attributes of a data set, of a ``collate_fn`` and of the objects they hold."""
+
+    def __init__(self, dataset: Any, collate_fn: Any) -> None:
+        self._dataset, self._collate_fn = dataset, collate_fn
+        self._found: dict[int, list[_Attribute]] = {}
+
+    def seed(self, rows: Int64Array) -> None:
+        """Seed the generators that ``rows`` may draw from, with the batch's seed of the global generators.
+
+        Outside a worker, this covers only seedable transforms, since the script may use other generators too.
+        """
+        seed, in_worker = torch.initial_seed(), get_worker_info() is not None
+        for number, part in enumerate((self._collate_fn, *_parts(self._dataset, rows))):
+            if id(part) not in self._found:
+                self._found[id(part)] = list(_find(part))
+            for owner, name, stream, seedable in self._found[id(part)]:
+                if seedable or in_worker:
+                    _seed(getattr(owner, name, None), key(seed, number, stream))
+
+
+def _parts(dataset: Any, rows: Int64Array) -> list[Any]:
+    """Return the data sets that hold ``rows``. A ConcatDataset may have thousands of others."""
+    inner = inner_rows(dataset, rows) if type(dataset) in (Subset, ConcatDataset) else {}
+    return [part for one in inner.values() for part in _parts(*one)] or [dataset]
+
+
+def _find(root: Any) -> Iterator[_Attribute]:
+    # Generators in equal states share a stream: they keep an image's and its mask's transforms in step.
+    streams: dict[bytes, int] = {}
+    for owner in held_objects([root]):
+        values, seedable = attributes(owner), hasattr(type(owner), "set_random_state")
+        if seedable:  # MONAI's transforms use their class's generator until they are seeded.
+            values["R"] = getattr_static(owner, "R", None)
+        for name, value in values.items():
+            if type(value) in _KINDS and value not in _GLOBAL:
+                state = value.get_state().numpy() if isinstance(value, torch.Generator) else value
+                yield _Attribute(owner, name, streams.setdefault(pickle.dumps(state), len(streams)), seedable)
+
+
+def _seed(generator: Any, seed: int) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(seed)
+    elif isinstance(generator, random.Random):
+        generator.seed(seed)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    elif isinstance(generator, np.random.RandomState):
+        if isinstance(bits := generator._bit_generator, np.random.MT19937):
+            generator.seed(divmod(seed, 1 << 32))
+        else:
+            generator.set_state(np.random.RandomState(type(bits)(seed)).get_state(legacy=False))
