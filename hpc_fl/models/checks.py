@@ -124,6 +124,13 @@ def _not_all_zero(x: Tensor) -> Tensor:
     return x
 
 
+def _column_advice(x: Any, call: ModelCall) -> str:
+    passed = [repr(name) for name in x if name not in call.dropped] if isinstance(x, dict) else []
+    if len(passed) < 2:
+        return ""
+    return f". If one of the columns {', '.join(passed)} is no input, such as an id, remove that column."
+
+
 def _forward(module: nn.Module, call: ModelCall, x: Any, targets: Tensor | None) -> Output:
     given = f"samples of shape {tuple(x.shape[1:])}" if isinstance(x, Tensor) else describe_inputs(x)
     arguments = call.arguments(x, targets, next(module.parameters()).dtype)
@@ -133,6 +140,7 @@ def _forward(module: nn.Module, call: ModelCall, x: Any, targets: Tensor | None)
     except Exception as error:
         raise ModelError(
             f"the model cannot take {given}: {_describe_failing_layer(module, arguments)}{_first_line(error)}"
+            f"{_column_advice(x, call)}"
         ) from error
     output = (
         Output(returned, None)

@@ -9,7 +9,7 @@ from torch.utils.data import default_collate
 
 from hpc_fl.data.batch import Batch, as_batch
 from hpc_fl.data.loading.reading import describe
-from hpc_fl.errors import DataError
+from hpc_fl.errors import DataError, few
 
 
 @dataclass(frozen=True)
@@ -35,12 +35,25 @@ class Collator:
                 collated = default_collate([_with_tensors(sample) for sample in samples])
         except Exception as error:
             if self.collate_fn is not None:
-                raise DataError(f"collate_fn failed on {which}: {describe(error)}") from error
+                raise DataError(
+                    f"collate_fn failed on {which}: {describe(error)}{_columns(samples)}"
+                ) from error
             raise DataError(
-                f"{which} cannot be stacked ({describe(error)}). Let the data set return tensors, remove "
-                "unused columns, and pass from_torch a collate_fn that pads if the sizes differ."
+                f"{which} cannot be stacked ({describe(error)}). Let the data set return tensors, "
+                "and pass from_torch a collate_fn that pads if the sizes differ"
+                f"{_columns(samples)}."
             ) from error
         return as_batch(collated, size, self.target_key, float64=self.float64)
+
+
+def _columns(samples: Any) -> str:
+    """Return a clause that names the samples' columns, if they have any, beginning with those of text."""
+    first = samples[0] if isinstance(samples, list) and samples else None
+    if not isinstance(first, Mapping):
+        return ""
+    names = sorted(first, key=lambda name: not isinstance(first[name], str | None))
+    listed = few([f"{name} ({type(first[name]).__name__})" for name in names], 12)
+    return f". The samples have the columns {listed}: remove any that the model does not need, such as an id"
 
 
 def _with_tensors(sample: Any) -> Any:

@@ -62,7 +62,7 @@ def _check_partition(name: str, source: BatchSource) -> None:
     if name in ("features", "vertical") and not floats:
         raise DataError(
             f"partition: {name} divides the features of one tensor of floats, but a batch has "
-            f"{source.form()}. Use another partition."
+            f"{source.described()}. Use another partition."
         )
 
 
@@ -73,8 +73,8 @@ def require_known_shapes(config: Config, dataset: data.Dataset) -> None:
         return
     if not source.plain_inputs and not source.shape:
         raise DataError(
-            f"model: {config.model.name} takes one tensor, but a batch has {source.form()}. Remove the other "
-            "columns, or pass from_torch a collate_fn that returns (x, y)."
+            f"model: {config.model.name} takes one tensor, but a batch has {source.described()}. Remove the "
+            "other columns, or pass from_torch a collate_fn that returns (x, y)."
         )
     if dataset.classes is None and source.one_class_per_sample and config.training.loss not in ("mse", "bce"):
         raise DataError(
