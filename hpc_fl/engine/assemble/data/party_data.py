@@ -37,6 +37,7 @@ from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.data_privacy import is_private, privacy_claim, unbounded_steps
 from hpc_fl.engine.assemble.data.in_memory import require_splittable_batches
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
+from hpc_fl.engine.assemble.data.named_checks import SEED_THE_SPLIT, check_same_split, order_warnings
 from hpc_fl.engine.assemble.data.parties import (
     Parties,
     make_partition,
@@ -65,6 +66,7 @@ def make_parties(
     placement: tuple[Sequence[int], ...] | None = None,
     before: ResumeInfo = NEW_RUN,
     stores: Stores | None = None,
+    unset: Sequence[str] = (),
 ) -> Parties:
     """Build the parties of all ranks, and load this rank's samples. Every rank must call this.
 
@@ -76,6 +78,7 @@ def make_parties(
         placement: Each rank's party ids, if the parties are placed already.
         before: What a resumed run keeps from its beginning.
         stores: The builder of an earlier reading's stores, whose data loader and choices are kept.
+        unset: Which of ``partition`` and ``parties`` the user has left to their defaults.
 
     Returns:
         The parties.
@@ -87,11 +90,13 @@ def make_parties(
     if is_private(config) and not before.legacy_split:
         made = _with_at_least_two_classes(made)
     stores = stores or Stores(config, made.loading, declare(transport, PARTY_METADATA), device)
-    found = _load_parties(config, made, transport, stores, placement, before)
+    found = _load_parties(config, made, transport, stores, placement, before, unset)
     require_splittable_batches(config, found.dataset.train)
     names = () if before.unnamed_nodes else found.node_names or found.store.names
-    found = replace(found, stores=stores, notes=(*found.notes, *stores.notes), node_names=names)
-    pooled = not config.data.local and (isinstance(made, data.Dataset) or made.named is None)
+    named = made.named if isinstance(made, data.LocalData) else None
+    reordered = () if named is None else order_warnings(named.given_order, found.store.names)
+    found = replace(found, stores=stores, notes=(*found.notes, *reordered, *stores.notes), node_names=names)
+    pooled = not config.data.local and named is None
     parties = _with_privacy(config, found, before, pooled=pooled)
     if config.attack is not None and config.attack.name == "label_flip":
         classes = parties.dataset.classes
@@ -157,6 +162,7 @@ def _load_parties(
     stores: Stores,
     placement: tuple[Sequence[int], ...] | None,
     before: ResumeInfo,
+    unset: Sequence[str],
 ) -> Parties:
     """Preprocess, partition and place the data, before attacks and augmentation are applied."""
     if config.data.local:
@@ -187,7 +193,7 @@ def _load_parties(
         store,
         judged,
         stores.shared_test(dataset.test),
-        (*data.notes_of(made), *pooling_warnings(config, made, dataset)),
+        (*data.notes_of(made), *pooling_warnings(config, made, unset)),
         tokens_per_byte([text_size(dataset.test)]),
         recipe,
         facts=facts,
@@ -231,6 +237,7 @@ def _named_parties(
     facts = {NAMED_PARTIES: few(named.names), "checksum of their names": crc32(repr(named.names).encode())}
     sizes = ANY if named.sizes is None else checksum(np.array(named.sizes))
     _check_same("from_torch", facts | {"checksum of their sizes": sizes}, transport)
+    doubts = check_same_split(named, transport, private=is_private(config), resumed=before.resumed)
     loads = named.sizes or [1] * len(named.names)
     placement = placement or place_parties(config, loads, named.names, transport, before)
     hosted = [named.names[party] for party in placement[transport.rank]]
@@ -239,7 +246,7 @@ def _named_parties(
     mine = mine if hosted else replace(mine, parties={})
     found = gather_parties(config, mine, transport, stores, NEW_RUN, order=named.names, example=example)
     note = f"the {len(named.names)} parties are those given to from_torch: parties and partition do not apply"
-    return replace(found, facts=facts | dict(found.facts or {}), notes=(note, *found.notes))
+    return replace(found, facts=facts | dict(found.facts or {}), notes=(note, *doubts, *found.notes))
 
 
 def _with_party_tests(
@@ -266,5 +273,5 @@ def _check_same(name: str, mine: Fingerprint, transport: Transport) -> None:
     if difference := disagreement(facts):
         raise DataError(
             f"{name}: the ranks have different data: {difference}. Give all the same data set, or "
-            "set data.local=true if each has data of its own"
+            f"set data.local=true if each has data of its own. {SEED_THE_SPLIT}"
         )

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+import numpy as np
+
 from hpc_fl.config import Config, make_config
 from hpc_fl.data import Dataset, LocalData
+from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.errors import ConfigError
 
 
@@ -36,15 +39,27 @@ def with_sites_as_parties(config: Config, made: Dataset | LocalData, unset: Coll
         return config
 
 
-def pooling_warnings(config: Config, made: Dataset | LocalData, pooled: Dataset) -> tuple[str, ...]:
-    """Return a warning if the parties mix the samples of several sites or files."""
-    if isinstance(made, LocalData):
-        sources = len(made.parties)
-    elif config.data.name == "text" and config.data.options()["train"] and pooled.train.groups is not None:
-        sources = len(set(pooled.train.groups.tolist()))
-    else:
-        return ()
+def pooling_warnings(config: Config, made: Dataset | LocalData, unset: Collection[str]) -> tuple[str, ...]:
+    """Return a warning if the parties mix several sites or files, or groups by the default partition."""
     kind = "files" if config.data.name in ("files", "text") else "sites"
+    if isinstance(made, LocalData):
+        return _pooled(config, len(made.parties), kind)
+    if made.train.groups is None or made.provenance.public:
+        return ()
+    groups = len(np.unique(made.train.groups))
+    if config.data.name == "text":
+        return _pooled(config, groups, kind)
+    if "partition" not in unset or config.partition.name == "natural":
+        return ()
+    if is_private(config):  # The number of groups is computed from the samples, without noise.
+        return (
+            "warning: the samples of the groups are pooled. To make each of the groups one party, set "
+            "partition: natural, and parties to their number.",
+        )
+    return _pooled(config, groups, "groups")
+
+
+def _pooled(config: Config, sources: int, kind: str) -> tuple[str, ...]:
     partition, remedy = config.partition.name, f"set partition: natural and parties: {sources}"
     if sources < 2 or (partition == "natural" and config.parties == sources):
         return ()
