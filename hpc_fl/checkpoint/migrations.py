@@ -256,7 +256,18 @@ class From6(Migration):
         _add_missing(tree.get("evaluate"), samples=None, estimate=None)
 
 
-STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5, From6)
+class From7(Migration):
+    """Upgrade from format 7, whose schedules set only the rate. ``ResumeInfo`` has what else runs keep."""
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        training = tree.get("training")
+        schedule = training.get("schedule") if isinstance(training, dict) else None
+        if isinstance(schedule, dict) and schedule.get("name") in ("CyclicLR", "OneCycleLR"):
+            schedule["cycle_momentum"] = False
+
+
+STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5, From6, From7)
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""
 COMMIT_FORMATS: Final = range(4, FORMAT + 1)

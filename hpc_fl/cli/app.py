@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -109,9 +108,28 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
             if (launch := launched()) is not None and launch.needs_torch:
                 stored["comm"]["transport"] = "auto"  # The stored choice was made for another launcher.
             # The stored elastic settings apply only if the overrides ask for an elastic run again.
-            plain = apply_overrides(deepcopy(stored) | {"elastic": {}}, overrides)
+            plain = apply_overrides(stored | {"elastic": {}}, overrides)
             return apply_overrides(stored, overrides) if plain.elastic.enabled else plain
     return load_config(path, overrides)
+
+
+def for_later_jobs(runs: Mapping[str, Config], resumed: Path | None) -> dict[str, Config]:
+    """Print the warnings about the runs' settings, and return the configurations to write for their jobs.
+
+    ``resumed`` is the folder that holds the runs by their names, if they are resumed.
+    """
+    from hpc_fl.engine.rundir import RunDir, as_begun
+
+    warn_of_settings(*runs.values())
+    return {name: as_begun(RunDir(resumed / name), one) if resumed else one for name, one in runs.items()}
+
+
+def warn_of_settings(*configs: Config) -> None:
+    """Print each warning about the settings once, for a command that does not train in this process."""
+    from hpc_fl.config.surprises import setting_warnings
+
+    for text in dict.fromkeys(text for config in configs for text in setting_warnings(config)):
+        typer.echo(f"hpc-fl: warning: {text}", err=True)
 
 
 def newest_run(settings: list[str]) -> Path:

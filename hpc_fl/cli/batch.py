@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from hpc_fl.cli.app import Settings, app, load, newest_run, with_elastic
+from hpc_fl.cli.app import Settings, app, for_later_jobs, load, newest_run, with_elastic
 from hpc_fl.cli.help import examples
 from hpc_fl.cli.layout import reject
 from hpc_fl.errors import ConfigError
@@ -135,9 +135,10 @@ def _configurations(sweep: Sweep, settings: list[str], resumed: Path | None) -> 
     """Return each run's configuration by folder name. ``resumed`` is the folder of the runs to resume."""
     if resumed is not None:
         _check_resumed(resumed, sweep, settings)
-    return {
+    runs = {
         task.name: load([*settings, *task.settings], resumed and resumed / task.name) for task in sweep.tasks
     }
+    return for_later_jobs(runs, resumed)
 
 
 def _check_resumed(folder: Path, sweep: Sweep, settings: list[str]) -> None:

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from hpc_fl.cli.app import Folder, Settings, app, load
+from hpc_fl.cli.app import Folder, Settings, app, load, warn_of_settings
 from hpc_fl.cli.help import examples
 from hpc_fl.cli.layout import reject
 from hpc_fl.core.telemetry.units import terminal
@@ -184,4 +184,6 @@ def config(settings: Settings = None) -> None:
     """Print the resolved configuration, with all defaults."""
     from hpc_fl.config import dump_config
 
-    typer.echo(dump_config(load(settings)), nl=False)
+    loaded = load(settings)
+    warn_of_settings(loaded)
+    typer.echo(dump_config(loaded), nl=False)

@@ -16,7 +16,7 @@ from typing import Final
 
 import typer
 
-from hpc_fl.cli.app import load, split_settings
+from hpc_fl.cli.app import for_later_jobs, load, split_settings
 from hpc_fl.cluster.slurm.script import SETTINGS
 from hpc_fl.cluster.slurm.status import progress_of
 from hpc_fl.cluster.slurm.submit import check_run
@@ -47,8 +47,10 @@ def load_runs(
         if stored and not Path(stored[0]).exists():
             raise ConfigError(f"--resume: {folder} has no run {task.name}; repeat the sweep's --array")
         runs[task.name] = load([*stored, *settings, *task.settings])
-        if folder is not None:
-            check_run(RunDir(folder / task.name), runs[task.name], resume)
+    runs = for_later_jobs(runs, folder if resume else None)
+    if folder is not None:
+        for name, config in runs.items():
+            check_run(RunDir(folder / name), config, resume)
     return runs
 
 

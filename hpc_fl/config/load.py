@@ -6,7 +6,6 @@ import json
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from copy import deepcopy
 from pathlib import Path
 from typing import Any, Final, TypeVar, get_args
 
@@ -15,9 +14,11 @@ from pydantic import BaseModel, ValidationError
 
 from hpc_fl.config.data import DIVISION, unset_division, with_private_partition
 from hpc_fl.config.numbers import read_value
+from hpc_fl.config.overrides import overridden
 from hpc_fl.config.run import Config
 from hpc_fl.config.section import Custom, expand, name_of
 from hpc_fl.config.stored import upgrade_config
+from hpc_fl.config.surprises import surprising_rates
 from hpc_fl.config.torch_names import did_you_mean
 from hpc_fl.config.yaml_limits import MAX_DEPTH, MAX_SIZE, YamlLimitError
 from hpc_fl.errors import ConfigError, few
@@ -41,7 +42,7 @@ def load_config(path: Path | str | None = None, overrides: Sequence[str] = ()) -
     Args:
         path: The YAML file, or None to start from the defaults.
         overrides: Settings of the form ``key.sub=value``, with values in YAML. Setting ``section.name`` to
-            another component drops the previous component's keys.
+            another component drops the previous component's keys, which the run then lists.
 
     Returns:
         The validated configuration.
@@ -59,20 +60,18 @@ def load_config(path: Path | str | None = None, overrides: Sequence[str] = ()) -
 
 
 def apply_overrides(tree: dict[str, Any], overrides: Sequence[str]) -> Config:
-    """Apply ``key.sub=value`` overrides to ``tree`` in place, and validate it as :func:`load_config` does."""
-    if not _overridden(tree, overrides).keys() & {"data", "model"}:
+    """Validate a copy of ``tree`` with ``key.sub=value`` overrides, as :func:`load_config` does."""
+    tree, origin = overridden(tree, [parse_override(one) for one in overrides], _on_digits)
+    return _on_digits(tree).with_origin(origin)
+
+
+def _on_digits(tree: dict[str, Any]) -> Config:
+    """Validate ``tree``, on top of the digits example if it has neither data nor a model."""
+    if not tree.keys() & {"data", "model"}:
         # The example divides its data as the defaults do. Data from Python may come divided already.
         example = {key: value for key, value in read_yaml(DIGITS).items() if key not in DIVISION}
         tree = example | {key: _merged(example.get(key), value) for key, value in tree.items()}
     return make_config(tree)
-
-
-def _overridden(tree: dict[str, Any], overrides: Sequence[str]) -> dict[str, Any]:
-    """Apply the overrides to ``tree`` in place, and return it."""
-    for override in overrides:
-        key, value = parse_override(override)
-        set_key(tree, key.split("."), value)
-    return tree
 
 
 def parse_override(override: str) -> tuple[str, Any]:
@@ -111,7 +110,9 @@ def make_config(tree: Mapping[str, Any], overrides: Sequence[str] = ()) -> Confi
         config = make_config({"rounds": 10, "strategy": {"name": "fedprox", "mu": 0.1}})
         ```
     """
-    tree = _overridden(deepcopy(dict(tree)), overrides) if overrides else tree
+    if overrides:
+        tree, origin = overridden(tree, [parse_override(one) for one in overrides], make_config)
+        return make_config(tree).with_origin(origin)
     return with_private_partition(make_section(Config, upgrade_config(tree)))
 
 
@@ -136,9 +137,12 @@ def dump_config(config: Config) -> str:
 
 
 def dump_settings(config: Config) -> str:
-    """Serialise a configuration for a later job, without the defaults that the user's data may replace."""
+    """Serialise a configuration for a later job, without the defaults that it may replace or warn of."""
     open_keys = unset_division(config) if isinstance(config.data, Custom) else ()
-    return _dump(config.model_dump(mode="json", exclude=set(open_keys)))
+    tree = config.model_dump(mode="json", exclude=set(open_keys))
+    for key in surprising_rates(config):
+        del tree["training"][key]["lr"]
+    return _dump(tree)
 
 
 def _dump(tree: Mapping[str, Any]) -> str:
@@ -213,20 +217,6 @@ def _read(text: str, source: object, *, unique_keys: bool) -> Any:
     if repeated:
         logger.warning("%s: %s; only the last value counts", source, few(repeated, 3))
     return value
-
-
-def set_key(tree: dict[str, Any], path: Sequence[str], value: Any) -> None:
-    """Set a nested key in place. Naming another component drops the previous component's keys."""
-    *sections, last = path
-    for section in sections:
-        inner = tree.get(section)
-        if isinstance(inner, str):
-            inner = {"name": inner}
-        tree[section] = inner = dict(inner) if isinstance(inner, dict) else {}
-        tree = inner
-    if last == "name" and sections and tree.get("name") not in (None, value):
-        tree.clear()
-    tree[last] = value
 
 
 def _merged(before: Any, value: Any) -> Any:

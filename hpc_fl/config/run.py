@@ -5,6 +5,7 @@ from __future__ import annotations
 from pydantic import model_validator
 
 from hpc_fl.config.compatibility import check_config
+from hpc_fl.config.overrides import Origin
 from hpc_fl.config.schema import RunSchema
 
 
@@ -14,6 +15,19 @@ class Config(RunSchema):
     Make one with :func:`hpc_fl.load_config` or :func:`hpc_fl.make_config`. The tuned values of the digits
     example are in ``digits.yaml`` beside this file.
     """
+
+    _origin: Origin = Origin()
+
+    @property
+    def origin(self) -> Origin:
+        """The overrides from which this configuration was made, and the keys that they dropped."""
+        return self._origin
+
+    def with_origin(self, origin: Origin) -> Config:
+        """Return an equal configuration that remembers ``origin``."""
+        copy = self.model_copy()
+        copy._origin = origin
+        return copy
 
     @model_validator(mode="after")
     def _check_compatibility(self) -> Config:

@@ -248,6 +248,15 @@ class RunSchema(Section):
         return self.training.keep_optimizer or self.strategy.spec.keeps_optimizer
 
     @property
+    def forbids_momentum(self) -> str:
+        """The setting under which the local optimiser must have no momentum, or ""."""
+        if self.training.executor == "hogwild":
+            return "training.executor=hogwild"
+        # Of the optimisers with a `momentum`, only these have none by default. Adam's beta1 is allowed.
+        is_plain = self.training.optimizer.name in ("SGD", "RMSprop")
+        return f"strategy={self.strategy.name}" if self.strategy.spec.no_momentum and is_plain else ""
+
+    @property
     def sends_apart(self) -> dict[str, int]:
         """The rounds between two sends (``push``) and between two fetches (``pull``) of a party."""
         options = {} if self.pace is None else self.pace.options()

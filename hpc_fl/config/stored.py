@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from functools import reduce
+from typing import Any, Final, cast
 
 from pydantic import ValidationError
 
@@ -20,10 +21,14 @@ from hpc_fl.config.compatibility.exchange import compares_too_few_updates, ignor
 from hpc_fl.config.compatibility.strategy import votes_over_tracked_updates
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.modes import Mode
+from hpc_fl.config.overrides import is_bare_name
+from hpc_fl.config.run import Config
 from hpc_fl.config.schema import RunSchema
+from hpc_fl.config.section import Named
 
 _LAST_FORMAT_WITHOUT_DECLARED_SUPPORT: Final = 3
 _LAST_FORMAT_WITHOUT_LOOKAHEAD: Final = 5
+_LAST_FORMAT_WITH_RESETTING_NAMES: Final = 7
 
 logger = logging.getLogger(__name__)
 
@@ -83,6 +88,34 @@ def keep_earlier_defaults(requested: dict[str, Any], stored: Mapping[str, Any]) 
     if had_usual_ratio and requested["codec"] == codec | {"ratio": GOSSIP_RATIO}:
         requested["codec"] = dict(codec)
         logger.warning("exchange.codec: the run began with a ratio of %g, and continues with it", USUAL_RATIO)
+
+
+def earlier_reading(config: Config, stored: Config, first_format: int) -> dict[str, Any]:
+    """Return the ``stored`` sections that a run's release read differently from the settings of ``config``.
+
+    Up to format 7, a bare name reset the other keys of its section, and no schedule cycled the momentum.
+    The command that started such a run must still resume it. The result is by dotted key.
+    """
+    if first_format > _LAST_FORMAT_WITH_RESETTING_NAMES:
+        return {}
+    found: dict[str, Any] = {}
+    for key, value in config.origin.overrides:
+        was, now = (_section(one, key) for one in (stored, config))
+        if is_bare_name(key, value) and isinstance(was, Named) and was.name == value and was != now:
+            found = {
+                earlier: one for earlier, one in found.items() if not f"{earlier}.".startswith(f"{key}.")
+            }
+            found[key] = was.model_dump(mode="json")
+        elif any(f"{key}.".startswith(f"{section}.") for section in found):
+            found[key] = value  # A key after the name counted then, too.
+    schedule = config.training.schedule
+    if schedule is not None and schedule.cycles_momentum:
+        found["training.schedule.cycle_momentum"] = False
+    return found
+
+
+def _section(config: Config, key: str) -> object:
+    return reduce(lambda section, name: getattr(section, name, None), key.split("."), cast("object", config))
 
 
 def _name_gossip_method(tree: dict[str, Any]) -> None:

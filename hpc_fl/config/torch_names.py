@@ -14,6 +14,9 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, Final
 
+_Arguments = dict[str, str]
+"""The names of a constructor's arguments, with the source of their defaults, or "" where there is none."""
+
 _OPTIMIZERS: Final = (
     "ASGD", "Adadelta", "Adafactor", "Adagrad", "Adam", "AdamW", "Adamax", "LBFGS", "Muon", "NAdam",
     "RAdam", "RMSprop", "Rprop", "SGD",
@@ -25,6 +28,12 @@ MATRIX_WISE: Final = frozenset(("Adafactor", "Muon", "LBFGS"))
 
 WARMUP_COSINE: Final = "warmup_cosine"
 """The name of the one schedule that hpc_fl adds to torch's."""
+
+CYCLIC_SCHEDULES: Final = frozenset(("CyclicLR", "OneCycleLR"))
+"""Schedules that also set the momentum, unless ``cycle_momentum`` is false."""
+
+FUNCTION_ARGUMENTS: Final = ("lr_lambda", "scale_fn")
+"""The arguments of torch's schedules that are functions."""
 
 _NO_SCHEDULE: Final = frozenset(("ReduceLROnPlateau", "ChainedScheduler", "SequentialLR", "LRScheduler"))
 """Schedules that need a metric or other schedules."""
@@ -49,6 +58,11 @@ def check_options(module: str, name: str, options: Mapping[str, Any]) -> None:
             )
 
 
+def default_rate(name: str) -> float:
+    """Return the learning rate that ``torch.optim.<name>`` has by default."""
+    return float(_optimizer_arguments(name)["lr"])
+
+
 def did_you_mean(name: str, known: Iterable[str]) -> str:
     """Return the hint ``; did you mean 'x'?`` for the closest known name, or "" if none is close."""
     folded = {k.casefold(): k for k in known}
@@ -57,22 +71,22 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
 
 
 @cache
-def _optimizers() -> dict[str, tuple[str, ...]]:
+def _optimizers() -> dict[str, _Arguments]:
     found = {name: _optimizer_arguments(name) for name in _OPTIMIZERS}
     return {name: arguments for name, arguments in found.items() if arguments}
 
 
-def _optimizer_arguments(name: str) -> tuple[str, ...]:
-    """Return the argument names of a torch.optim class, or () if the installed torch lacks it."""
+def _optimizer_arguments(name: str) -> _Arguments:
+    """Return the arguments of a torch.optim class, or none if the installed torch lacks it."""
     files = [file for file in (name.lower(), f"_{name.lower()}") if (_optim_folder() / f"{file}.py").exists()]
-    return _constructor_arguments(files[0]).get(name, ()) if files and name in _OPTIMIZERS else ()
+    return _constructor_arguments(files[0]).get(name, {}) if files and name in _OPTIMIZERS else {}
 
 
 @cache
-def _schedules() -> dict[str, tuple[str, ...]]:
+def _schedules() -> dict[str, _Arguments]:
     found = _constructor_arguments("lr_scheduler")
     usable = {k: v for k, v in found.items() if not k.startswith("_") and k not in _NO_SCHEDULE and v}
-    return usable | {WARMUP_COSINE: ("warmup", "total_steps", "floor")}
+    return usable | {WARMUP_COSINE: {"warmup": "0", "total_steps": "", "floor": "0.0"}}
 
 
 @cache
@@ -84,7 +98,7 @@ def _optim_folder() -> Path:
 
 
 @cache
-def _constructor_arguments(file: str) -> dict[str, tuple[str, ...]]:
+def _constructor_arguments(file: str) -> dict[str, _Arguments]:
     """Map each class in a file of torch/optim to its constructor's arguments after the first."""
     with _PARSING:
         tree = ast.parse((_optim_folder() / f"{file}.py").read_text())
@@ -94,5 +108,12 @@ def _constructor_arguments(file: str) -> dict[str, tuple[str, ...]]:
             continue
         for item in node.body:
             if isinstance(item, ast.FunctionDef) and item.name == "__init__":
-                found[node.name] = tuple(a.arg for a in (*item.args.args[2:], *item.args.kwonlyargs))
+                found[node.name] = _with_defaults(item.args)
     return found
+
+
+def _with_defaults(signature: ast.arguments) -> _Arguments:
+    required = [None] * (len(signature.args) - len(signature.defaults))
+    defaults = [*required, *signature.defaults, *signature.kw_defaults]
+    pairs = list(zip([*signature.args, *signature.kwonlyargs], defaults, strict=True))
+    return {one.arg: "" if default is None else ast.unparse(default) for one, default in pairs[2:]}

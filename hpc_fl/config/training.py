@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Self
 
-from pydantic import BeforeValidator, ConfigDict, Field, model_validator
+from pydantic import BeforeValidator, ConfigDict, Field, model_serializer, model_validator
 
+from hpc_fl.config.functions import FUNCTION_NAME
 from hpc_fl.config.numbers import AnyValue
 from hpc_fl.config.privacy import DpSgdSection
 from hpc_fl.config.section import Custom, FunctionName, Named, Rule, Section, expand, one_of
-from hpc_fl.config.torch_names import check_options
+from hpc_fl.config.torch_names import CYCLIC_SCHEDULES, FUNCTION_ARGUMENTS, check_options
 from hpc_fl.core.limits import Count, Fraction, Positive, Share, Steps
 
 FROM_PYTHON: Final = "python"
-"""The value of ``training.local`` in a run whose function was passed to ``train``."""
+"""Stands in a stored configuration for a function that was passed from Python, as to ``training.local``."""
 
 
 class Mlp(Named):
@@ -125,6 +127,33 @@ class ScheduleSection(_OfTorch):
 
     def options(self) -> dict[str, Any]:
         return {key: value for key, value in super().options().items() if key != "per"}
+
+    @property
+    def functions(self) -> dict[str, Any]:
+        """The arguments that are functions: each is a callable, ``module:function`` or ``python``."""
+        options = self.options()
+        return {key: options[key] for key in FUNCTION_ARGUMENTS if options.get(key) is not None}
+
+    @property
+    def cycles_momentum(self) -> bool:
+        """Whether torch's class sets the momentum too."""
+        return self.name in CYCLIC_SCHEDULES and bool(self.options().get("cycle_momentum", True))
+
+    @model_validator(mode="after")
+    def _has_usable_functions(self) -> Self:
+        for key, value in self.functions.items():
+            is_name = isinstance(value, str) and (value == FROM_PYTHON or FUNCTION_NAME.fullmatch(value))
+            if not (is_name or callable(value)):
+                raise ValueError(
+                    f"{key}: got {value!r:.80}, expected one function for all parameter groups, or its name "
+                    "as package.module:function"
+                )
+        return self
+
+    @model_serializer(mode="wrap", when_used="json")
+    def _without_callables(self, serialize: Callable[[Self], Any]) -> Any:
+        names = {key: FROM_PYTHON for key, value in self.functions.items() if callable(value)}
+        return serialize(self.model_copy(update=names))
 
 
 class Prune(Named):

@@ -9,6 +9,7 @@
 """
 
 import json
+import logging
 import os
 import re
 import shlex
@@ -34,9 +35,12 @@ from hpc_fl.config import Config, dump_config, make_config
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.data import unset_division
 from hpc_fl.config.load import read_yaml, yaml_text
-from hpc_fl.config.stored import keep_earlier_defaults, upgrade_config
+from hpc_fl.config.overrides import set_key
+from hpc_fl.config.stored import earlier_reading, keep_earlier_defaults, upgrade_config
 from hpc_fl.core.versions import versions
 from hpc_fl.errors import ConfigError, HpcFlError
+
+logger = logging.getLogger(__name__)
 
 _CHANGEABLE_ON_RESUME: Final = (
     "rounds", "max_failed_rounds", "stop", "evaluate", "checkpoint", "telemetry", "comm", "device", "trace",
@@ -260,6 +264,20 @@ def newest_run(runs: Path, name: str | None = None) -> RunDir:
     return RunDir(max(found, key=lambda path: (path.stat().st_mtime, path.name)))
 
 
+def as_begun(folder: RunDir, config: Config) -> Config:
+    """Return ``config`` as the release that began the run in ``folder`` read it, with a warning if other."""
+    if not folder.holds_run():
+        return config
+    earlier = earlier_reading(config, folder.kept_config(), folder.facts().get("format", 3))
+    if not earlier:
+        return config
+    tree = config.model_dump(mode="json", exclude=set(unset_division(config)))
+    for key, value in earlier.items():
+        set_key(tree, key.split("."), value)
+        logger.warning("%s: the run in %s began with %s, and continues with it", key, folder.path, value)
+    return make_config(tree)
+
+
 def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ()) -> Config:
     """Return the configuration with which to resume the run in ``folder``.
 
@@ -282,6 +300,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
             f"now {_describe_given(given)}; "
             "resume it by calling hpc_fl.train(..., run_dir=..., resume=True) with the same objects"
         )
+    config = as_begun(folder, config)
     stored, requested = folder.kept_config().model_dump(mode="json"), config.model_dump(mode="json")
     for path, legacy_value in LEGACY_NULL_VALUES.items():
         was, new = (reduce(getitem, path[:-1], tree) for tree in (stored, requested))

@@ -75,6 +75,8 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
     "hpc_fl.engine.assemble.data.resume": {"engine.assemble.data.resume_info": "NEW_RUN"},
     "hpc_fl.engine.assemble.vertical": {"sites.data.alignment": "SCORES"},
     "hpc_fl.sites.policy.agreement": {"released.agreement": "agree_on_run"},
+    "hpc_fl.config.load": {"config.overrides": "set_key"},
+    "hpc_fl.training.optim": {"training.lr_schedule": "warmup_cosine"},
     "hpc_fl.data.people": {"tables.person_codes": "person_codes"},
     "hpc_fl.tables.site_files": {"data.paths": "matching_files"},
     "hpc_fl.sites.data.site_checks": {

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import inspect
 import math
-import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field, replace
 from fnmatch import fnmatchcase
-from functools import cached_property, partial
+from functools import cached_property, lru_cache
 from itertools import pairwise, zip_longest
 from statistics import fmean
 from typing import Any, Final, Protocol
@@ -20,9 +19,7 @@ from torch.optim.sgd import sgd
 
 from hpc_fl.core.multidevice import concatenate
 from hpc_fl.errors import ModelError
-
-_EXTENDING: Final = threading.Lock()
-"""Held while a table of an :class:`OptimizerSpec` grows. A background trainer shares the spec."""
+from hpc_fl.training.lr_schedule import Scheduled, ScheduleTable
 
 
 @dataclass(eq=False)
@@ -152,13 +149,12 @@ class OptimizerSpec:
     steps: int = 1
     rest: OptimizerSpec | None = None
     groups: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    _rates: list[float] = field(default_factory=list, init=False, repr=False, compare=False)
-    _velocity: list[float] = field(default_factory=lambda: [1.0], init=False, repr=False, compare=False)
-    _distances: list[float] = field(default_factory=lambda: [0.0], init=False, repr=False, compare=False)
     _rebased: dict[float, OptimizerSpec] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         try:
+            if self._base_rate < 0:
+                raise ValueError(f"lr: got {self._base_rate}, expected 0 or more")
             self.stepper([nn.Parameter(torch.zeros(1, 1))], self.learning_rate(0), [True])
         except (TypeError, ValueError, AttributeError) as error:
             raise ModelError(f"torch.optim.{self.name}({dict(self.options)}): {error}") from error
@@ -174,11 +170,17 @@ class OptimizerSpec:
         return self.name == "LBFGS"
 
     @cached_property
+    def cycles_momentum(self) -> bool:
+        """Whether the schedule also sets the momentum, even if ``options`` have none, as OneCycleLR does."""
+        return self.schedule is not None and self._table.cycles_momentum
+
+    @cached_property
     def plain_sgd(self) -> bool:
         """Whether a step is ``p -= lr * g`` and nothing else: no state, so the step can be one operation."""
         return (
             self.name == "SGD"
             and not self.groups
+            and not self.cycles_momentum
             and not any(
                 self.options.get(k) for k in ("momentum", "dampening", "weight_decay", "nesterov", "maximize")
             )
@@ -192,6 +194,7 @@ class OptimizerSpec:
         With ``rest``, ``hidden`` marks the parameters of this optimiser, and ``rest`` gets the others.
         With ``groups``, each parameter gets the options of all patterns that match its entry of ``names``.
         """
+        lr = max(lr, 0.0)  # Only a schedule may make a rate negative, in set_rate.
         if self.groups:
             return self.make(self._grouped(parameters, names, lr), lr)
         if self.rest is not None:
@@ -231,13 +234,13 @@ class OptimizerSpec:
     def of_groups(self) -> list[OptimizerSpec]:
         """Return the optimiser of the parameters in no group, and that of each group."""
         variants = ({**self.options, **options} for options in ({}, *self.groups.values()))
-        return [OptimizerSpec(self.name, options, rest=self.rest) for options in variants]
+        return [replace(self, options=options, groups={}) for options in variants]
 
     def make(
         self, parameters: Sequence[Tensor] | Sequence[dict[str, Any]], lr: float | None = None
     ) -> torch.optim.Optimizer:
         """Create the optimiser for ``parameters``, with its learning rate replaced by ``lr`` if given."""
-        options = dict(self.options) if lr is None else {**self.options, "lr": lr}
+        options = dict(self.options) if lr is None else {**self.options, "lr": max(lr, 0.0)}
         kind = _MultiDeviceLbfgs if self.searches else getattr(torch.optim, self.name)
         optimizer = kind(parameters, **options)
         assert isinstance(optimizer, torch.optim.Optimizer)
@@ -249,14 +252,10 @@ class OptimizerSpec:
             return self._base_rate
         if step is None:
             return fmean(self.learning_rate(round_, one) for one in range(self.steps))
-        place = round_ * self.steps + min(step, self.steps - 1)
-        with _EXTENDING:
-            while len(self._rates) <= place:
-                optimizer, scheduler = self._schedule_replay
-                self._rates.append(float(optimizer.param_groups[0]["lr"]))
-                optimizer.step()
-                scheduler.step()
-        return self._rates[place]
+        return self._at(round_, step).lr
+
+    def _at(self, round_: int, step: int) -> Scheduled:
+        return self._table[round_ * self.steps + min(step, self.steps - 1)]
 
     def scheduled(self, lr: float, round_: int) -> float:
         """Return the rate of a round under this schedule if the optimiser's own rate were ``lr``."""
@@ -267,13 +266,24 @@ class OptimizerSpec:
         return self._rebased[lr].learning_rate(round_)
 
     def set_rate(self, stepper: Stepper, round_: int, step: int) -> None:
-        """Set the learning rate of this round's ``stepper`` for a local step, if the schedule is per step."""
-        if self.steps > 1:
-            groups = getattr(stepper, "param_groups", [vars(stepper)])  # torch's, or Sgd itself
-            lr = self.learning_rate(round_, step)
+        """Give this round's ``stepper`` the scheduled learning rate and momentum of a local step."""
+        self.set_momentum(stepper, round_, step)
+        if self.schedule is not None:
+            groups, lr = _groups_of(stepper), self.learning_rate(round_, step)
             rates = [lr * group["rate_factor"] for group in groups] if self.groups else self._group_rates(lr)
             for group, rate in zip(groups, rates, strict=True):
                 group["lr"] = rate
+
+    def set_momentum(self, stepper: Stepper, round_: int, step: int = 0) -> None:
+        """Give all groups the momentum, or Adam's beta1, of a local step, if the schedule cycles it."""
+        if not self.cycles_momentum:
+            return
+        momentum = self._at(round_, step).momentum
+        for group in _groups_of(stepper):
+            if "betas" in group:
+                group["betas"] = (momentum, *group["betas"][1:])
+            elif "momentum" in group:
+                group["momentum"] = momentum
 
     def _group_rates(self, lr: float) -> tuple[float, ...]:
         """Return ``lr``, followed by the proportionally scaled rate of ``rest`` if there is one."""
@@ -287,24 +297,24 @@ class OptimizerSpec:
         1..steps. For optimisers other than SGD, each step counts as one.
         """
         options = self.options if self.name == "SGD" else {}
-        momentum = options.get("momentum", 0.0)
-        with _EXTENDING:
-            while len(self._distances) <= steps:
-                velocity = self._velocity[-1]  # 1 at first, because torch does not dampen the first gradient
-                step = 1 + momentum * velocity if options.get("nesterov") else velocity
-                self._distances.append(self._distances[-1] + (step if momentum else 1.0))
-                self._velocity.append(velocity * momentum + 1 - options.get("dampening", 0.0))
+        if self.name == "SGD" and self.cycles_momentum:
+            momenta = tuple(self._at(round_, step).momentum or 0.0 for step in range(self.steps))
+        else:
+            momenta = (options.get("momentum", 0.0),)
+        # A power of two lets parties with similar step counts share one cached table.
+        distances = _distances(
+            1 << steps.bit_length(), momenta, options.get("dampening", 0.0), bool(options.get("nesterov"))
+        )
         if self.steps == 1 or not self.learning_rate(round_):
-            return self._distances[steps]
-        lengths = (after - before for before, after in pairwise(self._distances[: steps + 1]))
+            return distances[steps]
+        lengths = (after - before for before, after in pairwise(distances[: steps + 1]))
         moved = sum(self.learning_rate(round_, step) * length for step, length in enumerate(lengths))
         return moved / self.learning_rate(round_)
 
     @property
     def longest(self) -> float:
         """The number of steps that the schedule covers: infinity, unless it has an end as OneCycleLR does."""
-        end = self.schedule_options.get("total_steps", math.inf)
-        return math.inf if self.schedule is None else getattr(self._schedule_replay[1], "total_steps", end)
+        return math.inf if self.schedule is None else self._table.steps
 
     @cached_property
     def _base_rate(self) -> float:
@@ -312,21 +322,27 @@ class OptimizerSpec:
         return float(self.options.get("lr", default))
 
     @cached_property
-    def _schedule_replay(self) -> tuple[torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]:
-        optimizer = self.make([nn.Parameter(torch.zeros(1, 1))])
-        if self.schedule == warmup_cosine.__name__:
-            factor = partial(warmup_cosine, **self.schedule_options)
-            return optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
-        schedule = getattr(torch.optim.lr_scheduler, str(self.schedule))
-        return optimizer, schedule(optimizer, **self.schedule_options)
+    def _table(self) -> ScheduleTable:
+        dummy = self.make([nn.Parameter(torch.zeros(1, 1))])
+        return ScheduleTable(dummy, str(self.schedule), self.schedule_options)
 
 
-def warmup_cosine(step: int, *, total_steps: int, warmup: int = 0, floor: float = 0.0) -> float:
-    """Return the learning-rate factor at ``step`` (from 0): linear warm-up, cosine decay to ``floor``."""
-    if not 0 <= floor <= 1:
-        raise ValueError(f"training.schedule.floor: got {floor}, expected a share of the rate from 0 to 1")
-    if step < warmup:
-        return (step + 1) / warmup
-    return (
-        floor + (1 - floor) * (1 + math.cos(math.pi * min(1.0, (step - warmup) / (total_steps - warmup)))) / 2
-    )
+@lru_cache(maxsize=32)
+def _distances(steps: int, momenta: tuple[float, ...], dampening: float, nesterov: bool) -> tuple[float, ...]:
+    """Return how far SGD at rate 1 has moved along a gradient of 1 after 0 to ``steps`` steps.
+
+    ``momenta`` holds the momentum of each step, and the last one holds for all further steps.
+    """
+    distances, velocity = [0.0], None
+    for step in range(steps):
+        length, momentum = 1.0, momenta[min(step, len(momenta) - 1)]
+        if momentum:  # Torch does not dampen the first gradient.
+            velocity = 1.0 if velocity is None else velocity * momentum + 1 - dampening
+            length = 1 + momentum * velocity if nesterov else velocity
+        distances.append(distances[-1] + length)
+    return tuple(distances)
+
+
+def _groups_of(stepper: Stepper) -> list[dict[str, Any]]:
+    """Return torch's parameter groups, or the attributes of :class:`Sgd` as its one group."""
+    return getattr(stepper, "param_groups", [vars(stepper)])

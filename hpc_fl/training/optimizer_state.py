@@ -62,6 +62,7 @@ def _state_after_one_step(optimizer: OptimizerSpec, device: torch.device) -> dic
     leaf = nn.Parameter(torch.zeros(_SIDE, _SIDE, device=device))
     leaf.grad = torch.ones_like(leaf)
     stepper = optimizer.stepper([leaf], optimizer.learning_rate(0), [True])
+    optimizer.set_momentum(stepper, 0)
     stepper.step()
     return substate(extract_optimizer_state(stepper, [leaf]), "0")
 

@@ -125,6 +125,7 @@ class StudentTrainer:
         stepper = optimizer.stepper(
             leaves, optimizer.learning_rate(round_), model.hidden, (one.name for one in model.segments)
         )
+        optimizer.set_momentum(stepper, round_)
         batch = min(self.work.steps.batch_size or total, total)
         for step in range(self.steps):
             stream = key(self.work.seed, Stream.DISTIL, round_, step)

@@ -21,6 +21,7 @@ from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.data import unset_division
+from hpc_fl.config.surprises import setting_warnings
 from hpc_fl.core.flat import tensors_of
 from hpc_fl.core.telemetry.events import Notice, Recorder, RunFinished, RunStarted, StagesRan
 from hpc_fl.core.telemetry.jsonl import JsonlFile
@@ -138,7 +139,10 @@ class Session:
                 kept=None if elastic is None else elastic.module,
                 local=local,
                 unset=unset_division(config),
+                own_schedule=config.training.schedule,
             )
+            if not self._recovery.repeated:
+                self._notes += [f"warning: {text}" for text in setting_warnings(config)]
             on_failure.callback(self.parties.close)
             self._build(metrics, given, elastic, resume=resume)
             on_failure.pop_all()

@@ -14,12 +14,18 @@ from functools import partial
 from typing import Any, Final
 
 from hpc_fl.config.functions import FUNCTION_NAME, import_function, search_working_directory
+from hpc_fl.config.torch_names import FUNCTION_ARGUMENTS
 from hpc_fl.engine.agreement.conflict import Conflict
 from hpc_fl.errors import ConfigError
 from hpc_fl.sites.policy.components import is_component, is_extension_component, may_import
 from hpc_fl.sites.policy.origins import origin_of
 from hpc_fl.sites.policy.paths import arguments_in
 
+_FUNCTION_KEYS: Final = (
+    "training.loss",
+    "training.local",
+    *(f"training.schedule.{key}" for key in FUNCTION_ARGUMENTS),
+)
 _REMEDY: Final = "To allow it, list it under functions in this site's policy"
 
 
@@ -53,7 +59,7 @@ def references_in(values: Mapping[str, Any]) -> list[Reference]:
             names = [one["name"] for one in value]
         elif key == "evaluate.metrics":
             names = list(value.values())
-        elif (key in ("training.loss", "training.local") and value) or (key.endswith(".name") and not args):
+        elif (key in _FUNCTION_KEYS and value) or (key.endswith(".name") and not args):
             section, names = key.removesuffix(".name"), [value]
         found += [Reference(section, name) for name in names if ":" in name]
         found += [Reference(section, text, True) for text in arguments_in(key, value) if _names_code(text)]

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from hpc_fl.config import Config, make_config
-from hpc_fl.config.load import make_section, parse_override, set_key
+from hpc_fl.config.load import make_section, parse_override
+from hpc_fl.config.overrides import is_bare_name, set_key
 from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.scopes import SCOPES, Scope, leaves, put, scope_of
 from hpc_fl.config.torch_names import did_you_mean
@@ -122,7 +123,7 @@ def _has_section(tree: Mapping[str, Any], key: str) -> bool:
 
 def _single_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     """Split a setting of a whole section into its keys, so that the lead's other keys stay."""
-    if isinstance(value, str) and f"{key}.name" in SCOPES:
+    if is_bare_name(key, value):
         yield f"{key}.name", value
     elif isinstance(value, dict) and value and (_is_section(key) or key.endswith(".args")):
         for name, inner in value.items():

@@ -53,7 +53,9 @@ class LocalContext:
 
     def optimizer(self, parameters: Iterable[Any]) -> torch.optim.Optimizer:
         """Return a new ``training.optimizer`` for parameters or their groups, at ``learning_rate``."""
-        return self._optimizer.make(list(parameters), self.learning_rate)
+        optimizer = self._optimizer.make(list(parameters), self.learning_rate)
+        self._optimizer.set_momentum(optimizer, self.round)
+        return optimizer
 
 
 @dataclass(frozen=True)

@@ -1,5 +1,6 @@
 """The run that a sweep scales, and its configuration at each point."""
 
+import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from copy import deepcopy
@@ -10,8 +11,9 @@ from typing import Any, Final, Self
 
 from hpc_fl.bench.processes import synthetic_run
 from hpc_fl.config import Config
-from hpc_fl.config.load import apply_overrides, parse_override, read_yaml, set_key
+from hpc_fl.config.load import apply_overrides, parse_override, read_yaml
 from hpc_fl.config.modes import Mode
+from hpc_fl.config.overrides import overridden, set_key
 from hpc_fl.config.section import expand
 from hpc_fl.config.stored import upgrade_config
 from hpc_fl.engine.assemble import make_dataset
@@ -90,10 +92,13 @@ class SweepWorkload:
         tree = _built_in_run() if is_built_in else {}
         if file:
             tree = upgrade_config(read_yaml(Path(file)), Path(file))
-        for key, text in settings.items():
+        for key in settings:
             if any(f"{key}.".startswith(f"{unmeasured}.") for unmeasured in _UNMEASURED):
                 raise ConfigError(f"{key}: has no effect, as the sweep times only ordinary rounds; remove it")
-            set_key(tree, key.split("."), parse_override(f"{key}={text}")[1])
+        overrides = [parse_override(f"{key}={text}") for key, text in settings.items()]
+        tree, origin = overridden(tree, overrides, _validated)
+        for warning in origin.warnings:
+            logging.getLogger(__name__).warning("%s", warning)
         for key, value in _UNMEASURED.items():
             set_key(tree, key.split("."), value)
         scheme = {key: tree["exchange"].pop(key) for key in SCHEME_KEYS if key in tree["exchange"]}

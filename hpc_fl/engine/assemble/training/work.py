@@ -13,8 +13,9 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import MODEL_CALL, SPEED
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.functions import import_function
 from hpc_fl.config.torch_names import WARMUP_COSINE
-from hpc_fl.config.training import Training
+from hpc_fl.config.training import FROM_PYTHON, ScheduleSection, Training
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import ModelCall
 from hpc_fl.data.fingerprint import disagreement
@@ -36,7 +37,13 @@ from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.optimizer_state import state_elements_per_parameter
 
 
-def make_work(config: Config, trial: TrialResult, parties: Parties, transport: Transport) -> LocalWork:
+def make_work(
+    config: Config,
+    trial: TrialResult,
+    parties: Parties,
+    transport: Transport,
+    own_schedule: ScheduleSection | None = None,
+) -> LocalWork:
     """Build the local work of a round. Every rank must call this.
 
     Args:
@@ -44,6 +51,7 @@ def make_work(config: Config, trial: TrialResult, parties: Parties, transport: T
         trial: The result of a trial forward pass of the model.
         parties: The parties and their samples.
         transport: The ranks that train.
+        own_schedule: The schedule as this rank was given it, with any functions from Python.
 
     Raises:
         ConfigError: If the loss, the batch size or the schedule does not suit the run.
@@ -67,18 +75,7 @@ def make_work(config: Config, trial: TrialResult, parties: Parties, transport: T
     section = config.training
     if section.balance_classes:
         loss = balanced(loss, parties, transport)
-    schedule, run = section.schedule, config.rounds * section.rates
-    optimizer = optimizer_of(section)
-    if schedule is not None:
-        whole = {"total_steps": run} if schedule.name == WARMUP_COSINE else {}
-        options = {**whole, **schedule.options()}
-        optimizer = replace(optimizer, schedule=schedule.name, schedule_options=options, steps=section.rates)
-        if optimizer.longest < run:
-            raise ConfigError(
-                f"training.schedule: {schedule.name} ends after total_steps={optimizer.longest} "
-                f"{schedule.per}s, and the run has {run} {schedule.per}s: set "
-                f"training.schedule.total_steps={run}"
-            )
+    optimizer = _with_schedule(optimizer_of(section), config, own_schedule)
     # Over a topology there is no server that could step.
     gradient_only = config.exchange.topology is None and make_strategy(config).gradient_only
     smallest = _smallest_batch(config, trial.smallest_batch, parties)
@@ -135,6 +132,35 @@ def optimizer_of(section: Training) -> OptimizerSpec:
     return OptimizerSpec(
         section.optimizer.name, section.optimizer.options(), rest=rest, groups=section.optimizer_groups
     )
+
+
+def _with_schedule(optimizer: OptimizerSpec, config: Config, own: ScheduleSection | None) -> OptimizerSpec:
+    """Add ``training.schedule`` to the optimiser. Functions from Python are taken from ``own``."""
+    schedule, per_round = config.training.schedule, config.training.rates
+    if schedule is None:
+        return optimizer
+    run, options = config.rounds * per_round, schedule.options()
+    if schedule.name == WARMUP_COSINE:
+        options.setdefault("total_steps", run)
+    if schedule.cycles_momentum and config.forbids_momentum:  # The run warns of this.
+        options["cycle_momentum"] = False
+    for key, name in schedule.functions.items():
+        if name != FROM_PYTHON:
+            options[key] = import_function(name, f"training.schedule.{key}")
+        elif own is not None and callable(own.functions.get(key)):
+            options[key] = own.functions[key]
+        else:
+            raise ConfigError(
+                f"training.schedule.{key}: the run has a function from Python, which this rank lacks. Pass "
+                "a configuration with that function to hpc_fl.train on every rank, and when you resume."
+            )
+    optimizer = replace(optimizer, schedule=schedule.name, schedule_options=options, steps=per_round)
+    if optimizer.longest < run:
+        raise ConfigError(
+            f"training.schedule: {schedule.name} ends after total_steps={optimizer.longest} "
+            f"{schedule.per}s, and the run has {run} {schedule.per}s: set training.schedule.total_steps={run}"
+        )
+    return optimizer
 
 
 def require_usable_groups(optimizer: OptimizerSpec, model: FlatModel) -> None:

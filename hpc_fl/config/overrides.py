@@ -1,0 +1,103 @@
+"""Applies ``key.sub=value`` overrides to a nested configuration, and notes the keys that they drop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field
+from typing import Any
+
+from hpc_fl.config.scopes import SCOPES, leaves
+from hpc_fl.errors import ConfigError
+
+Tree = dict[str, Any]
+Override = tuple[str, Any]
+"""A dotted key and its value."""
+
+
+@dataclass(frozen=True)
+class Origin:
+    """How a configuration was written. Equal configurations may differ in this, so it is not compared.
+
+    Attributes:
+        overrides: The overrides that were applied, in their order.
+        warnings: The keys that the overrides dropped, as sentences.
+    """
+
+    overrides: tuple[Override, ...] = field(default=(), compare=False)
+    warnings: tuple[str, ...] = field(default=(), compare=False)
+
+
+def is_bare_name(key: str, value: Any) -> bool:
+    """Return whether an override selects a section's component, as ``strategy=fedadam`` does."""
+    return isinstance(value, str) and f"{key}.name" in SCOPES
+
+
+def set_key(tree: Tree, path: Sequence[str], value: Any) -> None:
+    """Set a nested key in place. Naming another component drops the previous component's keys."""
+    *sections, last = path
+    for section in sections:
+        inner = tree.get(section)
+        if isinstance(inner, str):
+            inner = {"name": inner}
+        tree[section] = inner = dict(inner) if isinstance(inner, dict) else {}
+        tree = inner
+    if last == "name" and sections and tree.get("name") not in (None, value):
+        tree.clear()
+    tree[last] = value
+
+
+def overridden(
+    tree: Mapping[str, Any], overrides: Sequence[Override], validate: Callable[[Tree], object]
+) -> tuple[Tree, Origin]:
+    """Return a copy of ``tree`` with the overrides, and what they dropped.
+
+    A bare name sets ``section.name``, and so keeps the keys of a section that has this name or none. If
+    ``validate`` rejects those keys with ConfigError, the name replaces its whole section, with a warning.
+    For example, ``training.optimizer=Adam`` cannot keep ``{momentum: 0.9}``.
+    """
+
+    def problem(candidate: Tree) -> str:
+        try:
+            validate(candidate)
+        except ConfigError as error:
+            return str(error)
+        return ""
+
+    result, warnings = _apply(tree, overrides)
+    bare = {key: value for key, value in overrides if is_bare_name(key, value)}
+    if bare and (why := problem(result)) and not problem(_apply(tree, overrides, bare)[0]):
+        for key in list(bare):  # Only the sections that are in the way are replaced.
+            if not problem(_apply(tree, overrides, bare.keys() - {key})[0]):
+                del bare[key]
+        result, warnings = _apply(tree, overrides, bare)
+        names = " ".join(f"{key}={value}" for key, value in bare.items())
+        warnings.append(f"{names} starts from the defaults, because the earlier keys do not fit ({why})")
+    return result, Origin(tuple(overrides), tuple(warnings))
+
+
+def _apply(
+    original: Mapping[str, Any], overrides: Sequence[Override], replaced: Collection[str] = ()
+) -> tuple[Tree, list[str]]:
+    """Return the new tree and its warnings. A bare name replaces a section that is among ``replaced``."""
+    tree, earlier = deepcopy(dict(original)), dict[str, Tree]()
+    for key, value in overrides:
+        is_bare = is_bare_name(key, value)
+        before = leaves(tree) if is_bare or key.endswith(".name") else {}
+        set_key(tree, (f"{key}.name" if is_bare and key not in replaced else key).split("."), value)
+        if before:
+            after = leaves(tree)
+            earlier.setdefault(f"{key}={value}", {}).update(
+                {k: v for k, v in before.items() if k not in after}
+            )
+    final, warnings = leaves(tree), []
+    for override, values in earlier.items():
+        section = override.partition("=")[0].removesuffix(".name")
+        dropped = [
+            f"{key}={value}"
+            for key, value in values.items()
+            if key.startswith(f"{section}.") and key != f"{section}.name" and key not in final
+        ]
+        if dropped:
+            warnings.append(f"{override} drops {', '.join(dropped)}. To keep a key, set it after the name.")
+    return tree, warnings

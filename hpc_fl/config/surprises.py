@@ -1,0 +1,67 @@
+"""Warnings about valid settings that do something else than a user of PyTorch would expect."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from hpc_fl.config.run import Config
+from hpc_fl.config.torch_names import default_rate
+from hpc_fl.config.training import Optimizer, Training
+
+_ABSOLUTE_RATES: Final = ("eta_min", "base_lr", "max_lr")
+"""The arguments of torch's schedules that are learning rates, and not factors of a group's own rate."""
+
+
+def setting_warnings(config: Config) -> Iterator[str]:
+    """Yield the warnings for a configuration as the user made it, before its defaults are written out."""
+    yield from config.origin.warnings
+    for key, optimizer in surprising_rates(config).items():
+        rate = default_rate(optimizer.name)
+        yield (
+            f"training.{key}.lr is not set, so {optimizer.name} trains at {optimizer.lr:g}, and not at "
+            f"torch's default of {rate:g}. Set training.{key}.lr={rate:g}, or the rate that you want."
+        )
+    yield from _scaled_groups(config.training)
+    schedule = config.training.schedule
+    if schedule is not None and schedule.cycles_momentum and config.forbids_momentum:
+        yield (
+            f"training.schedule: {schedule.name} does not cycle the momentum as it does in torch, because "
+            f"{config.forbids_momentum} needs steps without momentum. Set "
+            "training.schedule.cycle_momentum=false."
+        )
+
+
+def surprising_rates(config: Config) -> dict[str, Optimizer]:
+    """Return the optimisers other than SGD that train at a default rate which is not torch's, by key."""
+    training = config.training
+    is_replaced = training.schedule is not None and "max_lr" in training.schedule.options()
+    if config.strategy.name == "fedsgd" or (is_replaced and not _other_rates(training)):
+        return {}
+    return {
+        key: one
+        for key, one in (("optimizer", training.optimizer), ("optimizer_rest", training.optimizer_rest))
+        if one and one.name != "SGD" and "lr" not in one.model_fields_set and one.lr != default_rate(one.name)
+    }
+
+
+def _other_rates(training: Training) -> dict[str, float]:
+    """Return the rates that differ from ``training.optimizer.lr``, by the group that has them."""
+    rates = {f"the group {pattern!r}": one.get("lr") for pattern, one in training.optimizer_groups.items()}
+    if training.rest is not None:
+        rates["training.optimizer_rest"] = training.rest.lr
+    return {
+        group: rate
+        for group, rate in rates.items()
+        if isinstance(rate, int | float) and rate != training.optimizer.lr
+    }
+
+
+def _scaled_groups(training: Training) -> Iterator[str]:
+    options = {} if training.schedule is None else training.schedule.options()
+    absolute = " and ".join(f"{key}={options[key]}" for key in _ABSOLUTE_RATES if options.get(key))
+    for group, rate in _other_rates(training).items() if absolute else ():
+        yield (
+            f"training.schedule: {group} always trains at {rate / training.optimizer.lr:g} times the "
+            f"scheduled rate, which also scales {absolute}. In torch, all groups would share that value."
+        )
