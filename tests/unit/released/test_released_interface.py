@@ -68,11 +68,10 @@ def problems(release: Path, today: Any) -> Iterator[str]:
 
 
 def changes(old: Any, now: Any, today: Any) -> Iterator[str]:
-    if inspect.isfunction(now) and "__signature__" in vars(
-        now
-    ):  # Its source has another name for an argument.
+    if inspect.isfunction(now) and "__signature__" in vars(now):  # It takes an argument under two names.
         released = [one.name for one in old.parameters]
-        if list(inspect.signature(now).parameters)[: len(released)] != released:
+        forms = (list(inspect.signature(one).parameters) for one in (now, inspect.unwrap(now)))
+        if all(names[: len(released)] != released for names in forms):
             yield f": no longer begins with the arguments {released}"
         return
     now = inspect.unwrap(now)
