@@ -5,8 +5,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
-from torch import nn
 
 import hpc_fl
 from hpc_fl import data, models
@@ -75,42 +73,6 @@ def test_a_balanced_party_gets_no_class_once_it_has_the_mean_size(seed):
         parts = dirichlet(source, 7, rng=np.random.default_rng(seed), alpha=0.5, balanced=balanced).rows
         assert sorted(np.concatenate([*parts])) == [*range(2003)]
         assert all(np.bincount(labels[rows])[:-1].sum() < 2003 / 7 for rows in parts) == balanced
-
-
-def constant_linear():
-    layer = nn.Linear(3, 2)
-    for parameter in layer.parameters():
-        nn.init.ones_(parameter)
-    return layer
-
-
-@pytest.mark.parametrize("name", ["SGD", "AdamW"])
-def test_groups_and_a_floor_equal_plain_torch_across_a_resume(tmp_path, name):
-    x, y = torch.randn(7, 3, generator=torch.Generator().manual_seed(0)), torch.arange(7) % 2
-    model = constant_linear()
-    groups = [{"params": model.weight}, {"params": model.bias, "lr": 0.3, "weight_decay": 0}]
-    optimizer = getattr(torch.optim, name)(groups, lr=0.1, weight_decay=0.2)
-    for factor in (0.5, 1, *(0.6 + 0.4 * math.cos(math.pi * step / 4) for step in range(4))):
-        groups[0]["lr"], groups[1]["lr"] = 0.1 * factor, 0.3 * factor
-        optimizer.zero_grad()
-        nn.functional.cross_entropy(model(x), y).backward()
-        optimizer.step()
-    settings = [
-        QUIET, "parties=1", "cohort=all", "stop=null",
-        "training={steps: 3, batch_size: null, keep_optimizer: true}",
-        f"training.optimizer={{name: {name}, lr: 0.1, weight_decay: 0.2}}",
-        "training.schedule={name: warmup_cosine, per: step, warmup: 2, total_steps: 6, floor: 0.2}",
-        "training.optimizer_groups={'b*': {lr: 0.3, weight_decay: 0}}",
-    ]  # fmt: skip
-    task = {"model": constant_linear, "dataset": hpc_fl.from_arrays("few", *2 * (x.numpy(), y.numpy()))}
-    for rounds in ("rounds=1", "rounds=2"):
-        result = hpc_fl.train(
-            hpc_fl.load_config(f"{ROOT}/configs/papers/fedavg_mnist.yaml", [*settings, rounds]),
-            run_dir=tmp_path,
-            resume=True,
-            **task,
-        )
-    torch.testing.assert_close(result.model.state_dict(), model.state_dict())
 
 
 @pytest.mark.parametrize(

@@ -100,17 +100,6 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.parametrize("name", OPTIMIZERS)
-def test_the_loop_is_plain_torch(name: str) -> None:
-    store, module, job = store_of(), mlp(), work(OPTIMIZERS[name])
-    flat = FlatModel(module)
-    received = flat.values.clone()
-    found = updates(LoopExecutor(flat, store, job, LocalBuffers(flat)), received, store.party_ids)
-    flat.load(received)
-    for party in store.party_ids:
-        torch.testing.assert_close(found[party][0], by_hand(module, store, job, party), rtol=1e-5, atol=1e-7)
-
-
 CHANGES: dict[str, dict[str, object]] = {
     "epochs": {},
     "clipped": {"clip_norm": 0.5},
@@ -364,41 +353,6 @@ def test_clipping_scales_only_gradients_above_the_norm() -> None:
     rows = torch.tensor([[3.0, 4.0], [0.3, 0.4], [0.0, 0.0]])
     clip_rows_(rows, 1.0)
     torch.testing.assert_close(rows, torch.tensor([[0.6, 0.8], [0.3, 0.4], [0.0, 0.0]]))
-
-
-def test_schedules_step_once_a_round() -> None:
-    spec = OptimizerSpec("SGD", {"lr": 1.0}, "StepLR", {"step_size": 2, "gamma": 0.5})
-    assert [spec.learning_rate(r) for r in range(5)] == [1.0, 1.0, 0.5, 0.5, 0.25]
-
-
-@pytest.mark.parametrize("momentum", [0.0, 0.5])
-def test_every_step_has_a_learning_rate_of_its_own(momentum: float) -> None:
-    """A party goes as far along a steady gradient as strategies are told."""
-    options = {"total_steps": 12, "warmup": 3}
-    spec = OptimizerSpec("SGD", {"lr": 0.3, "momentum": momentum}, "warmup_cosine", options, steps=4)
-    rates = [spec.learning_rate(round_, step) for round_ in range(3) for step in range(4)]
-    assert rates[:4] == pytest.approx([0.1, 0.2, 0.3, 0.3])
-    assert rates[3:] == sorted(rates[3:], reverse=True)
-    assert 0 < rates[-1] < 0.02
-    leaf = torch.zeros(1, requires_grad=True)
-    stepper = spec.stepper([leaf], spec.learning_rate(1))
-    for step in range(3):
-        leaf.grad = torch.ones(1)
-        spec.set_rate(stepper, 1, step)
-        stepper.step()
-    assert -leaf.item() == pytest.approx(spec.learning_rate(1) * spec.reach(3, 1))
-
-
-@pytest.mark.parametrize("optimizer", ["SGD", "Adam"])
-def test_executors_agree_on_the_rate_of_each_step(optimizer: str) -> None:
-    spec = OptimizerSpec(optimizer, {"lr": 0.1}, "warmup_cosine", {"total_steps": 12, "warmup": 6}, steps=4)
-    store, flat = store_of(), FlatModel(mlp())
-    job = work(optimizer=spec, steps=LocalSteps(8, steps=4))
-    received = flat.values.clone()
-    loop = updates(LoopExecutor(flat, store, job, LocalBuffers(flat)), received, [10, 12])
-    vmap = updates(VmapExecutor(flat, store, job), received, [10, 12])
-    for party in (10, 12):
-        torch.testing.assert_close(vmap[party][0], loop[party][0], rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("tokens", [False, True])

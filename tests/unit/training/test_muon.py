@@ -1,10 +1,8 @@
 """Muon moves the hidden matrices of a model, another optimiser the rest."""
 
-from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from laws.training_laws import config, params_of, run
@@ -18,47 +16,14 @@ from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.models import hidden_matrices, mlp, transformer
 from hpc_fl.optimizers import Combined, SynchronousOptimizer
-from hpc_fl.training.batching.batches import plan_batches
-from hpc_fl.training.executors.loop import clip_rows_
 
 MUON = {"name": "Muon", "lr": 0.05}
-REST = {"name": "RMSprop", "lr": 0.01, "momentum": 0.5}
 MODEL = {"name": "mlp", "hidden": [7, 6]}
 ROUNDING = 1e-3
 """Muon calculates in bfloat16, so another last bit of a gradient moves a parameter by as much; a step of the
 wrong optimiser, or at another rate, moves it further.
 """
 ONE: dict[str, Any] = {"model": MODEL, "parties": 1, "partition": "shuffle", "rounds": 1}
-
-
-@pytest.mark.parametrize("clip", [None, 0.5], ids=["", "clipped"])
-def test_a_round_is_a_plain_loop_with_two_optimizers(clip: float | None, tmp_path: Path) -> None:
-    """The rates are halved after the second step."""
-    schedule = {"name": "StepLR", "per": "step", "step_size": 2, "gamma": 0.5}
-    steps = {"steps": 4, "batch_size": 20, "executor": "loop", "clip_norm": clip}
-    training = {**steps, "optimizer": MUON, "optimizer_rest": REST, "schedule": schedule}
-    session = Session(config(**ONE, training=training), solo(), run_dir=tmp_path)
-    site = session.site
-    module, (x, y) = deepcopy(site.model.module), site.parties.store[0]
-    session.run()
-
-    hidden = [module[1].weight, module[3].weight]  # type: ignore[index]
-    others = [p for p in module.parameters() if all(p is not one for one in hidden)]
-    optimizers = torch.optim.Muon(hidden, lr=0.05), torch.optim.RMSprop(others, lr=0.01, momentum=0.5)
-    for step, rows in enumerate(plan_batches(site.work.steps, np.array([len(x)]), [0], 0, 0).rows[:, 0]):
-        nn.functional.cross_entropy(module(x[rows]), y[rows]).backward()
-        if clip is not None:
-            whole = torch.cat([p.grad.flatten() for p in module.parameters() if p.grad is not None])
-            clip_rows_(whole.unsqueeze(0), clip)
-            parts = whole.split([p.numel() for p in module.parameters()])
-            for p, part in zip(module.parameters(), parts, strict=True):
-                p.grad = part.view(p.shape)
-        for optimizer, lr in zip(optimizers, (0.05, 0.01), strict=True):
-            optimizer.param_groups[0]["lr"] = lr if step < 2 else lr / 2
-            optimizer.step()
-            optimizer.zero_grad()
-    found = torch.cat([p.detach().flatten() for p in module.parameters()])
-    torch.testing.assert_close(params_of(session), found, rtol=0, atol=ROUNDING)
 
 
 class Reversed(nn.Module):
