@@ -10,6 +10,8 @@ from torch.utils import _pytree as pytree
 _JOINT_BYTES: Final = 1 << 26
 _TOLERANCE: Final = 3e-5
 _NOISE_MARGIN: Final = 4
+_NOT_LINEAR: Final = 0.01
+"""More than the effect of a doubling on gradients that underflow."""
 _OTHER_SCALE: Final = 0.7
 """A backward pass from this value instead of 1 differs only in its rounding errors."""
 
@@ -75,6 +77,9 @@ def adds_up(
     error += _distance(used, right)
     if error <= tolerance or not all(one.isfinite().all() for one in right):  # as under a large loss scale
         return True
+    # Doubling rounds nothing, so a difference shows a custom backward pass that is not linear.
+    if _distance([one / 2 for one in gradients(2.0)], right) > max(tolerance, _NOT_LINEAR):
+        return False
     # The gradient of a saturated softmax, for example, is much less precise than its dtype.
     noise = _distance([one / _OTHER_SCALE for one in gradients(_OTHER_SCALE)], right)
     return error <= tolerance + _NOISE_MARGIN * noise

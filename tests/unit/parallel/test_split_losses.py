@@ -122,7 +122,15 @@ WEIGHTED_MEANS = {
     "selected": lambda o, y, _t, _w: ce(o[y > 0], y[y > 0]),
     "targets changed in place": lambda o, _y, t, _w: mse(o, t.sub_(1)),
 }
+
+
+class Normalised(torch.autograd.Function):
+    forward = staticmethod(lambda _, x: x.clone())
+    backward = staticmethod(lambda _, gradient: gradient / gradient.norm())
+
+
 NO_MEANS = {
+    "a normalised gradient": lambda o, _y, t, _w: mse(Normalised.apply(o), t),
     "InfoNCE": lambda o, _y, t, _w: ce(o[:, 0] @ t[:, 0].T, torch.arange(len(o))),
     "RMSE": lambda o, _y, t, _w: mse(o, t).sqrt(),
     "a product": lambda o, _y, t, w: mse(o, t) * mse(o, w),
