@@ -3,20 +3,21 @@
 A write through ``.data`` leaves a tensor's version counter as it is, so only values can be compared.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
-from math import gcd
+from math import gcd, nan
 from typing import Final
 
 import torch
 from torch import Tensor, nn
+from torch.utils import _pytree as pytree
 
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.core.slots import Slot, as_bytes
-from hpc_fl.models.preserve import digest_in_place
+from hpc_fl.models.preserve import digest_in_place, preserved_buffers
 
 _SMALL_BYTES: Final = 16 << 20
 """Frozen parameters of this size may always be copied for a trial."""
@@ -68,6 +69,34 @@ def changed_in_trial(module: nn.Module, forward: Callable[[nn.Module], object]) 
     return frozenset(
         name for name, one in frozen.items() if digest_in_place(one) != digest_in_place(after.get(name, one))
     )
+
+
+@torch.no_grad()
+def overwritten_before_use(module: nn.Module, names: Iterable[str], forward: Callable[[], object]) -> bool:
+    """Return whether ``forward`` replaces these parameters without reading them, so that nothing can leak.
+
+    They are filled with NaN, which must reach neither the outputs nor their new values. Two calls tell this
+    from a copy in every n-th step. The module's tensors are the same afterwards.
+    """
+    parameters = [module.get_parameter(name) for name in names]
+    if not all(one.is_floating_point() for one in parameters):
+        return False
+
+    def forgets() -> bool:
+        for one in parameters:
+            one.data = torch.full_like(one, nan)
+        results = [*pytree.tree_leaves(forward()), *parameters]
+        return not any(one.isnan().any() for one in results if isinstance(one, Tensor))
+
+    values = [one.data for one in parameters]
+    with preserved_buffers(module):
+        try:
+            return forgets() and forgets()
+        except Exception:  # The module has met a NaN.
+            return False
+        finally:
+            for one, value in zip(parameters, values, strict=True):
+                one.data = value
 
 
 def _counters(module: nn.Module) -> list[int]:

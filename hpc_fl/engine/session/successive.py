@@ -25,7 +25,7 @@ class SuccessiveRuns:
     def __init__(self) -> None:
         self._active, self._has_failed = 0, False
         self._generators = ExitStack()
-        self._run_of: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._run_of: Any = WeakIdKeyDictionary()
 
     @contextmanager
     def run(self) -> Iterator[None]:

@@ -83,11 +83,22 @@ def test_a_teacher_trains_like_a_local_buffer_on_any_ranks_and_after_a_resume(wr
         (LATE, {"training": TRAINING | {"executor": "hogwild"}}),
         (Taught, {"training": {"executor": "vmap"}}),
         (partial(Taught, "assigned"), {"parallel": {"stages": 2}}),
+        (Taught, {"parallel": {"stages": 2}}),
+        (partial(Taught, "in place"), {"parallel": {"stages": 2}}),
     ],
 )
 def test_a_change_that_parties_would_share_is_an_error(model, changes, tmp_path):
     with pytest.raises(ModelError, match=r"frozen parameter .?teacher"):
         train(model, tmp_path, **changes)
+
+
+@pytest.mark.parametrize("changes", [{"parallel": {"stages": 2}}, {"exchange": {"secure": {}}}])
+def test_a_parameter_that_is_overwritten_before_each_use_cannot_leak(changes, tmp_path):
+    expected = train(partial(Taught, "copied"), tmp_path / "own", parties=4)
+    with pytest.warns(UserWarning, match="Each rank has its own value"):
+        found = train(partial(Taught, "copied"), tmp_path / "shared", ranks=3, parties=4, **changes)
+    del found["teacher"], expected["teacher"]
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-3)
 
 
 @pytest.mark.parametrize("parties", [1, 2])

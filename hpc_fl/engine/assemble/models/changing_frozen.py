@@ -7,10 +7,13 @@ detected in training, and is an error if parties share a module.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from copy import deepcopy
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
+import torch
 from torch import nn
 
 from hpc_fl.comm.control import allgather_json
@@ -18,13 +21,20 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.errors import ModelError, few
-from hpc_fl.models.frozen_writes import FrozenWatch, changed_in_trial, frozen_parameters
+from hpc_fl.models.frozen_writes import (
+    FrozenWatch,
+    changed_in_trial,
+    frozen_parameters,
+    overwritten_before_use,
+)
 
 _TRIAL_SAMPLES: Final = 4
 """More than the first trial had, so that a write that depends on the samples shows again."""
@@ -56,12 +66,23 @@ def with_changing_frozen(
     if not config.parallel.splits:
         return replace(built, trial=replace(built.trial, changing=built.trial.changing | names))
     # A split's trace drops an assignment to .data, which the watch would therefore never see.
-    if names and len(parties.sizes) * config.parallel.party_ranks > world.size:
+    is_shared = len(parties.sizes) * config.parallel.party_ranks > world.size
+    if names and is_shared and any(allgather_json(world, _assigns(built.module, names, forward))):
         raise ModelError(
             f"forward changes the frozen parameter {few(sorted(names))}, which a split model cannot keep for "
             f"each party. Write in place, not by assigning to .data. {_ADVICE}"
         )
     return built
+
+
+@torch.no_grad()
+def _assigns(module: nn.Module, names: Collection[str], forward: Callable[[nn.Module], None]) -> bool:
+    """Return whether ``forward`` gives any of the parameters other memory, in a copy of the module."""
+    twin = deepcopy(module).train()
+    before = {name: twin.get_parameter(name).data for name in names}
+    with GLOBAL_GENERATORS, torch.random.fork_rng(devices=[]):
+        forward(twin)
+    return any(twin.get_parameter(name).data_ptr() != one.data_ptr() for name, one in before.items())
 
 
 def changing_frozen_notices(names: Collection[str]) -> Iterator[str]:
@@ -70,16 +91,24 @@ def changing_frozen_notices(names: Collection[str]) -> Iterator[str]:
         yield f"forward changes the frozen {few(list(names))}: each party keeps its own"
 
 
-def make_frozen_watch(model: FlatModel, *, refuses: bool) -> FrozenWatch:
-    """Build the watch of an executor. A change raises ModelError if ``refuses``, and otherwise warns."""
+def make_frozen_watch(model: FlatModel, store: PartyStore, *, refuses: bool, warns: bool) -> FrozenWatch:
+    """Build an executor's watch, which ``refuses`` a change that can leak and ``warns`` of any other."""
+
+    def can_leak(names: list[str]) -> bool:
+        # A model that spans ranks cannot be called by this rank alone.
+        batch = store.example(_TRIAL_SAMPLES) if model.share.ranks == 1 else None
+        return batch is None or not overwritten_before_use(
+            model.module, names, partial(model.run, batch.inputs, batch.targets)
+        )
 
     def report(names: list[str]) -> None:
         found = f"training has changed the frozen parameter {few(names)}"
-        if refuses:
+        if refuses and can_leak(names):
             raise ModelError(f"{found}, which would leak from each party of a rank into the next. {_ADVICE}")
-        warnings.warn(
-            f"{found}. Each rank has its own value, which is neither averaged nor resumed. {_ADVICE}",
-            stacklevel=2,
-        )
+        if warns:
+            warnings.warn(
+                f"{found}. Each rank has its own value, which is neither averaged nor resumed. {_ADVICE}",
+                stacklevel=2,
+            )
 
     return FrozenWatch(model, report)

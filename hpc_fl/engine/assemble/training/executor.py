@@ -186,8 +186,9 @@ def make_executor(
     shared = len(context.sizes) > context.transport.size or len(store.party_ids) > 1
     refuses = shared and not context.shares_frozen
     # Whether a write happens may depend on the samples, so a site gives no warning that others could read.
-    if refuses or not context.config.data.local:
-        executor.watch = make_frozen_watch(model, refuses=refuses)
+    warns = not context.config.data.local
+    if refuses or warns:
+        executor.watch = make_frozen_watch(model, store, refuses=refuses, warns=warns)
     return executor
 
 
