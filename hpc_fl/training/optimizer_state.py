@@ -32,8 +32,8 @@ def load_optimizer_state(stepper: Stepper, leaves: Sequence[Tensor], state: Mapp
         stepper.state.setdefault(leaves[int(place)], {})[name] = tensor.clone()
 
 
-def state_elements_per_parameter(optimizer: OptimizerSpec) -> int:
-    """Return the number of state elements that the optimiser keeps for each element that it updates.
+def has_state(optimizer: OptimizerSpec) -> bool:
+    """Return whether the optimiser has any state that a party can keep.
 
     Raises:
         ConfigError: If the optimiser's state is only valid for one batch (L-BFGS).
@@ -42,6 +42,11 @@ def state_elements_per_parameter(optimizer: OptimizerSpec) -> int:
         raise ConfigError(
             f"training.keep_optimizer: {optimizer.name}'s state is valid for one batch only; expected false"
         )
+    return any(_state_after_one_step(one, torch.device("cpu")) for one in optimizer.of_groups())
+
+
+def state_elements_per_parameter(optimizer: OptimizerSpec) -> int:
+    """Return the state's elements for each updated element, rounded down: 0 for Adafactor's factors."""
     states = (_state_after_one_step(one, torch.device("cpu")) for one in optimizer.of_groups())
     return max(sum(value.numel() for value in state.values()) for state in states) // _SIDE**2
 

@@ -348,7 +348,9 @@ def _place_model(
             chosen = config.parallel.model_copy(update={"microbatches": stages.plan.options.microbatches})
             config = config.model_copy(update={"parallel": chosen})
     require_writable(flat.state_dict())
-    return _PlacedModel(config, why_codec, parties, built, flat, stages, ModelIdentity.of(flat, party), before)
+    return _PlacedModel(
+        config, why_codec, parties, built, flat, stages, ModelIdentity.of(flat, party), before
+    )
 
 
 def _with_training(
@@ -437,6 +439,8 @@ def _plan_training(
         placed.stages,
     )
     work = make_work(config, built.trial, parties, transport, own_schedule)
+    if placed.before.resets_adafactor and work.optimizer.name == "Adafactor":
+        work = replace(work, keep_optimizer=False)
     require_usable_groups(work.optimizer, flat)
     if config.training.steps_by is not None and config.training.speeds is None:
         config = with_speeds(config, flat, parties, work, transport)

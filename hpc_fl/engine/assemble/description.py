@@ -149,7 +149,7 @@ def _on_optimizer(context: RunContext) -> Iterator[str]:
             f"{optimizer.name} updates {sum(model.hidden)} hidden matrices, "
             f"{hidden / model.trainable:.0%} of the parameters, and {optimizer.rest.name} the rest"
         )
-    if context.work.keep_optimizer:
+    if context.work.keep_optimizer and state_elements_per_parameter(optimizer):
         states = [
             (state_elements_per_parameter(one), one.name, updated)
             for one, updated in parameter_counts(optimizer, model)

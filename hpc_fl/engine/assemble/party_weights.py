@@ -59,8 +59,9 @@ def _given(weights: Sequence[float] | Mapping[str | int, float], context: RunCon
 def _length(context: RunContext) -> int:
     """Return the number of tokens of samples that all have one shape."""
     dataset = context.parties.dataset
-    shape = empty_batch(dataset)[1].shape[1:]
-    if dataset.classes is None or not shape:
+    targets = torch.as_tensor(empty_batch(dataset)[1])
+    shape = targets.shape[1:]
+    if targets.is_floating_point() or not shape:
         raise ConfigError(
             f"strategy.weighting: got 'tokens', which {dataset.name} does not have; expected samples or equal"
         )

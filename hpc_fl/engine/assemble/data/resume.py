@@ -28,6 +28,7 @@ _SAMPLES_SCORES_SINCE: Final = 7
 _FOLLOWS_GRAPH_SINCE: Final = 7
 _SEPARATES_FROZEN_SINCE: Final = 8
 _WEIGHS_MICROBATCHES_SINCE: Final = 8
+_KEEPS_ADAFACTOR_SINCE: Final = 8
 _MATCHES_NODE_NAMES_SINCE: Final = 8
 
 
@@ -81,6 +82,7 @@ def read_resume_info(
         earlier_gossip=since < _FOLLOWS_GRAPH_SINCE,
         shares_frozen=unguarded or since < _SEPARATES_FROZEN_SINCE,
         weighs_by_size=since < _WEIGHS_MICROBATCHES_SINCE,
+        resets_adafactor=since < _KEEPS_ADAFACTOR_SINCE,
         unnamed_nodes=since < _MATCHES_NODE_NAMES_SINCE,
     )
 

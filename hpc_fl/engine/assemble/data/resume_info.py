@@ -33,6 +33,7 @@ class ResumeInfo:
             top-k gossip did not rotate.
         shares_frozen: The run began in a release whose parties shared a frozen parameter that changes.
         weighs_by_size: The run began in a release that weighted a custom loss's micro-batches by size.
+        resets_adafactor: The run began in a release that never kept Adafactor's state between rounds.
         unnamed_nodes: The run began in a release that did not match a graph file's nodes to parties by name.
     """
 
@@ -53,6 +54,7 @@ class ResumeInfo:
     earlier_gossip: bool = False
     shares_frozen: bool = False
     weighs_by_size: bool = False
+    resets_adafactor: bool = False
     unnamed_nodes: bool = False
 
     @property

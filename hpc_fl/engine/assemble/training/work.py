@@ -34,7 +34,7 @@ from hpc_fl.training.executors import auto
 from hpc_fl.training.objectives.losses import CLASSES_FIRST, LOSSES, Loss
 from hpc_fl.training.objectives.objective import standard_loss
 from hpc_fl.training.optim import OptimizerSpec
-from hpc_fl.training.optimizer_state import state_elements_per_parameter
+from hpc_fl.training.optimizer_state import has_state
 
 
 def make_work(
@@ -89,7 +89,7 @@ def make_work(
         each,
         section.stragglers,
     )
-    keep = config.keeps_optimizer and section.local is None and state_elements_per_parameter(optimizer) > 0
+    keep = config.keeps_optimizer and section.local is None and has_state(optimizer)
     reduced = section.solver is not None and section.solver.name == "svrg"
     return LocalWork(
         steps,
