@@ -42,6 +42,7 @@ exchange-buckets: {parties: 6, exchange: {aggregator: {name: median, bucket: 2}}
 exchange-auto-codec: {exchange: {codec: auto}, deterministic: false}
 
 training-adam: {training: {keep_optimizer: true, optimizer: {name: Adam, lr: 0.01}}}
+training-adafactor: {training: {keep_optimizer: true, optimizer: {name: Adafactor, lr: 0.01}}}
 training-asgd: {training: {keep_optimizer: true, optimizer: {name: ASGD, lr: 0.01}}}
 training-autocast: {training: {autocast: bfloat16}, tolerance: 1.0e-2}
 training-personal: {training: {personal: ['*bias']}, evaluate: {parties: true}}

@@ -326,8 +326,13 @@ class RunBuffers:
         shares = [(training.optimizer, 1.0)]
         if training.rest is not None:
             shares = [(training.optimizer, hidden), (training.rest, 1 - hidden)]
-        specs = ((OptimizerSpec(section.name, section.options()), share) for section, share in shares)
-        return sum(_state_per_parameter(spec) * share for spec, share in specs)
+        cycles = training.schedule and training.schedule.cycles_momentum and not self.config.forbids_momentum
+        total = 0.0
+        for section, share in shares:
+            # Any momentum that a schedule sets gives these two optimisers a buffer.
+            momentum = {"momentum": 0.9} if cycles and section.name in ("SGD", "RMSprop") else {}
+            total += share * _state_per_parameter(OptimizerSpec(section.name, section.options() | momentum))
+        return total
 
     @cached_property
     def _gossip_buffers(self) -> tuple[int, int]:
