@@ -1,17 +1,25 @@
-"""Warn if a split model's own loss, which looked like a mean on a few samples, is none on real batches."""
+"""Weights the micro-batches of a split model's own loss, and warns if real batches show it is no mean."""
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from inspect import signature
 from math import isfinite, isqrt
-from typing import Final
+from typing import Any, Final
 
 import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.overrides import TorchFunctionMode
 
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.data.batch import Batch
+from hpc_fl.models.frozen_writes import FrozenWatch
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.loss_check import compared_together
+from hpc_fl.parallel.randomness import ConstantDraws
 from hpc_fl.training.objectives.objective import OwnLoss, loss_shares, mean_loss
 
 _FIRST_STEPS: Final = 16
@@ -35,6 +43,20 @@ class OwnLossCheck:
         dtypes = {one.dtype for one in model.module.parameters() if one.is_floating_point()}
         epsilon = max(torch.finfo(one).eps for one in (*dtypes, model.autocast or torch.float32))
         self._tolerance = max(_TOLERANCE if model.device.type == "cpu" else _GPU_TOLERANCE, 2 * epsilon)
+        self._written_frozen: list[str] = []
+        self._watch = FrozenWatch(model, self._written_frozen.extend)
+        self._class_weights: Tensor | None = None
+
+    def shares(self, parts: Sequence[Batch]) -> list[float]:
+        """Return the factor of each micro-batch's loss in the loss of all of them."""
+        call = self._model.call
+        if not call.additive and self._class_weights is None:
+            self._class_weights = own_class_weights(self._model, parts[0])
+        if (weights := self._class_weights) is None:
+            return loss_shares(call, self._loss, parts)
+        labels = (call.predicted(part.targets).cpu() for part in parts if part.targets is not None)
+        sums = [float(weights[one[(one >= 0) & (one < len(weights))]].sum()) for one in labels]
+        return [one / (sum(sums) or 1) for one in sums]
 
     @torch.no_grad()
     def __call__(self, batch: Batch, parts: Sequence[Batch]) -> None:
@@ -45,29 +67,87 @@ class OwnLossCheck:
         largest = torch.tensor([max(cost.kept + cost.given for cost in self._stages.plan.costs)])
         parts = parts[: compared_together(int(self._stages.together(largest)) // self._stages.ranks)]
         joint = replace(batch, size=batch.rows).narrow(0, sum(part.rows for part in parts))
-        shares = loss_shares(self._model.call, self._loss, parts)
-        if not (counted := [(part, share) for part, share in zip(parts, shares, strict=True) if share]):
+        counted = [(part, share) for part, share in zip(parts, self.shares(parts), strict=True) if share]
+        if not counted:
             return
-        whole, again, *each = self._losses([joint, counted[0][0], *(part for part, _ in counted)])
-        terms = [share * value for (_, share), value in zip(counted, each, strict=True)]
-        allowed = self._tolerance * max(0.1, sum(map(abs, terms)))  # A loss near zero is mostly rounding.
-        is_random = abs(again - each[0]) > allowed / 100
-        if isfinite(whole) and not is_random and not abs(sum(terms) - whole) <= allowed:
-            warnings.warn(_NO_MEAN, stacklevel=2)
+        # A term such as a router's balance may exist only in training mode. That mode tells nothing if it is
+        # random, and must not advance an EMA teacher again.
+        writes_frozen = self._stages.together(torch.tensor([len(self._written_frozen)]))
+        for training in (False,) if writes_frozen else (True, False):
+            batches = [joint, counted[0][0], *(part for part, _ in counted)]
+            whole, again, *each = self._losses(batches, training=training)
+            terms = [share * value for (_, share), value in zip(counted, each, strict=True)]
+            allowed = self._tolerance * max(0.1, sum(map(abs, terms)))  # A loss near zero is mostly rounding.
+            is_random = abs(again - each[0]) > allowed / 100
+            if isfinite(whole) and not is_random:
+                if not abs(sum(terms) - whole) <= allowed:
+                    warnings.warn(_NO_MEAN, stacklevel=2)
+                return
 
-    def _losses(self, batches: Sequence[Batch]) -> list[float]:
-        """Return the losses without dropout and batch statistics, and leave the generators unchanged."""
-        model, call = self._model, self._model.call
-        modes = {layer: layer.training for layer in model.module.modules()}
-        gpus = [device for device in model.devices if device.type == "cuda"]
-        try:
-            for layer in modes:  # eval() may be overridden, as to merge adapters into the weights.
-                layer.training = False
-            with torch.random.fork_rng(devices=gpus), call.scoring(model.module):
-                return [
-                    float(mean_loss(call, self._loss, model.run(one.inputs, one.targets), one.targets))
-                    for one in (batch.map(torch.clone) for batch in batches)
-                ]
-        finally:
-            for layer, training in modes.items():
-                layer.training = training
+    def _losses(self, batches: Sequence[Batch], *, training: bool) -> list[float]:
+        model = self._model
+        draws = ConstantDraws() if training and self._stages.ranks == 1 else nullcontext()  # type: ignore[no-untyped-call]
+        with self._watch(self._steps), _probing(model, training=training), draws:
+            return [
+                float(mean_loss(model.call, self._loss, model.run(one.inputs, one.targets), one.targets))
+                for one in (batch.map(torch.clone) for batch in batches)
+            ]
+
+
+@torch.no_grad()
+def own_class_weights(model: FlatModel, batch: Batch) -> Tensor | None:
+    """Return the class weights (C,) of the model's one mean cross-entropy on the CPU, or None without any.
+
+    A model that spans ranks has none, since only one of the ranks computes its loss.
+    """
+    if model.call.task != "cross_entropy" or model.share.ranks > 1:
+        return None
+    batch, losses = batch.map(torch.clone), _CrossEntropies()
+    with _probing(model, training=False), losses:
+        model.run(batch.inputs, batch.targets)
+    given = losses.calls[0] if len(losses.calls) == 1 else {}
+    if given.get("weight") is None or given["reduction"] != "mean":
+        return None
+    weights: Tensor = given["weight"].to("cpu", torch.float64)
+    return weights * (torch.arange(len(weights)) != given["ignore_index"])
+
+
+class _CrossEntropies(TorchFunctionMode):
+    """Records the arguments of each cross-entropy by name."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.calls: list[dict[str, Any]] = []
+
+    def __torch_function__(
+        self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if func in (functional.cross_entropy, functional.nll_loss):
+            given = signature(func).bind(*args, **(kwargs or {}))
+            given.apply_defaults()
+            self.calls.append(given.arguments)
+        return func(*args, **(kwargs or {}))
+
+
+@contextmanager
+def _probing(model: FlatModel, *, training: bool) -> Iterator[None]:
+    """Run the model without dropout layers and batch statistics, and restore its state and the generators."""
+    layers = list(model.module.modules())
+    tables: list[dict[str, Any]] = [table for layer in layers for table in (vars(layer), layer._buffers)]
+    entries = [dict(table) for table in tables]
+    buffers = {
+        one: one.to("cpu", copy=True) for one in model.module.buffers() if training and not one.is_meta
+    }
+    gpus = [device for device in model.devices if device.type == "cuda"]
+    try:
+        for layer in layers:  # eval() may be overridden, as to merge adapters into the weights.
+            is_torchs = isinstance(layer, _BatchNorm) or type(layer).__module__.startswith(nn.__name__)
+            layer.training &= training and not is_torchs
+        with torch.random.fork_rng(devices=gpus), model.call.scoring(model.module):
+            yield
+    finally:
+        for table, before in zip(tables, entries, strict=True):
+            table.update(before)
+        for buffer, values in buffers.items():
+            if not torch.equal(buffer.cpu(), values):
+                buffer.copy_(values)

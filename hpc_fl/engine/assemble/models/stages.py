@@ -27,7 +27,7 @@ from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.models.fit import materialized, single_layers_fit
 from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, initial_values
-from hpc_fl.engine.assemble.models.own_loss_check import OwnLossCheck
+from hpc_fl.engine.assemble.models.own_loss_check import OwnLossCheck, own_class_weights
 from hpc_fl.errors import ConfigError, DataError, MicrobatchError
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.memory import Footprint
@@ -220,11 +220,18 @@ def require_separable_loss(config: Config, model: FlatModel, loss: Loss, dataset
     if config.parallel.total == 1 or config.parallel.microbatches == 1:
         return
     own = isinstance(loss, OwnLoss)
-    if not (model.call.additive if own else _scores_each_sample(model, loss, dataset)):
+    if not (_is_own_mean(model, dataset) if own else _scores_each_sample(model, loss, dataset)):
         raise MicrobatchError(
             f"parallel.microbatches: {'the model' if own else 'training.loss'} compares the samples of a "
-            "batch with each other, and would not see all of them: set it to 1"
+            "batch with each other or is no plain mean over them, so micro-batches would give another "
+            "gradient: set it to 1"
         )
+
+
+def _is_own_mean(model: FlatModel, dataset: Dataset) -> bool:
+    if model.call.additive:
+        return True
+    return own_class_weights(model, example_of(dataset.train, 2, model.device)) is not None
 
 
 @torch.no_grad()
@@ -239,6 +246,8 @@ def _scores_each_sample(model: FlatModel, loss: Loss, dataset: Dataset) -> bool:
     alone = torch.cat(list(map(loss.per_sample, logits.chunk(2), targets.chunk(2))))
     if torch.allclose(together, alone, 1e-3, 1e-4, equal_nan=True):
         return True
+    if not torch.allclose(together, loss.per_sample(logits, targets), equal_nan=True):
+        return True  # A random loss shows nothing here.
     # A weighted mean divides by the weights of all targets, but ignores the other samples' outputs.
     repeated = loss.per_sample(logits[:1].expand_as(logits).contiguous(), targets)
     return torch.allclose(together[0], repeated[0], 1e-3, 1e-4, equal_nan=True)
@@ -303,7 +312,7 @@ def _backward_batches(
     parts = [part for one in batches for part in one.split(_microbatches(stages, one.rows, smallest))]
     if check is not None and len(parts) > 1:
         check(batches[0], parts)
-    shares = loss_shares(model.call, loss, parts)
+    shares = loss_shares(model.call, loss, parts) if check is None else check.shares(parts)
     counted = [(part, share) for part, share in zip(parts, shares, strict=True) if share]
     if not counted:
         return torch.zeros((), device=model.device)

@@ -122,6 +122,17 @@ class _OwnLoss(nn.Module):
         return {"loss": nn.functional.cross_entropy(logits, labels, weights), "logits": logits}
 
 
+class _OwnWeights(_OwnLoss):
+    def __init__(self, only_in_training=False):
+        super().__init__(False)
+        self.weights, self.only_in_training = nn.Buffer(torch.tensor([1.0, 5.0, 0.2])), only_in_training
+
+    def forward(self, x, labels):
+        logits = self.last(self.first(x).tanh())
+        weights = self.weights if self.training or not self.only_in_training else None
+        return {"loss": nn.functional.cross_entropy(logits, labels, weights), "logits": logits}
+
+
 def _trained(folder, parallel, loss=None, model=None, world=None):
     training = SMALL["training"] | {"batch_size": 11} | ({"loss": f"{__name__}:{loss}"} if loss else {})
     settings = SMALL | {"rounds": 1, "telemetry": QUIET, "training": training, "parallel": parallel}
@@ -133,8 +144,13 @@ def _trained(folder, parallel, loss=None, model=None, world=None):
 @pytest.mark.filterwarnings("error:.*micro-batches")
 @pytest.mark.parametrize(
     ("loss", "model"),
-    [("weighted_mean", None), ("weighted_mean", lambda: _OwnLoss(False)), (None, lambda: _OwnLoss(False))],
-    ids=["a weighted mean", "with labels as an argument", "the model's own mean"],
+    [
+        ("weighted_mean", None),
+        ("weighted_mean", lambda: _OwnLoss(False)),
+        (None, lambda: _OwnLoss(False)),
+        (None, _OwnWeights),
+    ],
+    ids=["a weighted mean", "with labels as an argument", "the model's own mean", "its own class weights"],
 )
 def test_stages_train_a_mean_like_the_unsplit_model(loss, model, tmp_path):
     whole, divided = (_trained(tmp_path / str(stages), {"stages": stages}, loss, model) for stages in (1, 2))
@@ -150,6 +166,12 @@ def test_a_run_of_an_earlier_release_keeps_weighting_micro_batches_by_size(tmp_p
         "hpc_fl.parallel.Split.backward_divided", lambda *_: pytest.fail("the weights changed")
     )
     run(solo(), tmp_path / "run", resume=True, **settings, rounds=2)
+
+
+@pytest.mark.parametrize(("ranks", "parallel"), [(1, {"stages": 2}), (2, {"party_ranks": 2})])
+def test_stages_warn_of_an_own_loss_that_is_no_mean_only_in_training(ranks, parallel, tmp_path):
+    with pytest.warns(UserWarning, match="the model's own loss is not a plain mean"):
+        run_ranks(ranks, lambda world: _trained(tmp_path, parallel, None, lambda: _OwnWeights(True), world))
 
 
 def test_stages_warn_of_class_weights_from_the_batch(tmp_path):
