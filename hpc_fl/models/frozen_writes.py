@@ -76,27 +76,32 @@ def overwritten_before_use(module: nn.Module, names: Iterable[str], forward: Cal
     """Return whether ``forward`` replaces these parameters without reading them, so that nothing can leak.
 
     They are filled with NaN, which must reach neither the outputs nor their new values. Two calls tell this
-    from a copy in every n-th step. The module's tensors are the same afterwards.
+    from a copy in every n-th step, and a third covers evaluation. The module's tensors and modes are the
+    same afterwards.
     """
     parameters = [module.get_parameter(name) for name in names]
     if not all(one.is_floating_point() for one in parameters):
         return False
 
-    def forgets() -> bool:
+    def forgets(*, training: bool) -> bool:
+        for layer, mode in modes.items():
+            layer.training = mode and training
         for one in parameters:
             one.data = torch.full_like(one, nan)
-        results = [*pytree.tree_leaves(forward()), *parameters]
+        results = [*pytree.tree_leaves(forward()), *(parameters if training else ())]
         return not any(one.isnan().any() for one in results if isinstance(one, Tensor))
 
-    values = [one.data for one in parameters]
+    values, modes = [one.data for one in parameters], {layer: layer.training for layer in module.modules()}
     with preserved_buffers(module):
         try:
-            return forgets() and forgets()
+            return all(forgets(training=training) for training in (True, True, False))
         except Exception:  # The module has met a NaN.
             return False
         finally:
             for one, value in zip(parameters, values, strict=True):
                 one.data = value
+            for layer, mode in modes.items():
+                layer.training = mode
 
 
 def _counters(module: nn.Module) -> list[int]:

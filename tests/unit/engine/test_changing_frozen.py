@@ -49,6 +49,12 @@ class Taught(nn.Module):
         return self.head(self.student(x) + x @ self.teacher.T)
 
 
+class Overwritten(Taught):
+    def forward(self, x):
+        self.teacher.copy_(self.student.weight.detach())
+        return self.head(self.student(x) + x @ self.teacher.T)
+
+
 LATE = partial(Taught, delay=12)
 
 
@@ -80,6 +86,7 @@ def test_a_teacher_trains_like_a_local_buffer_on_any_ranks_and_after_a_resume(wr
     [
         (LATE, {}),
         (LATE, GOSSIP),
+        (partial(LATE, "copied"), {}),  # Evaluation would read the last party's copy.
         (LATE, {"training": TRAINING | {"executor": "hogwild"}}),
         (Taught, {"training": {"executor": "vmap"}}),
         (partial(Taught, "assigned"), {"parallel": {"stages": 2}}),
@@ -94,9 +101,9 @@ def test_a_change_that_parties_would_share_is_an_error(model, changes, tmp_path)
 
 @pytest.mark.parametrize("changes", [{"parallel": {"stages": 2}}, {"exchange": {"secure": {}}}])
 def test_a_parameter_that_is_overwritten_before_each_use_cannot_leak(changes, tmp_path):
-    expected = train(partial(Taught, "copied"), tmp_path / "own", parties=4)
+    expected = train(Overwritten, tmp_path / "own", parties=4)
     with pytest.warns(UserWarning, match="Each rank has its own value"):
-        found = train(partial(Taught, "copied"), tmp_path / "shared", ranks=3, parties=4, **changes)
+        found = train(Overwritten, tmp_path / "shared", ranks=3, parties=4, **changes)
     del found["teacher"], expected["teacher"]
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-3)
 
