@@ -108,7 +108,8 @@ def require_fit(demands: Mapping[torch.device, Demand], weights: float, world: T
             f"its weights take {format_bytes(weights)}, and training needs about {format_bytes(expected)} "
             f"(at least {format_bytes(needed)}) on {where}, where {format_bytes(available)} are available. "
             "Split the model over more devices or hosts (parallel.stages, parallel.shards, "
-            "parallel.party_ranks), or reduce what hpc-fl plan lists."
+            "parallel.party_ranks), or reduce what hpc-fl plan lists, such as the state that a rank keeps "
+            "for each of its parties under gossip or a codec."
         )
         if needed > available:
             raise ModelError(f"the model does not fit: {sizes}")

@@ -37,9 +37,9 @@ from hpc_fl.parallel.workers import Workers
 _KEPT_TRACES: Final = 8
 """A script that alternates between this many modes is traced once for each."""
 _INEXACT: Final = (
-    "the loss's normalisation cannot be inferred, so the gradient of the micro-batches may differ from that "
-    "of the whole batch. The loss is no sum or weighted mean over samples, or the module computes the loss "
-    "or its weights. Set microbatches (parallel.microbatches in a configuration) to 1 for the exact gradient."
+    "the loss's normalisation cannot be inferred, so the micro-batches' loss or gradient may differ from "
+    "that of the whole batch. The loss is no sum or weighted mean over samples, or the module computes the "
+    "loss or its weights. Set microbatches (parallel.microbatches in a configuration) to 1 for exact values."
 )
 
 

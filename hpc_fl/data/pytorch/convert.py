@@ -136,7 +136,9 @@ class Conversion:
         train, test = _by_name(self.train), _by_name(self.test)
         found = {f"party {name}": map_style(train[name], test.get(name)) for name in names}
         return {
-            owner: sets for owner, sets in (found | {"the run": map_style(None, self.test)}).items() if sets
+            owner: sets
+            for owner, sets in (found | {"all parties together": map_style(None, self.test)}).items()
+            if sets
         }
 
     def _open(self, names: Sequence[str]) -> LocalData:

@@ -81,7 +81,7 @@ class OwnLossCheck:
             is_random = abs(again - each[0]) > allowed / 100
             if isfinite(whole) and not is_random:
                 if not abs(sum(terms) - whole) <= allowed:
-                    warnings.warn(_NO_MEAN, stacklevel=2)
+                    warnings.warn(_NO_MEAN, stacklevel=1)
                 return
 
     def _losses(self, batches: Sequence[Batch], *, training: bool) -> list[float]:
