@@ -4,7 +4,7 @@ import json
 from typing import Any, Final
 
 _CHATS: Final = ("messages", "conversations", "conversation")
-_QUESTIONS: Final = ("instruction", "prompt")
+QUESTIONS: Final = ("instruction", "prompt")
 _CONTEXTS: Final = ("input", "context")
 _ANSWERS: Final = ("completion", "output", "response")
 _CALLS: Final = ("tool_calls", "function_call")
@@ -16,8 +16,8 @@ def dialogue_text(record: Any) -> str | None:
         return chat_text(record)
     if chats := [chat for chat in _values(record, _CHATS) if isinstance(chat, list)]:
         parts = chats[:1]
-    elif record.keys() & _QUESTIONS and record.keys() & _ANSWERS:
-        asked = [*_values(record, _QUESTIONS)[:1], *_values(record, _CONTEXTS)]
+    elif record.keys() & QUESTIONS and record.keys() & _ANSWERS:
+        asked = [*_values(record, QUESTIONS)[:1], *_values(record, _CONTEXTS)]
         parts = [*_earlier_turns(record.get("history")), *asked, *_values(record, _ANSWERS)[:1]]
     else:
         return "" if any(record.get(key) == [] for key in _CHATS) else None

@@ -102,6 +102,7 @@ def text(
     site: str | None = None,
     grows: bool = False,
     split: SplitRule = "stratified",
+    numeric_answers: bool = True,
 ) -> Dataset:
     """Load text files as a data set for next-token prediction. Each document is a group.
 
@@ -119,6 +120,7 @@ def text(
         site: The data set's name.
         grows: Documents may be added later, and none may then move between training and test data.
         split: Any rule but "stratified" chooses the test files by their names alone, not by their lengths.
+        numeric_answers: False reads only the questions if all answers are numbers, as runs of format 7 do.
 
     Returns:
         The data set, with notes on what was assumed to read the files.
@@ -126,7 +128,7 @@ def text(
     Raises:
         DataError: If a file or the tokenizer cannot be read, or no text is left for training or testing.
     """
-    own, shared, notes = _documents(train, test, field)
+    own, shared, notes = _documents(train, test, partial(_read, field=field, numeric_answers=numeric_answers))
     names, encoder = [*own, *shared], _tokenizer(tokenizer)
     corpus = _encoded({**own, **shared}, encoder)
     held_out = np.arange(len(names)) >= len(own)
@@ -174,7 +176,7 @@ def _provenance(by_length: bool, *, overlap: bool) -> Provenance:
 
 
 def _documents(
-    train: str | None, test: str | None, field: str | Literal[False] | None
+    train: str | None, test: str | None, read_file: Callable[[str, str], str]
 ) -> tuple[Documents, Documents, list[str]]:
     """Return the training documents, the test documents, and notes on their encodings."""
     if train is None:
@@ -187,14 +189,14 @@ def _documents(
         assumed.setdefault(found.remark, []).append(Path(name).name)
     notes = [f"{few(names, 4)}: {remark}" for remark, names in assumed.items() if remark]
     read, held = (
-        {name: partial(_read, name, one.name, field) for name, one in part.items()} for part in (own, shared)
+        {name: partial(read_file, name, one.name) for name, one in part.items()} for part in (own, shared)
     )
     return read, held, notes
 
 
-def _read(file: str, encoding: str, field: str | Literal[False] | None) -> str:
+def _read(file: str, encoding: str, *, field: str | Literal[False] | None, numeric_answers: bool) -> str:
     content = Path(file).read_text(encoding)
-    return content if field is False else text_of(content, file, field)
+    return content if field is False else text_of(content, file, field, numeric_answers=numeric_answers)
 
 
 def _held_out(

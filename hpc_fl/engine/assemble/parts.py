@@ -111,6 +111,7 @@ def read_data(
         round_=round_,
         grows=bool(config.data.online),
         split=split_rule(config, legacy=before.legacy_split),
+        numeric_answers=not before.drops_numeric_answers,
         began=began if before.resumed else None,
     )
     return data.function(made.func, made.keywords)

@@ -2,9 +2,13 @@
 
 import json
 
+import numpy as np
 import pytest
 
+from hpc_fl import make_config
 from hpc_fl.data.builtin.json_text import text_of
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.assemble.parts import read_data
 from hpc_fl.errors import DataError
 
 ASK, REPLY = {"role": "user", "content": "Q"}, {"role": "assistant", "content": "A"}
@@ -26,6 +30,7 @@ def read(*records, field=None):
         ({"prompt": [ASK], "completion": [REPLY]}, CHAT),
         ({"prompt": "Q", "completion": "A", "conversation": "7"}, "Q\nA"),
         ({"prompt": "Q", "completion": " A"}, "Q A"),
+        ({"prompt": "Q", "completion": 42}, "Q\n42"),
         ({"output": 0, "input": "I", "instruction": "Q"}, "Q\nI\n0"),
         ({"instruction": "Q", "input": "", "output": "A", "history": [["q", "a"]]}, "q\na\nQ\nA"),
         ({"instruction": "Q", "output": "A", "text": "T"}, "T"),
@@ -33,6 +38,16 @@ def read(*records, field=None):
 )
 def test_all_parts_of_a_record_are_read(record, text):
     assert read(record, record) == f"{text}\n\n{text}"
+
+
+def test_a_stored_run_continues_without_its_numeric_answers(tmp_path):
+    (file := tmp_path / "a.jsonl").write_text('{"prompt": "QQ", "completion": 7}\n' * 50)
+    config = make_config({"data": {"name": "text", "train": str(file), "length": 8}, "model": "transformer"})
+    for is_stored in (False, True):
+        tokens, _ = read_data(config, before=ResumeInfo(drops_numeric_answers=is_stored)).train.rows(
+            np.arange(2)
+        )
+        assert (ord("7") in tokens) != is_stored
 
 
 def test_a_field_selects_one_part_which_may_be_a_chat():

@@ -29,6 +29,7 @@ _FOLLOWS_GRAPH_SINCE: Final = 7
 _SEPARATES_FROZEN_SINCE: Final = 8
 _WEIGHS_MICROBATCHES_SINCE: Final = 8
 _KEEPS_ADAFACTOR_SINCE: Final = 8
+_READS_NUMERIC_ANSWERS_SINCE: Final = 8
 _MATCHES_NODE_NAMES_SINCE: Final = 8
 
 
@@ -83,6 +84,7 @@ def read_resume_info(
         shares_frozen=unguarded or since < _SEPARATES_FROZEN_SINCE,
         weighs_by_size=since < _WEIGHS_MICROBATCHES_SINCE,
         resets_adafactor=since < _KEEPS_ADAFACTOR_SINCE,
+        drops_numeric_answers=since < _READS_NUMERIC_ANSWERS_SINCE and config.data.name == "text",
         unnamed_nodes=since < _MATCHES_NODE_NAMES_SINCE,
     )
 

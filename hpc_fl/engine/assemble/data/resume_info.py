@@ -34,6 +34,7 @@ class ResumeInfo:
         shares_frozen: The run began in a release whose parties shared a frozen parameter that changes.
         weighs_by_size: The run began in a release that weighted a custom loss's micro-batches by size.
         resets_adafactor: The run began in a release that never kept Adafactor's state between rounds.
+        drops_numeric_answers: The run began in a release that read only prompts if the answers were numbers.
         unnamed_nodes: The run began in a release that did not match a graph file's nodes to parties by name.
     """
 
@@ -55,12 +56,13 @@ class ResumeInfo:
     shares_frozen: bool = False
     weighs_by_size: bool = False
     resets_adafactor: bool = False
+    drops_numeric_answers: bool = False
     unnamed_nodes: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:
         """Whether the run reads its data differently from a new run."""
-        return self.legacy_split or self.blank_merged_cells
+        return self.legacy_split or self.blank_merged_cells or self.drops_numeric_answers
 
 
 NEW_RUN: Final = ResumeInfo()
