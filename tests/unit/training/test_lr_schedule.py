@@ -42,6 +42,10 @@ def test_a_party_moves_as_far_along_a_steady_gradient_as_strategies_are_told(sch
     assert -leaf.item() == pytest.approx(spec.learning_rate(1) * spec.reach(3, 1))
 
 
+def test_a_linear_decay_to_zero_does_not_end_below_it():
+    assert OptimizerSpec("SGD", {"lr": 0.1}, "LinearLR", {"end_factor": 0.0}).learning_rate(5) == 0
+
+
 def test_the_optimiser_of_a_local_function_has_the_cycled_momentum(tmp_path):
     right, found = torch.optim.Adam([torch.zeros(1)]), []
     scheduler = torch.optim.lr_scheduler.OneCycleLR(right, **CYCLE)

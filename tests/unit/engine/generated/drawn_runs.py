@@ -171,7 +171,8 @@ def predicted_errors(run):
     extras = training.keys() & {"optimizer_groups", "accumulate", "keep_optimizer"}
     is_plain = not (extras or run.parallel or run.model == "float64")
     errors = {
-        "vmap": executor == "vmap" and not (is_plain and model.batches and run.in_memory),
+        "vmap|many parties at once": executor == "vmap"
+        and not (is_plain and model.batches and run.in_memory),
         "hogwild": executor == "hogwild" and not (is_plain and "clip_norm" not in training),
         "nothing to accumulate": "accumulate" in training and training["batch_size"] is None,
         "training.accumulate.*parallel.stages": "accumulate" in training and run.parallel,
