@@ -17,7 +17,7 @@ Override = tuple[str, Any]
 
 @dataclass(frozen=True)
 class Origin:
-    """How a configuration was written. Equal configurations may differ in this, so it is not compared.
+    """The overrides behind a configuration. They do not count when configurations are compared.
 
     Attributes:
         overrides: The overrides that were applied, in their order.

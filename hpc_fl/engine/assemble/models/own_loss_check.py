@@ -109,7 +109,7 @@ def own_class_weights(model: FlatModel, batch: Batch) -> Tensor | None:
     if given.get("weight") is None or given["reduction"] != "mean":
         return None
     weights: Tensor = given["weight"].to("cpu", torch.float64)
-    return weights * (torch.arange(len(weights)) != given["ignore_index"])
+    return weights.masked_fill(torch.arange(len(weights)) == given["ignore_index"], 0)
 
 
 class _CrossEntropies(TorchFunctionMode):
