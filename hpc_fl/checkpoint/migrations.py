@@ -257,10 +257,14 @@ class From6(Migration):
 
 
 class From7(Migration):
-    """Upgrade from format 7, whose schedules set only the rate. ``ResumeInfo`` has what else runs keep."""
+    """Upgrade from format 7, whose schedules set only the rate and whose parties stayed on their home ranks.
+
+    ``ResumeInfo`` has what else runs keep.
+    """
 
     @staticmethod
     def config(tree: Tree) -> None:
+        _add_missing(tree.get("comm"), move_parties=False)
         training = tree.get("training")
         schedule = training.get("schedule") if isinstance(training, dict) else None
         if isinstance(schedule, dict) and schedule.get("name") in ("CyclicLR", "OneCycleLR"):

@@ -47,6 +47,8 @@ UNRESTRICTED: Final = frozenset(
     | keys("checkpoint", "every keep best seconds frozen")
     | keys("telemetry", "progress tensorboard report mlflow wandb audit")
     | keys("comm", "transport threads timeout key interface")
+    # placement.py lists the options under which parties may move.
+    | {"comm.move_parties"}
     # compatibility/elastic.py names the few runs that could not recover.
     | keys("elastic", "enabled silence wait round_timeout min_ranks replicas residuals")
     # These describe how a model is split. Splitting itself is the option parallel.stages.

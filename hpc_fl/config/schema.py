@@ -125,6 +125,8 @@ class Comm(Section):
         timeout: The longest wait in seconds. None waits for ever; a dead rank still ends the job.
         servers: How many ranks, the last ones, host no party and each sum one shard of all updates.
         balance: Move parties to faster ranks after a checkpoint.
+        move_parties: Divide each round's cohort among the ranks. None does so where it is known to be safe.
+            True also vouches that your own code keeps no state or data of a party in its process.
         key: A file with a pre-shared key that every rank must prove to have.
         interface: The network interface on which the torch transport listens if there are several hosts.
     """
@@ -134,6 +136,7 @@ class Comm(Section):
     timeout: Positive | None = None
     servers: Annotated[int, Field(ge=0)] = 0
     balance: bool = False
+    move_parties: bool | None = None
     key: Path | None = None
     interface: str | None = None
 

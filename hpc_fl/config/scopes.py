@@ -23,7 +23,7 @@ class Scope(Enum):
     FILE = "The value names something to open, so only the site may give it."
 
 
-_MODEL: Final = "name args hidden channels kernel padding dropout norm width depth heads tied top"
+_MODEL: Final = "name args hidden channels kernel padding dropout norm width depth heads tied top embedding"
 _SPARSIFIER: Final = "name ratio k segments schedule.rounds schedule.start personal eps"
 _QUANTISER: Final = "name segments block scale width rounding"
 
@@ -62,7 +62,7 @@ _SHARED: Final = (
     | keys("simulate", "periods law spread links attack.name attack.parties")
     | keys("evaluate", "every parties holdout metrics monitor mode samples estimate")
     | keys("checkpoint", "every best seconds frozen")
-    | keys("comm", "transport servers balance")
+    | keys("comm", "transport servers balance move_parties")
     | keys("elastic", "enabled silence wait round_timeout min_ranks replicas residuals")
 )
 _PRIVACY: Final = (
@@ -78,7 +78,7 @@ _LOCAL: Final = (
     | keys("telemetry", "progress report")
     | keys("data", "name args holdout verify samples shape classes test_samples task noise length stride")
     | keys("data", "field target features decimal prepare least id ranges categories")
-    | keys("data", "subject exclude missing categorical positive columns")
+    | keys("data", "subject exclude missing categorical positive columns sequences input label party subset")
     | keys("data.augment", "size flip crop noise mix")
 )
 _OWN: Final = (

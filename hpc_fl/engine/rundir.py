@@ -33,7 +33,7 @@ from hpc_fl.checkpoint.migrations import (
 )
 from hpc_fl.config import Config, dump_config, make_config
 from hpc_fl.config.codecs import CustomCodec
-from hpc_fl.config.data import unset_division
+from hpc_fl.config.data import counts_parties, unset_division
 from hpc_fl.config.load import read_yaml, yaml_text
 from hpc_fl.config.overrides import set_key
 from hpc_fl.config.stored import earlier_reading, keep_earlier_defaults, upgrade_config
@@ -311,6 +311,8 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
         requested["training"]["executor"] = stored["training"]["executor"]
         requested["comm"]["threads"] = requested["comm"]["threads"] or stored["comm"]["threads"]
     requested["parallel"]["microbatches"] = config.parallel.microbatches or stored["parallel"]["microbatches"]
+    if config.comm.move_parties is None:
+        requested["comm"]["move_parties"] = stored["comm"]["move_parties"]
     if config.training.speeds is None:  # measured at the beginning, if at all
         requested["training"]["speeds"] = stored["training"]["speeds"]
     if config.training.dp is not None and config.training.dp.multiplier is None and stored["training"]["dp"]:
@@ -320,7 +322,8 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     if config.data.local:  # files may be renamed
         requested["data"] |= {key: stored["data"][key] for key in ("train", "test") if key in stored["data"]}
     named = isinstance(data := folder.facts().get(DATA), dict) and NAMED_PARTIES in data
-    requested["parties"] = (stored if config.data.local or named else requested)["parties"]  # from the data
+    if config.data.local or named or counts_parties(config):
+        requested["parties"] = stored["parties"]  # from the data
     requested |= _chosen_division(config, stored, predates_account=folder.predates_account())
     fixed = {key: (stored[key], requested[key]) for key in requested if key not in _CHANGEABLE_ON_RESUME}
     fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")

@@ -1,7 +1,8 @@
 """Placement of parties on ranks, and the store that holds the samples of one rank's parties.
 
-A rank reads only its own parties' rows. Only ``comm.balance``, elastic recovery and resuming on another
-number of ranks move a party. Ranks without parties take part in communication and evaluation.
+A rank holds only its own parties' rows, and reads others when it trains them. Only ``comm.balance``, elastic
+recovery and resuming on another number of ranks change a party's home rank. Ranks without parties take part
+in communication and evaluation.
 """
 
 from __future__ import annotations

@@ -33,6 +33,7 @@ from hpc_fl.data.precision import rounding_warnings, with_float64_inputs
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
+from hpc_fl.engine.assemble.data.moving import TrainingPlacement, place_training
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
 from hpc_fl.engine.assemble.data.party_data import make_parties
@@ -65,12 +66,14 @@ from hpc_fl.engine.assemble.scheduler import in_virtual_time
 from hpc_fl.engine.assemble.training.dp_sgd import with_calibrated_noise
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
 from hpc_fl.engine.assemble.training.function import local_function, trained_by_function, why_no_epsilon
+from hpc_fl.engine.assemble.training.group_memory import with_group_size
 from hpc_fl.engine.assemble.training.work import (
     make_work,
     require_usable_groups,
     steps_per_party,
     with_speeds,
 )
+from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.parallel import Split
@@ -117,6 +120,7 @@ class RunContext:
         before: What a resumed run keeps from its beginning.
         identity: Describes the model, so that a resumed run can recognise it.
         continues: Whether the run continues from a checkpoint or a commit, and not from the model as built.
+        training_placement: Whether each cohort is divided among the ranks, and if not, why.
     """
 
     config: Config
@@ -146,6 +150,7 @@ class RunContext:
     before: ResumeInfo = NEW_RUN
     identity: ModelIdentity = field(default_factory=lambda: ModelIdentity({}, {}))
     continues: bool = False
+    training_placement: TrainingPlacement = field(kw_only=True)
 
     @property
     def record(self) -> PrivacyRecord:
@@ -186,6 +191,7 @@ def make_context(
     local: LocalFunction | None = None,
     unset: Sequence[str] = (),
     own_schedule: ScheduleSection | None = None,
+    callbacks: Sequence[Callback] = (),
 ) -> RunContext:
     """Build the data, the model and the executor of a run on this rank. Every rank must call this.
 
@@ -204,6 +210,7 @@ def make_context(
         local: The local training function from Python, if any.
         unset: Which of ``partition`` and ``parties`` the user has left open, so that the data may set them.
         own_schedule: The learning-rate schedule as this rank was given it, with any functions from Python.
+        callbacks: The user's callbacks on this rank, which may keep parties on their home ranks.
 
     Returns:
         The context, with the resolved configuration.
@@ -241,9 +248,8 @@ def make_context(
             parties = replace(parties, notes=(*parties.notes, *rounding_warnings(opened)))
         del opened
         placed = _place_model(asked, built, parties, world, transport, party, before)
-        context = _with_training(
-            placed, read, world, transport, party, spans, local, own_schedule, own_model=model is not None
-        )
+        given = _FromPython(model is not None, local, own_schedule, callbacks)
+        context = _with_training(placed, read, world, transport, party, spans, given)
         context.parties.start()
     except BaseException:
         parties.close()
@@ -280,6 +286,16 @@ class _PlacedModel:
     stages: Split | None
     identity: ModelIdentity
     before: ResumeInfo
+
+
+@dataclass(frozen=True)
+class _FromPython:
+    """What the user has passed to this rank besides the configuration; see :func:`make_context`."""
+
+    own_model: bool
+    local: LocalFunction | None
+    schedule: ScheduleSection | None
+    callbacks: Sequence[Callback]
 
 
 def _build_module(
@@ -360,10 +376,7 @@ def _with_training(
     transport: Transport,
     party: Transport | None,
     spans: Spans,
-    local: LocalFunction | None,
-    own_schedule: ScheduleSection | None,
-    *,
-    own_model: bool,
+    given: _FromPython,
 ) -> RunContext:
     """Add the cohort, the local work and the executor to a placed model."""
     parties, flat, record = placed.parties, placed.flat, PrivacyRecord()
@@ -377,17 +390,18 @@ def _with_training(
     buffers, ledger = make_local_buffers(placed.config, flat), Ledger()
     guard = make_model_guard(placed.config, placed.built, flat, record, unguarded=placed.before.unguarded)
     with as_trial(guard):
-        config, work, choice = _plan_training(placed, cohort, record, transport, own_schedule)
+        config, work, choice = _plan_training(placed, cohort, record, transport, given.schedule)
+    training_placement = place_training(config, parties, flat, work, given.callbacks, transport)
     executors = ExecutorContext(
         config=config,
-        store=parties.store,
+        store=training_placement.store,
         sizes=parties.sizes,
         stages=placed.stages,
         transport=transport,
         ledger=ledger,
         record=record,
         guard=guard,
-        function=local,
+        function=given.local,
         shares_frozen=placed.before.shares_frozen,
         weighs_by_size=placed.before.weighs_by_size,
     )
@@ -411,7 +425,8 @@ def _with_training(
         identity=placed.identity,
         drawn=drawn,
         executor_choice=choice,
-        own_model=own_model,
+        own_model=given.own_model,
+        training_placement=training_placement,
         why_codec=placed.why_codec,
         schedule=schedule,
         ledger=ledger,
@@ -441,6 +456,9 @@ def _plan_training(
     work = make_work(config, built.trial, parties, transport, own_schedule)
     if placed.before.resets_adafactor and work.optimizer.name == "Adafactor":
         work = replace(work, keep_optimizer=False)
+    if not placed.before.fixed_groups:
+        buffers = RunBuffers(config, built, flat.device, len(parties.store.party_ids), transport.size)
+        work = with_group_size(work, buffers, parties.store, transport.local_size)
     require_usable_groups(work.optimizer, flat)
     if config.training.steps_by is not None and config.training.speeds is None:
         config = with_speeds(config, flat, parties, work, transport)

@@ -50,6 +50,7 @@ def describe_run(context: RunContext) -> dict[str, str]:
         "strategy": config.strategy.name,
         "codec": config.exchange.codec.name + (f" ({why_codec})" if why_codec else ""),
         "executor": f"{choice.name} ({choice.reason})",
+        **({"placement": str(context.training_placement)} if context.world.size > 1 else {}),
         "transport": context.transport.name,
         "device": ", ".join(map(str, context.model.devices)),
         "threads": str(torch.get_num_threads()),

@@ -39,6 +39,7 @@ from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
 from hpc_fl.engine.callbacks.state_restart import StateRestart
 from hpc_fl.engine.rounds import GlobalModelRounds, GossipRounds, RoundDeadline, Rounds, StreamingRounds
 from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
+from hpc_fl.engine.rounds.visits import Visits
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import PayloadExchange
 from hpc_fl.exchange.mixing_probe import MixingProbe
@@ -130,6 +131,8 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     arguments |= weighting_arguments(context, strategy)
     if isinstance(exchange, PayloadExchange) and isinstance(exchange.encoders["update"], PersonalSparsifier):
         arguments["local_models"] = exchange.encoders["update"]
+    if (division := context.training_placement.division) is not None:
+        arguments["visits"] = Visits(division, model, context.buffers, context.transport)
     if strategy.whole_gradient:
         work = frozen_epoch(context.work)
         # Separate buffers, so that the extra pass does not change those of the parties.

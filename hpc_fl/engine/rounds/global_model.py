@@ -27,6 +27,7 @@ from hpc_fl.engine.rounds.placement import model_placement
 from hpc_fl.engine.rounds.registry import RoundState
 from hpc_fl.engine.rounds.rounds import Rounds
 from hpc_fl.engine.rounds.selection import Selection
+from hpc_fl.engine.rounds.visits import Visits
 from hpc_fl.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.strategies import legacy
@@ -81,6 +82,7 @@ class GlobalModelRounds(Rounds):
         full_gradients: Supplies ``Trained.gradients`` to the strategies that need them.
         additive: Whether the mean update is scaled by the cohort's share of the total weight.
         tokens: The number of tokens in a sample, where parties are weighted by tokens.
+        visits: Names this rank's part of each cohort. With None, parties train on their home ranks.
     """
 
     samples: NDArray[np.int64]
@@ -95,6 +97,7 @@ class GlobalModelRounds(Rounds):
     full_gradients: FullGradients = lambda *_: {}
     additive: bool = False
     tokens: int = 1
+    visits: Visits | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -148,7 +151,9 @@ class GlobalModelRounds(Rounds):
             cohort = self.cohort(round_)
         cohort = self.selection.before(cohort, self.params)
         self.causes, weights = {}, self._weights(round_, cohort, self.samples[list(cohort)])
-        total, mine = float(weights.sum()), [party for party in cohort if party in self._hosted]
+        total, hosted = float(weights.sum()), [party for party in cohort if party in self._hosted]
+        self._seen.update(hosted)
+        mine = hosted if self.visits is None else self.visits.begin(cohort, round_)
         context = self._round_context(round_, cohort, weights)
         strategy = with_round(self.strategy, context)
         self.exchange.serve(
@@ -168,6 +173,8 @@ class GlobalModelRounds(Rounds):
         # A party that the selection did not ask to send has trained all the same.
         self._rollback.end(mine, frozenset(mixed.counted) | self.selection.silent(cohort))
         self._reconcile(strategy, before, mixed.deliveries)
+        if self.visits is not None:
+            self.visits.end(cohort, self._hosted, self._party_state)
         self.local_models.arrived(mixed.buffers["update"])
 
         # 4. Apply the aggregate to the global model.
@@ -245,11 +252,13 @@ class GlobalModelRounds(Rounds):
 
     def _local_training(self, strategy: Strategy, mine: Sequence[int], round_: int) -> Iterator[Trained]:
         """Begin the rollback of ``mine``, and return an iterator that trains them until the deadline."""
-        self._seen.update(mine)
         self._rollback.begin(mine)
         hook = self._rollback.guard(strategy.hook(self._server_state, self._party_state))
         hook = chain_hooks([hook, self.callbacks.step_hook()])
-        turns = self.deadline.turns(mine, round_, self.executor.side_by_side)
+        if self.visits is None:
+            turns = self.deadline.turns(mine, round_, self.executor.side_by_side)
+        else:
+            turns = self.visits.division.turns(mine)
         training = (self._train(strategy, turn, round_, hook) for turn in turns)
         finished = self.spans.each("train", chain.from_iterable(training))
         return self.deadline(finished) if self.deadline.early else finished

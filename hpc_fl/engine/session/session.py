@@ -140,6 +140,7 @@ class Session:
                 local=local,
                 unset=unset_division(config),
                 own_schedule=config.training.schedule,
+                callbacks=self._callbacks,
             )
             if not self._recovery.repeated:
                 self._notes += [f"warning: {text}" for text in setting_warnings(config)]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -130,6 +130,8 @@ class Parties:
         facts: The fingerprint of the data, if it is known already.
         people: The person of each of this rank's samples.
         node_names: The names by which the parties are matched to the nodes of a gossip graph, by id.
+        everyone: Reads any party's training samples when they are needed. None if parties cannot move.
+        why_unreadable: Why the data keep parties on their home ranks, if they do.
     """
 
     dataset: data.Dataset
@@ -149,6 +151,13 @@ class Parties:
     facts: Fingerprint | None = None
     people: RunPeople = field(default_factory=RunPeople)
     node_names: tuple[str, ...] = ()
+    everyone: data.PartyStore | None = None
+    why_unreadable: str = "a rank has only its own parties' data"
+
+    def with_samples(self, change: Callable[[data.PartyStore], data.PartyStore]) -> Parties:
+        """Return the parties with ``change`` applied to their training samples, wherever those are read."""
+        everyone = None if self.everyone is None else change(self.everyone)
+        return replace(self, store=change(self.store), everyone=everyone)
 
     def fingerprint(self) -> Fingerprint:
         """Return the metadata by which a resumed run recognises its data; see :func:`fingerprint`."""

@@ -147,6 +147,18 @@ class Stores:
             held_out=held_out,
         )
 
+    def of_all_parties(self, sources: Sequence[data.Source], names: Sequence[str]) -> data.PartyStore:
+        """Return a store that reads any party's training samples when they are needed, from its source."""
+
+        def read(parties: Sequence[int]) -> data.PartyStore:
+            return self.of_parties("training", {one: sources[one] for one in parties}, names, sources[0])
+
+        everyone = range(len(sources))
+        if self.on_demand("training", sources):
+            return read(everyone)
+        empty = read(())
+        return data.PartyStore(empty.x, empty.y, everyone, list(map(len, sources)), names, read=read)
+
     def shared_test(self, source: data.Source) -> data.Source:
         """Return the shared test set, tied to the data loader if it is read on demand."""
         return self.loader.add(source) if self.on_demand("shared test", [source]) else source

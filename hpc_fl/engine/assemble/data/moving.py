@@ -1,0 +1,114 @@
+"""Decides whether each round's cohort is divided among the ranks, or parties train on their home ranks.
+
+A party keeps its home rank either way. That rank scores the party, and lists it in checkpoints.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import prod
+from typing import Final
+
+import numpy as np
+
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.placement import needs_consent, why_parties_stay
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.parts import make_strategy
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.rounds.visits import state_that_training_reads
+from hpc_fl.errors import ConfigError
+from hpc_fl.strategies import DiLoCo, Distil, Ensemble
+from hpc_fl.training.division import Division
+from hpc_fl.training.executor import LocalWork
+
+VISITING_BYTES: Final = 32 << 20
+"""The memory that a rank spends on the samples of parties that move, besides its own share of the data."""
+_PARTY_HOOKS: Final = ("on_trained", "step_hook", "after_checkpoint")
+"""The methods by which a callback sees or chooses the parties of its rank."""
+
+
+@dataclass(frozen=True)
+class TrainingPlacement:
+    """Where the parties of a round train.
+
+    Attributes:
+        store: The samples of all parties that this rank may train.
+        obstacle: Why parties stay at home on any number of ranks, or None.
+        division: This rank's part of each cohort, or None if parties train on their home ranks.
+    """
+
+    store: PartyStore
+    obstacle: str | None = None
+    division: Division | None = None
+
+    def __str__(self) -> str:
+        """Name the rule and its reason, for the run's header."""
+        if self.division is not None:
+            return "each cohort is divided among the ranks (parties keep no state, and any rank reads any)"
+        return f"home ranks ({self.obstacle or 'moving gains nothing on this number of ranks'})"
+
+
+def place_training(
+    config: Config,
+    parties: Parties,
+    model: FlatModel,
+    work: LocalWork,
+    callbacks: Sequence[Callback],
+    transport: Transport,
+) -> TrainingPlacement:
+    """Decide where the parties of a round train. Every rank must call this.
+
+    Raises:
+        ConfigError: If ``comm.move_parties`` is true, but parties cannot move.
+    """
+    obstacle = why_parties_stay(config)
+    if obstacle is None:  # Often only rank 0 has a callback.
+        by_rank = allgather_json(transport, local_obstacle(config, parties, model, callbacks))
+        obstacle = next(filter(None, by_rank), None)
+    if obstacle is not None and config.comm.move_parties:
+        raise ConfigError(f"comm.move_parties: got true, but {obstacle}. Set it to false.")
+    # A rank without a party of its own, such as a server, has nowhere to save its residual.
+    trainers = np.flatnonzero([len(hosted) for hosted in parties.placement])
+    if obstacle is not None or not 1 < len(trainers) < len(parties.sizes):
+        return TrainingPlacement(parties.store, obstacle)
+    assert parties.everyone is not None
+    store = parties.everyone.to(parties.store.device)
+    at_once = _samples_at_once(store)
+    if parties.sizes.sum() <= at_once:  # Small data are read once, and not in every round.
+        store = store.of(store.party_ids)
+    return TrainingPlacement(store, None, Division(parties.sizes, work, trainers, transport.rank, at_once))
+
+
+def local_obstacle(
+    config: Config, parties: Parties, model: FlatModel | None, callbacks: Sequence[Callback]
+) -> str | None:
+    """Return why this rank's data, model, strategy or callbacks keep parties at home, or None."""
+    if parties.everyone is None:
+        return parties.why_unreadable
+    if kept := state_that_training_reads(model):
+        return f"each party keeps its own {kept[0]}"
+    strategy = make_strategy(config)  # The configuration cannot know the base class of a user's strategy.
+    if strategy.paired or isinstance(strategy, DiLoCo | Distil | Ensemble):
+        return f"{type(strategy).__name__} ties parties to ranks"
+    if config.comm.move_parties:
+        return None
+    if parties.store.whole and parties.sizes.max() > _samples_at_once(parties.everyone):
+        return "the parties are large; set comm.move_parties=true if a rank has memory for one more"
+    for callback in callbacks:
+        for hook in _PARTY_HOOKS:
+            if getattr(getattr(callback, hook, None), "__func__", None) is not getattr(Callback, hook):
+                return needs_consent(f"{type(callback).__name__}.{hook}")
+    return None
+
+
+def _samples_at_once(store: PartyStore) -> int:
+    """Return how many samples fit into ``VISITING_BYTES``, which is all if only batches are read."""
+    if store.on_demand:
+        return int(store.counts.sum())
+    return VISITING_BYTES // sum(one.element_size() * prod(one.shape[1:]) for one in (store.x, store.y))
