@@ -56,6 +56,7 @@ nav:
   - Simulate federated learning:
       - federated/README.md
       - federated/papers.md
+      - federated/standard-jobs.md
       - federated/own-code.md
       - federated/local-training.md
       - federated/data.md
@@ -67,6 +68,7 @@ nav:
       - federated/vertical.md
       - federated/asynchrony.md
       - federated/executors.md
+      - federated/placement.md
       - federated/language.md
       - federated/train-privately.md
       - federated/privacy.md

@@ -200,6 +200,47 @@ class TextData(DataSection):
         return self
 
 
+class Leaf(DataSection):
+    """FEMNIST or Shakespeare from LEAF's folders ``train`` and ``test`` in ``root``. Each user is a party."""
+
+    name: Literal["leaf"] = "leaf"
+    root: Path
+    sequences: bool = False
+
+
+class HuggingFace(DataSection):
+    """Columns of a Hugging Face data set; see :func:`hpc_fl.data.huggingface`."""
+
+    name: Literal["huggingface"] = "huggingface"
+    path: Path
+    input: _Name = "image"
+    label: _Name = "label"
+    party: _Name | None = None
+    subset: _Name | None = None
+    holdout: Annotated[float, Field(gt=0, lt=1)] | None = None
+
+    @model_validator(mode="after")
+    def _check_read_once(self) -> HuggingFace:
+        if self.local or self.online:
+            raise ValueError(
+                f"{'local' if self.local else 'online'}: each reading of huggingface would number its own "
+                "classes and hold out other rows. Name a function that returns hpc_fl.from_torch(...) instead"
+            )
+        return self
+
+
+def names_parties(section: Any) -> bool:
+    """Return whether a ``data`` section, validated or not, reads one data set that names its parties."""
+    keys = dict(section) if isinstance(section, dict | DataSection) else {}
+    return (keys.get("name") == "leaf" or keys.get("party") is not None) and not keys.get("local")
+
+
+def counts_parties(config: Section) -> bool:
+    """Return whether a run's parties are those that its data name, whatever ``parties`` says."""
+    run: Any = config
+    return names_parties(run.data) and run.partition.name == "natural"
+
+
 class CustomData(Custom, DataSection):
     """Data from the user's own code."""
 
@@ -214,6 +255,9 @@ else:
         _Published.plain("mnist", "MNIST from the user's own IDX files in ``root``."),
         _Published.plain("fashion_mnist", "Fashion-MNIST from the user's own IDX files in ``root``."),
         _Published.plain("cifar10", "CIFAR-10 from the user's own binary files in ``root``."),
+        _Published.plain("cifar100", "CIFAR-100 from the user's own binary files in ``root``."),
+        Leaf,
+        HuggingFace,
         Synthetic,
         Npz,
         Files,

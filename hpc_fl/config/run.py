@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from pydantic import model_validator
 
 from hpc_fl.config.compatibility import check_config
+from hpc_fl.config.data import names_parties
 from hpc_fl.config.overrides import Origin
 from hpc_fl.config.schema import RunSchema
 
@@ -28,6 +31,12 @@ class Config(RunSchema):
         copy = self.model_copy()
         copy._origin = origin
         return copy
+
+    @model_validator(mode="before")
+    @classmethod
+    def _keep_named_parties(cls, given: Any) -> Any:
+        is_named = isinstance(given, dict) and names_parties(given.get("data"))
+        return {"partition": "natural", **given} if is_named else given
 
     @model_validator(mode="after")
     def _check_compatibility(self) -> Config:

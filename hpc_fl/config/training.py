@@ -33,7 +33,7 @@ class Cnn(Named):
     kernel: Count = 3
     padding: Annotated[int, Field(ge=0)] = 0
     hidden: Count = 128
-    dropout: Fraction = 0.0
+    dropout: Fraction | tuple[Fraction, Fraction] = 0.0
 
 
 class LeNet(Named):
@@ -64,6 +64,15 @@ class Transformer(Named):
     tied: bool = True
 
 
+class Lstm(Named):
+    """An embedding and stacked LSTM layers that predict the next token."""
+
+    name: Literal["lstm"] = "lstm"
+    embedding: Count = 8
+    width: Count = 256
+    depth: Count = 2
+
+
 class TowersSection(Named):
     """A model for ``partition: vertical``: one tower per party, summed, followed by the ``top`` layers."""
 
@@ -84,6 +93,7 @@ else:
         LeNet,
         ResNet18,
         Transformer,
+        Lstm,
         TowersSection,
         Custom,
     )

@@ -9,7 +9,9 @@ Cheap to import: no torch, scikit-learn or matplotlib until they are used.
 from hpc_fl.data import partition
 from hpc_fl.data.arrays import DataLike, from_arrays, function
 from hpc_fl.data.builtin.embedded import breast_cancer, digits
-from hpc_fl.data.builtin.images import cifar10, fashion_mnist, mnist
+from hpc_fl.data.builtin.huggingface import huggingface
+from hpc_fl.data.builtin.images import cifar10, cifar100, fashion_mnist, mnist
+from hpc_fl.data.builtin.leaf import leaf
 from hpc_fl.data.builtin.synthetic import synthetic
 from hpc_fl.data.builtin.text import text
 from hpc_fl.data.loading.loader_options import LoaderOptions
@@ -46,13 +48,16 @@ __all__ = [
     "breast_cancer",
     "check_columns",
     "cifar10",
+    "cifar100",
     "digits",
     "fashion_mnist",
     "from_arrays",
     "from_torch",
     "function",
+    "huggingface",
     "label_offset_warnings",
     "labels_of",
+    "leaf",
     "mnist",
     "notes_of",
     "partition",

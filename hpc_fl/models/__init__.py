@@ -7,6 +7,7 @@ shape (n, 1). The parameters are drawn from torch's global generator, so seed it
 from hpc_fl.models.cnn import cnn, lenet
 from hpc_fl.models.ensemble import EnsembleModule
 from hpc_fl.models.hidden import hidden_matrices
+from hpc_fl.models.lstm import lstm
 from hpc_fl.models.mlp import logistic, mlp
 from hpc_fl.models.resnet import resnet18
 from hpc_fl.models.towers import Towers, towers
@@ -19,6 +20,7 @@ __all__ = [
     "hidden_matrices",
     "lenet",
     "logistic",
+    "lstm",
     "mlp",
     "resnet18",
     "towers",

@@ -19,7 +19,7 @@ def cnn(
     kernel: int = 3,
     padding: int = 0,
     hidden: int = 128,
-    dropout: float = 0.0,
+    dropout: float | Sequence[float] = 0.0,
 ) -> nn.Module:
     """Build a small convolutional network that maps images (b, channels, height, width) to logits.
 
@@ -33,7 +33,7 @@ def cnn(
         kernel: The kernel size of the convolutions.
         padding: The zero padding of the convolutions.
         hidden: The width of the hidden layer.
-        dropout: The dropout probability before the hidden layer and before the output layer.
+        dropout: The dropout probability before the hidden layer and before the output layer, or one for each.
 
     Returns:
         A module whose output has the shape (b, classes).
@@ -45,19 +45,20 @@ def cnn(
     check_outputs(classes)
     check_widths("channels", channels)
     check_widths("kernel, hidden", (kernel, hidden))
-    if not channels or padding < 0 or not 0 <= dropout < 1:
+    rates = dropout if isinstance(dropout, Sequence) else (dropout, dropout)
+    if not channels or padding < 0 or len(rates) != 2 or not all(0 <= rate < 1 for rate in rates):
         raise ModelError(
             f"channels={list(channels)}, padding={padding}, dropout={dropout}: cnn needs channels, "
-            "padding >= 0 and a dropout in [0, 1)"
+            "padding >= 0 and a dropout in [0, 1), or two"
         )
     height, width = (_pooled(size, len(channels), kernel, padding) for size in input_shape[1:])
     layers: list[nn.Module] = []
     for inputs, outputs in pairwise((input_shape[0], *channels)):
         layers += [nn.Conv2d(inputs, outputs, kernel, padding=padding), nn.ReLU()]
-    drop = [nn.Dropout(dropout)] if dropout else []
+    first, second = ([nn.Dropout(rate)] if rate else [] for rate in rates)
     features = channels[-1] * height * width
-    layers += [nn.MaxPool2d(2), nn.Flatten(), *drop, nn.Linear(features, hidden), nn.ReLU()]
-    return nn.Sequential(*layers, *drop, nn.Linear(hidden, classes))
+    layers += [nn.MaxPool2d(2), nn.Flatten(), *first, nn.Linear(features, hidden), nn.ReLU()]
+    return nn.Sequential(*layers, *second, nn.Linear(hidden, classes))
 
 
 def _pooled(size: int, convolutions: int, kernel: int, padding: int) -> int:

@@ -13,6 +13,7 @@ from typing import Final
 from hpc_fl.config.compatibility import exchange, gossip, parties, privacy, strategy, timing, training
 from hpc_fl.config.compatibility.support import check_support
 from hpc_fl.config.compatibility.transport import check_transport
+from hpc_fl.config.data import counts_parties
 from hpc_fl.config.schema import RunSchema
 
 __all__ = ["check_config", "check_party_counts"]
@@ -55,14 +56,20 @@ _VALUE_CHECKS: Final[tuple[Check, ...]] = (
     gossip.check_mixing,
     gossip.check_gossip_strategy,
 )
+_READ_PARTIES: Final = (parties.check_cohort_size, training.check_steps, strategy.check_local_optimizer)
 
 
-def check_config(config: RunSchema) -> Iterator[str]:
-    """Yield the errors of a configuration. Later errors may be consequences of the first."""
+def check_config(config: RunSchema, *, counted: bool = False) -> Iterator[str]:
+    """Yield the errors of a configuration. Later errors may be consequences of the first.
+
+    If the data name the parties, the checks that need their number wait until they are ``counted``.
+    """
+    waits = counts_parties(config) and not counted
     yield from check_support(config)
     for check in _VALUE_CHECKS:
-        yield from check(config)
-    if not config.data.local:
+        if not (waits and check in _READ_PARTIES):
+            yield from check(config)
+    if not (config.data.local or waits):
         yield from check_party_counts(config)
 
 

@@ -1,4 +1,4 @@
-"""Loaders for MNIST, Fashion-MNIST and CIFAR-10 from the files that their authors publish."""
+"""Loaders for MNIST, Fashion-MNIST, CIFAR-10 and CIFAR-100 from the files that their authors publish."""
 
 import gzip
 import hashlib
@@ -18,8 +18,7 @@ Bytes = npt.NDArray[np.uint8]
 
 _MNIST_URL = "https://ossci-datasets.s3.amazonaws.com/mnist/"
 _FASHION_URL = "https://github.com/zalandoresearch/fashion-mnist, or Debian's dataset-fashion-mnist,"
-_FOLDER = "cifar-10-batches-bin"
-_ARCHIVE = "cifar-10-binary.tar.gz"
+_CIFAR_URL = "https://www.cs.toronto.edu/~kriz/cifar.html (binary version)"
 _MD5 = {
     "train-images-idx3-ubyte": "6bbc9ace898e44ae57da46a324031adb",
     "train-labels-idx1-ubyte": "a25bea736e30d166cdddb491f175f624",
@@ -31,7 +30,8 @@ _MD5 = {
     "data_batch_4.bin": "ae636b3ba5c66a11e91e8cb52e771fcb",
     "data_batch_5.bin": "53f37980c15c3d472c316c40844f3f0d",
     "test_batch.bin": "803d5f7f4d78ea53de84dbe85f74fb6d",
-    _ARCHIVE: "c32a1d4ab5d03f1284b67883e8d87530",
+    "cifar-10-binary.tar.gz": "c32a1d4ab5d03f1284b67883e8d87530",
+    "cifar-100-binary.tar.gz": "03b5dce01913d631647c71ecec9e9cb8",
 }
 """The published MD5 checksum of each file."""
 _FASHION_MD5 = {
@@ -42,7 +42,7 @@ _FASHION_MD5 = {
 }
 _TRAIN = tuple(f"data_batch_{number}.bin" for number in range(1, 6))
 _TEST = "test_batch.bin"
-_RECORD = 1 + 3 * 32 * 32
+_PIXELS = 3 * 32 * 32
 _MEAN = np.array([0.4914, 0.4822, 0.4465], np.float32)[:, None, None]
 _STD = np.array([0.2470, 0.2435, 0.2616], np.float32)[:, None, None]
 
@@ -92,7 +92,7 @@ def _idx_dataset(name: str, root: Path, source: str, checksums: Mapping[str, str
         ArraySource(
             read(f"{part}-images-idx3-ubyte", 3)[:, None],
             read(f"{part}-labels-idx1-ubyte", 1),
-            transform=_pixels,
+            transform=scaled_pixels,
         )
         for part in ("train", "t10k")
     )
@@ -137,21 +137,38 @@ def cifar10(root: str | Path, *, verify: bool = True) -> Dataset:
     Raises:
         DataError: If a file is missing, damaged or truncated.
     """
-    root = Path(root)
-    if (root / _FOLDER).is_dir():
-        source = f"{_ARCHIVE} of https://www.cs.toronto.edu/~kriz/cifar.html"
-        names = (*_TRAIN, _TEST)
-        contents = {one: _map_bytes(_find_file(root / _FOLDER, (one,), source, verify)) for one in names}
-    else:
-        contents = _read_cifar_archive(root, verify)
-    parts = {name: _records(name, content) for name, content in contents.items()}
-    train = ConcatSource([parts[name] for name in _TRAIN])
-    return Dataset("cifar10", train, parts[_TEST], classes=10, provenance=Provenance(public=verify))
+    contents = _read_cifar(Path(root) / "cifar-10-batches-bin", "CIFAR-10", (*_TRAIN, _TEST), verify)
+    *train, test = (_records(name, content, labels=1) for name, content in contents.items())
+    return Dataset("cifar10", ConcatSource(train), test, classes=10, provenance=Provenance(public=verify))
 
 
-def _read_cifar_archive(root: Path, verify: bool) -> dict[str, Bytes]:
-    wanted = (f"{_FOLDER}/{_TRAIN[0]}", _ARCHIVE)
-    path = _find_file(root, wanted, "https://www.cs.toronto.edu/~kriz/cifar.html (binary version)", verify)
+def cifar100(root: str | Path, *, verify: bool = True) -> Dataset:
+    """Load the binary version of CIFAR-100, with the sizes and the standardisation of :func:`cifar10`.
+
+    Args:
+        root: The folder that contains cifar-100-binary/ or cifar-100-binary.tar.gz.
+        verify: Check the archive's MD5 checksum. Unpacked files are not verified.
+
+    Returns:
+        A data set with float32 images (n, 3, 32, 32) and the 100 fine classes.
+
+    Raises:
+        DataError: If a file is missing, damaged or truncated.
+    """
+    folder = Path(root) / "cifar-100-binary"
+    verify = verify and not folder.is_dir()
+    contents = _read_cifar(folder, "CIFAR-100", ("train.bin", "test.bin"), verify)
+    train, test = (_records(name, content, labels=2) for name, content in contents.items())
+    return Dataset("cifar100", train, test, classes=100, provenance=Provenance(public=verify))
+
+
+def _read_cifar(folder: Path, title: str, names: tuple[str, ...], verify: bool) -> dict[str, Bytes]:
+    """Return the named files from ``folder``, or else from the archive next to it."""
+    packed = f"{title.lower()}-binary.tar.gz"
+    if folder.is_dir():
+        source = f"{packed} of {_CIFAR_URL}"
+        return {name: _map_bytes(_find_file(folder, (name,), source, verify)) for name in names}
+    path = _find_file(folder.parent, (f"{folder.name}/{names[0]}", packed), _CIFAR_URL, verify)
     contents = {}
     try:
         with tarfile.open(path, "r:gz") as archive:
@@ -161,24 +178,26 @@ def _read_cifar_archive(root: Path, verify: bool) -> dict[str, Bytes]:
                     contents[Path(member.name).name] = np.frombuffer(file.read(), np.uint8)
     except (tarfile.TarError, EOFError, OSError, zlib.error) as error:
         raise DataError(f"{path} cannot be unpacked ({error}): download it again") from error
-    missing = {*_TRAIN, _TEST} - contents.keys()
+    missing = set(names) - contents.keys()
     if missing:
-        raise DataError(f"{path} has no {', '.join(sorted(missing))}: get the binary version of CIFAR-10")
-    return {name: contents[name] for name in (*_TRAIN, _TEST)}
+        raise DataError(f"{path} has no {', '.join(sorted(missing))}: get the binary version of {title}")
+    return {name: contents[name] for name in names}
 
 
-def _records(name: str, content: Bytes) -> ArraySource:
-    """Wrap a CIFAR-10 batch as a source. Each record is a label byte and 3,072 bytes in R, G and B planes."""
-    if len(content) == 0 or len(content) % _RECORD:
+def _records(name: str, content: Bytes, *, labels: int) -> ArraySource:
+    """Wrap a CIFAR file as a source. A record has ``labels`` bytes, the finest last, and R, G, B planes."""
+    size = labels + _PIXELS
+    if len(content) == 0 or len(content) % size:
         raise DataError(
-            f"{name} has {len(content)} bytes, no multiple of {_RECORD} (label and pixels): download it again"
+            f"{name} has {len(content)} bytes, no multiple of {size} (label and pixels): download it again"
         )
-    records = content.reshape(-1, _RECORD)
-    return ArraySource(records[:, 1:].reshape(-1, 3, 32, 32), records[:, 0], transform=_standardised)
+    records = content.reshape(-1, size)
+    images = records[:, labels:].reshape(-1, 3, 32, 32)
+    return ArraySource(images, records[:, labels - 1], transform=_standardised)
 
 
 def _standardised(images: Array) -> Float32Array:
-    x = _pixels(images)
+    x = scaled_pixels(images)
     x -= _MEAN
     x /= _STD
     return x
@@ -219,7 +238,7 @@ def _map_bytes(path: Path) -> Bytes:
     return np.memmap(path, np.uint8, "r")
 
 
-def _pixels(images: Array) -> Float32Array:
+def scaled_pixels(images: Array) -> Float32Array:
     """Scale pixel values from 0..255 to float32 in [0, 1]."""
     scaled: Float32Array = images.astype(np.float32)
     scaled /= 255.0

@@ -4,19 +4,17 @@ A document is a file, or a topic of Python's documentation. All documents are to
 the user's cache folder, which the ranks of a machine memory-map.
 """
 
-import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from fcntl import LOCK_EX, flock
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
-from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO, Any, Final, Literal
 
 import numpy as np
 import numpy.typing as npt
 
+from hpc_fl.data.builtin.cache import cached_bytes
 from hpc_fl.data.builtin.json_text import text_of
 from hpc_fl.data.encodings import encoding_of
 from hpc_fl.data.paths import matching_files
@@ -26,7 +24,7 @@ from hpc_fl.data.splits.split import SplitRule, held_out_count
 from hpc_fl.errors import DataError, few
 
 _HOLDOUT: Final = 0.1
-_IGNORED: Final = -100
+IGNORED: Final = -100
 """The label of padding positions, which is the default ``ignore_index`` of torch's cross-entropy."""
 
 Documents = Mapping[str, Callable[[], str]]
@@ -87,7 +85,7 @@ class TextSource:
             self._ends[indices, None],
         )
         tokens = self._tokens[np.minimum(positions, ends - 1)].astype(np.int64)
-        return tokens[:, :-1].copy(), np.where(positions[:, 1:] < ends, tokens[:, 1:], _IGNORED)
+        return tokens[:, :-1].copy(), np.where(positions[:, 1:] < ends, tokens[:, 1:], IGNORED)
 
 
 def text(
@@ -250,31 +248,13 @@ def _tokenizer(name: str) -> Tokenizer:
 
 
 def _encoded(documents: Documents, tokenizer: Tokenizer) -> Corpus:
-    """Tokenise the documents, or memory-map the result from a cache file named by a hash of their content.
-
-    One rank of a machine writes a missing file while the others wait. If the cache is not writable, each rank
-    uses a temporary file.
-    """
+    """Tokenise the documents, or map the result from a cache file named by a hash of their content."""
     content, lengths = blake2b(tokenizer.vocabulary.encode(), digest_size=16), []
     for read in documents.values():
         utf8 = read().encode()
         content.update(blake2b(utf8).digest())
         lengths.append(len(utf8))
-    folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hpc_fl" / "text"
-    cache_file = folder / content.hexdigest()
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        with (folder / "lock").open("a") as lock, TemporaryDirectory(dir=folder) as new:
-            flock(lock, LOCK_EX)
-            if not cache_file.exists():
-                with (Path(new) / "tokens").open("wb") as file:
-                    _write(file, documents, tokenizer)
-                (Path(new) / "tokens").replace(cache_file)
-        mapped = np.memmap(cache_file, np.uint8, "r")
-    except OSError:
-        with TemporaryFile() as file:
-            _write(file, documents, tokenizer)
-            mapped = np.memmap(file, np.uint8, "r")
+    mapped = cached_bytes("text", content.hexdigest(), lambda file: _write(file, documents, tokenizer))
     sizes, tokens = np.split(np.asarray(mapped), [8 * len(documents)])
     return Corpus(tokens.view(_dtype(tokenizer)), sizes.view(np.int64), np.array(lengths))
 
@@ -289,7 +269,6 @@ def _write(file: IO[bytes], documents: Documents, tokenizer: Tokenizer) -> None:
         sizes.append(len(tokens))
     file.seek(0)
     file.write(np.array(sizes, np.int64).data)
-    file.flush()
 
 
 def _dtype(tokenizer: Tokenizer) -> np.dtype[Any]:

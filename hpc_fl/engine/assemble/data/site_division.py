@@ -7,26 +7,32 @@ from collections.abc import Collection
 import numpy as np
 
 from hpc_fl.config import Config, make_config
+from hpc_fl.config.compatibility import check_config
+from hpc_fl.config.data import counts_parties
 from hpc_fl.data import Dataset, LocalData
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.errors import ConfigError
 
 
 def is_by_site(config: Config, made: Dataset | LocalData) -> bool:
-    """Return whether the data are a dictionary of sites, to which ``partition`` would apply."""
+    """Return whether the data name their parties, or are a dictionary of sites that may be partitioned."""
+    if counts_parties(config):
+        return True
     if config.data.local or not isinstance(made, LocalData) or made.named is not None:
         return False
     return bool(made.parties) and made.unprepared is None and config.data.name != "files"
 
 
 def with_sites_as_parties(config: Config, made: Dataset | LocalData, unset: Collection[str]) -> Config:
-    """Make each site of a dictionary one party, unless the user has asked for another division.
+    """Make each site or named group one party, unless the user has asked for another division.
 
     Args:
         config: The configuration of a new run.
         made: Its data.
         unset: Which of the keys ``partition`` and ``parties`` the user has left to their defaults.
     """
+    if counts_parties(config):
+        return _with_counted_parties(config, made)
     if not is_by_site(config, made) or "partition" not in unset:
         return config
     assert isinstance(made, LocalData)
@@ -39,18 +45,31 @@ def with_sites_as_parties(config: Config, made: Dataset | LocalData, unset: Coll
         return config
 
 
+def _with_counted_parties(config: Config, made: Dataset | LocalData) -> Config:
+    """Set ``parties`` from the data, and raise ConfigError if a setting does not suit that number."""
+    if isinstance(made, LocalData):  # Data from Python replace the configured ones.
+        count = len(made.parties if made.named is None else made.named.names)
+    else:
+        count = 0 if made.train.groups is None else len(np.unique(made.train.groups))
+    config = config.model_copy(update={"parties": count or config.parties})
+    if error := next(check_config(config, counted=True), None):
+        raise ConfigError(error)
+    return config
+
+
 def pooling_warnings(config: Config, made: Dataset | LocalData, unset: Collection[str]) -> tuple[str, ...]:
     """Return a warning if the parties mix several sites or files, or groups by the default partition."""
+    if counts_parties(config) and "parties" not in unset:
+        return (f"the data name their {config.parties} parties: parties applies only with another partition",)
     kind = "files" if config.data.name in ("files", "text") else "sites"
     if isinstance(made, LocalData):
         return _pooled(config, len(made.parties), kind)
-    if made.train.groups is None or made.provenance.public:
+    is_chosen = "partition" not in unset or config.partition.name == "natural"
+    if made.train.groups is None or made.provenance.public or (is_chosen and config.data.name != "text"):
         return ()
     groups = len(np.unique(made.train.groups))
     if config.data.name == "text":
         return _pooled(config, groups, kind)
-    if "partition" not in unset or config.partition.name == "natural":
-        return ()
     if is_private(config):  # The number of groups is computed from the samples, without noise.
         return (
             "warning: the samples of the groups are pooled. To make each of the groups one party, set "

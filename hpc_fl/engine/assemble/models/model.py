@@ -277,8 +277,9 @@ def _call_factory(
             ) from error
         module = make()
     else:
-        outputs = dataset.classes or prod(empty_batch(dataset)[1].shape[1:])
-        make = component(config.model, "model", models, columns=dataset.columns)
+        target = empty_batch(dataset)[1].shape[1:]
+        outputs = dataset.classes or prod(target)
+        make = component(config.model, "model", models, columns=dataset.columns, per_position=bool(target))
         module = make(dataset.train.shape, outputs)
     if not isinstance(module, nn.Module):
         raise ModelError(
