@@ -59,9 +59,10 @@ def answer(
     forecasts = growth[ranks]
     yield (
         f"{job.n:,} parameters; {ranks} ranks on {nodes} nodes; {job.cohort} parties a round, "
-        f"{job.steps:g} local steps each"
+        f"{job.steps:g} local steps at the mean size"
     )
     yield forecast_table(forecasts)
+    yield f"{job.loads}: the busiest rank takes {job.load(ranks).busiest:,.1f} steps a round"
     if (gossip := job.gossip) is not None:
         yield f"barrier: {describe_barrier(gossip.barrier)}"
     if ignored := uncounted(config, step_is_known=machine.step is not None):

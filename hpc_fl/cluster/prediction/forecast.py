@@ -53,11 +53,12 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
     """
     world = job.on(machine, ranks, nodes)
     step, n = job.flop / FLOPS if machine.step is None else machine.step.value, job.n
-    compute = world.crowding * -(-job.cohort // ranks) * job.steps * step  # of all parties on a rank
+    load = job.load(ranks)
+    compute = world.crowding * load.busiest * step
 
     def forecast(codec: Codec, how: str, work: Work, after: int | None = 1) -> RoundForecast:
         # With allgather, each party on a rank sends its own payload.
-        payloads = -(-job.cohort // ranks) if how == "allgather" else 1
+        payloads = load.parties if how == "allgather" else 1
         work = replace(work, messages=job.buckets * work.messages, handled=job.buckets * work.handled)
         encode, exchange = world.processor(work), world.network(work)
         exchange += handshake_seconds(world, how) if how in WORK else 0.0

@@ -1,6 +1,7 @@
 """The description of a run that the cost model needs: model size, codec and local work."""
 
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -8,6 +9,7 @@ import numpy as np
 import torch
 
 from hpc_fl.cluster.prediction.gossip import Gossip, compared
+from hpc_fl.cluster.prediction.loads import Load, RankLoads
 from hpc_fl.cluster.prediction.machine import Machine
 from hpc_fl.collectives.cluster_model import ClusterModel
 from hpc_fl.collectives.cost import Shapes
@@ -18,10 +20,14 @@ from hpc_fl.config import Config
 from hpc_fl.config.barrier import barrier_reason
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.modes import Mode
+from hpc_fl.config.placement import why_parties_stay
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import Dataset, LocalData, as_dataset
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble import make_model, make_partition
+from hpc_fl.engine.assemble.data.moving import local_obstacle
 from hpc_fl.engine.assemble.data.parties import natural_names
+from hpc_fl.engine.assemble.data.party_data import make_parties
 from hpc_fl.engine.assemble.data.placing import round_loads
 from hpc_fl.engine.assemble.exchanges.exchange import sparse_scheme
 from hpc_fl.engine.assemble.parts import make_cohort, make_decentralised, make_schedule, read_divided
@@ -42,7 +48,7 @@ class Workload:
     Attributes:
         n: The number of parameters.
         cohort: The number of parties in a round.
-        steps: The local steps of each party.
+        steps: The local steps of a party of the mean size.
         flop: The floating-point operations of one step.
         shapes: The shapes of the model's tensors, or empty if unknown.
         codec: The configured codec, or None for ``auto``.
@@ -54,6 +60,7 @@ class Workload:
         buckets: The number of parts in which the buffer is exchanged.
         on_gpus: Whether payloads are sent from the GPUs. None leaves that to what the probe has found.
         scheme: The scheme that a sparse sum is asked for, or None for the default.
+        loads: The work of each rank. None stands for equal parties, spread evenly.
     """
 
     n: int
@@ -70,6 +77,14 @@ class Workload:
     buckets: int = 1
     on_gpus: bool | None = None
     scheme: str | None = None
+    loads: RankLoads | None = None
+
+    def load(self, ranks: int) -> Load:
+        """Return the local work of a round on ``ranks`` ranks."""
+        if self.loads is not None:
+            return self.loads.on(ranks)
+        parties = -(-self.cohort // ranks)
+        return Load(parties * self.steps, self.cohort * self.steps, parties)
 
     def on(self, machine: Machine, ranks: int, nodes: int) -> ClusterModel:
         """Return the cost model of this work on ``ranks`` ranks of ``nodes`` such machines."""
@@ -78,15 +93,50 @@ class Workload:
 
 
 def workload_of(config: Config, parameters: int | None = None) -> Workload:
-    """Derive the :class:`Workload` of a configuration. Parties count as equal in size, except for placement.
+    """Derive the :class:`Workload` of a configuration.
 
     Args:
         config: The run's configuration.
-        parameters: A model size to use instead of building the configured model.
+        parameters: A model size to use instead of building the configured model. With ``training.steps``,
+            the data are not read either, and parties count as equal.
 
     Raises:
         ConfigError: If training would reject the configuration, or the cost model does not cover it.
     """
+    _require_covered(config)
+    training, samples, sizes = config.training, 0, np.ones(config.parties, np.int64)
+    shapes: tuple[tuple[int, ...], ...] = ()
+    names: tuple[str, ...] = ()
+    made, model = None, None
+    if parameters is None or training.steps is None:
+        config, made = read_divided(config)
+        dataset = as_dataset(made)
+        sizes, names = _sizes_and_names(config, made, dataset)
+        config, samples = config.model_copy(update={"parties": len(sizes)}), max(1, int(sizes.mean()))
+    if parameters is None:
+        model, _ = make_model(config, dataset, solo(), torch.device("cpu"), None)
+        parameters, shapes = model.trainable, tuple(segment.shape for segment in model.segments)
+    local = LocalSteps(training.step_size, training.epochs, training.steps, training.drop_last)
+    cohort = _cohort(config)
+    return Workload(
+        parameters,
+        cohort,
+        steps=float(local.total(np.array([samples or 1]), [0])[0]),
+        flop=_FLOP * parameters * (training.step_size or samples or 1),
+        shapes=shapes,
+        codec=_codec(config, parameters, shapes),
+        collective="" if config.exchange.codec.name == "auto" else config.exchange.carrier,
+        gossip=_gossip(config, sizes, names),
+        compared=tuple(compared(sizes)) if cohort == config.parties else (),
+        levels=config.exchange.levels,
+        masked=config.exchange.secure is not None,
+        on_gpus=_on_gpus(config),
+        scheme=sparse_scheme(config.exchange),
+        loads=_loads(config, sizes, made, model),
+    )
+
+
+def _require_covered(config: Config) -> None:
     if (several := config.parallel.party_ranks) > 1:
         raise ConfigError(
             f"parallel.party_ranks: got {several}, but predict supports only single-rank parties; "
@@ -105,41 +155,30 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
         )
     if (secure := config.exchange.secure) is not None and secure.by != "masks":
         raise ConfigError(f"exchange.secure.by: got {secure.by!r}, of which no cost is known; expected masks")
-    training, samples, sizes = config.training, 0, np.ones(config.parties, np.int64)
-    shapes: tuple[tuple[int, ...], ...] = ()
-    names: tuple[str, ...] = ()
-    if parameters is None or training.steps is None:
-        config, dataset, names = _divided_data(config)
-        samples, sizes = max(1, len(dataset.train) // config.parties), make_partition(config, dataset).sizes
-    if parameters is None:
-        model, _ = make_model(config, dataset, solo(), torch.device("cpu"), None)
-        parameters, shapes = model.trainable, tuple(segment.shape for segment in model.segments)
-    local = LocalSteps(training.step_size, training.epochs, training.steps, training.drop_last)
-    cohort = _cohort(config)
-    return Workload(
-        parameters,
-        cohort,
-        steps=float(local.total(np.array([samples or 1]), [0])[0]),
-        flop=_FLOP * parameters * (training.step_size or samples or 1),
-        shapes=shapes,
-        codec=_codec(config, parameters, shapes),
-        collective="" if config.exchange.codec.name == "auto" else config.exchange.carrier,
-        gossip=_gossip(config, sizes, names),
-        compared=tuple(compared(sizes)) if cohort == config.parties else (),
-        levels=config.exchange.levels,
-        masked=secure is not None,
-        on_gpus=_on_gpus(config),
-        scheme=sparse_scheme(config.exchange),
-    )
 
 
-def _divided_data(config: Config) -> tuple[Config, Dataset, tuple[str, ...]]:
-    """Return the configuration with a run's division of sites, the pooled data, and the parties' names."""
-    config, made = read_divided(config)
-    dataset, named = as_dataset(made), made.named if isinstance(made, LocalData) else None
-    if config.data.local:
-        return config, dataset, tuple(sorted(dataset.group_names))
-    return config, dataset, natural_names(config, dataset) if named is None else tuple(named.names)
+def _sizes_and_names(
+    config: Config, made: Dataset | LocalData, pooled: Dataset
+) -> tuple[Int64Array, tuple[str, ...]]:
+    """Return the parties' numbers of samples, and their names if they have any."""
+    named = made.named if isinstance(made, LocalData) else None
+    if named is not None and not config.data.local:
+        assert pooled.train.groups is not None
+        return np.bincount(pooled.train.groups, minlength=len(named.names)), tuple(named.names)
+    names = tuple(sorted(pooled.group_names)) if config.data.local else natural_names(config, pooled)
+    return make_partition(config, pooled).sizes, names
+
+
+def _loads(
+    config: Config, sizes: Int64Array, made: Dataset | LocalData | None, model: FlatModel | None
+) -> RankLoads:
+    """Return the ranks' loads under the rule that a run would choose, as far as data and model are known."""
+    obstacle, named = why_parties_stay(config), made.named if isinstance(made, LocalData) else None
+    if obstacle is None and made is not None:
+        hosted = ((0,),) if named is None else None  # Of pooled data, one party's samples are enough.
+        with closing(make_parties(config, made, solo(), torch.device("cpu"), hosted)) as parties:
+            sizes, obstacle = parties.sizes, local_obstacle(config, parties, model, ())
+    return RankLoads(config, sizes, obstacle, placed_by_size=named is None or named.sizes is not None)
 
 
 def _on_gpus(config: Config) -> bool | None:
@@ -150,7 +189,9 @@ def _on_gpus(config: Config) -> bool | None:
 
 
 def _cohort(config: Config) -> int:
-    """Return the largest number of parties in a round."""
+    """Return the largest number of parties in a round, or under Poisson sampling the mean."""
+    if rate := getattr(config.cohort, "rate", None):
+        return max(1, round(float(rate) * config.parties))
     rounds = getattr(config.cohort, "rounds", ())
     return max(map(len, rounds)) if rounds else getattr(config.cohort, "size", config.parties)
 

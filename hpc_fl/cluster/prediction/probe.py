@@ -91,7 +91,7 @@ def measure_machine(
         "commit": str(versions()["commit"] or "unknown"),
     }
     speeds = _speeds(transport, world)
-    step = None if config is None else _step(transport, config, crowding)
+    step = None if config is None else measure_step(transport, config, crowding)
     direct = all(allgather_json(transport, torch.cuda.is_available() and takes_device_memory(transport)))
     return links.model_copy(
         update={"about": about, "kernels": speeds, "step": step, "sends_from_gpus": direct}
@@ -184,7 +184,7 @@ def _product(alone: Estimate, slower: Estimate) -> Estimate:
     )
 
 
-def _step(transport: Transport, config: Config, crowding: float) -> Estimate:
+def measure_step(transport: Transport, config: Config, crowding: float) -> Estimate:
     """Measure the seconds of a party's local step under ``config``, corrected for oversubscribed cores."""
     training = config.training.model_copy(update={"steps": min(_STEPS, config.training.steps or _STEPS)})
     site = make_context(config.model_copy(update={"training": training}), transport, Spans())

@@ -73,7 +73,7 @@ def jobs(monkeypatch):
         started.append((point, config))
         parts = config.parties * config.parallel.party_ranks / point.ranks, 0, int(point.ranks > 1), 0
         machine = {"hosts": 1, "device": "cpu", "hardware": "Z80", "links": LINKS.model_dump_json()}
-        more = {"n": N, "bytes": 5, "encode": 0, "largest_party": 1 / config.parties, "learned": "nan"}
+        more = {"n": N, "bytes": 5, "encode": 0, "learned": "nan"}
         more |= {"quickest": 0.8 * sum(parts), "slowest": 2 * sum(parts)}
         return dict(zip(PARTS, parts, strict=True)) | {"seconds": sum(parts)} | machine | more
 
@@ -372,6 +372,16 @@ def test_every_exchange_of_a_users_model_runs_and_compression_sends_less(curves)
         assert all(float(row["bytes"]) < float(dense["bytes"]) / 5 for row in compressed)
     assert all(float(row[part]) > 0 for row in rows for part in PARTS)
     assert all(curve.predicted for curve in curves)
+
+
+@pytest.mark.usefixtures("on_threads")
+@pytest.mark.parametrize(("moves", "idle"), [("true", 0), ("false", 1)])
+def test_the_prediction_follows_the_runs_placement(curves, moves, idle):
+    cohort = "cohort.name=fixed cohort.rounds=[[0,2,4,6]]"  # On two ranks, these parties have one home.
+    run(f"{DENSE} scaling=strong ranks=1 rounds=2 {cohort} comm.move_parties={moves}")
+    computing, _, _, waiting = curves[0].predicted[0].parts
+    busy = computing + min(float(curves[0].anchor.row["encode"]), curves[0].anchor.parts[1]) / 2
+    assert waiting == pytest.approx(idle * busy)
 
 
 @pytest.mark.usefixtures("on_threads")

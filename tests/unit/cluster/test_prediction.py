@@ -8,8 +8,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 from typer.testing import CliRunner
 
+import hpc_fl
 from hpc_fl.bench.predict import run
 from hpc_fl.cli import app
 from hpc_fl.cluster.prediction import probe
@@ -110,6 +112,43 @@ def test_parties_are_divided_over_the_ranks() -> None:
     job = Workload(N, cohort=1000, steps=10, flop=1e9, codec=Identity())
     seconds = [next(rounds(ASSUMED, job, ranks, ranks)).compute for ranks in (1, 10, 1000, 100_000)]
     assert seconds == pytest.approx([200.0, 20.0, 0.2, 0.2])
+
+
+def unequal_parties(kind: str):
+    """Six parties, of which 0 and 4 share a home on two ranks, whether placed by size or in turn."""
+    sizes = [8, 7, 6, 5, 4, 3]
+    x, y = torch.rand(33, 2), torch.arange(33) % 2
+    if kind == "arrays":
+        return hpc_fl.from_arrays("a", x, y, x, y, groups=np.repeat(np.arange(6), sizes))
+    sets = {
+        f"p{party}": torch.utils.data.TensorDataset(x[:size], y[:size]) for party, size in enumerate(sizes)
+    }
+    parties = sets if kind == "named" else {name: lambda one=one: one for name, one in sets.items()}
+    return hpc_fl.from_torch(parties, sets["p0"], classes=2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings", "steps"),
+    [
+        ("arrays", {}, 8),
+        ("arrays", {"comm": {"move_parties": False}}, 12),
+        ("arrays", {"strategy": "scaffold"}, 12),
+        ("arrays", {"cohort": "all"}, 17),
+        ("arrays", {"cohort": {"name": "poisson", "rate": 1e-9}}, 0),
+        ("named", {}, 8),
+        ("functions", {}, 12),
+    ],
+)
+def test_the_busiest_rank_follows_the_runs_rule_and_the_real_sizes(kind, settings, steps) -> None:
+    base = {
+        "data": {"name": f"{__name__}:unequal_parties", "args": {"kind": kind}},
+        "cohort": {"name": "fixed", "rounds": [[0, 4]]},
+        "model": "logistic",
+        "training": {"epochs": 1, "batch_size": 1},
+    }
+    config = make_config({"parties": 6, "partition": "natural"} | base | settings)
+    for job in (workload_of(config), workload_of(config, N)):
+        assert next(rounds(ASSUMED.with_link(None, None, 1.0), job, 2, 2)).compute == steps
 
 
 def test_prediction_works_at_the_largest_rank_count() -> None:

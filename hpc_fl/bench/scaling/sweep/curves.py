@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final
 
 from hpc_fl.bench.scaling.sweep.results import Row
-from hpc_fl.bench.scaling.sweep.workload import NONE, Point, SweepWorkload
+from hpc_fl.bench.scaling.sweep.workload import DOUBLINGS, NONE, Point, SweepWorkload
 from hpc_fl.cluster.prediction import forecast
 from hpc_fl.cluster.prediction.job import workload_of
 from hpc_fl.cluster.prediction.machine import ASSUMED, Machine
@@ -16,8 +16,6 @@ from hpc_fl.errors import ConfigError
 MEASURED: Final = "measured"
 SHARED_CORES: Final = "measured on shared cores"
 PREDICTED: Final = "predicted"
-_DOUBLINGS: Final = 4
-"""The prediction ends at 16 times the measured ranks."""
 
 
 @dataclass(frozen=True)
@@ -174,7 +172,7 @@ def _continued(
     computing, encoding, _, waiting = anchor.parts
     party_encoding = min(float(anchor.row["encode"]), encoding)  # It precedes the exchange, for each party.
     modelled, mean_load, most_load = _model(anchor, anchor.point, workload, machine)
-    for doubling in range(1, _DOUBLINGS + 1):
+    for doubling in range(1, DOUBLINGS + 1):
         ranks = anchor.point.ranks << doubling
         point = replace(anchor.point, ranks=ranks)
         exchange, mean, most = _model(anchor, point, workload, machine)
@@ -213,6 +211,8 @@ def _model(
     needs_shapes = point.codec == "lowrank"
     job = workload_of(config.model_copy(update=changes), None if needs_shapes else n)
     round_ = next(forecast.rounds(machine, job, replicas, min(replicas, -(-point.ranks // per_node))))
-    largest = float(anchor.row["largest_party"]) * job.cohort if point.scaling == "strong" else 1.0
-    busiest = max(largest, -(-job.cohort // replicas))
+    busiest: float = -(-job.cohort // replicas)  # Weak scaling has equal parties, which all train.
+    if point.scaling == "strong" and (shares := anchor.row.get("busiest")):
+        doubling = (point.ranks // anchor.point.ranks).bit_length() - 1
+        busiest = job.cohort * json.loads(shares)[doubling]
     return replace(round_, nbytes=round_.nbytes / together), job.cohort / replicas, busiest

@@ -1,5 +1,6 @@
 """The job that measures one point of a sweep."""
 
+import json
 import os
 import tempfile
 import time
@@ -14,8 +15,9 @@ import torch
 
 from hpc_fl.bench.processes import resident, run_worker
 from hpc_fl.bench.record import hardware, timed
-from hpc_fl.bench.scaling.sweep.workload import NONE, Point
+from hpc_fl.bench.scaling.sweep.workload import DOUBLINGS, NONE, Point
 from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.cluster.prediction.loads import RankLoads
 from hpc_fl.cluster.prediction.probe import measure_links
 from hpc_fl.cluster.prediction.round_clock import RoundClock, divide_round
 from hpc_fl.collectives.intranode import host_names
@@ -71,14 +73,16 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
     Returns:
         On rank 0, the columns of the CSV file. ``seconds`` and its four parts are those of the median round,
         and ``bytes`` is the mean per rank. ``memory`` is a rank's extra bytes per parameter, and ``learned``
-        the seconds to reach ``accuracy`` per cent. The prediction reads ``links``, and ``largest_party``,
-        which is that party's share of a round's samples.
+        the seconds to reach ``accuracy`` per cent. The prediction reads ``links``, and ``busiest``, which
+        lists the busiest rank's share of a round's steps on these ranks, on twice as many, and so on.
     """
     config = config.model_copy(update={"rounds": max(config.rounds, rounds)})
     before, clock = resident()["VmRSS"], RoundClock()
     with closing(Session(config, clock.timed(transport), run_dir=folder / "run")) as session:
         model, sizes = session.context.model, np.asarray(session.parties.sizes)
         n, device = int(model.share.together(torch.tensor([model.n]))), model.devices[0].type
+        timed_run = session.context.config.model_copy(update={"rounds": rounds})
+        loads = RankLoads(timed_run, sizes, session.context.training_placement.obstacle)
         clock.watch(session.context.spans, model.devices)
         session.federation.begin()
         timings = [_time_round(session, transport, clock) for _ in range(rounds)][1:]
@@ -89,7 +93,8 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
         return {}
     timings.sort(key=lambda parts: parts["seconds"])
     records = read_jsonl(folder / "run" / "metrics.jsonl")[1:]
-    work = [sizes[record["cohort"]] for record in records if record["cohort"]]
+    replicas = transport.size // config.parallel.party_ranks
+    doubled = [loads.on(replicas << doubling) for doubling in range(DOUBLINGS + 1)]
     return {
         "hosts": hosts,
         "device": device,
@@ -102,7 +107,7 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
         "memory": memory / n,
         "learned": learned,
         **{phase: median(record["seconds"][phase] for record in records) for phase in PHASES},
-        "largest_party": 0.0 if config.training.steps else median(one.max() / one.sum() for one in work),
+        "busiest": json.dumps([load.busiest / load.total if load.total else 1.0 for load in doubled]),
         "links": links.model_dump_json(include={"places", "between", "within", "kernels"}),
     }
 

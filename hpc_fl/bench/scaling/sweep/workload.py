@@ -20,6 +20,8 @@ from hpc_fl.engine.assemble import make_dataset
 from hpc_fl.errors import ConfigError
 
 NONE: Final = "none"
+DOUBLINGS: Final = 4
+"""The prediction ends at 16 times the measured ranks."""
 SCHEME_KEYS: Final = ("collective", "levels", "sparse", "dense", "gossip", "error_feedback")
 """The keys of ``exchange`` that suit only some codecs or topologies. A point takes those that it can."""
 _FEATURES, _CLASSES, _PARTY_SAMPLES = 64, 10, 64

@@ -1,0 +1,82 @@
+"""The local work of each rank, counted from the cohorts, the parties' sizes and the placement of a run."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from hpc_fl.config import Config
+from hpc_fl.data import place
+from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.assemble.parts import make_cohort
+from hpc_fl.training.batching.batches import LocalSteps
+from hpc_fl.training.division import divide, round_costs
+
+_MOST_ROUNDS: Final = 32
+_MOST_DRAWS: Final = 1 << 16
+
+
+class Load(NamedTuple):
+    """A mean round's steps on the busiest rank and on all ranks, and the most parties on one rank."""
+
+    busiest: float
+    total: float
+    parties: float
+
+
+@dataclass(frozen=True)
+class RankLoads:
+    """Places the first cohorts of a run on any number of ranks, as the run would.
+
+    Attributes:
+        config: The run's configuration.
+        sizes: Each party's number of samples.
+        obstacle: Why parties stay on their home ranks, or None if each cohort is divided.
+        placed_by_size: False if the home ranks are chosen before the sizes are known.
+    """
+
+    config: Config
+    sizes: Int64Array
+    obstacle: str | None
+    placed_by_size: bool = True
+
+    def on(self, ranks: int) -> Load:
+        """Return the load on ``ranks`` ranks, which include any servers."""
+        training, sizes = self.config.training, self.sizes
+        local = LocalSteps(training.step_size, training.epochs, training.steps, training.drop_last)
+        trainers = max(1, min(ranks - self.config.comm.servers, len(sizes)))
+        homes, by_round = None if self.obstacle is None else self._homes(trainers), []
+        for cohort in self._cohorts():
+            counts = sizes[cohort]
+            steps = local.total(counts, cohort).astype(np.float64)
+            if training.step_size is None:  # A full batch takes time in proportion to its samples.
+                steps *= counts / sizes.mean()
+            if homes is None:
+                rank_of = divide(round_costs(local, counts, cohort), max(1, min(trainers, len(cohort))))
+            else:
+                rank_of = homes[cohort]
+            busiest, parties = (np.bincount(rank_of, work, 1).max() for work in (steps, None))
+            by_round.append((busiest, steps.sum(), parties))
+        return Load(*np.mean(by_round, axis=0).tolist())
+
+    def __str__(self) -> str:
+        if self.obstacle is None:
+            return "each cohort is divided among the ranks"
+        return f"parties train on their home ranks ({self.obstacle})"
+
+    def _homes(self, ranks: int) -> Int64Array:
+        homes = np.zeros_like(self.sizes)
+        for rank, hosted in enumerate(place(self.sizes if self.placed_by_size else homes + 1, ranks)):
+            homes[list(hosted)] = rank
+        return homes
+
+    def _cohorts(self) -> Iterator[list[int]]:
+        """Yield the parties that train in the first rounds. Large cohorts vary little, so fewer suffice."""
+        config, rng = self.config, np.random.default_rng(0)
+        draw = make_cohort(config, self.sizes)
+        for round_ in range(max(1, min(config.rounds, _MOST_ROUNDS, _MOST_DRAWS // max(1, draw.expected())))):
+            if config.cohort.name == "power_of_choice":  # The candidates' losses are unknown.
+                yield rng.permutation(draw(round_))[: config.cohort.options()["size"]].tolist()
+            else:
+                yield list(draw(round_))
