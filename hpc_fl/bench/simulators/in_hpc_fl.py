@@ -1,8 +1,9 @@
-"""The recipe in hpc_fl, with the default executor, checkpoints and telemetry."""
+"""The jobs in hpc_fl, with the default executor, checkpoints and telemetry."""
 
 from dataclasses import dataclass
 from typing import Any, Final
 
+from hpc_fl.bench.simulators.jobs import settings
 from hpc_fl.bench.simulators.recipe import BATCH, COHORT, HIDDEN, PARTIES, RATE, Run
 from hpc_fl.comm import runtime
 from hpc_fl.config import make_config
@@ -27,16 +28,18 @@ class _Clock(Callback):
         self.run.trained()
 
     def after_evaluation(self, scores: Any) -> None:
-        self.run.evaluated(scores.accuracy)
+        if self.run.is_mnist:
+            self.run.evaluated(scores.accuracy)
 
 
 def main(run: Run) -> None:
     """Train on this rank."""
     own = {"rounds": run.rounds, "data": {"name": "mnist", "root": run.data, "verify": False}}
-    train(make_config(SETTINGS | own), run_dir=run.folder / "run", callbacks=[_Clock(run)])
-    if (launch := runtime.launched()) is None or launch.rank == 0:
-        run.save()
+    config = make_config(SETTINGS | own if run.is_mnist else settings(run.name, run.rounds))
+    train(config, run_dir=run.folder / "run", callbacks=[_Clock(run)])
+    run.save(0 if (launch := runtime.launched()) is None else launch.rank)
 
 
 if __name__ == "__main__":
-    main(Run.from_arguments())
+    for one in Run.from_arguments():
+        main(one)

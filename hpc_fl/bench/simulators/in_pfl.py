@@ -1,5 +1,6 @@
-"""The recipe in pfl-research, with all samples in memory and the evaluation divided among the workers."""
+"""The jobs in pfl-research, with all samples in memory and the evaluation divided among the workers."""
 
+from itertools import chain, cycle
 from typing import Any
 
 import numpy as np
@@ -7,16 +8,16 @@ import torch
 from pfl.aggregate.simulate import SimulatedBackend
 from pfl.algorithm import FederatedAveraging, NNAlgorithmParams
 from pfl.callback.base import TrainingProcessCallback
+from pfl.data import federated_dataset
 from pfl.data.dataset import Dataset
 from pfl.data.federated_dataset import FederatedDataset
-from pfl.data.sampling import get_user_sampler
 from pfl.hyperparam import NNTrainHyperParams
 from pfl.internal.ops.pytorch_ops import distributed
 from pfl.metrics import Metrics
 from pfl.model.pytorch import PyTorchModel
 from torch import Tensor, nn
 
-from hpc_fl.bench.simulators.recipe import BATCH, COHORT, PARTIES, RATE, Run, correct, make_model, shuffled
+from hpc_fl.bench.simulators.recipe import Run, correct
 
 
 class _Module(nn.Sequential):
@@ -29,30 +30,34 @@ class _Module(nn.Sequential):
 
 def main(run: Run) -> None:
     """Train in this worker."""
-    module, clock = _Module(make_model()), TrainingProcessCallback()
+    module, clock = _Module(run.model()), TrainingProcessCallback()
 
     def evaluate(*_: Any, **__: Any) -> tuple[bool, Any]:
         run.trained()
-        own = correct(module, run.data, distributed.global_rank, distributed.world_size)
-        run.evaluated(float(distributed.all_reduce([own[None]])[0]))
+        if run.is_mnist:
+            own = correct(module, run.data, distributed.global_rank, distributed.world_size)
+            run.evaluated(float(distributed.all_reduce([own[None]])[0]))
         return False, Metrics()
 
     clock.after_central_iteration = evaluate
     np.random.seed(0)  # noqa: NPY002 (pfl's workers sample from the global generator)
     model = PyTorchModel(module, torch.optim.SGD, torch.optim.SGD(module.parameters(), 1.0))
-    sampler = get_user_sampler("random", [*range(PARTIES)])
-    parties = FederatedDataset(lambda party: Dataset(shuffled(run.data, party)), sampler)
+    # The scheduler would otherwise draw 10,000 parties ahead, and slow the few rounds that are timed.
+    federated_dataset._INITIAL_USER_SAMPLES_CACHE_SIZE = 0
+    drawn, job = cycle(chain(*run.cohorts())), run.job
+    weights = dict(enumerate(job.pfl_weights()[run.weights].tolist())) if run.weights else None
+    parties = FederatedDataset(lambda party: Dataset(run.party(party)), drawn.__next__, weights)
     FederatedAveraging().run(
-        NNAlgorithmParams(run.rounds, run.rounds, COHORT, None),
+        NNAlgorithmParams(run.rounds, run.rounds, job.cohort, None),
         SimulatedBackend(parties, None),
         model,
-        NNTrainHyperParams(local_num_epochs=1, local_learning_rate=RATE, local_batch_size=BATCH),
+        NNTrainHyperParams(local_num_epochs=1, local_learning_rate=job.rate, local_batch_size=job.batch),
         callbacks=[clock],
         send_metrics_to_platform=False,
     )
-    if distributed.global_rank == 0:
-        run.save()
+    run.save(distributed.global_rank)
 
 
 if __name__ == "__main__":
-    main(Run.from_arguments())
+    for one in Run.from_arguments():
+        main(one)
