@@ -3,9 +3,10 @@
 A write through ``.data`` leaves a tensor's version counter as it is, so only values can be compared.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
+from itertools import compress
 from math import gcd, nan
 from typing import Final
 
@@ -72,16 +73,17 @@ def changed_in_trial(module: nn.Module, forward: Callable[[nn.Module], object]) 
 
 
 @torch.no_grad()
-def overwritten_before_use(module: nn.Module, names: Iterable[str], forward: Callable[[], object]) -> bool:
+def overwritten_before_use(model: FlatModel, names: Collection[str], forward: Callable[[], object]) -> bool:
     """Return whether ``forward`` replaces these parameters without reading them, so that nothing can leak.
 
     They are filled with NaN, which must reach neither the outputs nor their new values. Two calls tell this
     from a copy in every n-th step, and a third covers evaluation. The module's tensors and modes are the
-    same afterwards.
+    same afterwards. All ranks that share the model must call this.
     """
-    parameters = [module.get_parameter(name) for name in names]
-    if not all(one.is_floating_point() for one in parameters):
+    module = model.module
+    if not all(module.get_parameter(name).is_floating_point() for name in names):
         return False
+    parameters = [module.get_parameter(name) for name in names if model.share.holds(name)]
 
     def forgets(*, training: bool) -> bool:
         for layer, mode in modes.items():
@@ -89,7 +91,8 @@ def overwritten_before_use(module: nn.Module, names: Iterable[str], forward: Cal
         for one in parameters:
             one.data = torch.full_like(one, nan)
         results = [*pytree.tree_leaves(forward()), *(parameters if training else ())]
-        return not any(one.isnan().any() for one in results if isinstance(one, Tensor))
+        has_nan = any(one.isnan().any() for one in results if isinstance(one, Tensor))
+        return not model.share.together(torch.tensor([int(has_nan)]))
 
     values, modes = [one.data for one in parameters], {layer: layer.training for layer in module.modules()}
     with preserved_buffers(module):
@@ -112,7 +115,8 @@ class FrozenWatch:
     """Detects changes to the frozen parameters that are no party's own state.
 
     Of a large tensor, evenly spaced cache lines are compared, and other ones in each round. The cost is
-    a few megabytes and one wait for each device, whatever the model's size.
+    a few megabytes and one wait for each device, whatever the model's size. All ranks that share the model
+    must enter the watch, and they report the same names.
 
     Args:
         model: The model that the parties train in.
@@ -121,11 +125,9 @@ class FrozenWatch:
 
     def __init__(self, model: FlatModel, report: Callable[[list[str]], None]) -> None:
         self._model, self._report = model, report
-        self._slots = [
-            Slot(model.module, name)
-            for name, one in frozen_parameters(model.module).items()
-            if not one.is_meta and one.numel() and name not in model.changing_frozen
-        ]
+        self._names = [name for name in frozen_parameters(model.module) if name not in model.changing_frozen]
+        slots = (Slot(model.module, name) for name in self._names)
+        self._slots = [slot for slot in slots if not slot.tensor.is_meta and slot.tensor.numel()]
 
     @contextmanager
     def __call__(self, round_: int) -> Iterator[None]:
@@ -141,8 +143,11 @@ class FrozenWatch:
             for slot, old, new in zip(self._slots, before, after, strict=True)
             if not all(map(torch.equal, old, new)) and not self._model.aliases_trained(slot.tensor)
         ]
+        if self._names and self._model.share.ranks > 1:
+            changed = self._model.share.together(torch.tensor([int(name in names) for name in self._names]))
+            names = list(compress(self._names, changed.tolist()))
         if names:
-            self._slots = []
+            self._names, self._slots = [], []
             self._report(names)
 
     def _samples(self, round_: int) -> list[list[Tensor]]:

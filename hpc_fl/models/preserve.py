@@ -27,7 +27,9 @@ def preserved_buffers(module: nn.Module) -> Iterator[set[str]]:
     Yields:
         A set that receives the names of the changed buffers when the block ends.
     """
-    buffers, changed = dict(module.named_buffers()), set[str]()
+    # A split leaves meta tensors in place of the large buffers that other ranks hold.
+    buffers = {name: buffer for name, buffer in module.named_buffers() if not buffer.is_meta}
+    changed = set[str]()
     before = {name: _snapshot(buffer) for name, buffer in buffers.items()}
     yield changed
     for name, found in list(module.named_buffers()):

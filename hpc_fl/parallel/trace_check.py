@@ -108,6 +108,11 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
             f"the model cannot be split: its trace loses the update of the buffer {min(lost)}. Keep the "
             "buffer's shape, and write to it in place with copy_()."
         )
+    if unfrozen := expected.keys() - actual.keys():
+        raise ModelError(
+            f"the model cannot be split: its trace loses the no_grad() around a write to the frozen "
+            f"parameter {min(unfrozen)}. Call detach() on the value that is written."
+        )
     total = torch.stack([sketch.norm().double() for sketch in expected.values()]).norm()
     # The second term tolerates gradients that are zero up to rounding, such as a bias before BatchNorm has.
     errors = {

@@ -20,6 +20,7 @@ DATA = {"name": "synthetic", "samples": 96, "shape": [6], "classes": 3, "test_sa
 SETTINGS = {"rounds": 3, "parties": 2, "data": DATA, "partition": "shuffle", "telemetry": QUIET}
 TRAINING = {"executor": "loop", "batch_size": 8}
 GOSSIP = {"exchange": {"topology": "ring"}}
+TWO_RANKS = {"stages": 2, "party_ranks": 2, "microbatches": 1}
 WRITES = {
     "data": lambda slow, fast: slow.data.lerp_(fast.data, 0.1),
     "in place": lambda slow, fast: slow.lerp_(fast, 0.1),
@@ -53,6 +54,12 @@ class Overwritten(Taught):
     def forward(self, x):
         self.teacher.copy_(self.student.weight.detach())
         return self.head(self.student(x) + x @ self.teacher.T)
+
+
+class ReadLater(Taught):
+    def forward(self, x):
+        self.teacher.data.copy_(self.student.weight.data)
+        return self.head(self.student(x)) + x @ self.teacher[:3].T
 
 
 LATE = partial(Taught, delay=12)
@@ -91,6 +98,7 @@ def test_a_teacher_trains_like_a_local_buffer_on_any_ranks_and_after_a_resume(wr
         (Taught, {"training": {"executor": "vmap"}}),
         (partial(Taught, "assigned"), {"parallel": {"stages": 2}}),
         (Taught, {"parallel": {"stages": 2}}),
+        (partial(Taught, "copied"), {"parallel": {"stages": 2}}),
         (partial(Taught, "in place"), {"parallel": {"stages": 2}}),
     ],
 )
@@ -106,6 +114,31 @@ def test_a_parameter_that_is_overwritten_before_each_use_cannot_leak(changes, tm
         found = train(Overwritten, tmp_path / "shared", ranks=3, parties=4, **changes)
     del found["teacher"], expected["teacher"]
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("model", "message"), [(Taught, "teacher, which would leak"), (ReadLater, "one stage has all")]
+)
+def test_a_leaking_or_stale_parameter_on_two_ranks_is_an_error(model, message, tmp_path, caplog):
+    with pytest.raises(SystemExit):
+        train(model, tmp_path, ranks=2, parallel=TWO_RANKS | {"cuts": ["head"]})
+    assert message in caplog.text
+
+
+@pytest.mark.parametrize("cut", ["1", "2"])
+def test_an_overwritten_parameter_may_be_on_either_rank_of_a_party(cut, tmp_path):
+    def model():
+        layers = nn.Sequential(nn.Linear(6, 6), Overwritten(), nn.Linear(3, 3))
+        layers[0].table = nn.Buffer(torch.ones(1 << 20))  # Only one rank has so large a buffer.
+        return layers
+
+    def loss(transport, name, **changes):
+        config = hpc_fl.make_config(SETTINGS | {"training": TRAINING} | changes)
+        return hpc_fl.train(config, model=model, run_dir=tmp_path / name, transport=transport).loss
+
+    with pytest.warns(UserWarning, match="Each rank has its own value"):
+        found = run_ranks(2, partial(loss, name="split", parallel=TWO_RANKS | {"cuts": [cut]}))
+    assert found == pytest.approx([loss(solo(), "whole")] * 2, rel=1e-5)
 
 
 @pytest.mark.parametrize("parties", [1, 2])

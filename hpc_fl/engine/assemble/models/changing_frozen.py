@@ -95,16 +95,24 @@ def make_frozen_watch(model: FlatModel, store: PartyStore, *, refuses: bool, war
     """Build an executor's watch, which ``refuses`` a change that can leak and ``warns`` of any other."""
 
     def can_leak(names: list[str]) -> bool:
-        # A model that spans ranks cannot be called by this rank alone.
-        batch = store.example(_TRIAL_SAMPLES) if model.share.ranks == 1 else None
+        batch = store.example(_TRIAL_SAMPLES)
         return batch is None or not overwritten_before_use(
-            model.module, names, partial(model.run, batch.inputs, batch.targets)
+            model, names, partial(model.run, batch.inputs, batch.targets)
         )
+
+    def is_on_several_ranks(names: list[str]) -> bool:
+        present = [int(not model.module.get_parameter(name).is_meta) for name in names]
+        return bool(model.share.together(torch.tensor(present)).max() > 1)
 
     def report(names: list[str]) -> None:
         found = f"training has changed the frozen parameter {few(names)}"
         if refuses and can_leak(names):
             raise ModelError(f"{found}, which would leak from each party of a rank into the next. {_ADVICE}")
+        if refuses and is_on_several_ranks(names):
+            raise ModelError(
+                f"{found}, but a write does not reach the party's other ranks that use it. Set parallel.cuts "
+                "so that one stage has all of its uses."
+            )
         if warns:
             warnings.warn(
                 f"{found}. Each rank has its own value, which is neither averaged nor resumed. {_ADVICE}",

@@ -72,8 +72,7 @@ class OwnLossCheck:
             return
         # A term such as a router's balance may exist only in training mode. That mode tells nothing if it is
         # random, and must not advance an EMA teacher again.
-        writes_frozen = self._stages.together(torch.tensor([len(self._written_frozen)]))
-        for training in (False,) if writes_frozen else (True, False):
+        for training in (False,) if self._written_frozen else (True, False):
             batches = [joint, counted[0][0], *(part for part, _ in counted)]
             whole, again, *each = self._losses(batches, training=training)
             terms = [share * value for (_, share), value in zip(counted, each, strict=True)]
