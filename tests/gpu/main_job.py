@@ -1,7 +1,8 @@
 """Train digits with each rank's model on two GPUs that are too small for the unsplit run.
 
-Usage: `mpirun -n 2 python main_job.py FOLDER start|resume`. The first launch is stopped by a signal after one
-round of each exchange. The second resumes the runs and compares them with uninterrupted runs on the CPU.
+Usage: `mpirun -n 2 python main_job.py FOLDER start|resume EXCHANGE...`. The first launch is stopped by a
+signal after one round of each exchange. The second resumes the runs and compares them with uninterrupted runs
+on the CPU.
 """
 
 import gc
@@ -85,8 +86,8 @@ if __name__ == "__main__":
     warnings.simplefilter("error", HostFallbackWarning)
     gc.freeze()
     root, phase = Path(sys.argv[1]), {"start": start, "resume": resume}[sys.argv[2]]
-    for name, case in EXCHANGES.items():
-        phase(root / name, *case, root / f"{name}-capacity-{MPI.COMM_WORLD.rank}")
+    for name in sys.argv[3:]:
+        phase(root / name, *EXCHANGES[name], root / f"{name}-capacity-{MPI.COMM_WORLD.rank}")
         print(f"{name} passed", flush=True)
         gc.collect()
         gc.freeze()  # Later collections then skip the modules that the first runs imported.

@@ -63,7 +63,7 @@ def run_leg(case, changes, folder, *, one_round=False, **objects):
     return run_ranks(case.ranks, work, timeout=300)
 
 
-def check_case(case, folder, gpu=GPU, cpu=CPU, tolerance=None):
+def check_case(case, folder, gpu=GPU, cpu=CPU, tolerance=None, *, via_cpu=True):
     """Train one round each on GPU, GPU, CPU and GPU, resuming from a checkpoint in between.
 
     Args:
@@ -72,15 +72,18 @@ def check_case(case, folder, gpu=GPU, cpu=CPU, tolerance=None):
         gpu: Changes to the configuration for the rounds on a GPU.
         cpu: Changes for the round on the CPU, and for the uninterrupted run that the result must match.
         tolerance: Replaces the tolerance of the case.
+        via_cpu: If false, the second session trains all remaining rounds, which saves two sessions.
     """
-    legs = [run_leg(case, changes, folder / "resumed", one_round=True) for changes in (gpu, gpu, cpu, gpu)]
-    for first, second, third, last in zip(*legs, strict=True):
-        chain = [(leg.first_round, leg.device.type) for leg in (first, second, third, last)]
-        assert chain == [(0, "cuda"), (1, "cuda"), (2, "cpu"), (3, "cuda")]
+    legs = [run_leg(case, gpu, folder / "resumed", one_round=True)]
+    resumes = (gpu, cpu, gpu) if via_cpu else (gpu,)
+    legs += [run_leg(case, changes, folder / "resumed", one_round=via_cpu) for changes in resumes]
+    for first, second, *later in zip(*legs, strict=True):
+        chain = [(leg.first_round, leg.device.type) for leg in (first, second, *later)]
+        assert chain == [(0, "cuda"), (1, "cuda"), (2, "cpu"), (3, "cuda")][: len(legs)]
         assert second.devices_at_start == first.devices_at_end, changed(first, second)
     actual = legs[-1][0].values
     assert all(torch.as_tensor(value).isfinite().all() for value in actual.values())
-    assert actual["loss"] != legs[-2][0].result.loss, "the last round did not train"
+    assert actual["loss"] != legs[-2][0].result.loss, "the last session did not train"
     if case.deterministic:
         expected = run_leg(case, cpu, folder / "uninterrupted")[0].values
         tolerance = case.tolerance if tolerance is None else tolerance

@@ -3,7 +3,11 @@
 from pathlib import Path
 
 import pytest
+from grids import FULL
 from jobs import mpirun
+
+JOB = Path(__file__).with_name("main_job.py")
+EXCHANGES = ["topk-allreduce", "onebit-gossip", *(["onebit-allreduce", "topk-gossip"] if FULL else [])]
 
 
 @pytest.mark.slow
@@ -11,6 +15,6 @@ from jobs import mpirun
 @pytest.mark.usefixtures("mpi")
 def test_a_model_too_large_for_one_gpu_trains_compressed_and_resumes_as_on_the_cpu(tmp_path):
     for phase in ("start", "resume"):
-        code, output = mpirun(2, Path(__file__).with_name("main_job.py"), tmp_path, phase, seconds=500)
+        code, output = mpirun(2, JOB, tmp_path, phase, *EXCHANGES, seconds=500)
         assert code == 0, output
-        assert output.count(" passed") == 2 * 4, output
+        assert output.count(" passed") == 2 * len(EXCHANGES), output

@@ -5,17 +5,21 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from matrix_cases import CASES, as_parameters, make_case, strategy_cases
+from grids import FULL
+from matrix_cases import CASES, QUICK, as_parameters, make_case, strategy_cases
 from matrix_runner import check_case
 
 import hpc_fl
 from hpc_fl.strategies.specs import SPECS, FedAvgMSpec
 
+VIA_CPU = ("codec-", "sparse-", "mixer-", "exchange-", "training-adam", *QUICK)
+"""The cases that also resume on the CPU: compression, whose code differs by device, and a few others."""
+
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("case", as_parameters(CASES))
 def test_run_resumed_across_devices_matches_cpu(case, tmp_path):
-    check_case(case, tmp_path)
+    check_case(case, tmp_path, via_cpu=FULL or case.name.startswith(VIA_CPU))
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from laws import consensus_laws
 from hpc_fl.comm.transport import Transport
 
 
+@pytest.mark.wide(times=2)
 @pytest.mark.parametrize("case", consensus_laws.CASES.values(), ids=consensus_laws.CASES)
 @pytest.mark.parametrize("law", consensus_laws.LAWS)
 def test_law(

@@ -8,6 +8,7 @@ from laws import exchange_laws, payload_laws
 from hpc_fl.comm.transport import Transport
 
 
+@pytest.mark.wide(times=2)
 @pytest.mark.parametrize("make", exchange_laws.MAKERS.values(), ids=exchange_laws.MAKERS)
 @pytest.mark.parametrize("law", exchange_laws.LAWS)
 def test_law(

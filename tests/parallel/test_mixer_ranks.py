@@ -20,6 +20,7 @@ FEW = (
 """Each way to mix, and each placement; all with all over threads."""
 
 
+@pytest.mark.wide(times=2)
 @pytest.mark.parametrize(
     ("case", "place"), [(CASES[a], PLACEMENTS[b]) for a, b in FEW], ids=map(", ".join, FEW)
 )

@@ -12,6 +12,7 @@ FEW = {name: CASES[name] for name in ("bf16", "randomk", "onebit", "chain", "vot
 """One for each way to move payloads; all of them run over threads."""
 
 
+@pytest.mark.wide(times=2)
 @pytest.mark.parametrize("case", FEW.values(), ids=FEW)
 @pytest.mark.parametrize("law", reduction_laws.LAWS)
 def test_law(law: Callable[[Transport, Case], None], case: Case, transport: Transport) -> None:

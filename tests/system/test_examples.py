@@ -163,12 +163,15 @@ def test_examples_of_earlier_releases_still_run(tmp_path: Path) -> None:
     arguments = {"per_step_gossip.py": ["", ",allreduce"], "pretrained.py": [f",{tmp_path / 'model'}"]}
     make_writer(tmp_path / "writer")
     arguments["language.py"] = [f",{tmp_path / 'writer'},--lora"]
-    changed = []
+    changed, seen = [], set()
     for folder in sorted(RELEASED.glob("*/examples")):
         for file in sorted(one for one in folder.rglob("*.*") if one.suffix in (".py", ".yaml")):
             today = EXAMPLES / file.relative_to(folder)
             unchanged = today.exists() and without_prose(today) == without_prose(file)
-            if not unchanged and file.parent.name != "ddp":
+            # Releases may share a script. A configuration also depends on the code beside it.
+            version = without_prose(file) if file.suffix == ".py" else file
+            if not unchanged and file.parent.name != "ddp" and version not in seen:
+                seen.add(version)
                 changed += [f"{file}{more}" for more in arguments.get(file.name, [""])]
     output = start([str(RELEASED / "run_examples.py"), *changed], tmp_path)
     found = dict(re.findall(r"^(\S+): .*accuracy +(0\.\d+)", output, re.MULTILINE))

@@ -30,17 +30,21 @@ def test_example_trains_fsdp2_islands_under_torchrun():
 
 @pytest.mark.usefixtures("mpi")
 def test_the_llama_parties_train_under_mpirun_and_resume_exactly_under_torchrun(tmp_path):
-    def losses(launch, folder, rounds):
+    def losses(launch, folder):
         script = ROOT / "docs" / "examples" / "llama_parties.py"
-        options = "--ranks-per-party", "2", "--folder", tmp_path / folder, "--rounds", str(rounds)
+        options = "--ranks-per-party", "2", "--folder", tmp_path / folder, "--rounds", "3"
         code, output = launch(4, script, *options, seconds=400)
         assert code == 0, output
         return {(int(one[0]), int(one[1])): float(one[2]) for one in re.findall(LOSS_LINE, output)}
 
-    whole = losses(mpirun, "whole", 3)
+    # The script removes old checkpoints, but not through a link, so the second one stays in "parts".
+    kept = tmp_path / "parts" / "round_00002"
+    kept.mkdir(parents=True)
+    (tmp_path / "whole").mkdir()
+    (tmp_path / "whole" / kept.name).symlink_to(kept)
+    whole = losses(mpirun, "whole")
     assert all(whole[3, party] < 0.9 * whole[1, party] for party in (0, 1)), whole
-    assert losses(mpirun, "parts", 2).keys() == {(1, 0), (1, 1), (2, 0), (2, 1)}
-    assert losses(torchrun, "parts", 3) == {key: whole[key] for key in ((3, 0), (3, 1))}
+    assert losses(torchrun, "parts") == {key: whole[key] for key in ((3, 0), (3, 1))}
 
 
 def test_diloco_and_ddp_add_nothing_to_the_process_raise_for_faults_and_restart(tmp_path):

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from grids import full_only
 
 from hpc_fl.bench.convergence import CASES
 from hpc_fl.bench.convergence import run as run_convergence
@@ -28,6 +29,8 @@ SMALL = {
 }
 NEAR = 3.0
 """The percentage points that a codec may trail after so few rounds, while its residual is still unsent."""
+MILDER = ("topk10", "fp16")
+"""These lose less than topk1 and bf16, which take the same paths."""
 
 pytestmark = pytest.mark.usefixtures("forked")
 
@@ -55,7 +58,7 @@ def dense(tmp_path_factory: pytest.TempPathFactory) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", [*(name for name in CASES if name not in MILDER), *full_only(*MILDER)])
 def test_every_codec_learns_and_is_smaller(name: str, dense: float, tmp_path: Path) -> None:
     accuracy, ratio = trained(tmp_path / "run", CASES[name][1])
     assert accuracy >= dense - NEAR

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from grids import full_only
 from laws.training_laws import QUIET
 from torch import Tensor, nn
 
@@ -165,6 +166,7 @@ def test_fixed_points_and_rates_match_the_closed_form(strategy: str, tmp_path: P
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("numbers", [0, *full_only(1)], indirect=True)
 @pytest.mark.usefixtures("numbers")
 def test_fednova_ends_nearer_to_the_optimum_with_a_smaller_rate(tmp_path: Path) -> None:
     """Of the weighted sum, whatever the steps."""
@@ -177,6 +179,7 @@ def test_fednova_ends_nearer_to_the_optimum_with_a_smaller_rate(tmp_path: Path) 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("numbers", [1, *full_only(0)], indirect=True)
 @pytest.mark.usefixtures("numbers")
 def test_personal_models_converge_to_their_regularised_optima(tmp_path: Path) -> None:
     """Ditto's between the party's optimum and the agreed model, an ensemble's members at their own."""
