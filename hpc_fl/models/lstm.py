@@ -1,6 +1,8 @@
 """The character LSTM of McMahan et al., 2017, and of Reddi et al., Adaptive federated optimization, 2021."""
 
+import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
 from hpc_fl.errors import ModelError
 from hpc_fl.models.checks import check_outputs, check_widths
@@ -47,6 +49,24 @@ class _NextToken(nn.Module):
         self.per_position = per_position
 
     def forward(self, tokens: Tensor) -> Tensor:
-        states, _ = self.lstm(self.embedding(tokens))
+        states = self.embedding(tokens)
+        if torch._C._are_functorch_transforms_active():  # vmap has no rule for torch's fused LSTM.
+            for weights in self.lstm.all_weights:
+                states = _unrolled(states, *weights)
+        else:
+            states = self.lstm(states)[0]
         logits: Tensor = self.output(states if self.per_position else states[:, -1])
         return logits
+
+
+def _unrolled(x: Tensor, weight_ih: Tensor, weight_hh: Tensor, bias_ih: Tensor, bias_hh: Tensor) -> Tensor:
+    """Return the hidden states (b, T, width) of one layer of ``nn.LSTM``, a position at a time."""
+    hidden = cell = x.new_zeros(len(x), weight_hh.shape[1])
+    states = []
+    for of_input in functional.linear(x, weight_ih, bias_ih + bias_hh).unbind(1):
+        gates = of_input + functional.linear(hidden, weight_hh)
+        input_gate, forget_gate, candidate, output_gate = gates.chunk(4, dim=1)
+        cell = forget_gate.sigmoid() * cell + input_gate.sigmoid() * candidate.tanh()
+        hidden = output_gate.sigmoid() * cell.tanh()
+        states.append(hidden)
+    return torch.stack(states, dim=1)

@@ -103,12 +103,18 @@ def test_sequences_predict_each_character_of_a_passage_once(tmp_path, text):
         assert "".join(module.ALPHABET[token] for token in y[y >= 0]) == expected
 
 
-def test_the_lstm_learns_one_label_for_each_window(tmp_path):
+def test_the_lstm_learns_one_label_for_each_window_with_either_executor(tmp_path):
     for split in ("train", "test"):
-        write_leaf(tmp_path / split / "0.json", a=windows("To be, or"))
-    result = hpc_fl.train(config(tmp_path, "model={name: lstm, width: 8}"), run_dir=tmp_path / "run")
-    assert result.model(torch.zeros(3, 4, dtype=torch.int64)).shape == (3, 80)
-    assert result.loss < math.log(80)
+        write_leaf(tmp_path / split / "0.json", a=windows("To be, or", 3), b=windows("not to be", 3))
+    model = "model={name: lstm, width: 8}"
+    loop, batched = (
+        hpc_fl.train(config(tmp_path, model, f"training.executor={name}"), run_dir=tmp_path / name)
+        for name in ("loop", "vmap")
+    )
+    assert loop.model(torch.zeros(2, 3, dtype=torch.int64)).shape == (2, 80)
+    assert loop.loss < math.log(80)
+    assert batched.loss == pytest.approx(loop.loss)
+    torch.testing.assert_close(batched.model.state_dict(), loop.model.state_dict())
 
 
 def test_the_cohort_is_checked_against_the_counted_parties(root):
