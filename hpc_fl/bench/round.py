@@ -55,17 +55,32 @@ def _uniform(size: int) -> dict[str, Any]:
     return {"name": "uniform", "size": size}
 
 
+def dropout_mlp() -> nn.Module:
+    """Build an MLP of width 64 with dropout, for 784 features and 10 classes."""
+    return nn.Sequential(nn.Linear(784, 64), nn.ReLU(), nn.Dropout(0.5), nn.Linear(64, 10))
+
+
 _CNN: Final = {"name": "cnn", "channels": [32, 64], "hidden": 128}
 _MLP: Final = {"name": "mlp", "hidden": [64]}
 _DIGITS: Final[dict[str, Any]] = {"data": "digits", "partition": {"name": "dirichlet", "alpha": 0.5}}
 _LR: Final = synthetic_run(1000, 60_000, 784, lr=0.03, model="logistic", cohort=_uniform(10))
 _LR_ONE_PARTY: Final = synthetic_run(4, 240, 784, lr=0.03, model="logistic")
 _CIFAR: Final = synthetic_run(1000, 50_000, 3, 32, 32, lr=0.1, model=_CNN, cohort=_uniform(50))
+_DROPOUT: Final = synthetic_run(
+    3400,
+    136_000,
+    784,
+    batch_size=20,
+    model=f"{__name__}:dropout_mlp",
+    cohort=_uniform(50),
+    partition={"name": "quantity", "alpha": 6},
+)
 _TWO: Final = synthetic_run(10, 0, batch_size=32, lr=0.1, model="cnn", **_DIGITS)
 
 SHAPES: Final[dict[str, Shape]] = {
     "lr": Shape(_LR, 1 / 8, (1, 2), 400, 50),
     "mlp": Shape(synthetic_run(100, 0, lr=0.1, model=_MLP, **_DIGITS), 1 / 6, (1, 2), 80, 20),
+    "dropout": Shape(_DROPOUT, 0.7, (1, 2), 100, 20),
     "cifar": Shape(_CIFAR, 1.03, (1, 2), 9, 1),
     "lr-one-party": Shape(_LR_ONE_PARTY, 1.3, (4,), 200, 50, "bare mpi4py loop"),
     "two-at-once": Shape(_TWO, 2.5, (1,), 40, 5, jobs=2),

@@ -41,6 +41,8 @@ class LocalWork:
         keep_optimizer: Keep each party's optimiser state across rounds.
         variance_reduced: Use SVRG; see :mod:`hpc_fl.training.executors.svrg`.
         accumulate: The number of parts into which a step's batch is split for gradient accumulation.
+        group_size: Returns how many parties vmap may train at once, given the peak bytes of one party's
+            backward pass. None limits a group by its parameters alone, as suits a CPU.
     """
 
     steps: LocalSteps
@@ -52,6 +54,7 @@ class LocalWork:
     keep_optimizer: bool = False
     variance_reduced: bool = False
     accumulate: int = 1
+    group_size: Callable[[int], int] | None = None
 
 
 class StepHook:

@@ -124,6 +124,7 @@ def with_dropout():
     [
         *LAYOUTS,
         pytest.param({"training": {"executor": "hogwild"}}, id="hogwild"),
+        pytest.param({"training": {"executor": "vmap"}}, id="vmap"),
         pytest.param({"strategy": {"name": "distil", "steps": 2}}, id="distillation"),
         pytest.param({"exchange": {"overlap": True}}, id="overlap"),
         pytest.param({"exchange": {"topology": "ring"}}, id="gossip"),
@@ -143,10 +144,15 @@ def test_resumed_vertical_run_with_dropout_is_bitwise_identical(tmp_path):
     assert_resume_is_bitwise_identical(case, tmp_path, model=model)
 
 
-def test_vmap_recognises_dropout_that_draws_from_a_gpu_generator(tmp_path):
+def test_vmap_recognises_noise_from_a_gpu_generator(tmp_path):
+    def noisy():
+        module = with_dropout()
+        module.register_forward_hook(lambda _module, _inputs, outputs: outputs + torch.randn_like(outputs))
+        return module
+
     case = make_case("dropout", ranks=1, training={"executor": "vmap"})
     with pytest.raises(ModelError, match="draws random numbers"):
-        run_leg(case, GPU, tmp_path / "run", model=with_dropout)
+        run_leg(case, GPU, tmp_path / "run", model=noisy)
 
 
 @pytest.mark.gpus(2)

@@ -10,7 +10,7 @@ from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.section import Custom
 from hpc_fl.config.strategies import FedAvg
 from hpc_fl.config.torch_names import MATRIX_WISE, WARMUP_COSINE, check_options
-from hpc_fl.config.training import Cnn, ResNet18, Training
+from hpc_fl.config.training import ResNet18, Training
 
 _TOLERATED_BY_COCOA: Final = {"epochs", "batch_size", "optimizer", "loss", "executor"}
 """Keys of ``training`` that the digits example sets, and that therefore cannot be errors."""
@@ -66,8 +66,6 @@ def _vmap_obstacles(config: RunSchema) -> Iterator[str]:
     yield from (f"training.{key} gives each party its own state" for key, on in own_state.items() if on)
     if isinstance(model, ResNet18) and model.norm == "batch":
         yield "model.norm: batch updates its statistics during training (model.norm: group does not)"
-    if isinstance(model, Cnn) and model.dropout > 0:
-        yield "model.dropout is above 0, and dropout masks are drawn per party"
     if training.optimizer.name in MATRIX_WISE:
         yield f"training.optimizer.name: {training.optimizer.name} needs each party's matrices separately"
     if training.autocast:

@@ -20,7 +20,14 @@ from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, step_count
-from hpc_fl.training.executors.batched import MAX_BYTES, VmapExecutor
+from hpc_fl.training.executors.batched import (
+    VmapExecutor,
+    batch_size_of,
+    fixed_group_size,
+    require_supported,
+    step_bytes,
+)
+from hpc_fl.training.executors.graph import draws_random_numbers, first_rows
 from hpc_fl.training.executors.loop import LoopExecutor
 
 WORTH_MEASURING: Final = 6.0
@@ -40,7 +47,15 @@ _MARGIN: Final = 0.7
 _ONE_THREAD_TOLERANCE: Final = 1.03
 """One thread is chosen if it is at most this factor slower, which leaves cores to other jobs."""
 
-_CACHE_VERSION: Final = 6
+_MOST_ACTIVATIONS: Final = 4 << 20
+"""The bytes of a step's activations beyond which a CPU is bound by arithmetic, so that vmap is not tried."""
+
+_TOO_LARGE: Final = "two models of this size do not fit a group: vmap would train one at a time"
+_OTHER_MASKS: Final = (
+    "the model draws random numbers on a GPU: training.executor: vmap batches dropout, but with other masks"
+)
+
+_CACHE_VERSION: Final = 7
 """Increase this when the decision rule changes, to invalidate cached choices."""
 
 
@@ -104,12 +119,43 @@ def measure_fastest_executor(
 
 def _vmap_works(model: FlatModel, store: PartyStore, work: LocalWork, transport: Transport) -> bool:
     """Return whether vmap still works on all ranks, since the user's model or loss may have changed."""
-    refused = 0.0
+    refused = _changes_masks(model, store, work)
+    if not refused:
+        try:
+            _promising_vmap(model, store, work)
+        except (ModelError, RuntimeError):
+            refused = True
+    return max_over_ranks(transport, float(refused)) == 0
+
+
+def _largest_party(store: PartyStore) -> PartyStore:
+    """Return a store in which the samples of the largest party, if there is a party, are loaded."""
+    return store.of([store.party_ids[int(store.counts.argmax())]] if store.party_ids else [])
+
+
+def _changes_masks(model: FlatModel, store: PartyStore, work: LocalWork) -> bool:
+    """Return whether vmap would draw other dropout masks than the loop, which a timing must not decide."""
+    if model.device.type == "cpu" or not (size := batch_size_of(store, work)):
+        return False
     try:
-        VmapExecutor(model, store, work)
+        require_supported(model, work)
     except ModelError:
-        refused = 1.0
-    return max_over_ranks(transport, refused) == 0
+        return False
+    return draws_random_numbers(model, first_rows(_largest_party(store).x, size))
+
+
+def _promising_vmap(model: FlatModel, store: PartyStore, work: LocalWork) -> VmapExecutor:
+    """Build the vmap executor, or raise ModelError if it cannot be used or is not worth a trial."""
+    require_supported(model, work)
+    size = batch_size_of(store, work)
+    if work.group_size is None and fixed_group_size(model.n) < 2:
+        raise ModelError(_TOO_LARGE)
+    step = step_bytes(model, work, _largest_party(store), size) if size else 0
+    if work.group_size is not None and work.group_size(step) < 2:
+        raise ModelError(_TOO_LARGE)
+    if model.device.type == "cpu" and step - 4 * model.n > _MOST_ACTIVATIONS:
+        raise ModelError("a step of this model is bound by arithmetic on a CPU: nothing to gain from vmap")
+    return VmapExecutor(model, store, work)
 
 
 @dataclass(frozen=True)
@@ -156,18 +202,20 @@ def _measure(
     loop_seconds, loop_threads = threads.fewest(
         lambda: steps * _time_executor(loop, parties[:_TRIAL_PARTIES], received)[1]
     )
+    if max_over_ranks(threads.transport, float(_changes_masks(model, store, work))):
+        return ExecutorChoice("loop", _OTHER_MASKS, loop_threads)
     if loop_seconds < WORTH_MEASURING:
         reason = f"local training takes about {loop_seconds:.1f} s in all: little to gain from vmap"
         return ExecutorChoice("loop", reason, loop_threads)
-    if model.n * 4 * 2 > MAX_BYTES:
-        reason = "two models of this size do not fit a group: vmap would train one at a time"
-        return ExecutorChoice("loop", reason, loop_threads)
     preparation, problem = math.inf, "the model cannot be batched on another rank"
     try:
-        vmap = VmapExecutor(model, store, trial)
+        vmap = _promising_vmap(model, store, trial)
+        parties = parties[: vmap.side_by_side]
         preparation = _time_executor(vmap, parties, received)[0]
     except ModelError as error:
         problem = str(error).partition(";")[0]  # drop the advice to use loop, which now happens anyway
+    except RuntimeError as error:  # A group may not fit into memory, or the model may fix its batch size.
+        problem = f"the trial of vmap failed: {error}".splitlines()[0]
     if not math.isfinite(max_over_ranks(threads.transport, preparation)):
         return ExecutorChoice("loop", problem, loop_threads)
     vmap_seconds, vmap_threads = threads.fewest(

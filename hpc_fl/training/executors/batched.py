@@ -12,11 +12,14 @@ from torch import Tensor
 
 from hpc_fl.core import activity
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.rng import GLOBAL_GENERATORS, Words, extend_keys, key
 from hpc_fl.core.state import PartyStates
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
+from hpc_fl.models.activations import step_memory
 from hpc_fl.training.batching.batches import LocalSteps, plan_batches
 from hpc_fl.training.batching.upload import upload
+from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import (
     LocalWork,
     Received,
@@ -26,12 +29,21 @@ from hpc_fl.training.executor import (
     starting_rows,
     step_count,
 )
-from hpc_fl.training.executors.graph import PartySteps, check_batchable
+from hpc_fl.training.executors.graph import (
+    CHECKED_SAMPLES,
+    PartySteps,
+    check_batchable,
+    first_rows,
+    preserved_generators,
+    require_stateless,
+)
 from hpc_fl.training.executors.group import GroupBatches, Losses, RowGroup, SgdGroup, padded_width
+from hpc_fl.training.objectives.losses import batch_loss
+from hpc_fl.training.seeding import Stream
 
 MAX_PARTIES: Final = 128
 MAX_BYTES: Final = 32 << 20
-"""The limit on a group's parameters. Beyond it arithmetic dominates, and a larger group gains nothing."""
+"""The limit on a group's parameters on a CPU. Beyond it arithmetic dominates, and batching gains nothing."""
 
 EXACT_WIDTHS: Final = 16
 """The number of distinct group sizes that are traced exactly. Further sizes are padded to a common width."""
@@ -42,13 +54,13 @@ class VmapExecutor:
 
     Parties are grouped by their number of steps, longest first, so that few rows idle. A step is traced once
     for each width (number of rows). As parties finish, a group narrows to the next width of
-    :func:`padded_width`. It uses about three float32 buffers (width, n), at most 3 x 32 MB unless a single
-    model is larger. With plain SGD, one of them is kept between rounds.
+    :func:`padded_width`. It uses about three float32 buffers (width, n) and each row's activations. With
+    plain SGD, one buffer is kept between rounds. On a GPU, its dropout masks differ from the loop's.
 
     The executor needs samples in memory and a model that returns logits. It pads unequal batches, so the
     samples of a batch must not influence each other, as they do in BatchNorm or a contrastive loss. It also
-    excludes dropout, control flow on values, buffers that training modifies, half precision, gradient
-    accumulation, per-party state, Muon, Adafactor and L-BFGS.
+    excludes random numbers other than dropout, control flow on values, buffers that training modifies, half
+    precision, gradient accumulation, per-party state, Muon, Adafactor and L-BFGS.
 
     Raises:
         ModelError: If the model, the loss or the optimiser cannot be batched, or would give another result
@@ -58,18 +70,7 @@ class VmapExecutor:
     name = "vmap"
 
     def __init__(self, model: FlatModel, store: PartyStore, work: LocalWork) -> None:
-        if work.optimizer.groups:
-            raise ModelError("executor vmap: training.optimizer_groups is not supported; use executor loop")
-        if not work.optimizer.elementwise:
-            raise ModelError(
-                f"executor vmap: {work.optimizer.name} needs each matrix by itself; use executor loop"
-            )
-        if work.keep_optimizer and not work.optimizer.plain_sgd:
-            raise ModelError("executor vmap: parties keep their optimisers' state; use executor loop")
-        if work.accumulate > 1 or model.autocast is not None:
-            raise ModelError(
-                "executor vmap: gradient accumulation and autocast are not supported; use executor loop"
-            )
+        require_supported(model, work)
         self._model = model
         self._store = store
         self._work = work
@@ -77,18 +78,26 @@ class VmapExecutor:
         self.watch: Callable[[int], AbstractContextManager[object]] = nullcontext
         """Surrounds each call of :meth:`train`, given its round."""
         self._steps = PartySteps(model, work.loss)
-        some = store.of(store.party_ids[:MAX_PARTIES])
+        # The store may read on demand, so only the parties that the check needs are requested.
+        some = store.of(store.party_ids[: 1 + int(store.counts.cumsum().searchsorted(CHECKED_SAMPLES))])
         check_batchable(model, work.loss, self._steps, some)
         self._labels_all_count = work.loss.shares(some.y[:0]) is None
         self._sgd: SgdGroup | None = None
         self._exact: set[int] = set()
-        self.side_by_side = max(1, min(MAX_PARTIES, MAX_BYTES // (4 * model.n)))
+        self.side_by_side = fixed_group_size(model.n)
+        if work.group_size is not None and len(some.x):
+            self.side_by_side = work.group_size(step_bytes(model, work, some, batch_size_of(store, work)))
+        self._modules = list(model.module.modules())
+        self._traced_with = self._constants()
         self._fused_sgd = work.optimizer.plain_sgd and not (work.clip_norm or work.gradient_only)
         self._fused_sgd &= work.optimizer.steps == 1
 
     def train(
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
     ) -> Iterator[Trained]:
+        if (attributes := self._constants()) != self._traced_with:
+            self._traced_with, self._sgd = attributes, None
+            self._steps = PartySteps(self._model, self._work.loss)
         store = self._store.of(party_ids)
         starts, counts = store.extents(party_ids)
         steps = step_count(self._work, round_)
@@ -114,6 +123,8 @@ class VmapExecutor:
     ) -> Trained:
         (starts, counts), parties, device = extents, len(ids), received.device
         plan = plan_batches(step_count(self._work, round_), counts, ids, self._work.seed, round_)
+        has_dropout = plan.rows.size and self._steps.draws(store.x, plan.rows.shape[2])
+        keys = self._seed(ids, round_) if has_dropout else None
         if len(self._exact) < EXACT_WIDTHS:
             self._exact.add(parties)
         width = parties if parties in self._exact else padded_width(parties)
@@ -128,7 +139,7 @@ class VmapExecutor:
             else:
                 self._sgd = None  # so that only one kind of group holds memory
                 group = RowGroup(self._model, self._steps, self._work, ids, received, width, round_, hook)
-            batches = GroupBatches(store, self._steps, starts, plan, width)
+            batches = GroupBatches(store, self._steps, starts, plan, width, keys)
             losses = Losses(self._steps, batches, width, device)
             for step in range(batches.steps):
                 activity.note_step(step, batches.steps)
@@ -142,12 +153,66 @@ class VmapExecutor:
         samples = counts if self._labels_all_count else samples_of(store, self._work.loss, ids)
         return Trained(tuple(ids), group.update(parties), loss, samples, plan.steps)
 
+    def _seed(self, ids: list[int], round_: int) -> Words:
+        """Return the loop's seed for each party, and seed torch for hooks and for dropout in evaluation."""
+        keys = extend_keys(np.array([key(self._work.seed, Stream.LOCAL, round_)], np.uint64), np.array(ids))
+        with GLOBAL_GENERATORS:
+            seed_generators(key(int(keys[0])), self._model.devices)
+        return keys
+
+    def _constants(self) -> list[object]:
+        """Return the attributes that a trace holds fixed, such as a dropout rate that a callback sets."""
+        return [
+            value
+            for module in self._modules
+            for name, value in vars(module).items()
+            if isinstance(value, (int, float, str)) and name != "training"
+        ]
+
     def _sgd_group(self, width: int) -> SgdGroup:
         """Return the reusable group for plain SGD, enlarged to ``width`` rows if it has fewer."""
         if self._sgd is None or self._sgd.capacity < width:
             self._sgd = None  # frees the smaller buffers first
             self._sgd = SgdGroup(self._model, self._steps, width)
         return self._sgd
+
+
+def require_supported(model: FlatModel, work: LocalWork) -> None:
+    """Raise :class:`ModelError` for whatever excludes vmap and shows without calling the model."""
+    if work.optimizer.groups:
+        raise ModelError("executor vmap: training.optimizer_groups is not supported; use executor loop")
+    if not work.optimizer.elementwise:
+        raise ModelError(
+            f"executor vmap: {work.optimizer.name} needs each matrix by itself; use executor loop"
+        )
+    if work.keep_optimizer and not work.optimizer.plain_sgd:
+        raise ModelError("executor vmap: parties keep their optimisers' state; use executor loop")
+    if work.accumulate > 1 or model.autocast is not None:
+        raise ModelError(
+            "executor vmap: gradient accumulation and autocast are not supported; use executor loop"
+        )
+    require_stateless(model)
+
+
+def fixed_group_size(elements: int) -> int:
+    """Return the most parties of a group whose size does not follow a GPU's memory."""
+    return max(1, min(MAX_PARTIES, MAX_BYTES // (4 * elements)))
+
+
+def batch_size_of(store: PartyStore, work: LocalWork) -> int:
+    """Return the samples in a full batch of the store's largest party."""
+    largest = int(store.counts.max(initial=0))
+    return min(work.steps.batch_size or largest, largest)
+
+
+def step_bytes(model: FlatModel, work: LocalWork, loaded: PartyStore, batch_size: int) -> int:
+    """Estimate the peak bytes of one party's activations and gradients from a few ``loaded`` samples."""
+
+    def loss(count: int) -> Tensor:
+        return batch_loss(work.loss, model(first_rows(loaded.x, count)), first_rows(loaded.y, count))
+
+    with preserved_generators(model.device):
+        return step_memory(model.module.train(), loss, batch_size)
 
 
 @lru_cache(maxsize=32)

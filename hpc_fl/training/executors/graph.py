@@ -7,7 +7,9 @@ both), cleaned of operations that do nothing, and replayed.
 """
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from threading import Lock
 from typing import Any, Final
 
@@ -16,13 +18,15 @@ import torch
 from torch import Tensor, fx
 from torch.func import functional_call, vmap
 from torch.fx.experimental.proxy_tensor import make_fx
+from torch.overrides import TorchFunctionMode
 
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import logits_of
-from hpc_fl.core.rng import GLOBAL_GENERATORS
+from hpc_fl.core.rng import GLOBAL_GENERATORS, Int64Array, Words
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
 from hpc_fl.training.determinism import default_generators
+from hpc_fl.training.executors.dropout import Draw, GroupMasks, given_masks, without_padding
 from hpc_fl.training.executors.rewrite import Descent, replayable, simplify
 from hpc_fl.training.objectives.losses import Loss, batch_loss
 
@@ -31,6 +35,8 @@ _TRACING: Final = Lock()
 
 _SAMPLES: Final = 5
 _FILLERS: Final = 27
+CHECKED_SAMPLES: Final = _SAMPLES + _FILLERS
+_MASK_SEED: Final = 0
 
 _NOISE: Final = 0.02
 """Noise for the trial's parameters, because a zero-initialised last layer would hide the layers before it."""
@@ -38,6 +44,18 @@ _NOISE: Final = 0.02
 _PADDING_TOLERANCE: Final = 1e-5
 _EXECUTOR_TOLERANCE: Final = 1e-3
 """Tolerances, relative to the largest gradient, for the effect of padding and of batched arithmetic."""
+
+
+class _WithoutChannelsLast(TorchFunctionMode):
+    """Ignores requests for the channels-last layouts, which vmap lacks and which change no value."""
+
+    def __torch_function__(
+        self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = dict(kwargs or {})
+        if kwargs.get("memory_format") in (torch.channels_last, torch.channels_last_3d):
+            del kwargs["memory_format"]
+        return func(*args, **kwargs)
 
 
 class PartySteps:
@@ -57,6 +75,30 @@ class PartySteps:
         self._gradients: dict[tuple[object, ...], Callable[..., Any]] = {}
         self._descents: dict[tuple[object, ...], Descent] = {}
         self._closed_form = True
+        self._is_random: bool | None = None
+        self._draws: dict[int, tuple[Draw, ...]] = {}
+
+    def draws(self, samples: Tensor, size: int) -> tuple[Draw, ...]:
+        """Return the dropout masks that one party's forward pass draws for ``size`` of the ``samples``."""
+        if size not in self._draws:
+            self._draws[size] = () if self._is_random is False else self._record_draws(samples, size)
+        return self._draws[size]
+
+    @torch.inference_mode(False)
+    @torch.enable_grad()
+    def _record_draws(self, samples: Tensor, size: int) -> tuple[Draw, ...]:
+        x = first_rows(samples, size)
+        self._is_random = self._is_random or draws_random_numbers(self._model, x)
+        if not self._is_random:
+            return ()
+        self._model.module.train()
+        with _tracing(), given_masks(None, x.device) as draws:
+            self._model(x)
+        return tuple(draws)
+
+    def masks(self, samples: Tensor, keys: Words, sizes: Int64Array, x: Tensor) -> GroupMasks:
+        """Return the :class:`GroupMasks` of a group that trains on ``samples``."""
+        return GroupMasks(partial(self.draws, samples), keys, sizes, x)
 
     def targets(self, y: Tensor, weights: Tensor) -> tuple[Tensor, ...]:
         """Convert labels ``y`` (..., b, *target) and sample ``weights`` (..., b) into the loss's inputs.
@@ -72,7 +114,8 @@ class PartySteps:
     ) -> tuple[Tensor, list[Tensor | None]]:
         """Return the intermediate loss tensor, and each parameter's gradient (B, *shape) or None if unused.
 
-        ``x`` has shape (B, b, ...), and ``targets`` is this step's part of :meth:`targets`.
+        ``x`` has shape (B, b, ...), and ``targets`` is this step's part of :meth:`targets`, followed by its
+        dropout masks.
         """
         signature = (x.shape, targets[0].shape, parameters[0].stride(0))
         gradients = self._gradients.get(signature)
@@ -105,31 +148,27 @@ class PartySteps:
     @torch.enable_grad()
     def _trace(self, parameters: Sequence[Tensor], x: Tensor, targets: Sequence[Tensor]) -> fx.GraphModule:
         """Trace and simplify the graph (x, *targets, *parameters) -> (kept, *gradients)."""
-        # Autograd cannot use inference-mode tensors, so those are cloned.
-        inputs = tuple(t.clone() if t.is_inference() else t for t in (x, *targets, *parameters))
+        # Autograd cannot use inference-mode tensors, and the model may overwrite x, so those are cloned.
+        inputs = (t.clone() if t.is_inference() else t for t in (*targets, *parameters))
         self._model.module.train()
-        try:
-            with _TRACING:
-                graph = make_fx(self._step)(*inputs)
-        except (RuntimeError, NotImplementedError, torch.fx.proxy.TraceError) as error:
-            reason = str(error).strip().splitlines()[0]
-            raise ModelError(
-                f"the model cannot train many parties at once ({reason}); use training.executor: loop"
-            ) from error
+        with _tracing():
+            graph = make_fx(self._step)(x.clone(), *inputs)
         simplify(graph)
         return graph
 
     def _step(self, x: Tensor, *rest: Tensor) -> tuple[Tensor | None, ...]:
         """Return a group's loss terms and parameter gradients for one batch. This is the traced function."""
         names = [segment.name for segment in self._model.segments]
-        targets, parameters = rest[: -len(names)], rest[-len(names) :]
+        first_mask = -len(names) - len(self._draws.get(x.shape[1], ()))
+        targets, masks, parameters = rest[:first_mask], rest[first_mask : -len(names)], rest[-len(names) :]
 
         def outputs_of(one: tuple[Tensor, ...], samples: Tensor) -> Any:
             values = dict(zip(names, one, strict=True))
             return logits_of(functional_call(self._model.module, values, (samples,)))
 
         leaves = tuple(p.detach().requires_grad_() for p in parameters)
-        outputs = vmap(outputs_of)(leaves, x)
+        with _WithoutChannelsLast(), given_masks(masks, x.device) if masks else nullcontext():
+            outputs = vmap(outputs_of, randomness="different" if masks else "error")(leaves, x)
         if self._closed_form:
             kept, gradient = self._loss.gradient(outputs.detach(), *targets)
             return kept, *torch.autograd.grad(outputs, leaves, gradient, allow_unused=True)
@@ -138,10 +177,36 @@ class PartySteps:
         return loss.detach(), *torch.autograd.grad(loss.sum(), leaves, allow_unused=True)
 
 
+@contextmanager
+def _tracing() -> Iterator[None]:
+    """Hold the lock for tracing, and turn the failure of an intercepted forward pass into a ModelError."""
+    try:
+        with _TRACING:
+            yield
+    except Exception as error:  # A model's own code may raise anything when it meets a batched tensor.
+        reason = str(error).strip().partition("\n")[0] or type(error).__name__
+        raise ModelError(
+            f"the model cannot train many parties at once ({reason}); use training.executor: loop"
+        ) from error
+
+
+def first_rows(samples: Tensor, count: int) -> Tensor:
+    """Return a copy of the first ``count`` rows, which repeat if there are fewer."""
+    return samples.index_select(0, torch.arange(count, device=samples.device) % len(samples))
+
+
 def flattened(gradients: Sequence[Tensor | None], parameters: Sequence[Tensor]) -> list[Tensor]:
     """Flatten each gradient (B, *shape) into read-only rows, with zeros for a missing gradient."""
     found = zip(gradients, parameters, strict=True)
     return [p.new_zeros(1, 1).expand(len(p), p[0].numel()) if g is None else g.flatten(1) for g, p in found]
+
+
+def require_stateless(model: FlatModel) -> None:
+    """Raise :class:`ModelError` unless training changes only the model's shared float32 parameters."""
+    if model.changing_frozen:
+        raise _refusal(f"forward changes the frozen parameter {model.changing_frozen[0]}")
+    if not model.plain or model.has_local_state or model.buffer_segments:
+        raise _refusal("it is for float32 models whose buffers stay as they are (no BatchNorm)")
 
 
 def check_batchable(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyStore) -> None:
@@ -151,10 +216,6 @@ def check_batchable(model: FlatModel, loss: Loss, steps: PartySteps, store: Part
     therefore take one reference step and three batched steps with different padding. Nothing is compared if
     the store is empty. The model's values are preserved.
     """
-    if model.changing_frozen:
-        raise _refusal(f"forward changes the frozen parameter {model.changing_frozen[0]}")
-    if not model.plain or model.has_local_state or model.buffer_segments:
-        raise _refusal("it is for float32 models whose buffers stay as they are (no BatchNorm)")
     if not len(store.x):
         return
     before = model.values.clone()
@@ -167,9 +228,8 @@ def check_batchable(model: FlatModel, loss: Loss, steps: PartySteps, store: Part
 
 
 def _compare_with_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyStore) -> None:
-    rows = torch.arange(_SAMPLES + _FILLERS, device=store.x.device) % len(store.x)
+    rows = torch.arange(CHECKED_SAMPLES, device=store.x.device) % len(store.x)
     real = rows[:_SAMPLES]
-    expected = _reference_step(model, loss, store.x[real], store.y[real])
     filled = torch.stack([rows, rows, torch.cat([real, real[:1].expand(_FILLERS)])])
     x, weights = store.x[filled], torch.zeros(filled.shape, device=rows.device)
     if x.is_floating_point():
@@ -177,7 +237,15 @@ def _compare_with_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: P
     weights[:, :_SAMPLES] = 1 / _SAMPLES
     targets, values = steps.targets(store.y[filled], weights), model.params.repeat(len(filled), 1)
     views = [segment.of(values) for segment in model.segments]
-    kept, gradients = steps.gradients(views, x, targets)
+    masks, own = list[Tensor](), list[Tensor]()
+    if draws := steps.draws(store.x, _SAMPLES):
+        keys, sizes = np.full(len(x), _MASK_SEED, np.uint64), np.full((1, len(x)), _SAMPLES)
+        if len(draws) != len(steps.draws(store.x, len(rows))):
+            raise _refusal("the number of its random masks varies")
+        masks = steps.masks(store.x, keys, sizes, x).draw(0, len(x))
+        own = [without_padding(mask[0], draw.shape) for mask, draw in zip(masks, draws, strict=True)]
+    expected = _reference_step(model, loss, store.x[real], store.y[real], own)
+    kept, gradients = steps.gradients(views, x, (*targets, *masks))
     losses = steps.losses([kept], [target.unsqueeze(0) for target in targets])
     found = torch.cat([losses.unsqueeze(1), *flattened(gradients, views)], 1)
     by_filler, by_executor = (found - found[0]).abs().max(), (found - expected).abs().max()
@@ -185,27 +253,33 @@ def _compare_with_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: P
         by_filler > _PADDING_TOLERANCE * expected.abs().max()
         or by_executor > _EXECUTOR_TOLERANCE * expected.abs().max()
     ):
+        or_masks = " or its dropout mask does" if masks else ""
         raise _refusal(
             "a sample's loss depends on the others of its batch (BatchNorm without running statistics, a "
-            "contrastive loss), and batches are padded"
+            f"contrastive loss){or_masks}, and batches are padded"
         )
 
 
-def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor) -> Tensor:
+def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor, masks: Sequence[Tensor]) -> Tensor:
     """Return the loss followed by the flat gradient, as the loop executor computes them.
 
     Raises:
-        ModelError: If the model draws random numbers or mutates itself, which a trace cannot replay.
+        ModelError: If the model draws more than the dropout ``masks`` or mutates itself, which a trace cannot
+            replay.
     """
     model.module.train()
-    model(x)  # lets modules create their lazy attributes first
-    kept = [dict(vars(module)) for module in model.module.modules()]
-    with GLOBAL_GENERATORS:  # Another thread's rank may still be seeding its model.
+    with preserved_generators(model.device):
+        model(x.clone())  # lets modules create their lazy attributes first
+        kept = [dict(vars(module)) for module in model.module.modules()]
         rng_before = _rng_states(model.device)
-        value = batch_loss(loss, model(x), y)
-        drew = _rng_states(model.device) != rng_before
-    if drew:
-        raise _refusal("the model draws random numbers in training (dropout), and parties draw their own")
+        with _tracing(), given_masks(masks, x.device) if masks else nullcontext():
+            outputs = model(x.clone())
+        value = batch_loss(loss, outputs, y)
+        if _rng_states(model.device) != rng_before:
+            raise _refusal("the model or the loss draws random numbers other than the model's dropout masks")
+        if masks and x.is_cpu:  # Here the masks must also be those that the model draws by itself.
+            torch.default_generator.manual_seed(_MASK_SEED)
+            value = batch_loss(loss, model(x), y)
     for (name, module), before in zip(model.module.named_modules(), kept, strict=True):
         for attribute, now in vars(module).items():
             if now is not before.get(attribute):
@@ -214,6 +288,23 @@ def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor) -> Tenso
                 )
     gradients = torch.autograd.grad(value, model.parameters, materialize_grads=True)
     return torch.cat([value.detach().reshape(1), *(g.flatten() for g in gradients)])
+
+
+@torch.no_grad()
+def draws_random_numbers(model: FlatModel, x: Tensor) -> bool:
+    """Return whether a forward pass in training mode draws from a global generator."""
+    model.module.train()
+    with preserved_generators(model.device):
+        before = _rng_states(model.device)
+        model(x.clone())
+        return _rng_states(model.device) != before
+
+
+@contextmanager
+def preserved_generators(device: torch.device) -> Iterator[None]:
+    """Restore torch's generators after the block, during which no other thread's rank seeds them."""
+    with GLOBAL_GENERATORS, torch.random.fork_rng([device] if device.type == "cuda" else []):
+        yield
 
 
 def _rng_states(device: torch.device) -> tuple[Any, ...]:

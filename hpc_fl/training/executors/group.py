@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.rng import Words
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.training.batching.batches import BatchPlan
 from hpc_fl.training.batching.upload import upload
@@ -24,7 +25,10 @@ KEEP_BYTES: Final = 8 << 20
 
 
 class Batch(NamedTuple):
-    """One step's inputs ``x`` (width, b, ...), valid until the next step. ``active`` rows still train."""
+    """One step's inputs ``x`` (width, b, ...), valid until the next step. ``active`` rows still train.
+
+    ``targets`` are the loss's inputs, followed by the dropout masks.
+    """
 
     x: Tensor
     targets: Sequence[Tensor]
@@ -37,11 +41,18 @@ class GroupBatches:
 
     ``starts`` holds each party's first row in ``store``, by descending number of steps. ``width`` is the
     group's initial number of rows, at least one per party. All steps gather their samples into one buffer,
-    which therefore stays in the cache.
+    which therefore stays in the cache. For a model with dropout, ``keys`` seeds each party's masks, and each
+    step must be requested once, in order.
     """
 
     def __init__(
-        self, store: PartyStore, steps: PartySteps, starts: NDArray[np.int64], plan: BatchPlan, width: int
+        self,
+        store: PartyStore,
+        steps: PartySteps,
+        starts: NDArray[np.int64],
+        plan: BatchPlan,
+        width: int,
+        keys: Words | None = None,
     ) -> None:
         self._store, self._width = store, width
         self.steps = len(plan.rows)
@@ -57,8 +68,15 @@ class GroupBatches:
         self._rows = indices.split_with_sizes([width * b] * self.steps)
         self._samples = store.x.new_empty((width * b, *store.x.shape[1:]))
         self._x = self._samples.view(width, b, *store.x.shape[1:])
+        self._masks = None if keys is None else steps.masks(store.x, keys, plan.sizes, self._x)
 
     def __getitem__(self, step: int) -> Batch:
+        batch = self._gather(step)
+        if self._masks is None:
+            return batch
+        return batch._replace(targets=(*batch.targets, *self._masks.draw(step, batch.width)))
+
+    def _gather(self, step: int) -> Batch:
         active = self._active[step]
         width = padded_width(active)
         if width >= self._width:

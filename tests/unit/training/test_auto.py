@@ -67,6 +67,20 @@ def test_many_small_models_are_trained_together() -> None:
     assert choice.name == "vmap", choice.reason
 
 
+def test_dropout_is_batched_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(auto, "_time_executor", lambda executor, *_: (0.0, 1 / executor.side_by_side))
+    assert choose(nn.Sequential(nn.Linear(6, 4), nn.Dropout()), solo()).name == "vmap"
+
+
+def test_vmap_is_not_tried_where_arithmetic_dominates(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(auto, "_time_executor", lambda *_: (0.0, 1.0))
+    monkeypatch.setattr(auto, "VmapExecutor", None)
+    wide = nn.Unflatten(1, (6, 1)), nn.Upsample(50_000), nn.Conv1d(6, 4, 1), nn.AdaptiveAvgPool1d(1)
+    choice = choose(nn.Sequential(*wide, nn.Flatten()), solo())
+    assert choice.name == "loop"
+    assert "bound by arithmetic" in choice.reason
+
+
 @pytest.mark.parametrize("running", [True, False])
 def test_unbatchable_model_gets_the_loop_with_a_reason(running: bool) -> None:
     choice = choose(nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4, track_running_stats=running)), solo())

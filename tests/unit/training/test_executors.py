@@ -306,7 +306,7 @@ def test_half_precision_trains_with_float32_master_weights() -> None:
     ("module", "message"),
     [
         (nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4)), "BatchNorm"),
-        (nn.Sequential(nn.Linear(6, 4), nn.Dropout(0.1)), "dropout"),
+        (nn.Sequential(nn.Linear(6, 4), nn.RReLU()), "random"),
         (nn.Linear(6, 4).to(torch.bfloat16), "float32"),
     ],
 )

@@ -47,6 +47,10 @@ def normalised_gradient(_: Any, x: Tensor) -> Tensor:
     return x
 
 
+def shaped(shape: tuple[int, ...], *layers: nn.Module) -> nn.Module:
+    return nn.Sequential(nn.Unflatten(1, shape), *layers, nn.Flatten())
+
+
 ALIKE: dict[str, Callable[[], nn.Module]] = {
     "plain": nn.ReLU,
     "in place": lambda: nn.ReLU(inplace=True),
@@ -54,6 +58,21 @@ ALIKE: dict[str, Callable[[], nn.Module]] = {
     "group norm": lambda: nn.GroupNorm(2, 8),
     "no dropout": lambda: nn.Dropout(0.0),
     "by mode": lambda: Inner(lambda module, x: x if module.training else -x),
+    "dropout of everything": lambda: nn.Dropout(1.0),
+    "dropout as a function": lambda: Inner(lambda m, x: F.dropout(x, 0.5, m.training)),
+    "alpha dropout": lambda: shaped((4, 2), nn.AlphaDropout(0.2), nn.FeatureAlphaDropout(0.2)),
+    "dropout of channels": lambda: nn.Sequential(
+        shaped((4, 2), nn.Dropout1d(0.2)),
+        shaped((2, 2, 2), nn.Dropout2d(0.2)),
+        shaped((2, 2, 2, 1), nn.Dropout3d(0.2)),
+    ),
+    "channels last": lambda: shaped(
+        (2, 2, 2),
+        Inner(lambda _, x: x.contiguous(memory_format=torch.channels_last)),
+        nn.Conv2d(2, 2, 3, padding=1).to(memory_format=torch.channels_last),
+        nn.Dropout(0.3),
+    ),
+    "attention": lambda: shaped((2, 4), nn.TransformerEncoderLayer(4, 2, 8, 0.2, batch_first=True)),
 }
 REFUSED: dict[str, tuple[Callable[[], nn.Module], str]] = {
     "batch norm": (lambda: nn.BatchNorm1d(8), "BatchNorm"),
@@ -64,8 +83,11 @@ REFUSED: dict[str, tuple[Callable[[], nn.Module], str]] = {
     "above the median": (lambda: Inner(lambda _, x: x * (x > x.median())), "others"),
     "by batch size": (lambda: Inner(lambda _, x: x / len(x)), "others"),
     "gradient of the batch": (lambda: Inner(normalised_gradient), "others"),
-    "dropout": (lambda: nn.Dropout(0.5), "random"),
-    "dropout as a function": (lambda: Inner(lambda m, x: F.dropout(x, 0.5, m.training)), "random"),
+    "dropout and faint noise": (lambda: Inner(lambda _, x: F.dropout(x) + 1e-9 * torch.rand(8)), "random"),
+    "dropout over merged samples": (
+        lambda: Inner(lambda _, x: F.dropout(x.T.flatten()).view(8, -1).T),
+        "dropout mask",
+    ),
     "noise": (lambda: Inner(lambda _, x: x + torch.randn_like(x)), "random"),
     "Python's noise": (lambda: Inner(lambda _, x: x * random.random()), "random"),
     "NumPy's noise": (lambda: Inner(lambda _, x: x * np.random.rand()), "random"),  # noqa: NPY002
@@ -133,6 +155,20 @@ def test_vmap_matches_the_loop_or_rejects_the_model(name: str) -> None:
 def test_vmap_matches_the_loop_or_rejects_the_loss(name: str) -> None:
     function, reason = LOSSES[name]
     check(nn.ReLU, CustomLoss(function, classifies=True), reason)
+
+
+@pytest.mark.parametrize(("group", "options"), [(2, {}), (8, {"momentum": 0.9})])
+def test_dropout_masks_are_the_loops_also_after_a_rate_changes(group: int, options: dict[str, float]) -> None:
+    torch.manual_seed(3)
+    last = nn.Dropout(0.5)
+    flat = FlatModel(nn.Sequential(nn.Dropout(0.2, inplace=True), nn.Linear(6, 4), last))
+    x, y = torch.randn(sum(COUNTS), 6), torch.randint(4, (sum(COUNTS),))
+    store, received = PartyStore(x, y, range(len(COUNTS)), COUNTS), flat.values.clone()
+    optimizer = OptimizerSpec("SGD", {"lr": 0.1, **options})
+    work = LocalWork(LocalSteps(4, 2), optimizer, CrossEntropy(), seed=9, group_size=lambda _: group)
+    loop, vmap = LoopExecutor(flat, store, work, LocalBuffers(flat)), VmapExecutor(flat, store, work)
+    for last.p in (0.5, 0.1):
+        torch.testing.assert_close(updates(vmap, received), updates(loop, received))
 
 
 def test_padding_brings_no_nan_into_a_batch() -> None:

@@ -30,6 +30,8 @@ _SEPARATES_FROZEN_SINCE: Final = 8
 _WEIGHS_MICROBATCHES_SINCE: Final = 8
 _KEEPS_ADAFACTOR_SINCE: Final = 8
 _READS_NUMERIC_ANSWERS_SINCE: Final = 8
+_SIZES_GROUPS_SINCE: Final = 8
+"""The first format whose runs size a vmap group by the memory of its GPU."""
 _MATCHES_NODE_NAMES_SINCE: Final = 8
 
 
@@ -86,6 +88,7 @@ def read_resume_info(
         resets_adafactor=since < _KEEPS_ADAFACTOR_SINCE,
         drops_numeric_answers=since < _READS_NUMERIC_ANSWERS_SINCE and config.data.name == "text",
         unnamed_nodes=since < _MATCHES_NODE_NAMES_SINCE,
+        fixed_groups=since < _SIZES_GROUPS_SINCE,
     )
 
 

@@ -36,6 +36,7 @@ class ResumeInfo:
         resets_adafactor: The run began in a release that never kept Adafactor's state between rounds.
         drops_numeric_answers: The run began in a release that read only prompts if the answers were numbers.
         unnamed_nodes: The run began in a release that did not match a graph file's nodes to parties by name.
+        fixed_groups: The run began in a release whose vmap groups did not follow a GPU's memory.
     """
 
     recipe: Preprocessing | None = None
@@ -58,6 +59,7 @@ class ResumeInfo:
     resets_adafactor: bool = False
     drops_numeric_answers: bool = False
     unnamed_nodes: bool = False
+    fixed_groups: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:

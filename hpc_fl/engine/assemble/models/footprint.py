@@ -118,6 +118,11 @@ class RunBuffers:
             master_weights=True,
         )
 
+    def batched_copies(self) -> float:
+        """Count the copies for each party of a vmap group, besides the gradients of its backward pass."""
+        state, temporaries = self._optimizer_state, sum(self._step_temporaries())
+        return 2 + state + temporaries  # The two are the values, and the update or the flat gradient.
+
     def _step_temporaries(self) -> tuple[float, float]:
         """Count an optimiser step's temporary copies of all parameters, and those of the largest one."""
         training, options = self.config.training, self.config.training.optimizer.options()

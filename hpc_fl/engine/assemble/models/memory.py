@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
+from math import ceil
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +27,7 @@ from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole
 from hpc_fl.engine.assemble.models.footprint import Need, RunBuffers
 from hpc_fl.engine.assemble.models.stages import example_batch, plan_split, require_party_size
 from hpc_fl.engine.assemble.parts import personal_patterns, read_divided
+from hpc_fl.engine.assemble.training.group_memory import GroupMemory, sample_bytes
 from hpc_fl.engine.assemble.training.loss import make_loss
 from hpc_fl.models.activations import evaluation_memory, step_memory
 from hpc_fl.models.deferred.heap import trim_heap
@@ -136,7 +138,7 @@ class MemoryPlan:
         """The peak of each device of each rank of a party, over training, evaluation and checkpoints."""
         model = self._split_peaks() if self.is_split else {(0, self._device): self._unsplit_peak()}
         store = self._parties.store
-        loaded = 0 if store.on_demand else store.x.nbytes + store.y.nbytes
+        loaded = sample_bytes(store)
         data = loaded * self.buffers.hosted // self._config.parties + self._other_data_bytes()
         # Planning has loaded the libraries and the data source that a rank loads, so their size is measured.
         weights = sum(one.nbytes for one in self._built.module.parameters()) if self.fallback else 0
@@ -213,6 +215,13 @@ class MemoryPlan:
     def _split_peaks(self) -> dict[tuple[int, torch.device], int]:
         return self.stages.device_memory(self._evaluation(self.stages.tensors))
 
+    def _group_bytes(self, step: int) -> int:
+        """Return the peak of a vmap group, given that of one party's backward pass, with all ranks here."""
+        store, config, hosted = self._parties.store, self._config, self.buffers.hosted
+        group = GroupMemory(self.buffers, sample_bytes(store) * hosted // config.parties, self.ranks)
+        training = ceil(config.expected_updates * hosted / config.parties)
+        return min(training, group.planned_size(step)) * group.party_bytes(step)
+
     def _unsplit_peak(self) -> int:
         module, dataset = self._built.module.train(), self._parties.dataset
         loss = make_loss(self._config, dataset, self._built.trial)
@@ -222,6 +231,8 @@ class MemoryPlan:
 
         with single_layers_fit(self._device):
             step = step_memory(module, batch_loss, self._batch_size, self._config.training.accumulate > 1)
+        if self._config.training.executor == "vmap":
+            step = self._group_bytes(step)
         sizes = tensor_sizes(module)
         return self.buffers.footprint().peak(
             list(sizes.values()), step, *self._evaluation([frozenset(sizes)])

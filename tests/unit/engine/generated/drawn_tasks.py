@@ -80,7 +80,7 @@ MODELS = {
     "layer_norm": Model(lambda: mlp(lambda: nn.LayerNorm(6))),
     # A pipeline normalises each micro-batch by itself, and draws other masks.
     "batch_norm": Model(lambda: mlp(lambda: nn.BatchNorm1d(6, 0.1), bias=False), batches=False, splits=False),
-    "dropout": Model(lambda: mlp(lambda: nn.Dropout(0.3)), batches=False, splits=False),
+    "dropout": Model(lambda: mlp(lambda: nn.Dropout(0.3)), splits=False),
     "frozen": Model(partly_frozen),
     "tied": Model(tied),
     "unused": Model(WithUnusedParameter, hidden=("body.0.weight", "body.2.weight")),
