@@ -53,7 +53,7 @@ class Remembering(FedAvg):
         return super().report(trained, server, parties)
 
 
-def shrink(model, batches, context):
+def shrink(model, batches, _):
     model.weight.data *= 1 - len(batches) / 100
 
 
@@ -198,11 +198,11 @@ def test_the_header_says_what_keeps_parties_at_home(case, reason, tmp_path):
     [
         ({"strategy": "scaffold"}, "strategy=scaffold"),
         ({"strategy": f"{__name__}:Remembering"}, "the strategy keeps state"),
-        ({"local": lambda model, batches, context: context.state.update(seen=1)}, "context.state"),
+        ({"local": lambda _, __, context: context.state.update(seen=1)}, "context.state"),
         (
             {
                 "data": partial(
-                    named, lambda one: lambda: TensorDataset(np.random.default_rng().random() * X, Y)
+                    named, lambda _: lambda: TensorDataset(np.random.default_rng().random() * X, Y)
                 )
             },
             "the ranks have different samples",

@@ -91,14 +91,17 @@ def local_obstacle(
     """Return why this rank's data, model, strategy or callbacks keep parties at home, or None."""
     if parties.everyone is None:
         return parties.why_unreadable
-    if kept := state_that_training_reads(model):
+    if model is not None and (kept := state_that_training_reads(model)):
         return f"each party keeps its own {kept[0]}"
     strategy = make_strategy(config)  # The configuration cannot know the base class of a user's strategy.
     if strategy.paired or isinstance(strategy, DiLoCo | Distil | Ensemble):
         return f"{type(strategy).__name__} ties parties to ranks"
-    if config.comm.move_parties:
-        return None
-    if parties.store.whole and parties.sizes.max() > _samples_at_once(parties.everyone):
+    return None if config.comm.move_parties else _doubt(parties, callbacks)
+
+
+def _doubt(parties: Parties, callbacks: Sequence[Callback]) -> str | None:
+    """Return why only the user can tell whether parties may move, or None."""
+    if parties.store.whole and parties.sizes.max() > _samples_at_once(parties.store):
         return "the parties are large; set comm.move_parties=true if a rank has memory for one more"
     for callback in callbacks:
         for hook in _PARTY_HOOKS:
