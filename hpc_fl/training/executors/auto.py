@@ -155,6 +155,8 @@ def _promising_vmap(model: FlatModel, store: PartyStore, work: LocalWork) -> Vma
         raise ModelError(_TOO_LARGE)
     if model.device.type == "cpu" and step - 4 * model.n > _MOST_ACTIVATIONS:
         raise ModelError("a step of this model is bound by arithmetic on a CPU: nothing to gain from vmap")
+    if any(isinstance(layer, torch.nn.RNNBase) for layer in model.module.modules()):
+        raise ModelError("vmap cannot batch torch's fused recurrent layers")
     return VmapExecutor(model, store, work)
 
 
