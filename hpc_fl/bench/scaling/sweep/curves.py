@@ -215,4 +215,6 @@ def _model(
     if point.scaling == "strong" and (shares := anchor.row.get("busiest")):
         doubling = (point.ranks // anchor.point.ranks).bit_length() - 1
         busiest = job.cohort * json.loads(shares)[doubling]
+    elif point.scaling == "strong":  # The row is from an earlier release.
+        busiest = max(busiest, job.cohort * float(anchor.row["largest_party"]))
     return replace(round_, nbytes=round_.nbytes / together), job.cohort / replicas, busiest

@@ -75,6 +75,7 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
         and ``bytes`` is the mean per rank. ``memory`` is a rank's extra bytes per parameter, and ``learned``
         the seconds to reach ``accuracy`` per cent. The prediction reads ``links``, and ``busiest``, which
         lists the busiest rank's share of a round's steps on these ranks, on twice as many, and so on.
+        ``largest_party`` is that party's share of a round's samples.
     """
     config = config.model_copy(update={"rounds": max(config.rounds, rounds)})
     before, clock = resident()["VmRSS"], RoundClock()
@@ -93,6 +94,7 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
         return {}
     timings.sort(key=lambda parts: parts["seconds"])
     records = read_jsonl(folder / "run" / "metrics.jsonl")[1:]
+    work = [sizes[record["cohort"]] for record in records if record["cohort"]]
     replicas = transport.size // config.parallel.party_ranks
     doubled = [loads.on(replicas << doubling) for doubling in range(DOUBLINGS + 1)]
     return {
@@ -107,6 +109,7 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
         "memory": memory / n,
         "learned": learned,
         **{phase: median(record["seconds"][phase] for record in records) for phase in PHASES},
+        "largest_party": 0.0 if config.training.steps else median(one.max() / one.sum() for one in work),
         "busiest": json.dumps([load.busiest / load.total if load.total else 1.0 for load in doubled]),
         "links": links.model_dump_json(include={"places", "between", "within", "kernels"}),
     }
