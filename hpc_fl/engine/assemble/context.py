@@ -74,6 +74,7 @@ from hpc_fl.engine.assemble.training.work import (
     with_speeds,
 )
 from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.group import implemented_hooks
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.parallel import Split
@@ -390,7 +391,7 @@ def _with_training(
     buffers, ledger = make_local_buffers(placed.config, flat), Ledger()
     guard = make_model_guard(placed.config, placed.built, flat, record, unguarded=placed.before.unguarded)
     with as_trial(guard):
-        config, work, choice = _plan_training(placed, cohort, record, transport, given.schedule)
+        config, work, choice = _plan_training(placed, cohort, record, transport, given)
     training_placement = place_training(config, parties, flat, work, given.callbacks, transport)
     executors = ExecutorContext(
         config=config,
@@ -443,7 +444,7 @@ def _plan_training(
     cohort: Cohort,
     record: PrivacyRecord,
     transport: Transport,
-    own_schedule: ScheduleSection | None,
+    given: _FromPython,
 ) -> tuple[Config, LocalWork, auto.ExecutorChoice]:
     """Resolve the local work, its noise and its executor, and return the configuration that names them."""
     config, parties, flat, built, stages = (
@@ -453,7 +454,7 @@ def _plan_training(
         placed.built,
         placed.stages,
     )
-    work = make_work(config, built.trial, parties, transport, own_schedule)
+    work = make_work(config, built.trial, parties, transport, given.schedule)
     if placed.before.resets_adafactor and work.optimizer.name == "Adafactor":
         work = replace(work, keep_optimizer=False)
     if not placed.before.fixed_groups:
@@ -474,6 +475,7 @@ def _plan_training(
         sizes=parties.sizes,
         expected=cohort.expected(),
         split=stages is not None,
+        own_hooks=bool(implemented_hooks(given.callbacks, ("step_hook", "on_trained"))),
     )
     return _with_executor(config, choice), work, choice
 

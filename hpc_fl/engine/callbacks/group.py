@@ -112,6 +112,16 @@ class CallbackGroup(Callback):
         return _merged(member.summary() for member in self.members)
 
 
+def implemented_hooks(callbacks: Iterable[Callback], hooks: Sequence[str]) -> list[str]:
+    """Return ``Class.hook`` for each of the ``hooks`` that a callback's class or instance overrides."""
+    return [
+        f"{type(callback).__name__}.{hook}"
+        for callback in callbacks
+        for hook in hooks
+        if getattr(getattr(callback, hook, None), "__func__", None) is not getattr(Callback, hook)
+    ]
+
+
 def _merged(mappings: Iterable[Mapping[str, T]]) -> dict[str, T]:
     return {key: value for mapping in mappings for key, value in mapping.items()}
 

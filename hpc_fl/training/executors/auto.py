@@ -52,7 +52,8 @@ _MOST_ACTIVATIONS: Final = 4 << 20
 
 _TOO_LARGE: Final = "two models of this size do not fit a group: vmap would train one at a time"
 _OTHER_MASKS: Final = (
-    "the model draws random numbers on a GPU: training.executor: vmap batches dropout, but with other masks"
+    "the model draws random numbers, on a GPU or between your own hooks: training.executor: vmap batches "
+    "dropout, but its masks can differ"
 )
 
 _CACHE_VERSION: Final = 7
@@ -78,6 +79,7 @@ def measure_fastest_executor(
     rounds: int,
     sparing: bool = False,
     progress: bool = False,
+    own_hooks: bool = False,
 ) -> ExecutorChoice:
     """Return the faster executor for this run. Every rank must call this and gets the same choice.
 
@@ -93,9 +95,11 @@ def measure_fastest_executor(
         rounds: The number of rounds of the run.
         sparing: Also test whether one thread per rank is enough.
         progress: Print a message when a measurement begins.
+        own_hooks: Whether the user's code runs among the local steps, where its draws shift the loop's masks.
     """
     transport = declare(transport, SPEED)
-    cache_key = _cache_key(model, store, work, (cohort, rounds, transport.size, sparing))
+    other_masks = bool(max_over_ranks(transport, float(_changes_masks(model, store, work, own_hooks))))
+    cache_key = _cache_key(model, store, work, (cohort, rounds, transport.size, sparing, other_masks))
     kept = CachedMeasurement(transport, "executor", cache_key)
     known = kept.known
     if known is not None and (
@@ -111,7 +115,7 @@ def measure_fastest_executor(
             "measuring which executor is faster here: some seconds, minutes for a large model; once",
         )
     threads, received = _ThreadTrial(transport, torch.get_num_threads(), sparing), model.values.clone()
-    choice = _measure(model, received, store, work, threads, cohort, rounds)
+    choice = _measure(model, received, store, work, threads, cohort, rounds, other_masks)
     model.load(received)
     kept.keep(asdict(choice))
     return choice
@@ -119,12 +123,11 @@ def measure_fastest_executor(
 
 def _vmap_works(model: FlatModel, store: PartyStore, work: LocalWork, transport: Transport) -> bool:
     """Return whether vmap still works on all ranks, since the user's model or loss may have changed."""
-    refused = _changes_masks(model, store, work)
-    if not refused:
-        try:
-            _promising_vmap(model, store, work)
-        except (ModelError, RuntimeError):
-            refused = True
+    refused = False
+    try:
+        _promising_vmap(model, store, work)
+    except (ModelError, RuntimeError):
+        refused = True
     return max_over_ranks(transport, float(refused)) == 0
 
 
@@ -133,9 +136,9 @@ def _largest_party(store: PartyStore) -> PartyStore:
     return store.of([store.party_ids[int(store.counts.argmax())]] if store.party_ids else [])
 
 
-def _changes_masks(model: FlatModel, store: PartyStore, work: LocalWork) -> bool:
-    """Return whether vmap would draw other dropout masks than the loop, which a timing must not decide."""
-    if model.device.type == "cpu" or not (size := batch_size_of(store, work)):
+def _changes_masks(model: FlatModel, store: PartyStore, work: LocalWork, own_hooks: bool) -> bool:
+    """Return whether vmap could draw other dropout masks than the loop, which a timing must not decide."""
+    if (model.device.type == "cpu" and not own_hooks) or not (size := batch_size_of(store, work)):
         return False
     try:
         require_supported(model, work)
@@ -194,6 +197,7 @@ def _measure(
     threads: _ThreadTrial,
     cohort: int,
     rounds: int,
+    other_masks: bool,
 ) -> ExecutorChoice:
     """Time the executors, training from ``received``. This overwrites the model's values."""
     parties = store.party_ids[: max(1, cohort)]
@@ -204,7 +208,7 @@ def _measure(
     loop_seconds, loop_threads = threads.fewest(
         lambda: steps * _time_executor(loop, parties[:_TRIAL_PARTIES], received)[1]
     )
-    if max_over_ranks(threads.transport, float(_changes_masks(model, store, work))):
+    if other_masks:
         return ExecutorChoice("loop", _OTHER_MASKS, loop_threads)
     if loop_seconds < WORTH_MEASURING:
         reason = f"local training takes about {loop_seconds:.1f} s in all: little to gain from vmap"

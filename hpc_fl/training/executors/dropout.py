@@ -130,7 +130,7 @@ class GroupMasks:
 def without_padding(mask: Tensor, shape: torch.Size) -> Tensor:
     """Return the view of a padded batch's ``mask`` that belongs to a shorter batch's mask of ``shape``."""
     squeezed = (0,) * (mask.dim() - len(shape))  # A model may squeeze a batch of one sample.
-    return mask[(*squeezed, *(slice(length) for length in shape))]
+    return mask[squeezed][tuple(slice(length) for length in shape)]
 
 
 @lru_cache(maxsize=2)

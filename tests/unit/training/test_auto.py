@@ -49,12 +49,12 @@ def store_of(parties: int) -> PartyStore:
 
 
 def choose(
-    model: nn.Module, transport: Transport, *, parties: int = 20, rounds: int = 10**6
+    model: nn.Module, transport: Transport, *, parties: int = 20, rounds: int = 10**6, **options: bool
 ) -> auto.ExecutorChoice:
     torch.manual_seed(0)
     store = store_of(parties)
     return auto.measure_fastest_executor(
-        FlatModel(model), store, WORK, transport, cohort=parties, rounds=rounds, progress=True
+        FlatModel(model), store, WORK, transport, cohort=parties, rounds=rounds, progress=True, **options
     )
 
 
@@ -70,6 +70,8 @@ def test_many_small_models_are_trained_together() -> None:
 def test_dropout_is_batched_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auto, "_time_executor", lambda executor, *_: (0.0, 1 / executor.side_by_side))
     assert choose(nn.Sequential(nn.Linear(6, 4), nn.Dropout()), solo()).name == "vmap"
+    assert choose(nn.Sequential(nn.Linear(6, 4), nn.Dropout()), solo(), own_hooks=True).name == "loop"
+    assert choose(nn.Linear(6, 4), solo(), own_hooks=True).name == "vmap"
 
 
 def test_vmap_is_not_tried_where_arithmetic_dominates(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,7 @@ from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.group import implemented_hooks
 from hpc_fl.engine.rounds.visits import state_that_training_reads
 from hpc_fl.errors import ConfigError
 from hpc_fl.strategies import DiLoCo, Distil, Ensemble
@@ -103,11 +104,8 @@ def _doubt(parties: Parties, callbacks: Sequence[Callback]) -> str | None:
     """Return why only the user can tell whether parties may move, or None."""
     if parties.store.whole and parties.sizes.max() > _samples_at_once(parties.store):
         return "the parties are large; set comm.move_parties=true if a rank has memory for one more"
-    for callback in callbacks:
-        for hook in _PARTY_HOOKS:
-            if getattr(getattr(callback, hook, None), "__func__", None) is not getattr(Callback, hook):
-                return needs_consent(f"{type(callback).__name__}.{hook}")
-    return None
+    hooks = implemented_hooks(callbacks, _PARTY_HOOKS)
+    return needs_consent(hooks[0]) if hooks else None
 
 
 def _samples_at_once(store: PartyStore) -> int:

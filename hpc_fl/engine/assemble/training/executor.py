@@ -13,6 +13,7 @@ from hpc_fl.comm.gate.kinds.scores import DUALITY_GAP
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
+from hpc_fl.config.section import Custom
 from hpc_fl.config.training import Training
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -47,7 +48,7 @@ class ExecutorContext:
 
     Attributes:
         config: The configuration, in which the executor is chosen and the noise is calibrated.
-        store: The samples of the hosted parties.
+        store: The samples of the parties that this rank may train.
         sizes: The number of samples of every party.
         stages: The split of the model over devices, or None.
         transport: The ranks among which updates are sent.
@@ -86,6 +87,7 @@ def choose_executor(
     sizes: data.source.Int64Array,
     expected: int,
     split: bool,
+    own_hooks: bool = False,
 ) -> auto.ExecutorChoice:
     """Resolve ``training.executor``. Every rank must call this.
 
@@ -100,6 +102,7 @@ def choose_executor(
         sizes: The number of samples of every party.
         expected: The expected number of parties in a round.
         split: Whether the model is split over devices or ranks.
+        own_hooks: Whether one of the user's callbacks takes part in local training.
 
     Returns:
         The executor's name, and the reason for it.
@@ -125,6 +128,7 @@ def choose_executor(
             rounds=config.rounds,
             sparing=config.comm.threads is None and "OMP_NUM_THREADS" not in os.environ,
             progress=config.telemetry.progress,
+            own_hooks=own_hooks or isinstance(config.strategy, Custom),
         )
     if choice.threads is not None:
         torch.set_num_threads(choice.threads)
