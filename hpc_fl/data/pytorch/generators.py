@@ -47,6 +47,11 @@ class OwnGenerators:
                 if seedable or in_worker:
                     _seed(getattr(owner, name, None), key(seed, number, stream))
 
+    def has_unseeded(self) -> bool:
+        """Return whether the first row may draw from a generator that only workers seed."""
+        parts = self._collate_fn, *_parts(self._dataset, np.zeros(1, np.int64))
+        return any(not found.seedable for part in parts for found in _find(part))
+
 
 def _parts(dataset: Any, rows: Int64Array) -> list[Any]:
     """Return the data sets that hold ``rows``. A ConcatDataset may have thousands of others."""

@@ -156,6 +156,10 @@ class MapSource(_Probed):
         rows: list[int] = indices.tolist()
         return self._collate(self._samples(rows), len(rows), f"samples {few(rows)}")
 
+    def keeps_generator(self) -> bool:
+        """Return whether, without workers, a batch depends on those that this process has read before."""
+        return self._generators is not None and self._generators.has_unseeded()
+
     def peek(self, indices: Int64Array) -> Batch:
         if self._opens_lazily and get_worker_info() is None:
             return in_fork(lambda: self.batch(indices))

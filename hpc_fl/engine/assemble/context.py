@@ -151,7 +151,7 @@ class RunContext:
     before: ResumeInfo = NEW_RUN
     identity: ModelIdentity = field(default_factory=lambda: ModelIdentity({}, {}))
     continues: bool = False
-    training_placement: TrainingPlacement = field(kw_only=True)
+    training_placement: TrainingPlacement = field(default_factory=TrainingPlacement)
 
     @property
     def record(self) -> PrivacyRecord:
@@ -392,10 +392,10 @@ def _with_training(
     guard = make_model_guard(placed.config, placed.built, flat, record, unguarded=placed.before.unguarded)
     with as_trial(guard):
         config, work, choice = _plan_training(placed, cohort, record, transport, given)
-    training_placement = place_training(config, parties, flat, work, given.callbacks, transport)
+    training_placement, store = place_training(config, parties, flat, work, given.callbacks, transport)
     executors = ExecutorContext(
         config=config,
-        store=training_placement.store,
+        store=store,
         sizes=parties.sizes,
         stages=placed.stages,
         transport=transport,

@@ -39,6 +39,16 @@ class Endless(IterableDataset):
         return iter(list(ALL))
 
 
+class Jittered(TensorDataset):
+    def __init__(self, dataset):
+        super().__init__(*dataset.tensors)
+        self.generator = np.random.default_rng(0)
+
+    def __getitem__(self, row):
+        x, y = super().__getitem__(row)
+        return x + self.generator.random(), y
+
+
 class Watching(hpc_fl.Callback):
     def __init__(self):
         self.parties = []
@@ -180,6 +190,7 @@ def test_no_consent_moves_parties_under_an_option_that_is_not_listed(changes):
     ("case", "reason"),
     [
         ({"callbacks": [Watching()]}, "Watching.on_trained"),
+        ({"data": partial(named, Jittered)}, "own random generator"),
         ({"local": shrink}, "training.local"),
         ({"data": FUNCTIONS}, "a party's function"),
         ({"data": partial(named, lambda _: Endless()), "training": {"steps": 1}}, "iterable"),
@@ -225,6 +236,6 @@ def test_a_rank_reads_only_a_few_parties_beyond_its_share(executor, tmp_path, mo
     monkeypatch.setattr(PartyStore, "of", counting)
     monkeypatch.setattr(moving, "VISITING_BYTES", 32 * max(SIZES))
     train(tmp_path / "small", ranks=2, training={"executor": executor})
-    assert 0 < max(read) <= max(SIZES)
+    assert 0 < max(read) <= (max(SIZES) if executor == "loop" else sum(SIZES[:3]))  # for vmap's trial
     monkeypatch.setattr(moving, "VISITING_BYTES", 32 * max(SIZES) - 1)
     assert "the parties are large" in train(tmp_path / "large", ranks=2, rounds=1)[0]

@@ -39,12 +39,10 @@ class TrainingPlacement:
     """Where the parties of a round train.
 
     Attributes:
-        store: The samples of all parties that this rank may train.
         obstacle: Why parties stay at home on any number of ranks, or None.
         division: This rank's part of each cohort, or None if parties train on their home ranks.
     """
 
-    store: PartyStore
     obstacle: str | None = None
     division: Division | None = None
 
@@ -62,8 +60,11 @@ def place_training(
     work: LocalWork,
     callbacks: Sequence[Callback],
     transport: Transport,
-) -> TrainingPlacement:
+) -> tuple[TrainingPlacement, PartyStore]:
     """Decide where the parties of a round train. Every rank must call this.
+
+    Returns:
+        The decision, and the samples of all parties that this rank may train.
 
     Raises:
         ConfigError: If ``comm.move_parties`` is true, but parties cannot move.
@@ -77,13 +78,13 @@ def place_training(
     # A rank without a party of its own, such as a server, has nowhere to save its residual.
     trainers = np.flatnonzero([len(hosted) for hosted in parties.placement])
     if obstacle is not None or not 1 < len(trainers) < len(parties.sizes):
-        return TrainingPlacement(parties.store, obstacle)
+        return TrainingPlacement(obstacle), parties.store
     assert parties.everyone is not None
     store = parties.everyone.to(parties.store.device)
     at_once = _samples_at_once(store)
     if parties.sizes.sum() <= at_once:  # Small data are read once, and not in every round.
         store = store.of(store.party_ids)
-    return TrainingPlacement(store, None, Division(parties.sizes, work, trainers, transport.rank, at_once))
+    return TrainingPlacement(None, Division(parties.sizes, work, trainers, transport.rank, at_once)), store
 
 
 def local_obstacle(

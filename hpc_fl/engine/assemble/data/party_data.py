@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import TypeVar
 from zlib import crc32
 
 import numpy as np
@@ -22,22 +22,21 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.data import counts_parties
 from hpc_fl.config.modes import Mode
-from hpc_fl.config.placement import needs_consent, why_parties_stay
 from hpc_fl.core.rng import key
 from hpc_fl.data.fingerprint import (
     ANY,
     Fingerprint,
     checksum,
-    content,
     disagreement,
     fingerprint,
 )
 from hpc_fl.data.local import NamedParties
 from hpc_fl.data.people import RunPeople, known_people
-from hpc_fl.data.source import Int64Array, is_lazy
+from hpc_fl.data.source import Int64Array
 from hpc_fl.data.splits.party_test import follow_groups, hold_out, hold_out_people
 from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.data_privacy import is_private, privacy_claim, unbounded_steps
+from hpc_fl.engine.assemble.data.everyone import opens_all_parties, with_all_named, with_all_of_partition
 from hpc_fl.engine.assemble.data.in_memory import require_splittable_batches
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
 from hpc_fl.engine.assemble.data.named_checks import SEED_THE_SPLIT, check_same_split, order_warnings
@@ -59,8 +58,6 @@ from hpc_fl.exchange.robust.attack import mislabelled
 from hpc_fl.training.seeding import Stream
 
 _Data = TypeVar("_Data", bound=data.Dataset | data.LocalData)
-_COMPARED_PARTIES: Final = 16
-"""The ranks compare the labels of all named parties, and a few inputs of this many."""
 
 
 def make_parties(
@@ -211,13 +208,7 @@ def _load_parties(
             known_people(dataset.test),
         ),
     )
-    if why_parties_stay(config):
-        return found
-    if is_lazy(dataset.train) and not store.on_demand:
-        return replace(found, why_unreadable="the source is read once, and may differ in a second reading")
-    everyone = stores.of_partition("training", dataset.train, partition, range(len(found.sizes)), seldom=True)
-    everyone.names = store.names
-    return replace(found, everyone=everyone)
+    return with_all_of_partition(config, found, partition, stores)
 
 
 def _people_by_party(
@@ -255,35 +246,16 @@ def _named_parties(
     loads = named.sizes or [1] * len(named.names)
     placement = placement or place_parties(config, loads, named.names, transport, before)
     hosted = [named.names[party] for party in placement[transport.rank]]
-    may_open_all = named.sizes is not None or config.comm.move_parties  # Only some ranks may have functions.
-    opens_all = why_parties_stay(config) is None and all(allgather_json(transport, may_open_all))
+    opens_all = opens_all_parties(config, named, transport)
     # A rank without parties needs an example for its model.
     opened = named.open(named.names if opens_all else hosted or named.names[:1])
     example = next(iter(opened.parties.values())).train
     mine = replace(opened, parties={name: opened.parties[name] for name in hosted})
     found = gather_parties(config, mine, transport, stores, NEW_RUN, order=named.names, example=example)
-    if found.store.sequential:
-        found = replace(found, why_unreadable="each party keeps its position in an iterable data set")
-    elif opens_all:
-        found = _with_everyone(found, [opened.parties[name].train for name in named.names], transport, stores)
-    else:
-        found = replace(found, why_unreadable=needs_consent("a party's function"))
+    sources = [opened.parties[name].train for name in named.names] if opens_all else []
+    found = with_all_named(config, found, sources, transport, stores)
     note = f"the {len(named.names)} parties are those given to from_torch: parties and partition do not apply"
     return replace(found, facts=facts | dict(found.facts or {}), notes=(note, *doubts, *found.notes))
-
-
-def _with_everyone(
-    parties: Parties, sources: Sequence[data.Source], transport: Transport, stores: Stores
-) -> Parties:
-    """Let this rank read all named parties, unless the ranks' copies of them differ (collective)."""
-    names, sample = parties.store.names, sources[:: -(-len(sources) // _COMPARED_PARTIES)]
-    labels = [(len(source), checksum(source.labels)) for source in sources]
-    facts: dict[str, Any] = {"checksum of the labels": crc32(repr(labels).encode())}
-    for number, source in enumerate(sample):
-        facts |= content(source, str(number))
-    if disagreement({f"rank {rank}": theirs for rank, theirs in enumerate(allgather_json(transport, facts))}):
-        return replace(parties, why_unreadable="the ranks have different samples for the same party")
-    return replace(parties, everyone=stores.of_all_parties(sources, names))
 
 
 def _with_party_tests(

@@ -1,0 +1,72 @@
+"""Lets a rank read every party's training samples, where all ranks would read the same ones."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, Final
+from zlib import crc32
+
+from hpc_fl import data
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.placement import needs_consent, why_parties_stay
+from hpc_fl.data.fingerprint import checksum, content, disagreement
+from hpc_fl.data.local import NamedParties
+from hpc_fl.data.pytorch.sources import MapSource
+from hpc_fl.data.source import is_lazy
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.data.stores import Stores
+
+_EXAMINED_PARTIES: Final = 16
+"""The ranks compare the labels of all named parties, and examine the data sets of this many."""
+_OWN_GENERATOR: Final = needs_consent("a data set with its own random generator")
+
+
+def with_all_of_partition(
+    config: Config, parties: Parties, partition: data.Partition, stores: Stores
+) -> Parties:
+    """Set ``everyone`` or ``why_unreadable`` for the parties of one partitioned data set."""
+    source = parties.dataset.train
+    if why_parties_stay(config):
+        return parties
+    if is_lazy(source) and not parties.store.on_demand:
+        return replace(parties, why_unreadable="the source is read once, and may differ in a second reading")
+    if _keep_generators(config, [source], stores):
+        return replace(parties, why_unreadable=_OWN_GENERATOR)
+    everyone = stores.of_partition("training", source, partition, range(len(parties.sizes)), seldom=True)
+    everyone.names = parties.store.names
+    return replace(parties, everyone=everyone)
+
+
+def opens_all_parties(config: Config, named: NamedParties, transport: Transport) -> bool:
+    """Return whether every rank opens all named parties, and not only its own (collective)."""
+    may_open = named.sizes is not None or config.comm.move_parties  # Only some ranks may have functions.
+    return why_parties_stay(config) is None and all(allgather_json(transport, may_open))
+
+
+def with_all_named(
+    config: Config, parties: Parties, sources: Sequence[data.Source], transport: Transport, stores: Stores
+) -> Parties:
+    """Set ``everyone`` or ``why_unreadable``, given the sources of all named parties or none (collective)."""
+    if parties.store.sequential:
+        return replace(parties, why_unreadable="each party keeps its position in an iterable data set")
+    if not sources:
+        return replace(parties, why_unreadable=needs_consent("a party's function"))
+    examined = sources[:: -(-len(sources) // _EXAMINED_PARTIES)]
+    # This comes first, because reading a sample would advance such a generator.
+    if any(allgather_json(transport, _keep_generators(config, examined, stores))):
+        return replace(parties, why_unreadable=_OWN_GENERATOR)
+    labels = [(len(source), checksum(source.labels)) for source in sources]
+    facts: dict[str, Any] = {"checksum of the labels": crc32(repr(labels).encode())}
+    for number, source in enumerate(examined if transport.size > 1 else ()):
+        facts |= content(source, str(number))
+    if disagreement({f"rank {rank}": theirs for rank, theirs in enumerate(allgather_json(transport, facts))}):
+        return replace(parties, why_unreadable="the ranks have different samples for the same party")
+    return replace(parties, everyone=stores.of_all_parties(sources, parties.store.names))
+
+
+def _keep_generators(config: Config, sources: Sequence[data.Source], stores: Stores) -> bool:
+    """Return whether each rank's copy of a data set would repeat the others' draws, without consent."""
+    if config.comm.move_parties or stores.loader.options.workers:
+        return False
+    return any(isinstance(source, MapSource) and source.keeps_generator() for source in sources)
