@@ -81,6 +81,7 @@ class VmapExecutor:
         # The store may read on demand, so only the parties that the check needs are requested.
         some = store.of(store.party_ids[: 1 + int(store.counts.cumsum().searchsorted(CHECKED_SAMPLES))])
         check_batchable(model, work.loss, self._steps, some)
+        self._steps.require_same_dropout(some.x, _extreme_batch_sizes(store, work))
         self._labels_all_count = work.loss.shares(some.y[:0]) is None
         self._sgd: SgdGroup | None = None
         self._exact: set[int] = set()
@@ -197,6 +198,15 @@ def require_supported(model: FlatModel, work: LocalWork) -> None:
 def fixed_group_size(elements: int) -> int:
     """Return the most parties of a group whose size does not follow a GPU's memory."""
     return max(1, min(MAX_PARTIES, MAX_BYTES // (4 * elements)))
+
+
+def _extreme_batch_sizes(store: PartyStore, work: LocalWork) -> list[int]:
+    """Return the sizes of the smallest and the largest batch of the store's parties, if there are any."""
+    counts, full = store.counts[store.counts > 0], batch_size_of(store, work)
+    if not full:
+        return []
+    last = np.minimum(counts, full) if work.steps.drop_last else (counts - 1) % full + 1
+    return [int(last.min()), full]
 
 
 def batch_size_of(store: PartyStore, work: LocalWork) -> int:

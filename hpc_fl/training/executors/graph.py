@@ -7,8 +7,8 @@ both), cleaned of operations that do nothing, and replayed.
 """
 
 import random
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from threading import Lock
 from typing import Any, Final
@@ -36,6 +36,7 @@ _TRACING: Final = Lock()
 _SAMPLES: Final = 5
 _FILLERS: Final = 27
 CHECKED_SAMPLES: Final = _SAMPLES + _FILLERS
+_VARYING_DROPOUT: Final = "its dropout depends on the size of the batch, and batches are padded"
 _MASK_SEED: Final = 0
 
 _NOISE: Final = 0.02
@@ -82,7 +83,21 @@ class PartySteps:
         """Return the dropout masks that one party's forward pass draws for ``size`` of the ``samples``."""
         if size not in self._draws:
             self._draws[size] = () if self._is_random is False else self._record_draws(samples, size)
+            if len({tuple(draw.keep for draw in draws) for draws in self._draws.values()}) > 1:
+                raise _refusal(_VARYING_DROPOUT)
         return self._draws[size]
+
+    def require_same_dropout(self, samples: Tensor, sizes: Iterable[int]) -> None:
+        """Raise :class:`ModelError` unless batches of these sizes have the dropout of those seen so far."""
+        for size in sizes:
+            if self._is_random:
+                self.draws(samples, size)
+                continue
+            is_random = False
+            with suppress(Exception):  # The model need not take this size, because batches are padded.
+                is_random = draws_random_numbers(self._model, first_rows(samples, size))
+            if is_random:
+                raise _refusal(_VARYING_DROPOUT)
 
     @torch.inference_mode(False)
     @torch.enable_grad()
@@ -240,8 +255,6 @@ def _compare_with_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: P
     masks, own = list[Tensor](), list[Tensor]()
     if draws := steps.draws(store.x, _SAMPLES):
         keys, sizes = np.full(len(x), _MASK_SEED, np.uint64), np.full((1, len(x)), _SAMPLES)
-        if len(draws) != len(steps.draws(store.x, len(rows))):
-            raise _refusal("the number of its random masks varies")
         masks = steps.masks(store.x, keys, sizes, x).draw(0, len(x))
         own = [without_padding(mask[0], draw.shape) for mask, draw in zip(masks, draws, strict=True)]
     expected = _reference_step(model, loss, store.x[real], store.y[real], own)

@@ -171,6 +171,18 @@ def test_dropout_masks_are_the_loops_also_after_a_rate_changes(group: int, optio
         torch.testing.assert_close(updates(vmap, received), updates(loop, received))
 
 
+@pytest.mark.parametrize(("alone", "together"), [(0.0, 0.3), (0.1, 0.5), (0.3, 0.0)])
+def test_dropout_that_depends_on_the_batch_size_is_refused(alone: float, together: float) -> None:
+    class BySize(nn.Linear):
+        def forward(self, x):
+            return super().forward(nn.functional.dropout(x, alone if len(x) == 1 else together))
+
+    store = PartyStore(torch.randn(9, 6), torch.randint(4, (9,)), range(2), [5, 4])
+    work = LocalWork(LocalSteps(4), OptimizerSpec(), CrossEntropy(), seed=9)
+    with pytest.raises(ModelError, match="depends on the size of the batch"):
+        VmapExecutor(FlatModel(BySize(6, 4)), store, work)
+
+
 def test_padding_brings_no_nan_into_a_batch() -> None:
     """A broken sample that a party does not get to in its steps is not seen by either executor."""
     flat = FlatModel(nn.Linear(6, 4))
