@@ -57,6 +57,8 @@ def huggingface(
     order, trained, notes, steps = np.arange(len(table)), len(splits["train"]), [], []
     if len(splits) == 1:
         order, trained = _held_out_last(groups, holdout or _HOLDOUT)
+        if trained == len(order):
+            raise DataError(f"data.holdout: no party of {path} has a sample to spare. Add a split test.")
         notes.append(f"{len(order) - trained} samples of the split train are held out for testing")
         steps.append("the test samples are chosen by their positions (give the data set a test split)")
     y, classes, declared = _targets(table, input, label)
@@ -65,6 +67,10 @@ def huggingface(
     files = file_versions(Path(one["filename"]) for one in table.cache_files)
     key = files, [one._fingerprint for one in splits.values()], input, party, holdout
     x, _ = cached_rows("huggingface", key, lambda _: _inputs(table, input, order))
+    if x.dtype == np.int64:
+        notes.append(
+            f"the integers in {input!r} are tokens; if they are features, cast them to floats"
+        )
     scale = scaled_pixels if x.dtype == np.uint8 else None
     train, test = (
         ArraySource(x[part], y[order[part]], groups[order[part]] if party else None, transform=scale)
@@ -185,6 +191,8 @@ def _decoded(values: list[Any]) -> Array:
         if any(image.getbands() in (("I",), ("F",)) for image in values):
             raise ValueError("an image has more than 8 bits")
         images = [image.convert("L" if image.mode in ("1", "L", "LA") else "RGB") for image in values]
+        if len(forms := {f"{image.mode} {image.width}x{image.height}" for image in images}) > 1:
+            raise ValueError(f"the images are {few(sorted(forms))}")
         return np.stack([np.atleast_3d(image) for image in images]).transpose(0, 3, 1, 2)
     block = np.array(values)
     if block.dtype.kind not in "bif":
