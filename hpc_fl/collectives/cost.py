@@ -113,9 +113,9 @@ def _why(world: ClusterModel, best: Forecast, found: Sequence[Forecast]) -> str:
         limit = best.break_even
         where = "any network" if math.isinf(limit) else f"networks below {_gbit(limit)} Gbit/s"
         return (
-            f"{best.candidate.codec}: {dense.seconds / best.seconds:.1f} times faster than dense: it sends "
-            f"{best.work.nbytes / dense.work.nbytes:.2%} of the bytes, which pays on {where}, and this "
-            f"one moves {speed}"
+            f"{best.candidate.codec}: {dense.seconds / best.seconds:.1f} times faster than dense in the "
+            f"exchange: it sends {best.work.nbytes / dense.work.nbytes:.2%} of the bytes, which pays on "
+            f"{where}, and this one moves {speed}"
         )
     if world.link.bandwidth >= max(forecast.break_even for forecast in found[1:]):
         return f"dense: the network moves {speed}, above the break-even of every codec"

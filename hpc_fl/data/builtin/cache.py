@@ -83,6 +83,7 @@ def _publish(path: Path, write: Callable[[IO[bytes]], None]) -> None:
     # The next attempt overwrites what a killed process has left. Some file systems lock only within a host.
     partial = path.with_suffix(f".{gethostname()}.partial")
     try:
+        partial.touch(0o600)  # Other users may be unable to read the original files.
         with partial.open("wb") as file:
             write(file)
             file.write(file.seek(0, os.SEEK_END).to_bytes(_OFFSET_BYTES))

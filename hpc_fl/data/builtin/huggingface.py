@@ -68,9 +68,7 @@ def huggingface(
     key = files, [one._fingerprint for one in splits.values()], input, party, holdout
     x, _ = cached_rows("huggingface", key, lambda _: _inputs(table, input, order))
     if x.dtype == np.int64:
-        notes.append(
-            f"the integers in {input!r} are tokens; if they are features, cast them to floats"
-        )
+        notes.append(f"the integers in {input!r} are tokens; if they are features, cast them to floats")
     scale = scaled_pixels if x.dtype == np.uint8 else None
     train, test = (
         ArraySource(x[part], y[order[part]], groups[order[part]] if party else None, transform=scale)
