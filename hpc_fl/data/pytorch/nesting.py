@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from logging import Logger
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
@@ -16,6 +16,7 @@ from hpc_fl.data.source import Int64Array
 _DEPTH: Final = 12
 _MOST_ITEMS: Final = 64
 """A longer list or dictionary is taken to hold samples, unless it begins with a data set."""
+_LRU_CACHE: Final = type(lru_cache(len))
 _OPAQUE: Final = (str, int, float, type(None), type, ModuleType, Logger, Tensor, np.ndarray)
 
 
@@ -66,6 +67,23 @@ def held_objects(roots: Iterable[Any]) -> Iterator[Any]:
         seen |= new
         yield from new.values()
         level = [inner for one in new.values() for inner in _referents(one)]
+
+
+def cached_items(dataset: Any) -> int:
+    """Return the number of entries in the lists, dictionaries and ``lru_cache``s that could hold samples."""
+    count = 0
+    for held in held_objects([dataset]):
+        if issubclass(type(held), list | dict) and held:
+            items = held.values() if isinstance(held, dict) else held
+            count += 0 if _is_plain(next(reversed(items))) else sum(one is not None for one in items)
+        caches = (one for one in (held, *vars(type(held)).values()) if type(one) is _LRU_CACHE)
+        count += sum(one.cache_info().currsize for one in caches)
+    return count
+
+
+def _is_plain(value: object) -> bool:
+    """Return whether a value is only numbers and text, such as a path with its label."""
+    return all(map(_is_plain, value)) if isinstance(value, tuple) else isinstance(value, str | int | float)
 
 
 def _referents(value: Any) -> Iterator[Any]:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import replace
+from functools import cached_property
 from itertools import islice
 from typing import Any, Final, NamedTuple, Self
 
@@ -21,7 +22,7 @@ from hpc_fl.data.loading.seeded import seeded
 from hpc_fl.data.pytorch.collate import Collator
 from hpc_fl.data.pytorch.columns import class_names, numbered, transforms_targets
 from hpc_fl.data.pytorch.generators import OwnGenerators
-from hpc_fl.data.pytorch.nesting import attributes, held_objects
+from hpc_fl.data.pytorch.nesting import attributes, cached_items, held_objects
 from hpc_fl.data.source import Array, BatchSource, Int64Array, check_indices
 from hpc_fl.data.stores.streams import StreamSource
 from hpc_fl.errors import DataError, few
@@ -156,9 +157,22 @@ class MapSource(_Probed):
         rows: list[int] = indices.tolist()
         return self._collate(self._samples(rows), len(rows), f"samples {few(rows)}")
 
-    def keeps_generator(self) -> bool:
-        """Return whether, without workers, a batch depends on those that this process has read before."""
-        return self._generators is not None and self._generators.has_unseeded()
+    def kept_in_process(self, *, with_workers: bool) -> str | None:
+        """Name what reading leaves behind in the data set, as far as a few samples show, or return None."""
+        # This comes first, because reading a sample would advance such a generator.
+        if not with_workers and self._generators is not None and self._generators.has_unseeded():
+            return "its own random generator"
+        return "a cache" if self._has_cache else None
+
+    @cached_property
+    def _has_cache(self) -> bool:
+        def grows() -> bool:
+            before = cached_items(self._dataset)
+            with suppress(DataError), seeded(0):  # The other probes read the ends and evenly spaced rows.
+                self.batch(np.array([1, self._length - 2]) % self._length)
+            return cached_items(self._dataset) > before
+
+        return in_fork(grows) if self._opens_lazily else grows()
 
     def peek(self, indices: Int64Array) -> Batch:
         if self._opens_lazily and get_worker_info() is None:

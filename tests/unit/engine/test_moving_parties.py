@@ -49,6 +49,16 @@ class Jittered(TensorDataset):
         return x + self.generator.random(), y
 
 
+class Caching(TensorDataset):
+    def __init__(self, cache, dataset):
+        super().__init__(*dataset.tensors)
+        self.cache = cache.copy()
+
+    def __getitem__(self, row):
+        self.cache[row] = super().__getitem__(row)
+        return self.cache[row]
+
+
 class Watching(hpc_fl.Callback):
     def __init__(self):
         self.parties = []
@@ -191,6 +201,8 @@ def test_no_consent_moves_parties_under_an_option_that_is_not_listed(changes):
     [
         ({"callbacks": [Watching()]}, "Watching.on_trained"),
         ({"data": partial(named, Jittered)}, "own random generator"),
+        ({"data": partial(named, partial(Caching, {}))}, "a cache"),
+        ({"data": partial(named, partial(Caching, [None] * max(SIZES)))}, "a cache"),
         ({"local": shrink}, "training.local"),
         ({"data": FUNCTIONS}, "a party's function"),
         ({"data": partial(named, lambda _: Endless()), "training": {"steps": 1}}, "iterable"),

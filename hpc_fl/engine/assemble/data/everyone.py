@@ -19,7 +19,6 @@ from hpc_fl.engine.assemble.data.stores import Stores
 
 _EXAMINED_PARTIES: Final = 16
 """The ranks compare the labels of all named parties, and examine the data sets of this many."""
-_OWN_GENERATOR: Final = needs_consent("a data set with its own random generator")
 
 
 def with_all_of_partition(
@@ -31,8 +30,8 @@ def with_all_of_partition(
         return parties
     if is_lazy(source) and not parties.store.on_demand:
         return replace(parties, why_unreadable="the source is read once, and may differ in a second reading")
-    if _keep_generators(config, [source], stores):
-        return replace(parties, why_unreadable=_OWN_GENERATOR)
+    if reason := _why_stateful(config, [source], stores):
+        return replace(parties, why_unreadable=reason)
     everyone = stores.of_partition("training", source, partition, range(len(parties.sizes)), seldom=True)
     everyone.names = parties.store.names
     return replace(parties, everyone=everyone)
@@ -53,9 +52,8 @@ def with_all_named(
     if not sources:
         return replace(parties, why_unreadable=needs_consent("a party's function"))
     examined = sources[:: -(-len(sources) // _EXAMINED_PARTIES)]
-    # This comes first, because reading a sample would advance such a generator.
-    if any(allgather_json(transport, _keep_generators(config, examined, stores))):
-        return replace(parties, why_unreadable=_OWN_GENERATOR)
+    if reason := next(filter(None, allgather_json(transport, _why_stateful(config, examined, stores))), None):
+        return replace(parties, why_unreadable=reason)
     labels = [(len(source), checksum(source.labels)) for source in sources]
     facts: dict[str, Any] = {"checksum of the labels": crc32(repr(labels).encode())}
     for number, source in enumerate(examined if transport.size > 1 else ()):
@@ -65,8 +63,10 @@ def with_all_named(
     return replace(parties, everyone=stores.of_all_parties(sources, parties.store.names))
 
 
-def _keep_generators(config: Config, sources: Sequence[data.Source], stores: Stores) -> bool:
-    """Return whether each rank's copy of a data set would repeat the others' draws, without consent."""
-    if config.comm.move_parties or stores.loader.options.workers:
-        return False
-    return any(isinstance(source, MapSource) and source.keeps_generator() for source in sources)
+def _why_stateful(config: Config, sources: Sequence[data.Source], stores: Stores) -> str | None:
+    """Return why the ranks' copies of a data set would repeat each other's draws or cache all samples."""
+    with_workers = stores.loader.options.workers > 0
+    for source in () if config.comm.move_parties else sources:
+        if isinstance(source, MapSource) and (kept := source.kept_in_process(with_workers=with_workers)):
+            return needs_consent(f"a data set with {kept}")
+    return None

@@ -11,6 +11,7 @@ from math import prod
 from typing import Final
 
 import numpy as np
+import torch
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
@@ -30,6 +31,8 @@ from hpc_fl.training.executor import LocalWork
 
 VISITING_BYTES: Final = 32 << 20
 """The memory that a rank spends on the samples of parties that move, besides its own share of the data."""
+_MOST_OF_A_GPU: Final = 1 / 256
+"""The share of a small GPU's memory that takes the place of ``VISITING_BYTES``."""
 _PARTY_HOOKS: Final = ("on_trained", "step_hook", "after_checkpoint")
 """The methods by which a callback sees or chooses the parties of its rank."""
 
@@ -113,4 +116,9 @@ def _samples_at_once(store: PartyStore) -> int:
     """Return how many samples fit into ``VISITING_BYTES``, which is all if only batches are read."""
     if store.on_demand:
         return int(store.counts.sum())
-    return VISITING_BYTES // sum(one.element_size() * prod(one.shape[1:]) for one in (store.x, store.y))
+    nbytes = VISITING_BYTES
+    if store.device.type == "cuda":
+        nbytes = min(
+            nbytes, int(_MOST_OF_A_GPU * torch.cuda.get_device_properties(store.device).total_memory)
+        )
+    return nbytes // sum(one.element_size() * prod(one.shape[1:]) for one in (store.x, store.y))
