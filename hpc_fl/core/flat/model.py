@@ -167,7 +167,7 @@ class FlatModel:
 
     def __call__(self, x: Tensor) -> Tensor:
         """Cast floating-point ``x`` to the first parameter's dtype, and return the logits as float32."""
-        if x.is_floating_point():
+        if x.dtype is not self._first.dtype and x.dtype.is_floating_point:
             x = x.to(self._first.dtype)
         with self.casting():
             output = self._forward(x)

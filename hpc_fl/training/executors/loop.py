@@ -167,7 +167,7 @@ def _is_finite(values: Tensor) -> Tensor:
 
 
 def _backward(model: FlatModel, work: LocalWork, x: Tensor, y: Tensor) -> Tensor:
-    parts = max(1, min(work.accumulate, len(y) // work.steps.smallest))
+    parts = max(1, min(work.accumulate, y.shape[0] // work.steps.smallest))
     if parts == 1:
         found = batch_loss(work.loss, model(x), y)
         found.backward()  # type: ignore[no-untyped-call]

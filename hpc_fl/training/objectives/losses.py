@@ -99,6 +99,8 @@ class CrossEntropy(Loss):
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
         if outputs.shape[:-1] != targets.shape:
             raise ValueError("one target for each position is expected")
+        if targets.dim() == 1:  # The reshaping below shows in the step of a small model.
+            return F.cross_entropy(outputs, targets, reduction="none", ignore_index=IGNORED)
         losses = F.cross_entropy(
             outputs.flatten(0, -2), targets.flatten(), reduction="none", ignore_index=IGNORED
         )
