@@ -8,8 +8,10 @@ import pytest
 from grids import FULL
 from matrix_cases import CASES, QUICK, as_parameters, make_case, strategy_cases
 from matrix_runner import check_case
+from torch import nn
 
 import hpc_fl
+from hpc_fl.engine.assemble.data import moving
 from hpc_fl.strategies.specs import SPECS, FedAvgMSpec
 
 VIA_CPU = ("codec-", "sparse-", "mixer-", "exchange-", "training-adam", *QUICK)
@@ -32,6 +34,18 @@ def test_table_with_two_targets_resumed_across_devices_matches_cpu(tmp_path):
     check_case(
         make_case("table", data={"name": "files", "train": str(table), "target": ["y", "z"]}), tmp_path
     )
+
+
+def normalised():
+    return nn.Sequential(nn.BatchNorm1d(12), nn.Linear(12, 3))
+
+
+@pytest.mark.slow
+def test_moving_parties_with_batch_norm_resumed_across_devices_match_cpu(tmp_path, monkeypatch):
+    monkeypatch.setattr(moving, "VISITING_BYTES", 1)  # Each party is uploaded when it trains.
+    case = make_case("moving", cohort={"name": "uniform", "size": 3}, comm={"move_parties": True})
+    case.settings["model"] = f"{__name__}:normalised"
+    check_case(case, tmp_path)
 
 
 def test_newly_registered_strategy_gets_a_case(monkeypatch):
