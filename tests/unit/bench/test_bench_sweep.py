@@ -73,7 +73,7 @@ def jobs(monkeypatch):
         started.append((point, config))
         parts = config.parties * config.parallel.party_ranks / point.ranks, 0, int(point.ranks > 1), 0
         machine = {"hosts": 1, "device": "cpu", "hardware": "Z80", "links": LINKS.model_dump_json()}
-        more = {"n": N, "bytes": 5, "encode": 0, "learned": "nan"}
+        more = {"n": N, "bytes": 5, "encode": 0, "largest_party": 1 / config.parties, "learned": "nan"}
         more |= {"quickest": 0.8 * sum(parts), "slowest": 2 * sum(parts)}
         return dict(zip(PARTS, parts, strict=True)) | {"seconds": sum(parts)} | machine | more
 
