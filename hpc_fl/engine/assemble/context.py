@@ -291,7 +291,7 @@ class _PlacedModel:
 
 @dataclass(frozen=True)
 class _FromPython:
-    """What the user has passed to this rank besides the configuration; see :func:`make_context`."""
+    """The user's arguments on this rank besides the configuration; see :func:`make_context`."""
 
     own_model: bool
     local: LocalFunction | None

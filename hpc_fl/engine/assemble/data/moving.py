@@ -39,7 +39,7 @@ _PARTY_HOOKS: Final = ("on_trained", "step_hook", "after_checkpoint")
 
 @dataclass(frozen=True)
 class TrainingPlacement:
-    """Where the parties of a round train.
+    """The rule that assigns the parties of a round to the ranks that train them.
 
     Attributes:
         obstacle: Why parties stay at home on any number of ranks, or None.
