@@ -6,24 +6,18 @@ Every setting that the configuration leaves open, such as ``auto``, is resolved 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
-from math import prod
 
 from torch import nn
 
 from hpc_fl import data
-from hpc_fl.checkpoint import require_writable
 from hpc_fl.checkpoint.identity import ModelIdentity
-from hpc_fl.collectives.cost import choose_codec
-from hpc_fl.collectives.probe import measure_world
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.kinds.control import MACHINE, SPEED, SPLIT_MODEL
+from hpc_fl.comm.gate.kinds.control import SPLIT_MODEL
 from hpc_fl.comm.transport import Transport
-from hpc_fl.config import Config, make_config
-from hpc_fl.config.compatibility import check_party_counts
+from hpc_fl.config import Config
 from hpc_fl.config.training import ScheduleSection
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -32,40 +26,33 @@ from hpc_fl.data.arrays import as_run_data
 from hpc_fl.data.precision import rounding_warnings, with_float64_inputs
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.moving import TrainingPlacement, place_training
 from hpc_fl.engine.assemble.data.online import Online
-from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
+from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.party_data import make_parties
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import is_by_site, with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
 from hpc_fl.engine.assemble.exchanges.codec import with_own_codec_collective
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
-from hpc_fl.engine.assemble.models.changing_frozen import changing_frozen_notices, with_changing_frozen
-from hpc_fl.engine.assemble.models.devices import main_device, make_workers
-from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
+from hpc_fl.engine.assemble.models.changing_frozen import changing_frozen_notices
+from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import (
-    BuiltModule,
-    flatten_whole,
     takes_float64,
-    undone_before_placement,
 )
 from hpc_fl.engine.assemble.models.stages import (
-    data_on,
     divide_ranks,
-    is_distributed,
-    make_stages,
     require_separable_loss,
 )
 from hpc_fl.engine.assemble.parts import has_parameter, make_cohort, make_schedule, read_data
+from hpc_fl.engine.assemble.placed_model import PlacedModel, module_for_parties, place_model
 from hpc_fl.engine.assemble.privacy import as_trial, first_call_notices, make_model_guard, make_secret_cohort
 from hpc_fl.engine.assemble.scheduler import in_virtual_time
 from hpc_fl.engine.assemble.training.dp_sgd import with_calibrated_noise
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
-from hpc_fl.engine.assemble.training.function import local_function, trained_by_function, why_no_epsilon
+from hpc_fl.engine.assemble.training.function import local_function, why_no_epsilon
 from hpc_fl.engine.assemble.training.group_memory import with_group_size
 from hpc_fl.engine.assemble.training.work import (
     make_work,
@@ -236,7 +223,7 @@ def make_context(
         asked = with_sites_as_parties(asked, opened, allgather_json(world, unset)[0])
     parties = make_parties(asked, opened, transport, device, placement, before, unset=unset)
     try:
-        built = _build_module(asked, model, parties, world, kept, before)
+        built = module_for_parties(asked, model, parties, world, kept, before)
         # A model needs the data's shapes, so the precision of its inputs is known only now. Tables are
         # standardised, which float32 holds well.
         if takes_float64(built.module, before) and parties.recipe is None and parties.linked is None:
@@ -248,7 +235,7 @@ def make_context(
         elif not parties.private:  # The warning is computed from the samples, without noise.
             parties = replace(parties, notes=(*parties.notes, *rounding_warnings(opened)))
         del opened
-        placed = _place_model(asked, built, parties, world, transport, party, before)
+        placed = place_model(asked, built, parties, world, transport, party, before)
         given = _FromPython(model is not None, local, own_schedule, callbacks)
         context = _with_training(placed, read, world, transport, party, spans, given)
         context.parties.start()
@@ -276,20 +263,6 @@ def data_reader(
 
 
 @dataclass(frozen=True)
-class _PlacedModel:
-    """The model on its devices, with the configuration and the parties as placing it has left them."""
-
-    config: Config
-    why_codec: str
-    parties: Parties
-    built: BuiltModule
-    flat: FlatModel
-    stages: Split | None
-    identity: ModelIdentity
-    before: ResumeInfo
-
-
-@dataclass(frozen=True)
 class _FromPython:
     """The user's arguments on this rank besides the configuration; see :func:`make_context`."""
 
@@ -299,79 +272,8 @@ class _FromPython:
     callbacks: Sequence[Callback]
 
 
-def _build_module(
-    asked: Config,
-    model: Callable[[], nn.Module] | None,
-    parties: Parties,
-    world: Transport,
-    kept: KeptModule | None,
-    before: ResumeInfo,
-) -> BuiltModule:
-    """Build the module for the parties' data, or take the one that an earlier session has kept."""
-    workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
-    if model is None:
-        require_known_shapes(asked, parties.dataset)
-    build = partial(
-        build_within_memory,
-        asked,
-        parties.dataset,
-        device,
-        model,
-        deferred=is_distributed(asked, workers),
-        sharded=workers is not None and workers.sharded,
-        local_ranks=world.local_size,
-        before=before,
-    )
-    built = (
-        build() if kept is None or workers is not None else kept.get((device, parties.dataset.classes), build)
-    )
-    built = with_changing_frozen(asked, built, parties, world, before)
-    if kept is not None:
-        kept.keep_frozen(built)
-    return built if asked.training.local is None else trained_by_function(built, before)
-
-
-def _place_model(
-    asked: Config,
-    built: BuiltModule,
-    parties: Parties,
-    world: Transport,
-    transport: Transport,
-    party: Transport | None,
-    before: ResumeInfo,
-) -> _PlacedModel:
-    """Check that the model fits, and put it whole or split on this rank's devices."""
-    workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
-    config, why_codec = _with_parties_and_codec(asked, parties, built.shared_shapes, world)
-    footprint = RunBuffers(config, built, device, len(parties.store.party_ids), transport.size).footprint()
-    if workers is None:
-        require_whole_fit(built.module, footprint, device, declare(world, MACHINE))
-        built = materialized(built)
-        flat, stages = flatten_whole(config, built, world), None
-    else:
-        with undone_before_placement(built) if guards_model(config) else nullcontext():
-            flat, stages = make_stages(
-                config,
-                built,
-                parties,
-                workers,
-                footprint,
-                world=declare(world, MACHINE),
-                peers=transport,
-                party=party,
-            )
-        parties = data_on(parties, flat.device)
-        if config.parallel.total > 1:  # A resumed run keeps the number, which affects the rounding.
-            chosen = config.parallel.model_copy(update={"microbatches": stages.plan.options.microbatches})
-            config = config.model_copy(update={"parallel": chosen})
-    require_writable(flat.state_dict())
-    return _PlacedModel(
-        config, why_codec, parties, built, flat, stages, ModelIdentity.of(flat, party), before
-    )
-
-
 def _with_training(
-    placed: _PlacedModel,
+    placed: PlacedModel,
     read: Callable[[int], _Opened],
     world: Transport,
     transport: Transport,
@@ -440,7 +342,7 @@ def _with_training(
 
 
 def _plan_training(
-    placed: _PlacedModel,
+    placed: PlacedModel,
     cohort: Cohort,
     record: PrivacyRecord,
     transport: Transport,
@@ -478,24 +380,6 @@ def _plan_training(
         own_hooks=bool(implemented_hooks(given.callbacks, ("step_hook", "on_trained"))),
     )
     return _with_executor(config, choice), work, choice
-
-
-def _with_parties_and_codec(
-    asked: Config, parties: Parties, shapes: tuple[tuple[int, ...], ...], transport: Transport
-) -> tuple[Config, str]:
-    """Fill in the number of parties, and resolve the codec ``auto`` by a short measurement of the network.
-
-    Return the new configuration and the reason for the codec.
-    """
-    tree, why = asked.model_dump(mode="json") | {"parties": len(parties.sizes)}, ""
-    if asked.exchange.codec.name == "auto":
-        found = choose_codec(measure_world(declare(transport, SPEED)), sum(map(prod, shapes)), shapes)
-        tree["exchange"]["codec"] = {"name": found.codec, **found.options}
-        why = found.why
-    config = make_config(tree)
-    if problem := next(check_party_counts(config), None):
-        raise ConfigError(problem)
-    return config, why
 
 
 def _with_executor(config: Config, choice: auto.ExecutorChoice) -> Config:

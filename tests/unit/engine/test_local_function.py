@@ -266,7 +266,7 @@ def test_a_run_of_format_5_keeps_statistics_that_forward_does_not_change_constan
         return found
 
     with monkeypatch.context() as patch:
-        patch.setattr("hpc_fl.engine.assemble.context.trained_by_function", lambda built, _: built)
+        patch.setattr("hpc_fl.engine.assemble.placed_model.trained_by_function", lambda built, _: built)
         expected, _ = train(tmp_path / "whole", plain, model=model)
         train(tmp_path / "parts", plain, "rounds=1", model=model)
     versions = tmp_path / "parts" / "versions.json"

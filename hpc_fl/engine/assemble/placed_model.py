@@ -1,0 +1,144 @@
+"""Builds a run's module, and puts it whole or split on the devices of this rank."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import dataclass
+from functools import partial
+from math import prod
+
+from torch import nn
+
+from hpc_fl.checkpoint import require_writable
+from hpc_fl.checkpoint.identity import ModelIdentity
+from hpc_fl.collectives.cost import choose_codec
+from hpc_fl.collectives.probe import measure_world
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import MACHINE, SPEED
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config, make_config
+from hpc_fl.config.compatibility import check_party_counts
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.engine.assemble.data.data_privacy import guards_model
+from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
+from hpc_fl.engine.assemble.models.devices import main_device, make_workers
+from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
+from hpc_fl.engine.assemble.models.footprint import RunBuffers
+from hpc_fl.engine.assemble.models.kept_module import KeptModule
+from hpc_fl.engine.assemble.models.model import (
+    BuiltModule,
+    flatten_whole,
+    undone_before_placement,
+)
+from hpc_fl.engine.assemble.models.stages import (
+    data_on,
+    is_distributed,
+    make_stages,
+)
+from hpc_fl.engine.assemble.training.function import trained_by_function
+from hpc_fl.errors import ConfigError
+from hpc_fl.parallel import Split
+
+
+@dataclass(frozen=True)
+class PlacedModel:
+    """The model on its devices, with the configuration and the parties as placing it has left them."""
+
+    config: Config
+    why_codec: str
+    parties: Parties
+    built: BuiltModule
+    flat: FlatModel
+    stages: Split | None
+    identity: ModelIdentity
+    before: ResumeInfo
+
+
+def module_for_parties(
+    asked: Config,
+    model: Callable[[], nn.Module] | None,
+    parties: Parties,
+    world: Transport,
+    kept: KeptModule | None,
+    before: ResumeInfo,
+) -> BuiltModule:
+    """Build the module for the parties' data, or take the one that an earlier session has kept."""
+    workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
+    if model is None:
+        require_known_shapes(asked, parties.dataset)
+    build = partial(
+        build_within_memory,
+        asked,
+        parties.dataset,
+        device,
+        model,
+        deferred=is_distributed(asked, workers),
+        sharded=workers is not None and workers.sharded,
+        local_ranks=world.local_size,
+        before=before,
+    )
+    built = (
+        build() if kept is None or workers is not None else kept.get((device, parties.dataset.classes), build)
+    )
+    built = with_changing_frozen(asked, built, parties, world, before)
+    if kept is not None:
+        kept.keep_frozen(built)
+    return built if asked.training.local is None else trained_by_function(built, before)
+
+
+def place_model(
+    asked: Config,
+    built: BuiltModule,
+    parties: Parties,
+    world: Transport,
+    transport: Transport,
+    party: Transport | None,
+    before: ResumeInfo,
+) -> PlacedModel:
+    """Check that the model fits, and put it whole or split on this rank's devices."""
+    workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
+    config, why_codec = _with_parties_and_codec(asked, parties, built.shared_shapes, world)
+    footprint = RunBuffers(config, built, device, len(parties.store.party_ids), transport.size).footprint()
+    if workers is None:
+        require_whole_fit(built.module, footprint, device, declare(world, MACHINE))
+        built = materialized(built)
+        flat, stages = flatten_whole(config, built, world), None
+    else:
+        with undone_before_placement(built) if guards_model(config) else nullcontext():
+            flat, stages = make_stages(
+                config,
+                built,
+                parties,
+                workers,
+                footprint,
+                world=declare(world, MACHINE),
+                peers=transport,
+                party=party,
+            )
+        parties = data_on(parties, flat.device)
+        if config.parallel.total > 1:  # A resumed run keeps the number, which affects the rounding.
+            chosen = config.parallel.model_copy(update={"microbatches": stages.plan.options.microbatches})
+            config = config.model_copy(update={"parallel": chosen})
+    require_writable(flat.state_dict())
+    return PlacedModel(config, why_codec, parties, built, flat, stages, ModelIdentity.of(flat, party), before)
+
+
+def _with_parties_and_codec(
+    asked: Config, parties: Parties, shapes: tuple[tuple[int, ...], ...], transport: Transport
+) -> tuple[Config, str]:
+    """Fill in the number of parties, and resolve the codec ``auto`` by a short measurement of the network.
+
+    Return the new configuration and the reason for the codec.
+    """
+    tree, why = asked.model_dump(mode="json") | {"parties": len(parties.sizes)}, ""
+    if asked.exchange.codec.name == "auto":
+        found = choose_codec(measure_world(declare(transport, SPEED)), sum(map(prod, shapes)), shapes)
+        tree["exchange"]["codec"] = {"name": found.codec, **found.options}
+        why = found.why
+    config = make_config(tree)
+    if problem := next(check_party_counts(config), None):
+        raise ConfigError(problem)
+    return config, why
