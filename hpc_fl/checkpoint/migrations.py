@@ -264,6 +264,7 @@ class From7(Migration):
 
     @staticmethod
     def config(tree: Tree) -> None:
+        _add_missing(tree, deterministic=True)
         _add_missing(tree.get("comm"), move_parties=False)
         training = tree.get("training")
         schedule = training.get("schedule") if isinstance(training, dict) else None

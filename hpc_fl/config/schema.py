@@ -208,6 +208,7 @@ class RunSchema(Section):
     comm: Comm = Comm()
     elastic: Elastic = Elastic()
     device: Device = "auto"
+    deterministic: bool = True
     trace: bool = False
     runs: Path = Path("runs")
 

@@ -73,7 +73,7 @@ _PRIVACY: Final = (
     | keys("privacy", "epsilon delta")
 )
 _LOCAL: Final = (
-    frozenset({"device", "checkpoint.keep"})
+    frozenset({"device", "deterministic", "checkpoint.keep"})
     | keys("comm", "threads timeout")
     | keys("telemetry", "progress report")
     | keys("data", "name args holdout verify samples shape classes test_samples task noise length stride")

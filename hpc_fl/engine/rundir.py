@@ -44,7 +44,7 @@ logger = logging.getLogger(__name__)
 
 _CHANGEABLE_ON_RESUME: Final = (
     "rounds", "max_failed_rounds", "stop", "evaluate", "checkpoint", "telemetry", "comm", "device", "trace",
-    "runs", "name", "parallel", "elastic",
+    "runs", "name", "parallel", "elastic", "deterministic",
 )  # fmt: skip
 """Keys that a resumed run may change; the others decide what is computed."""
 

@@ -36,13 +36,15 @@ _CUDNN_SETTINGS: Final[list[tuple[bool, bool]]] = []
 
 
 @contextmanager
-def deterministic_cudnn(devices: Iterable[torch.device]) -> Iterator[None]:
+def deterministic_cudnn(devices: Iterable[torch.device], *, enabled: bool = True) -> Iterator[None]:
     """Restrict cuDNN to deterministic algorithms within the block, then restore the caller's settings.
 
     Autotuning (``cudnn.benchmark``) is turned off too, because it can choose another algorithm in each run.
 
     Args:
         devices: The devices of the run. No setting changes unless one of them is a GPU.
+        enabled: If false, cuDNN instead times all its algorithms for each new shape, and takes the fastest.
+            torch never tunes a shape that it has run before, so trial passes belong in such a block too.
     """
     if all(device.type != "cuda" for device in devices):
         yield
@@ -50,7 +52,7 @@ def deterministic_cudnn(devices: Iterable[torch.device]) -> Iterator[None]:
     cudnn = torch.backends.cudnn
     with _CUDNN_LOCK:
         _CUDNN_SETTINGS.append((cudnn.deterministic, cudnn.benchmark))
-        cudnn.deterministic, cudnn.benchmark = True, False
+        cudnn.deterministic, cudnn.benchmark = enabled, not enabled
     try:
         yield
     finally:

@@ -15,7 +15,7 @@ _COUNTED: Final = (
 )  # fmt: skip
 _IN_A_STEP: Final = (
     "device", "training.optimizer", "training.loss", "training.executor", "training.dtype",
-    "training.autocast", "training.clip_norm",
+    "training.autocast", "training.clip_norm", "deterministic",
 )  # fmt: skip
 """Settings whose cost a measured or given local step includes."""
 _EXCEPTIONS: Final = ("exchange.codec.personal",)

@@ -67,6 +67,7 @@ from hpc_fl.gossip.topology import Schedule
 from hpc_fl.parallel import Split
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort
+from hpc_fl.training.determinism import deterministic_cudnn
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
 from hpc_fl.training.executors import auto
 from hpc_fl.training.executors.function import LocalFunction
@@ -235,9 +236,10 @@ def make_context(
         elif not parties.private:  # The warning is computed from the samples, without noise.
             parties = replace(parties, notes=(*parties.notes, *rounding_warnings(opened)))
         del opened
-        placed = place_model(asked, built, parties, world, transport, party, before)
         given = _FromPython(model is not None, local, own_schedule, callbacks)
-        context = _with_training(placed, read, world, transport, party, spans, given)
+        with deterministic_cudnn([device], enabled=asked.deterministic):  # Executors are timed here.
+            placed = place_model(asked, built, parties, world, transport, party, before)
+            context = _with_training(placed, read, world, transport, party, spans, given)
         context.parties.start()
     except BaseException:
         parties.close()

@@ -298,7 +298,8 @@ class Session:
             from hpc_fl.engine.report import import_plots, write_report
 
             import_plots()
-        with self._recorder, closing(self.parties), deterministic_cudnn(self.context.model.devices):
+        cudnn = deterministic_cudnn(self.context.model.devices, enabled=config.deterministic)
+        with self._recorder, closing(self.parties), cudnn:
             self._emit_beginning()
             end_set_up(transport)
             self._running = True

@@ -24,7 +24,7 @@ from hpc_fl.engine.session.files import is_enabled
 from hpc_fl.errors import ConfigError
 
 _OF_THE_HOST: Final = frozenset(
-    {"device", "runs", "telemetry", "elastic", "parallel.devices", "training.executor"}
+    {"device", "deterministic", "runs", "telemetry", "elastic", "parallel.devices", "training.executor"}
     | {"comm.transport", "comm.threads", "comm.interface", "comm.key"}
 )
 """The keys in which workers may differ. Rank 0 decides those that must be equal."""
