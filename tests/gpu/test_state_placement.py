@@ -9,6 +9,7 @@ from matrix_cases import make_case
 from matrix_runner import CPU, GPU, check_case, run_leg
 from torch import nn
 
+from hpc_fl.engine.assemble import context
 from hpc_fl.errors import ModelError
 from hpc_fl.models.towers import Towers
 from hpc_fl.strategies import FedAvg
@@ -184,6 +185,41 @@ def test_cudnn_is_deterministic_only_during_a_gpu_run(device, expected, tmp_path
     run_leg(make_case("cudnn", ranks=1, rounds=1), device, tmp_path / "run", model=model)
     assert set(seen[-8:]) == {expected}
     assert cudnn_settings() == (False, True)
+
+
+def test_a_run_that_overrides_cudnn_benchmark_names_a_key_that_a_resume_may_change(tmp_path, monkeypatch):
+    case, seen = make_case("cudnn", ranks=1, rounds=2), []
+
+    def model():
+        module = nn.Linear(12, 3)
+        module.register_forward_hook(lambda *_: seen.append(cudnn_settings()))
+        return module
+
+    with monkeypatch.context() as patch:
+        patch.setattr(torch.backends.cudnn, "benchmark", True)
+        run_leg(case, GPU, tmp_path / "run", model=model, one_round=True)
+    before = cudnn_settings()
+    run_leg(case, GPU | {"deterministic": False}, tmp_path / "run", model=model)
+    assert set(seen[-8:]) == {(False, True)}
+    assert cudnn_settings() == before
+    assert (tmp_path / "run" / "events.jsonl").read_text().count("set deterministic=false") == 1
+
+
+@pytest.mark.parametrize("deterministic", [True, False])
+def test_executors_are_timed_with_the_cudnn_settings_of_the_run(deterministic, tmp_path, monkeypatch):
+    """torch keeps the algorithm of a shape's first convolution, whether that was tuned or not."""
+    seen, choose = [], context.choose_executor
+    monkeypatch.setattr(
+        context,
+        "choose_executor",
+        lambda *args, **more: seen.append(cudnn_settings()) or choose(*args, **more),
+    )
+    run_leg(
+        make_case("cudnn", ranks=1, rounds=1, parties=1),
+        GPU | {"deterministic": deterministic},
+        tmp_path / "run",
+    )
+    assert seen == [(deterministic, not deterministic)]
 
 
 def test_cudnn_stays_deterministic_until_the_last_of_two_overlapping_runs_ends():

@@ -12,16 +12,17 @@ from hpc_fl.errors import ConfigError
 def check_transport(config: RunSchema) -> Iterator[str]:
     """Yield an error if ``comm.transport`` is torch and an option needs MPI."""
     if config.comm.transport == "torch":
-        yield from _needs_mpi(config)
+        yield from options_that_need_mpi(config)
 
 
 def require_torch_support(config: RunSchema) -> None:
     """Raise :class:`ConfigError` if a run cannot use the torch transport, however that was chosen."""
-    for problem in _needs_mpi(config):
+    for problem in options_that_need_mpi(config):
         raise ConfigError(problem)
 
 
-def _needs_mpi(config: RunSchema) -> Iterator[str]:
+def options_that_need_mpi(config: RunSchema) -> Iterator[str]:
+    """Yield the error of each option that the torch transport cannot run."""
     if config.mode is Mode.DEADLINE and config.cohort.first is not None:
         yield (
             f"cohort.first: got {config.cohort.first}, which counts arrivals in MPI windows, but this run "

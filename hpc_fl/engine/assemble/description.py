@@ -20,6 +20,7 @@ from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings, codec_is_idle
 from hpc_fl.engine.assemble.exchanges.gossip import stall_notices
+from hpc_fl.engine.assemble.exchanges.host_copies import host_copy_notices
 from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.models.stages import (
     options_with_partial_norms,
@@ -80,6 +81,8 @@ def run_notices(context: RunContext) -> Iterator[str]:
             f"{len(held)} frozen normalisation layers stay in evaluation mode and keep their statistics. To "
             "update the statistics, call train() on these layers in the model function."
         )
+    if config.deterministic and torch.backends.cudnn.benchmark and context.model.device.type == "cuda":
+        yield "cudnn.benchmark is off, so that the run repeats exactly. For speed, set deterministic=false."
     yield from _on_model_parallelism(context)
     yield from _on_optimizer(context)
     yield from _on_exchange(context)
@@ -100,14 +103,15 @@ def run_notices(context: RunContext) -> Iterator[str]:
 
 
 def cluster_notices(context: RunContext) -> list[str]:
-    """Return warnings about an MPI wheel that hides the cluster's MPI, and about idle GPUs (collective)."""
+    """Return notices about idle GPUs, and about an MPI that is slower than necessary (collective)."""
     world, cause = context.world, _why_on_cpu(context)
     if world.size == 1 or gate_of(world) is not None:  # Sites do not describe their machines to each other.
         return [f"warning: {text}" for text in unused_gpu_warnings([cause])]
     uses, causes = zip(*allgather_json(world, [gpu_use(context.model.devices), cause]), strict=True)
     wasted = next((text for text, some_idle in shared_gpus(uses) if some_idle), "")
     hidden = hidden_mpi_warning() if world.rank == 0 and not is_torch(world) else ""
-    return [f"warning: {text}" for text in (*unused_gpu_warnings(causes), wasted, hidden) if text]
+    warnings = [f"warning: {text}" for text in (*unused_gpu_warnings(causes), wasted, hidden) if text]
+    return [*warnings, *host_copy_notices(context.config, world, uses, context.model.shared)]
 
 
 def _why_on_cpu(context: RunContext) -> str:

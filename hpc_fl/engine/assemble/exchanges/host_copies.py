@@ -1,0 +1,61 @@
+"""The notice that MPI copies a run's updates to the host, although NCCL could send them from the GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import torch.distributed as dist
+
+from hpc_fl.comm.gpu_use import GpuUse, shared_gpus
+from hpc_fl.comm.runtime import is_torch
+from hpc_fl.comm.staging import reduces_device_memory, takes_device_memory
+from hpc_fl.comm.threads.transport import InProcessTransport
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.compatibility.transport import options_that_need_mpi
+from hpc_fl.config.exchange import ExchangeSection
+from hpc_fl.config.modes import Mode
+
+LARGE_UPDATE: Final = 1 << 20
+"""The number of elements below which the copies over PCIe take less than a millisecond."""
+
+
+def host_copy_notices(
+    config: Config, world: Transport, ranks: Sequence[GpuUse], elements: int
+) -> Iterator[str]:
+    """Yield the advice to use NCCL, if it would work for this run and save copies of a large update.
+
+    Args:
+        config: The run's configuration.
+        world: All ranks of the run.
+        ranks: The GPUs of each rank.
+        elements: The length of an update, which excludes frozen weights.
+    """
+    over_mpi = not is_torch(world) and world.name != InProcessTransport.name
+    own_gpus = all(use["gpus"] for use in ranks) and not any(shared_gpus(ranks))
+    if elements < LARGE_UPDATE or not (over_mpi and own_gpus and dist.is_nccl_available()):
+        return
+    if _mpi_copies(config, world) and _nccl_sends(config.exchange) and not any(options_that_need_mpi(config)):
+        # An elastic run's backend decides its transport.
+        remedy = "--elastic-backend store" if config.elastic.enabled else "comm.transport=torch"
+        yield (
+            f"{world.name} exchanges the GPUs' updates through host memory. {remedy} uses NCCL, which sends "
+            "them from the GPUs."
+        )
+
+
+def _mpi_copies(config: Config, world: Transport) -> bool:
+    """Return whether the updates pass through the host. A CUDA-aware MPI may still sum them there."""
+    has_servers = config.mode in (Mode.ASYNCHRONOUS, Mode.SSP)
+    is_allreduce = config.exchange.carrier == "dense" and not has_servers
+    return not (reduces_device_memory(world) if is_allreduce else takes_device_memory(world))
+
+
+def _nccl_sends(exchange: ExchangeSection) -> bool:
+    """Return whether the torch transport would give this exchange to NCCL."""
+    if exchange.secure is not None or exchange.carrier == "allgather":
+        return False
+    if exchange.carrier == "sparse":
+        return exchange.sparse.scheme not in ("doubling", "regions") and not exchange.sparse.global_k
+    return exchange.dense.algorithm in ("auto", "mpi")
