@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from copy import copy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from typing import Any, Final, TypeAlias
@@ -24,6 +24,18 @@ TARGET_KEYS: Final = ("labels", "label", "targets", "target", "y")
 """The keys under which a dictionary holds its targets, in order of preference."""
 
 
+class HostCopy:
+    """The host's copy of a GPU tensor's values, which ``read`` returns without waiting for the GPU."""
+
+    def __init__(self, tensor: Tensor, read: Callable[[], Tensor]) -> None:
+        self._tensor, self.read = tensor, read
+        self._version = None if tensor.is_inference() else tensor._version
+
+    def matches(self, tensor: Tensor) -> bool:
+        """Return whether this is a copy of ``tensor``, and torch has counted no write to the tensor since."""
+        return tensor is self._tensor and (tensor.is_inference() or tensor._version == self._version)
+
+
 @dataclass(frozen=True, slots=True)
 class Batch:
     """The samples of one step.
@@ -38,6 +50,7 @@ class Batch:
         target_key: The key under which a collated dictionary held the targets. If a lone object was
             collated, this is its attribute with the targets, or "" if it has none.
         flat_targets: Whether floating-point targets were collated as (size,) and became (size, 1).
+        host_copy: The source of :meth:`host_targets` for a batch on a GPU.
     """
 
     inputs: Inputs
@@ -45,6 +58,7 @@ class Batch:
     size: int
     target_key: str | None = None
     flat_targets: bool = False
+    host_copy: HostCopy | None = field(default=None, repr=False, compare=False)
 
     def __len__(self) -> int:
         return self.size
@@ -58,6 +72,18 @@ class Batch:
     def has_objects(self) -> bool:
         """Whether the inputs hold an object with a method ``to``, whose tensors are not known."""
         return any(map(_is_movable, pytree.tree_leaves(self.inputs)))
+
+    def host_targets(self) -> Tensor:
+        """Return the targets on the CPU. This waits for a GPU only if they were made or changed there."""
+        assert self.targets is not None, "the batch has no targets"
+        known = self.host_copy
+        return known.read() if known is not None and known.matches(self.targets) else self.targets.cpu()
+
+    def with_host_targets(self, read: Callable[[], Tensor]) -> Batch:
+        """Return the batch with ``read`` as the source of :meth:`host_targets`, if these are on a GPU."""
+        if self.targets is None or self.targets.is_cpu:
+            return self
+        return replace(self, host_copy=HostCopy(self.targets, read))
 
     def as_collated(self) -> Any:
         """Return the tuple, the dictionary or the object that a DataLoader would have yielded."""
@@ -109,9 +135,10 @@ class Batch:
         """Return views of the samples from ``start`` up to ``stop``. See :meth:`split`."""
         rows = slice(start, min(stop, self.size))
         cut = partial(_narrow, size=self.size, rows=rows)
-        return Batch(
+        part = Batch(
             cut(self.inputs), cut(self.targets), rows.stop - start, self.target_key, self.flat_targets
         )
+        return part if self.host_copy is None else part.with_host_targets(lambda: self.host_targets()[rows])
 
 
 def as_batch(collated: Any, size: int, target_key: str | None = None, *, float64: bool = False) -> Batch:

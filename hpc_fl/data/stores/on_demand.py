@@ -101,7 +101,8 @@ class OnDemandStore(PartyStore):
         def alter(party: int, batch: Batch) -> Batch:
             if batch.targets is None:
                 raise DataError(f"{self._name(party)}: the batches have no targets that could be changed")
-            return replace(batch, targets=relabel(party, batch.targets))
+            changed = replace(batch, targets=relabel(party, batch.targets))
+            return changed.with_host_targets(lambda: relabel(party, batch.host_targets()))
 
         changed = self.altered(alter)
         changed._relabel = relabel
@@ -146,7 +147,7 @@ class OnDemandStore(PartyStore):
 
     def _deliver(self, party: int, batch: Batch) -> Batch:
         if self._device.type != "cpu":
-            batch = batch.to(self._device)
+            batch = batch.to(self._device).with_host_targets(batch.host_targets)
         for alter in self._alterations:
             batch = alter(party, batch)
         return batch

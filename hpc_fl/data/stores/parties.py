@@ -8,6 +8,7 @@ in communication and evaluation.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache, partial
 from heapq import heapreplace
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -21,7 +22,7 @@ from hpc_fl.errors import DataError, few
 if TYPE_CHECKING:
     import torch
 
-    from hpc_fl.data.batch import Batch
+    from hpc_fl.data.batch import Batch, HostCopy
 
 
 class Request(NamedTuple):
@@ -111,6 +112,7 @@ class PartyStore:
         held_out: bool = False,
     ) -> None:
         self.x, self.y, self._read = x, y, read
+        self._host_y: HostCopy | None = None
         self._set_parties(party_ids, counts, names, held_out=held_out)
         if read is None and not len(x) == len(y) == self.counts.sum():
             raise DataError(f"x has {len(x)} rows and y {len(y)}, the parties have {self.counts.sum()}")
@@ -279,9 +281,20 @@ class PartyStore:
         loaded = None
         for party, rows, _ in requests:
             if party != loaded:
-                loaded, (x, y) = party, self[party]
-            index = torch.from_numpy(rows).to(x.device)
-            yield Batch(x.index_select(0, index), y.index_select(0, index), len(rows))
+                loaded, store = party, self.of([party])
+                (x, y), (start, _) = store[party], store.bounds(party)
+            index = torch.from_numpy(rows)
+            index = (index.pin_memory() if x.is_cuda else index).to(x.device, non_blocking=x.is_cuda)
+            batch = Batch(x.index_select(0, index), y.index_select(0, index), len(rows))
+            yield batch.with_host_targets(partial(store._host_targets, start + rows))
+
+    def _host_targets(self, rows: Int64Array) -> torch.Tensor:
+        """Return rows of ``y`` on the CPU. The first call downloads ``y``, and the store keeps that copy."""
+        from hpc_fl.data.batch import HostCopy
+
+        if self._host_y is None or not self._host_y.matches(self.y):
+            self._host_y = HostCopy(self.y, cache(self.y.cpu))
+        return self._host_y.read()[rows]
 
     def scan(
         self, party_ids: Sequence[int], batch_size: int, share: tuple[int, int] = (0, 1)

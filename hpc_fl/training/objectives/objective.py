@@ -59,7 +59,9 @@ def loss_weight(call: ModelCall, loss: Loss, batch: Batch) -> int:
     targets = call.predicted(batch.targets)
     if isinstance(loss, OwnLoss) and not call.per_label:
         return batch.rows if call.task is None else targets.numel()
-    return int((targets != IGNORED).sum()) if isinstance(loss, OwnLoss | CrossEntropy) else targets.numel()
+    if isinstance(loss, OwnLoss | CrossEntropy):
+        return int((call.predicted(batch.host_targets()) != IGNORED).count_nonzero())
+    return targets.numel()
 
 
 def mean_loss(call: ModelCall, loss: Loss, returned: object, targets: Tensor | None) -> Tensor:
@@ -96,7 +98,7 @@ def backward_batches(model: FlatModel, loss: Loss, batches: Sequence[Batch]) -> 
 
     A micro-batch whose labels are all ignored is skipped, because a model's own loss would be 0/0.
     """
-    alone = len(batches) == 1 and not isinstance(loss, OwnLoss)  # Counting labels would wait for the device.
+    alone = len(batches) == 1 and not isinstance(loss, OwnLoss)  # Its labels need not be counted.
     total = None
     for batch, share in zip(batches, [1.0] if alone else loss_shares(model.call, loss, batches), strict=True):
         if share:

@@ -54,7 +54,7 @@ class OwnLossCheck:
             self._class_weights = own_class_weights(self._model, parts[0])
         if (weights := self._class_weights) is None:
             return loss_shares(call, self._loss, parts)
-        labels = (call.predicted(part.targets).cpu() for part in parts if part.targets is not None)
+        labels = (call.predicted(part.host_targets()) for part in parts if part.targets is not None)
         sums = [float(weights[one[(one >= 0) & (one < len(weights))]].sum()) for one in labels]
         return [one / (sum(sums) or 1) for one in sums]
 
