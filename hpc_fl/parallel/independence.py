@@ -10,6 +10,7 @@ the check, unless the weights are already on their devices.
 
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -19,6 +20,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
+from hpc_fl.core.backends import agrees_despite_tf32
 from hpc_fl.core.forward import Arguments
 from hpc_fl.errors import MicrobatchError
 from hpc_fl.models.deferred import materialize
@@ -61,10 +63,11 @@ def require_independent_samples(capture: Capture, module: nn.Module, batches: Se
         batches: The arguments of one or more micro-batches of the same sample shape.
     """
     first, second = _two_different(capture, batches)
-    if _outputs_agree(capture, module, first, second, frozen={}):
+    compare = partial(_outputs_agree, capture, module, first, second)
+    if agrees_despite_tf32(capture.device, partial(compare, frozen={})):
         return
     buffers = {name: buffer.detach() for name, buffer in module.named_buffers()}
-    if not buffers or not _outputs_agree(capture, module, first, second, frozen=buffers):
+    if not buffers or not agrees_despite_tf32(capture.device, partial(compare, frozen=buffers)):
         raise MicrobatchError(_SAMPLES_INTERACT)
     warnings.warn(_RUNNING_STATISTICS, RuntimeWarning, stacklevel=2)
 

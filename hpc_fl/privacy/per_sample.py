@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
 
+from hpc_fl.core.backends import batchable_attention
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import logits_of
 from hpc_fl.core.slots import cast_input
@@ -148,7 +149,8 @@ class PerSampleGradients:
         pairs = zip(self._model.segments, self._model.parameters, strict=True)
         values = {segment.name: parameter.detach() for segment, parameter in pairs}
         try:
-            grads, losses = self._vmapped(values, x, y)
+            with batchable_attention(x.device):
+                grads, losses = self._vmapped(values, x, y)
         except RuntimeError as error:  # An error that is not due to vmap recurs in the plain backward pass.
             reason = str(error).partition("\n")[0]
             logger.info("DP-SGD takes one backward pass per sample, because vmap failed: %s", reason)

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.core import activity
+from hpc_fl.core.backends import batchable_attention
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.rng import GLOBAL_GENERATORS, Words, extend_keys, key
 from hpc_fl.core.state import PartyStates
@@ -221,7 +222,7 @@ def step_bytes(model: FlatModel, work: LocalWork, loaded: PartyStore, batch_size
     def loss(count: int) -> Tensor:
         return batch_loss(work.loss, model(first_rows(loaded.x, count)), first_rows(loaded.y, count))
 
-    with preserved_generators(model.device):
+    with preserved_generators(model.device), batchable_attention(model.device):
         return step_memory(model.module.train(), loss, batch_size)
 
 

@@ -5,14 +5,13 @@ party's masks depend only on its key, and not on its row, its group or the paddi
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpc_fl.core.rng import Int64Array, Words, columns_of, extend_keys, key
@@ -65,12 +64,10 @@ class _Interception(TorchDispatchMode):
 
 
 @contextmanager
-def given_masks(masks: Sequence[Tensor] | None, device: torch.device) -> Iterator[list[Draw]]:
+def given_masks(masks: Sequence[Tensor] | None) -> Iterator[list[Draw]]:
     """Make dropout take ``masks`` in order, or keep everything if None. Yield a growing list of its draws."""
-    # On a GPU, fused attention would draw its mask inside the kernel.
-    unfused = nullcontext() if device.type == "cpu" else sdpa_kernel(SDPBackend.MATH)
     interception = _Interception(masks)
-    with unfused, interception:
+    with interception:
         yield interception.draws
 
 

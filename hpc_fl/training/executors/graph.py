@@ -20,6 +20,7 @@ from torch.func import functional_call, vmap
 from torch.fx.experimental.proxy_tensor import make_fx
 from torch.overrides import TorchFunctionMode
 
+from hpc_fl.core.backends import agrees_despite_tf32, batchable_attention
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import logits_of
 from hpc_fl.core.rng import GLOBAL_GENERATORS, Int64Array, Words
@@ -107,7 +108,7 @@ class PartySteps:
         if not self._is_random:
             return ()
         self._model.module.train()
-        with _tracing(), given_masks(None, x.device) as draws:
+        with _tracing(x.device), given_masks(None) as draws:
             self._model(x)
         return tuple(draws)
 
@@ -166,7 +167,7 @@ class PartySteps:
         # Autograd cannot use inference-mode tensors, and the model may overwrite x, so those are cloned.
         inputs = (t.clone() if t.is_inference() else t for t in (*targets, *parameters))
         self._model.module.train()
-        with _tracing():
+        with _tracing(x.device):
             graph = make_fx(self._step)(x.clone(), *inputs)
         simplify(graph)
         return graph
@@ -182,7 +183,7 @@ class PartySteps:
             return logits_of(functional_call(self._model.module, values, (samples,)))
 
         leaves = tuple(p.detach().requires_grad_() for p in parameters)
-        with _WithoutChannelsLast(), given_masks(masks, x.device) if masks else nullcontext():
+        with _WithoutChannelsLast(), given_masks(masks) if masks else nullcontext():
             outputs = vmap(outputs_of, randomness="different" if masks else "error")(leaves, x)
         if self._closed_form:
             kept, gradient = self._loss.gradient(outputs.detach(), *targets)
@@ -193,10 +194,10 @@ class PartySteps:
 
 
 @contextmanager
-def _tracing() -> Iterator[None]:
-    """Hold the lock for tracing, and turn the failure of an intercepted forward pass into a ModelError."""
+def _tracing(device: torch.device) -> Iterator[None]:
+    """Hold the lock for tracing, unfuse attention, and turn a failed forward pass into a ModelError."""
     try:
-        with _TRACING:
+        with _TRACING, batchable_attention(device):
             yield
     except Exception as error:  # A model's own code may raise anything when it meets a batched tensor.
         reason = str(error).strip().partition("\n")[0] or type(error).__name__
@@ -236,13 +237,19 @@ def check_batchable(model: FlatModel, loss: Loss, steps: PartySteps, store: Part
     before = model.values.clone()
     noise = torch.randn(model.n, generator=torch.Generator().manual_seed(0))
     model.load(before + _NOISE * noise.to(model.device))
+    tracers = iter((steps, PartySteps(model, loss)))  # A trace may hold the kernels that its settings chose.
     try:
-        _compare_with_loop(model, loss, steps, store)
+        if not agrees_despite_tf32(model.device, lambda: _matches_loop(model, loss, next(tracers), store)):
+            or_masks = " or its dropout mask does" if steps.draws(store.x, _SAMPLES) else ""
+            raise _refusal(
+                "a sample's loss depends on the others of its batch (BatchNorm without running statistics, a "
+                f"contrastive loss){or_masks}, and batches are padded"
+            )
     finally:
         model.load(before)
 
 
-def _compare_with_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyStore) -> None:
+def _matches_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyStore) -> bool:
     rows = torch.arange(CHECKED_SAMPLES, device=store.x.device) % len(store.x)
     real = rows[:_SAMPLES]
     filled = torch.stack([rows, rows, torch.cat([real, real[:1].expand(_FILLERS)])])
@@ -262,15 +269,10 @@ def _compare_with_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: P
     losses = steps.losses([kept], [target.unsqueeze(0) for target in targets])
     found = torch.cat([losses.unsqueeze(1), *flattened(gradients, views)], 1)
     by_filler, by_executor = (found - found[0]).abs().max(), (found - expected).abs().max()
-    if (
+    return not (
         by_filler > _PADDING_TOLERANCE * expected.abs().max()
         or by_executor > _EXECUTOR_TOLERANCE * expected.abs().max()
-    ):
-        or_masks = " or its dropout mask does" if masks else ""
-        raise _refusal(
-            "a sample's loss depends on the others of its batch (BatchNorm without running statistics, a "
-            f"contrastive loss){or_masks}, and batches are padded"
-        )
+    )
 
 
 def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor, masks: Sequence[Tensor]) -> Tensor:
@@ -285,7 +287,7 @@ def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor, masks: S
         model(x.clone())  # lets modules create their lazy attributes first
         kept = [dict(vars(module)) for module in model.module.modules()]
         rng_before = _rng_states(model.device)
-        with _tracing(), given_masks(masks, x.device) if masks else nullcontext():
+        with _tracing(x.device), given_masks(masks) if masks else nullcontext():
             outputs = model(x.clone())
         value = batch_loss(loss, outputs, y)
         if _rng_states(model.device) != rng_before:

@@ -27,6 +27,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from hpc_fl.core.backends import agrees_despite_tf32
 from hpc_fl.core.forward import PLAIN_CALL, Labelled, ModelCall, Output, read_output
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.batch import TARGET_KEYS, Batch
@@ -384,6 +385,10 @@ class _LossProbe:
 
     def _is_mean(self, targets: Tensor | None, weights: Sequence[int]) -> bool:
         """Return whether the batch's loss is the weighted mean of the first sample's and the others'."""
-        parts = self._loss(targets, (0, 1)), self._loss(targets, (1, len(self._batch)))
-        total = sum(weight * part for weight, part in zip(weights, parts, strict=True) if weight)
-        return isclose(total / max(1, sum(weights)), self._loss(targets), rel_tol=self._tolerance)
+
+        def compare() -> bool:
+            parts = self._loss(targets, (0, 1)), self._loss(targets, (1, len(self._batch)))
+            total = sum(weight * part for weight, part in zip(weights, parts, strict=True) if weight)
+            return isclose(total / max(1, sum(weights)), self._loss(targets), rel_tol=self._tolerance)
+
+        return agrees_despite_tf32(next(self._module.parameters()).device, compare)

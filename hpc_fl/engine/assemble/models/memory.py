@@ -17,6 +17,7 @@ from torch import Tensor
 
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
+from hpc_fl.core.backends import batchable_attention
 from hpc_fl.core.flat import buffers_by_rule, personal_names
 from hpc_fl.core.telemetry.units import format_bytes, plain_table
 from hpc_fl.data.loading.loader import LoadedSource
@@ -229,9 +230,10 @@ class MemoryPlan:
         def batch_loss(count: int) -> Tensor:
             return mean_loss(self._built.trial.call, loss, *self._forward(count))
 
-        with single_layers_fit(self._device):
+        is_vmap = self._config.training.executor == "vmap"
+        with single_layers_fit(self._device), batchable_attention(self._device) if is_vmap else nullcontext():
             step = step_memory(module, batch_loss, self._batch_size, self._config.training.accumulate > 1)
-        if self._config.training.executor == "vmap":
+        if is_vmap:
             step = self._group_bytes(step)
         sizes = tensor_sizes(module)
         return self.buffers.footprint().peak(
