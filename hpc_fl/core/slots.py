@@ -152,16 +152,16 @@ def as_bytes(tensor: Tensor) -> Tensor:
     return whole.as_strided((whole.numel(),), (1,)).view(torch.uint8)
 
 
-def with_own_storage(view: Tensor) -> Tensor:
+def with_own_storage(view: Tensor, offset: int = 0) -> Tensor:
     """Return a tensor on the memory of the contiguous ``view`` whose storage covers exactly that memory.
 
     safetensors refuses to save or load a tensor that is part of a larger storage, and ``torch.save`` writes
-    the whole storage. The result keeps the larger storage alive.
+    the whole storage. The result keeps the larger storage alive. With an ``offset``, its storage begins
+    that many elements earlier.
     """
     start = int(view.storage_offset()) * view.element_size()
-    return view.new_empty(0).set_(
-        view.untyped_storage()[start : start + view.nbytes], 0, view.shape, view.stride()
-    )
+    storage = view.untyped_storage()[start - offset * view.element_size() : start + view.nbytes]
+    return view.new_empty(0).set_(storage, offset, view.shape, view.stride())
 
 
 def running_statistics(module: nn.Module) -> set[str]:

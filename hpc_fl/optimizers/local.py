@@ -1,5 +1,6 @@
 """Base classes and start-up checks of the per-step optimisers."""
 
+import logging
 from collections.abc import Collection, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Final
@@ -33,6 +34,7 @@ class PerStep:
         require_one_device(model.layout.devices, type(self).__name__)
         self.model, self._transforms, self._rank = model, transforms or Transforms(), rank
         self.steps = 0
+        warn_of_lost_layout(model, rank)
 
     def zero_grad(self) -> None:
         """Clear the model's gradients. ``step()`` also clears them."""
@@ -87,6 +89,13 @@ def require_one_device(devices: Collection[torch.device], who: str) -> None:
             f"{who}: the model is on several devices ({', '.join(map(str, devices))}). Move it to one, "
             "or train it with hpc_fl.train and parallel.stages."
         )
+
+
+def warn_of_lost_layout(model: FlatModel | torch.nn.Module, rank: int) -> None:
+    """Log a FlatModel's ``layout_warning`` on rank 0, and clear it so that it is logged once."""
+    if isinstance(model, FlatModel) and model.layout_warning and rank == 0:
+        logging.getLogger("hpc_fl").warning("FlatModel: %s", model.layout_warning)
+        model.layout_warning = ""
 
 
 def require_identical_models(model: FlatModel, transport: Transport, who: str) -> None:

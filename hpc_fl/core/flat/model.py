@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.core.flat.alignment import allocate, forget_compiled_code, storage_offsets
+from hpc_fl.core.flat.layers import adapt_layers, channels_last_warning, restore_layers
 from hpc_fl.core.flat.rules import Rule, buffers_by_rule, check_rules, check_tensors, personal_names
 from hpc_fl.core.flat.segments import Segment, lay_out
 from hpc_fl.core.forward import PLAIN_CALL, Arguments, ModelCall, invoke, logits_of
@@ -61,6 +63,7 @@ class FlatModel:
         layout: The device of each element of ``values``.
         device: The first device of ``layout``, where batches and scalars belong.
         devices: All devices on which this rank has tensors of the module.
+        layout_warning: A warning if channels-last weights have become contiguous, or else "".
 
     Raises:
         ModelError: If the module has no trainable parameter, a tensor is sparse, quantised or without data, a
@@ -111,7 +114,7 @@ class FlatModel:
         self.n = self.buffer_segments[-1].stop if self.buffer_segments else self.trainable
         parts = [part for tensor in (parameters | averaged).values() for part in parts_of(tensor)]
         self.layout = DeviceLayout.of([(part.numel(), part.device) for part in parts])
-        values = self.layout.empty()
+        values = self._memory = allocate(self.layout, (*self.segments, *self.buffer_segments))
         # The module's tensors point into this memory, so share_memory_() on `values` must not free it.
         self.values = values if isinstance(values, MultiDeviceTensor) else with_own_storage(values)
         self.device = self.values.device
@@ -142,16 +145,28 @@ class FlatModel:
     def _adopt(self, tensors: Mapping[str, Tensor]) -> None:
         """Copy the tensors into ``values``, and turn the float32 ones into views of it."""
         sharded: dict[str, Tensor] = {}
+        segments = (*self.segments, *self.buffer_segments)
+        self._offsets = storage_offsets(self._memory, segments)
+        self.layout_warning = channels_last_warning(tensors)
         with torch.no_grad():
-            for segment in (*self.segments, *self.buffer_segments):
+            for segment in segments:
                 tensor, view = tensors[segment.name], segment.of(self.values)
                 view.copy_(tensor)
                 if tensor.dtype == torch.float32 and isinstance(view, MultiDeviceTensor):
                     sharded[segment.name] = view
                 elif tensor.dtype == torch.float32:
-                    tensor.data = with_own_storage(view)
+                    tensor.data = self._data_of(segment)
         if sharded:
             replace_tensors(self.module, sharded)
+        adapt_layers(self.module, [tensors[name] for name in self._offsets])
+        if self._offsets:
+            forget_compiled_code(self._offsets)
+
+    def _data_of(self, segment: Segment) -> Tensor:
+        """Return a segment of ``values`` as the module holds it, with a storage of its own."""
+        if offset := self._offsets.get(segment.name):
+            return with_own_storage(segment.of(self._memory), offset)
+        return with_own_storage(segment.of(self.values))
 
     def place(self, tensor: Tensor) -> Tensor:
         """Return ``tensor`` on the devices where this model's state belongs.
@@ -245,7 +260,8 @@ class FlatModel:
                 view.dtype,
                 view.device,
             ):
-                parameter.data = with_own_storage(view.copy_(parameter))
+                view.copy_(parameter)
+                parameter.data = self._data_of(segment)
         self.require_joined()
 
     @torch.no_grad()
@@ -365,7 +381,9 @@ class FlatModel:
         A module that was spread over several devices moves to the CPU, where it can be called as usual.
         """
         self._grads = None
-        flat = [range(part.data_ptr(), part.data_ptr() + part.nbytes) for part in parts_of(self.values)]
+        restore_layers(self.module)
+        storages = [part.untyped_storage() for part in parts_of(self._memory)]
+        flat = [range(one.data_ptr(), one.data_ptr() + one.nbytes()) for one in storages]
         moved: dict[str, Tensor] = {}
         for name, tensor in named_tensors(self.module).items():
             tensor.grad = None

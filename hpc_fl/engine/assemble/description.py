@@ -76,6 +76,8 @@ def run_notices(context: RunContext) -> Iterator[str]:
             f"the model's parameters are {' and '.join(dtypes)}: it computes in that precision, and is "
             "updated and exchanged as float32"
         )
+    if lost := context.model.layout_warning:
+        yield f"warning: {lost} The vmap executor ignores that call, so set training.executor=loop."
     if held := held_norms(context.model.module):
         yield (
             f"{len(held)} frozen normalisation layers stay in evaluation mode and keep their statistics. To "

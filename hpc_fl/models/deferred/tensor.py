@@ -83,6 +83,11 @@ class DeferredTensor(Tensor):
     share_memory_ = _exposing("share_memory_")
     __dlpack__ = _exposing("__dlpack__")
 
+    def data_ptr(self) -> int:
+        """Return 0 without memory, also at an offset. cuDNN would move weights with distinct addresses."""
+        address = super().data_ptr()
+        return 0 if address == self.storage_offset() * self.itemsize else address
+
     def tolist(self) -> Any:
         with unrecorded():
             return materialize(self).tolist()

@@ -42,6 +42,7 @@ from hpc_fl.optimizers.diloco.state import (
 from hpc_fl.optimizers.diloco.streams import IslandStreams
 from hpc_fl.optimizers.diloco.trained_parameters import TrainingWatch, Use
 from hpc_fl.optimizers.diloco.votes import Roll, call_roll, vote_on_parameters
+from hpc_fl.optimizers.local import warn_of_lost_layout
 from hpc_fl.strategies.diloco import DiLoCo as OuterStep
 from hpc_fl.strategies.streams import Fragment
 
@@ -157,6 +158,7 @@ class DiLoCo:
         """Connect the islands of ``ranks``, and make this rank's model the global model."""
         self._across = AcrossIslands(ranks, self._island, self._describe(resumed=resumed), self.ledger)
         self._transport, self._on_group = self._across.transport, isinstance(ranks, GroupTransport)
+        warn_of_lost_layout(self.model, ranks.rank)
         self._build_streams()
 
     def _build_streams(self) -> None:

@@ -22,6 +22,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.section import Custom
 from hpc_fl.core.flat import FlatModel, personal_names
+from hpc_fl.core.flat.layers import silence_cudnn_warning
 from hpc_fl.core.forward import ModelCall
 from hpc_fl.core.rng import GLOBAL_GENERATORS, key
 from hpc_fl.core.slots import ModelShare, as_bytes, named_tensors
@@ -147,6 +148,7 @@ def make_module(
             module.to(device := planning_device(module, device, sharded))
         else:
             module, fallback = CASTS[dtype](factory().to(device)), None
+        silence_cudnn_warning(module)  # The trials run on copies and on deferred weights.
         if not before.trains_all_norms:
             hold_frozen_norms(module)
         source = in_float64(dataset.train) if takes_float64(module, before) else dataset.train
@@ -221,7 +223,7 @@ def flatten_whole(config: Config, built: BuiltModule, transport: Transport) -> F
         if value is not tensor and tensor is flat.values:
             tensor.copy_(value)
         elif value is not tensor:
-            tensor.data = value.to(tensor.device)
+            tensor.data = torch.empty_like(tensor).copy_(value)  # This keeps a channels-last layout.
     flat.keep_constants()
     flat.publish()
     return flat

@@ -1,0 +1,61 @@
+"""Show ``torch.compile`` which tensors of a flat buffer on a GPU are not aligned.
+
+The buffer has no padding, so one odd-sized tensor shifts all later ones. Inductor's GPU kernels load 16 bytes
+at a time from a parameter or buffer whose *storage offset* is a multiple of 16 bytes, and never check its
+address. A misaligned tensor therefore gets a storage that begins a few elements before it.
+"""
+
+import sys
+from collections.abc import Sequence
+from hashlib import sha256
+from importlib import import_module
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from hpc_fl.core.flat.segments import Segment
+from hpc_fl.core.multidevice import DeviceLayout, MultiDeviceTensor
+
+ALIGNMENT: Final = 16
+_MARGIN: Final = 128
+"""Unused elements before a buffer. Their 512 bytes keep the alignment of torch's GPU allocator."""
+
+
+def allocate(layout: DeviceLayout, segments: Sequence[Segment]) -> Tensor:
+    """Allocate the flat buffer (n,), with room for an offset of its first tensor if any may need one."""
+    device = layout.spans[0].device
+    if len(layout.spans) == 1 and device.type == "cuda" and any(4 * s.start % ALIGNMENT for s in segments):
+        return torch.empty(_MARGIN + layout.n, dtype=torch.float32, device=device)[_MARGIN:]
+    return layout.empty()
+
+
+def storage_offsets(values: Tensor, segments: Sequence[Segment]) -> dict[str, int]:
+    """Return, by name, the offset in elements of each tensor that Inductor must not take for aligned.
+
+    Layers that are compiled one by one share their code if their shapes are equal, whatever their offsets.
+    An aligned tensor therefore also gets an offset if a misaligned one has its shape.
+    """
+    views = {s.name: s.of(values) for s in segments if s.dtype == torch.float32}
+    views = {k: view for k, view in views.items() if view.is_cuda and not isinstance(view, MultiDeviceTensor)}
+    shapes = {view.shape for view in views.values() if view.data_ptr() % ALIGNMENT}
+    return {
+        name: view.data_ptr() % ALIGNMENT // 4 or 2  # view_as_complex needs an even offset.
+        for name, view in views.items()
+        if view.shape in shapes and view.storage_offset()
+    }
+
+
+def forget_compiled_code(offsets: dict[str, int]) -> None:
+    """Make ``torch.compile`` compile again, because neither its guards nor its cache keys cover offsets.
+
+    This drops the process's compiled code, and changes the tag of the cache on disk. A program that runs
+    again gets the same tags, and so still finds its kernels there.
+    """
+    if (dynamo := sys.modules.get("torch._dynamo")) is not None:  # Importing it takes seconds.
+        dynamo.reset_code_caches()
+    config = import_module("torch.compiler.config")
+    if (entry := config._config.get("cache_key_tag")) is not None:
+        tag = sha256(f"{config.cache_key_tag}{offsets}".encode()).hexdigest()
+        # An assignment holds for this thread only, and autograd's thread compiles the backward pass.
+        config.cache_key_tag = entry.env_value_default = tag  # type: ignore[attr-defined]
