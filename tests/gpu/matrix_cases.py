@@ -102,8 +102,27 @@ REPEATED = {
     # These differ from another case in one element-wise formula.
     *("strategy-fedadagrad", "strategy-fedyogi", "strategy-fedprox", "aggregator-multi_krum", "codec-fp16"),
     *("attack-sign_flip", "attack-inner_product", "cohort-clustered", "cohort-uniform", "transform-clip"),
+    *("training-asgd", "exchange-2-bits", "gossip-clipped"),
+    # The models' cases have these features.
+    *("executor-vmap", "mode-dp-sgd", "training-personal"),
 }
 """The cases that only the full grid has: defaults, and pairs whose two parts run in other cases."""
+
+MODELS = yaml.safe_load("""
+lstm:
+  auto: {training: {executor: auto}}
+  overlap: {exchange: {overlap: true}}
+gru:
+  personal: {training: {personal: ['*bias*']}, evaluate: {parties: true}}
+  dp-sgd: {training: {batch_size: 2, steps: 1, dp: {norm: 1, multiplier: 1}}, deterministic: false}
+Attention:
+  vmap: {training: {executor: vmap}}
+OddSized:
+  gossip: {exchange: {topology: ring}}
+  overlap: {exchange: {overlap: true}}
+""")
+"""For each model of matrix_models.py, the features with which it runs."""
+SMALL = {"ranks": 1, "parties": 2, "data": {"samples": 24}}
 
 VIRTUAL_TIME = {"simulate": {"periods": [1, 2, 1, 3]}}
 
@@ -237,6 +256,12 @@ def training_cases():
         yield make_case(f"prune-{name}", training={"prune": {"name": name, "keep": 0.5, "rounds": 2}})
 
 
+def model_cases():
+    for model, features in MODELS.items():
+        for name, changes in features.items():
+            yield make_case(f"model-{model}-{name}", model=f"matrix_models:{model}", **SMALL | changes)
+
+
 def feature_cases():
     features = yaml.safe_load(Path(__file__).with_name("matrix_features.yaml").read_text())
     for name, changes in features.items():
@@ -254,4 +279,11 @@ def as_parameters(cases):
     return parameters
 
 
-CASES = [*strategy_cases(), *exchange_cases(), *privacy_cases(), *training_cases(), *feature_cases()]
+CASES = [
+    *strategy_cases(),
+    *exchange_cases(),
+    *privacy_cases(),
+    *training_cases(),
+    *model_cases(),
+    *feature_cases(),
+]

@@ -16,7 +16,7 @@ import standin
 import torch
 import yaml
 from grids import FULL
-from matrix_cases import BASE, CASES, as_parameters, make_case, merge
+from matrix_cases import BASE, CASES, SMALL, as_parameters, make_case, merge
 from matrix_runner import CPU, GPU, changed, run_leg
 from split_components import hourglass
 
@@ -125,6 +125,16 @@ def cases_named(*names):
 )
 def test_two_shards_match_cpu(case, tmp_path):
     assert_matches_cpu(case, train_and_resume(case, SHARDS, tmp_path / "split"), tmp_path / "cpu")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("model", "split"), [("lstm", STAGES), pytest.param("gru", SHARDS, marks=pytest.mark.full_grid)]
+)
+def test_split_recurrent_model_matches_cpu(model, split, tmp_path):
+    case = make_case(model, model=f"matrix_models:{model}", rounds=2, **SMALL)
+    split = merge(split, {"parallel": {"cuts": ["head"]}}) if split is STAGES else split
+    assert_matches_cpu(case, train_and_resume(case, split, tmp_path / "split"), tmp_path / "cpu")
 
 
 @pytest.mark.sampled

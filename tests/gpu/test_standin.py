@@ -78,7 +78,6 @@ LAYERS = {
 }
 
 
-@pytest.mark.filterwarnings("ignore:PyTorch was compiled without cuDNN")
 @pytest.mark.parametrize("layer", LAYERS)
 def test_gradients_match_the_cpu(layer):
     model = LAYERS[layer]().double()

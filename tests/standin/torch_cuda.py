@@ -1,12 +1,13 @@
 """Register the CUDA operators, and fill in the parts of torch.cuda that a CPU-only build lacks."""
 
 import os
+from functools import partial
 from types import SimpleNamespace
 from uuid import NAMESPACE_OID, UUID, uuid5
 
 import torch
 
-from standin import batch_norm, streams
+from standin import attention, batch_norm, cudnn, streams
 from standin.runtime import DEVICE_COUNT, VISIBLE, device_index, library, usage
 
 VIEWS = {
@@ -27,6 +28,7 @@ _python_kernels = torch.library.Library("aten", "IMPL")
 
 def patch_torch():
     _register_operators()
+    cudnn.patch_torch()
     torch._C._cuda_getDevice = device_index
     torch._C._cuda_setDevice = _exchange_device
     torch.UntypedStorage.__new__ = _new_storage
@@ -34,7 +36,7 @@ def patch_torch():
     vars(torch.cuda).update(
         _initialized=True,
         _exchange_device=_exchange_device,
-        _maybe_exchange_device=_exchange_device,
+        _maybe_exchange_device=partial(_exchange_device),  # Dynamo needs two distinct functions.
         is_available=lambda: True,
         device_count=lambda: DEVICE_COUNT,
         get_device_properties=_properties,
@@ -62,6 +64,7 @@ def patch_torch():
 
 def _register_operators():
     _python_kernels.impl("native_dropout", _dropout, "CUDA")
+    attention.register(_python_kernels)
     for name, kernel in batch_norm.KERNELS.items():
         _python_kernels.impl(name, kernel, "CUDA")
     for key in ("CUDA", "AutogradCUDA"):  # torch's recurrent layers use these cells on CUDA only.

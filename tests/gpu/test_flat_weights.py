@@ -1,0 +1,168 @@
+"""Weights in a flat buffer suit cuDNN and Inductor, and the module can still be saved and copied."""
+
+import gc
+import io
+import pickle
+import warnings
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
+
+import pytest
+import torch
+from matrix_cases import SMALL, make_case
+from matrix_models import OddSized, Recurrent
+from safetensors.torch import load_model, save_model
+from standin import inductor
+from torch import nn
+from torch.nn.utils.parametrizations import weight_norm
+
+import hpc_fl
+from hpc_fl import FlatModel
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.models.deferred import build_deferred
+from hpc_fl.optimizers import DiLoCo, SynchronousOptimizer
+
+needs_cudnn = pytest.mark.not_on_null("it has no cuDNN")
+
+
+def flattens(layer):
+    layer.flatten_parameters()
+    return len({weight.untyped_storage().data_ptr() for weight in layer._flat_weights}) == 1
+
+
+@needs_cudnn
+@pytest.mark.parametrize(
+    ("kind", "dtype"), [(nn.LSTM, torch.float32), (nn.GRU, torch.float16), (nn.RNN, torch.float32)]
+)
+def test_recurrent_weights_stay_in_the_buffer_without_a_warning(kind, dtype):
+    module, x = Recurrent(kind).to("cuda", dtype), torch.randn(2, 12).to("cuda", dtype)
+    expected = module(x).float()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        model = FlatModel(module)
+        torch.func.functional_call(module, deepcopy(module.state_dict()), x)
+        module.cuda()
+        torch.testing.assert_close(model(x), expected)
+    model.load(torch.zeros(model.n))
+    assert not module.body.weight_hh_l0.any()
+
+
+@needs_cudnn
+def test_copied_moved_and_released_recurrent_layers_are_plain():
+    layer = nn.LSTM(3, 3).cuda()
+    attributes, model = set(vars(layer)), FlatModel(layer)
+    assert b"hpc_fl" not in pickle.dumps(layer)
+    for copy in (deepcopy(layer), pickle.loads(pickle.dumps(layer))):
+        assert flattens(copy)
+        assert set(vars(copy)) == attributes
+    assert not flattens(layer)
+    assert flattens(model.twin().module.double())
+    model.release()
+    with pytest.warns(UserWarning, match="single contiguous chunk"):
+        layer(torch.ones(1, 3).cuda())
+    assert flattens(layer)
+    assert set(vars(layer)) == attributes
+
+
+@needs_cudnn
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+def test_flat_recurrent_layer_can_be_scripted_and_exported():
+    layer, x = nn.GRU(3, 3).cuda(), torch.ones(2, 1, 3).cuda()
+    model = FlatModel(layer)
+    torch.jit.save(torch.jit.script(layer), io.BytesIO())
+    torch.testing.assert_close(torch.export.export(layer, (x,)).module()(x), layer(x))
+    model.require_joined()
+
+
+@needs_cudnn
+def test_weights_that_cudnn_has_flattened_can_be_deferred():
+    module, x = Recurrent().cuda(), torch.randn(2, 12).cuda()
+    expected = module(x).detach()
+    deferred, _ = build_deferred(lambda: module, x.device)
+    torch.testing.assert_close(deferred(x), expected)
+
+
+def test_misaligned_tensors_show_it_and_keep_their_places():
+    module = OddSized().cuda()
+    expected = nn.utils.parameters_to_vector(module.parameters())
+    model = FlatModel(module)
+    module.head.weight.data = module.head.weight.data.clone()
+    model.collect_parameters()
+    inductor.check_alignment(module)
+    assert torch.equal(model.params, expected)
+    model.values.zero_()
+    assert not any(tensor.any() for tensor in module.state_dict().values())
+    model.release()
+    assert not any(tensor.storage_offset() for tensor in (*module.parameters(), *module.buffers()))
+
+
+def test_misaligned_module_and_its_copy_save_and_load(tmp_path):
+    module = nn.Sequential(OddSized(), OddSized(), weight_norm(nn.Linear(3, 3))).cuda()
+    module[1].head.weight = module[0].head.weight
+    model = FlatModel(module)
+    expected, copy = model.values.clone(), deepcopy(module)
+    for saved in (module, copy):
+        save_model(saved, tmp_path / "model")
+        model.values.zero_()
+        assert copy.state_dict()["2.bias"].any()
+        load_model(module, tmp_path / "model")
+        assert torch.equal(model.values, expected)
+
+
+def test_dropped_module_is_freed_without_the_garbage_collector():
+    gc.disable()
+    try:
+        weight = weakref.ref(FlatModel(OddSized().cuda()).module.head.weight)
+        assert weight() is None
+    finally:
+        gc.enable()
+
+
+class Block(nn.Linear):
+    def forward(self, x):
+        return super().forward(x).tanh()
+
+
+@pytest.mark.slow
+def test_code_that_was_compiled_earlier_or_for_an_aligned_layer_is_not_reused():
+    module, x = nn.Sequential(Block(5, 5), Block(5, 5)).cuda(), torch.ones(2, 5).cuda().requires_grad_()
+    for block in module:
+        block.compile(backend=inductor.backend, fullgraph=True)
+    expected, tag = module(x), torch.compiler.config.cache_key_tag
+    torch.testing.assert_close(FlatModel(module)(x), expected)
+    with ThreadPoolExecutor(1) as thread:
+        seen = thread.submit(lambda: torch.compiler.config.cache_key_tag).result()
+    assert tag != seen == torch.compiler.config.cache_key_tag
+
+
+@pytest.mark.parametrize(
+    ("layer", "layout", "outer"),
+    [
+        (nn.Conv2d(1, 2, 3), "channels_last", False),
+        (nn.Conv3d(2, 2, 1), "channels_last_3d", True),
+        (nn.Conv2d(2, 2, 1), "contiguous_format", False),
+        (nn.Conv2d(1, 2, 1), "contiguous_format", False),
+    ],
+)
+def test_script_is_told_once_of_a_lost_layout(layer, layout, outer, caplog):
+    def work(transport):
+        model = FlatModel(deepcopy(layer).to("cuda", memory_format=getattr(torch, layout)))
+        if outer:
+            DiLoCo(model, comm=transport, every=2).finish()
+        else:
+            SynchronousOptimizer(model, torch.optim.SGD(model.parameters), transport)
+
+    run_ranks(2, work)
+    assert caplog.text.count("does not keep") == caplog.text.count(f"torch.{layout})") == ("last" in layout)
+
+
+def test_run_is_told_once_of_a_lost_layout(tmp_path, caplog):
+    def model():
+        layers = nn.Unflatten(1, (3, 2, 2)), nn.Conv2d(3, 3, 2), nn.Flatten()
+        return nn.Sequential(*layers).to(memory_format=torch.channels_last)
+
+    case = make_case("layout", rounds=1, runs=str(tmp_path), model=None, **SMALL)
+    hpc_fl.train(hpc_fl.make_config(case.settings), model=model)
+    assert caplog.text.count("does not keep the channels_last layout of 1.weight") == 1
