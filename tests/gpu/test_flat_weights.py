@@ -3,10 +3,12 @@
 import gc
 import io
 import pickle
+import sys
 import warnings
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
+from types import ModuleType
 
 import pytest
 import torch
@@ -120,6 +122,14 @@ def test_dropped_module_is_freed_without_the_garbage_collector():
         gc.enable()
 
 
+def test_a_model_is_flattened_while_another_thread_imports_dynamo(monkeypatch):
+    module = OddSized().cuda()
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "torch._dynamo", ModuleType("torch._dynamo"))
+        FlatModel(module)
+    inductor.check_alignment(module)
+
+
 class Block(nn.Linear):
     def forward(self, x):
         return super().forward(x).tanh()
@@ -166,3 +176,20 @@ def test_run_is_told_once_of_a_lost_layout(tmp_path, caplog):
     case = make_case("layout", rounds=1, runs=str(tmp_path), model=None, **SMALL)
     hpc_fl.train(hpc_fl.make_config(case.settings), model=model)
     assert caplog.text.count("does not keep the channels_last layout of 1.weight") == 1
+
+
+@pytest.mark.parametrize("executor", ["loop", "vmap"])
+def test_converted_inputs_run_channels_last_or_the_run_says_that_they_do_not(executor, tmp_path):
+    strides = []
+
+    class Converts(nn.Conv2d):
+        def forward(self, x):
+            maps = super().forward(x.view(-1, 3, 2, 2).to(memory_format=torch.channels_last))
+            if self.training and executor == "loop":
+                strides.append(maps.stride(1))
+            return maps.mean((2, 3))
+
+    case = make_case("layout", rounds=1, parties=1, model=None, training={"executor": executor, "steps": 1})
+    hpc_fl.train(hpc_fl.make_config(case.settings), model=lambda: Converts(3, 3, 1), run_dir=tmp_path)
+    told = (tmp_path / "events.jsonl").read_text().count("channels_last")
+    assert (told, strides[-1:]) == ((1, []) if executor == "vmap" else (0, [1]))

@@ -52,8 +52,9 @@ def forget_compiled_code(offsets: dict[str, int]) -> None:
     This drops the process's compiled code, and changes the tag of the cache on disk. A program that runs
     again gets the same tags, and so still finds its kernels there.
     """
-    if (dynamo := sys.modules.get("torch._dynamo")) is not None:  # Importing it takes seconds.
-        dynamo.reset_code_caches()
+    # Nothing is compiled before Dynamo is imported, which takes seconds, perhaps in another thread.
+    if (reset := getattr(sys.modules.get("torch._dynamo"), "reset_code_caches", None)) is not None:
+        reset()
     config = import_module("torch.compiler.config")
     if (entry := config._config.get("cache_key_tag")) is not None:
         tag = sha256(f"{config.cache_key_tag}{offsets}".encode()).hexdigest()

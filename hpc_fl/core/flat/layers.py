@@ -21,7 +21,7 @@ class _Override:
     def __init__(self, layer: nn.Module, name: str, function: Callable[..., Any]) -> None:
         self._layer, self._name = weakref.ref(layer), name
         # A closure hides the function's state from code that records and restores a module's objects.
-        self._function = lambda *args, **kwargs: function(*args, **kwargs)  # noqa: PLW0108
+        self._function: Callable[..., Any] = lambda *args, **kwargs: function(*args, **kwargs)  # noqa: PLW0108
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self._function(self._layer(), *args, **kwargs)
@@ -39,7 +39,7 @@ class _Saver:
         self._aliases = weakref.WeakValueDictionary[int, Tensor]()  # Tied tensors get one alias.
 
     def save(self, layer: nn.Module, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
-        type(layer)._save_to_state_dict(layer, destination, prefix, keep_vars)  # type: ignore[no-untyped-call]
+        type(layer)._save_to_state_dict(layer, destination, prefix, keep_vars)
         for name, tensor in () if keep_vars else (*layer._parameters.items(), *layer._buffers.items()):
             alias = self._unshifted(tensor)
             if alias is not tensor and _is_same_view(destination.get(prefix + name), alias):

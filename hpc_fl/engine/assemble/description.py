@@ -31,6 +31,7 @@ from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.models.frozen_norms import held_norms
 from hpc_fl.parallel.split import host_memory_warning
+from hpc_fl.training.executors.batched import VmapExecutor
 from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per_parameter
 
 
@@ -76,15 +77,12 @@ def run_notices(context: RunContext) -> Iterator[str]:
             f"the model's parameters are {' and '.join(dtypes)}: it computes in that precision, and is "
             "updated and exchanged as float32"
         )
-    if lost := context.model.layout_warning:
-        yield f"warning: {lost} The vmap executor ignores that call, so set training.executor=loop."
     if held := held_norms(context.model.module):
         yield (
             f"{len(held)} frozen normalisation layers stay in evaluation mode and keep their statistics. To "
             "update the statistics, call train() on these layers in the model function."
         )
-    if config.deterministic and torch.backends.cudnn.benchmark and context.model.device.type == "cuda":
-        yield "cudnn.benchmark is off, so that the run repeats exactly. For speed, set deterministic=false."
+    yield from _on_convolutions(context)
     yield from _on_model_parallelism(context)
     yield from _on_optimizer(context)
     yield from _on_exchange(context)
@@ -123,6 +121,16 @@ def _why_on_cpu(context: RunContext) -> str:
     if context.config.device == "cpu":
         return why_gpus_unused("device=cpu")
     return why_gpus_unused("parallel.devices" if "cpu" in (context.config.parallel.devices or ()) else "")
+
+
+def _on_convolutions(context: RunContext) -> Iterator[str]:
+    model, executor = context.model, context.executor
+    if model.layout_warning:
+        yield f"warning: {model.layout_warning} vmap ignores that call, so set training.executor=loop."
+    elif isinstance(executor, VmapExecutor) and executor.ignores_channels_last:
+        yield "vmap ignores the model's conversion to channels_last. To keep it, set training.executor=loop."
+    if context.config.deterministic and torch.backends.cudnn.benchmark and model.device.type == "cuda":
+        yield "cudnn.benchmark is off, so that the run repeats exactly. For speed, set deterministic=false."
 
 
 def _on_model_parallelism(context: RunContext) -> Iterator[str]:

@@ -82,6 +82,8 @@ class VmapExecutor:
         # The store may read on demand, so only the parties that the check needs are requested.
         some = store.of(store.party_ids[: 1 + int(store.counts.cumsum().searchsorted(CHECKED_SAMPLES))])
         check_batchable(model, work.loss, self._steps, some)
+        self.ignores_channels_last = self._steps.ignored_channels_last
+        """Whether the model's ``forward`` asks for a channels-last layout, which vmap lacks."""
         self._steps.require_same_dropout(some.x, _extreme_batch_sizes(store, work))
         self._labels_all_count = work.loss.shares(some.y[:0]) is None
         self._sgd: SgdGroup | None = None

@@ -51,12 +51,15 @@ _EXECUTOR_TOLERANCE: Final = 1e-3
 class _WithoutChannelsLast(TorchFunctionMode):
     """Ignores requests for the channels-last layouts, which vmap lacks and which change no value."""
 
+    was_requested = False
+
     def __torch_function__(
         self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = dict(kwargs or {})
         if kwargs.get("memory_format") in (torch.channels_last, torch.channels_last_3d):
             del kwargs["memory_format"]
+            self.was_requested = True
         return func(*args, **kwargs)
 
 
@@ -76,6 +79,7 @@ class PartySteps:
         self._loss = loss
         self._gradients: dict[tuple[object, ...], Callable[..., Any]] = {}
         self._descents: dict[tuple[object, ...], Descent] = {}
+        self.ignored_channels_last = False
         self._closed_form = True
         self._is_random: bool | None = None
         self._draws: dict[int, tuple[Draw, ...]] = {}
@@ -183,8 +187,9 @@ class PartySteps:
             return logits_of(functional_call(self._model.module, values, (samples,)))
 
         leaves = tuple(p.detach().requires_grad_() for p in parameters)
-        with _WithoutChannelsLast(), given_masks(masks) if masks else nullcontext():
+        with _WithoutChannelsLast() as layout, given_masks(masks) if masks else nullcontext():
             outputs = vmap(outputs_of, randomness="different" if masks else "error")(leaves, x)
+        self.ignored_channels_last |= layout.was_requested
         if self._closed_form:
             kept, gradient = self._loss.gradient(outputs.detach(), *targets)
             return kept, *torch.autograd.grad(outputs, leaves, gradient, allow_unused=True)
