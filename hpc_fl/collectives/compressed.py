@@ -137,9 +137,10 @@ class Compressed(Reduction):
         return within(partial(on_device, x), self._run(x, call))
 
     def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
-        """Return a function that repeats an optimistic call on ``x`` under NCCL, or None if it cannot.
+        """Return a repeatable optimistic call on ``x`` under NCCL, or None if there is none. Nothing is sent.
 
-        It is valid for the weights of ``call``, until :meth:`restore`. Nothing is sent.
+        It is valid for the weights of ``call``, until :meth:`restore`. Unless the residuals are disposable,
+        an ordinary call and :meth:`clear_residuals` end its validity too.
         """
         return None
 

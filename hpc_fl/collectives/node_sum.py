@@ -167,10 +167,11 @@ class NodeSumCompression(Compressed):
 
         def run(checks: Checks) -> Phases[None]:
             slices.reduce_scatter(checks)
-            yield from between(checks)
+            yield from between.run(checks)
+            yield from [None] * (_PAUSES - between.pauses)
             slices.allgather(checks)
 
-        return run
+        return Prepared(run, _PAUSES, between.delivery)
 
     def _reduce_slice(self, x: Tensor, call: CollectiveCall) -> Phases[None]:
         """Reduce this rank's slice between the nodes. An overflow must not keep it from the allgather."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Final, Protocol, Self
+from typing import Final, NamedTuple, Protocol, Self
 
 import numpy as np
 import torch
@@ -43,6 +43,18 @@ class Encoder(Protocol):
     def form_residual(self, kept: Kept) -> None: ...
 
 
+class FixedResidual(NamedTuple):
+    """The memory of a piece's error-feedback state, which prepared launches use in every call.
+
+    Attributes:
+        now: The current residual, and the codec's other state.
+        new: The memory for the next residual. A coder adds the tensors to which it writes its other state.
+    """
+
+    now: Kept
+    new: Kept
+
+
 class Residual:
     """Error feedback for a buffer of n elements that is encoded in pieces.
 
@@ -80,6 +92,8 @@ class Residual:
         """A restored residual, until the next commit. It waits on the host to save device memory."""
         self._installed = False
         """Whether the current residual counts also for pieces that this object has not seen encoded."""
+        self._is_fixed = False
+        """Whether launches may hold the addresses of the codec's state, which no payload then shares."""
 
     def begin(self, x: Tensor, *, over: bool = False) -> None:
         """Start a call on the buffer ``x`` (n,), and add a restored residual to ``x`` in place.
@@ -203,15 +217,23 @@ class Residual:
             self._buffers = first, _zeros(layout) if second is None else second
         return self._buffers
 
-    def fixed(self, piece: Piece) -> Tensor | None:
-        """Return the memory of a piece's ``single`` residual, which the caller then updates by itself.
+    def fixed(self, x: Tensor, piece: Piece) -> FixedResidual | None:
+        """Return the memory of the state of a piece of ``x``, which the caller then updates by itself.
 
-        The result is None before the first commit, and while a restored residual is pending.
+        The result is None before the first commit, and while a restored residual is pending. Unless the
+        residual is ``single``, the memory is valid only until :meth:`begin` or :meth:`clear`.
         """
-        if self._buffers is None or self._restored is not None or not self.single or self.decay != 1:
+        if self._buffers is None or self._restored is not None or self.decay != 1:
             return None
-        self._installed = True
-        return self._stored(piece).of(self._buffers[0])
+        now = self._stored(piece).of(self._buffers[0])
+        if self.single:
+            self._installed = True
+            return FixedResidual({RESIDUAL: now}, {RESIDUAL: now})
+        if piece not in self._kept:  # Adding a residual of zeros would change the sign of -0.0.
+            return None
+        self._is_fixed = True
+        new = self._next(piece).of(x if self.in_place else self._buffers[1])
+        return FixedResidual({RESIDUAL: now, **self._kept[piece][1]}, {RESIDUAL: new})
 
     def commit(self) -> None:
         """Make the residual of everything encoded since :meth:`begin` the current one."""
@@ -234,7 +256,11 @@ class Residual:
         """Multiply the residual that was just committed by ``factor``."""
         for piece, (codec, kept) in self._kept.items():
             self._stored(piece).of(self.both()[0]).mul_(factor)
-            self._kept[piece] = codec, apply_decay(kept, factor)
+            if self._is_fixed:
+                for tensor in kept.values():
+                    tensor.mul_(factor)
+            else:
+                self._kept[piece] = codec, apply_decay(kept, factor)
 
     def clear(self) -> None:
         """Set the residual to zero."""

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives.ownership import ShardOwnership
-from hpc_fl.collectives.residual import Piece, Residual
+from hpc_fl.collectives.residual import RESIDUAL, FixedResidual, Piece, Residual
 from hpc_fl.collectives.rows import add_entries, blank_rows, for_kernel, rows_device, sum_sparse_rows
 from hpc_fl.compression import QSGD, Chunks, Kept
 from hpc_fl.compression.arrays import as_array, as_tensor, move_like
@@ -69,12 +69,16 @@ class RowCoder(ABC):
     def form_residual(self, kept: Kept) -> None:  # noqa: B027 - most residuals are never lazy
         """See :meth:`Codec.form_residual`."""
 
+    def rows_of(self, run: Piece, parts: Sequence[Tensor]) -> list[Tensor]:
+        """Return the rows of a run of consecutive shards."""
+        return [part[run.start // self.width : -(-run.stop // self.width)] for part in parts]
+
     def encode(
         self, x: Tensor, runs: Sequence[Piece], residual: Residual | None, parts: Sequence[Tensor]
     ) -> None:
         """Encode ``runs`` of consecutive shards of ``x``, plus their residual, into their blank rows."""
         for run in filter(len, runs):
-            rows = [part[run.start // self.width : -(-run.stop // self.width)] for part in parts]
+            rows = self.rows_of(run, parts)
             # The rows of a split buffer are on the host, but a run of it may lie on one GPU.
             is_beside = type(x) is Tensor and x.device == rows[0].device
             beside = rows if is_beside else [one.to(rows_device(run.of(x))) for one in rows]
@@ -102,6 +106,12 @@ class RowCoder(ABC):
 def _write_own(terms: Terms, out: Tensor) -> Tensor:
     """Overwrite ``out`` with the own term, and return it. A share of 0 also clears NaNs."""
     return torch.mul(terms.own, terms.share, out=out) if terms.share > 0 else out.zero_()
+
+
+def _prepare_packing(*given: Tensor) -> tuple[list[Tensor], list[Launch]]:
+    """Return rows without gaps, as the kernels take them, and the copies that a short shard's rows need."""
+    packed = [one.contiguous() for one in given]
+    return packed, [partial(new.copy_, old) for new, old in zip(packed, given, strict=True) if new is not old]
 
 
 class SignRows(RowCoder):
@@ -159,9 +169,39 @@ class SignRows(RowCoder):
         residual.keep(self, shard, {_SCALES: scales})
 
     def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
-        x, scales = as_array(out), parts[0][: -(-len(out) // self.width)].view(-1)
-        bits = parts[1].view(-1)[: -(-len(out) // 8)]
-        backend_of(x).write_signs(for_kernel(bits), self._bounds(x), for_kernel(scales), x)
+        backend_of(x := as_array(out)).write_signs(*self._decoding(parts, x))
+
+    def _decoding(self, parts: Sequence[Tensor], x: Array) -> tuple[Array, Array, Array, Array]:
+        """Return the arguments of the kernel that overwrites the whole buffer ``x``."""
+        scales, bits = parts[0][: -(-x.size // self.width)].view(-1), parts[1].view(-1)[: -(-x.size // 8)]
+        return for_kernel(bits), self._bounds(x), for_kernel(scales), x
+
+    def _encoding(self, x: Tensor, residual: FixedResidual, parts: Sequence[Tensor]) -> tuple[Array, ...]:
+        """Return the last arguments of the kernels that encode, and add the new scales to ``residual``."""
+        (now, new), bits = residual, parts[1].view(-1)[: -(-len(x) // 8)]
+        new[_SCALES] = parts[0].view(-1)
+        return now[RESIDUAL], now[_SCALES], new[RESIDUAL], self._bounds(as_array(x)), bits, new[_SCALES]
+
+    def prepare_encode(
+        self, kernels: KernelRecorder, x: Tensor, residual: FixedResidual, parts: Sequence[Tensor]
+    ) -> list[Launch]:
+        """Return the 1-bit codec's :meth:`encode` of the consecutive shards ``x`` as launches."""
+        assert self._scale is None
+        return kernels.prepare("add_sign", x, *self._encoding(x, residual, parts))
+
+    def prepare_sum(
+        self, kernels: KernelRecorder, terms: Terms, residual: FixedResidual, row: Sequence[Tensor]
+    ) -> list[Launch]:
+        """Return :meth:`encode_sum` as launches, which overwrite the received scales."""
+        own, (scales, padded) = terms.own, terms.rows
+        (bits,), launches = _prepare_packing(padded[:, : -(-len(own) // 8)])
+        launches.append(partial(scales.mul_, terms.shares))
+        encoding = self._encoding(own, residual, row)
+        return launches + kernels.prepare("add_sign_sum", own, terms.share, bits, scales, *encoding)
+
+    def prepare_decode(self, kernels: KernelRecorder, parts: Sequence[Tensor], out: Tensor) -> list[Launch]:
+        """Return :meth:`decode` as launches."""
+        return kernels.prepare("write_signs", *self._decoding(parts, as_array(out)))
 
     def form_residual(self, kept: Kept) -> None:
         form_sign_residual(kept, self._bounds(as_array(kept["residual"])))
@@ -210,28 +250,23 @@ class RoundedRows(RowCoder):
         backend_of(x).sum_rounded(*joined, None, self._bits, 1.0, None, 0.0, x)
 
     def prepare_encode(
-        self, kernels: KernelRecorder, x: Tensor, run: Piece, residual: Tensor | None, parts: Sequence[Tensor]
+        self, kernels: KernelRecorder, x: Tensor, residual: FixedResidual, parts: Sequence[Tensor]
     ) -> list[Launch]:
-        """Return :meth:`encode` of one run as launches, which update its ``residual`` in place."""
-        outputs = self._first(len(run), *(part[run.start // self.width :].view(-1) for part in parts))
-        return kernels.prepare(
-            "add_rounded", run.of(x), residual, residual, self._bits, *outputs, self._adaptive
-        )
+        """Return :meth:`encode` of the consecutive shards ``x`` as launches."""
+        outputs = self._first(len(x), parts[0].view(-1), parts[1].view(-1))
+        feedback = residual.now[RESIDUAL], residual.new[RESIDUAL]
+        return kernels.prepare("add_rounded", x, *feedback, self._bits, *outputs, self._adaptive)
 
-    def prepare_sum(self, kernels: KernelRecorder, terms: Terms) -> list[Launch]:
-        """Return the launches that add the other ranks' terms to the own one in place."""
+    def prepare_sum(
+        self, kernels: KernelRecorder, terms: Terms, residual: FixedResidual, row: Sequence[Tensor]
+    ) -> list[Launch]:
+        """Return :meth:`encode_sum` as launches, which add the other ranks' terms to the own one in place."""
         own, (scales, codes) = terms.own, terms.rows
         blocks, code_bytes = nearest_sizes(len(own), self._bits)
-        # The kernel takes rows without gaps, so those of a short shard are copied first.
-        given = [scales[:, :blocks], codes[:, :code_bytes]]
-        packed = [one.contiguous() for one in given]
-        copies: list[Launch] = [
-            partial(new.copy_, old) for new, old in zip(packed, given, strict=True) if new is not old
-        ]
-        rows = self._first(len(own), *packed)
-        return copies + kernels.prepare(
-            "sum_rounded", *rows, terms.shares.view(-1), self._bits, 1.0, own, terms.share, own
-        )
+        packed, launches = _prepare_packing(scales[:, :blocks], codes[:, :code_bytes])
+        rows, shares = self._first(len(own), *packed), terms.shares.view(-1)
+        launches += kernels.prepare("sum_rounded", *rows, shares, self._bits, 1.0, own, terms.share, own)
+        return launches + self.prepare_encode(kernels, own, residual, row)
 
     def prepare_decode(self, kernels: KernelRecorder, parts: Sequence[Tensor], out: Tensor) -> list[Launch]:
         """Return :meth:`decode` as launches."""

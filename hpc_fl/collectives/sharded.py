@@ -22,7 +22,6 @@ With 1 bit: Tang et al.: 1-bit Adam, ICML 2021; Zheng, Huang, Kwok: Communicatio
 Blockwise Momentum SGD with Error-Feedback, NeurIPS 2019.
 """
 
-import operator
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -32,16 +31,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.call import Checks, CollectiveCall, sum_overflow_error
+from hpc_fl.collectives.call import CollectiveCall, sum_overflow_error
 from hpc_fl.collectives.messages import fence, other_ranks, progress, send_payload, sent_by, wait_for
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.piece_coder import Found, PieceCoder
 from hpc_fl.collectives.plan import Network, plan_reduction
-from hpc_fl.collectives.prepared import Prepared, Workspace
+from hpc_fl.collectives.prepared import Phase, Prepared, Workspace, prepare_phases
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.rounded_coder import RoundedCoder
 from hpc_fl.collectives.row_coders import ChunkRows, RoundedRows, RowCoder, SignRows, Terms
-from hpc_fl.collectives.rows import Contributions, Kind, RowLink, Rows, attempt, not_finite, rows_device
+from hpc_fl.collectives.rows import Contributions, RowLink, Rows, attempt, not_finite, rows_device
 from hpc_fl.collectives.sharded_state import ShardedState
 from hpc_fl.collectives.sign_coder import SignCoder, SignMessages
 from hpc_fl.comm.gate import gate_of
@@ -207,53 +206,30 @@ class Sharded(ShardedState):
 
     def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
         transport, n = self._transport, x.numel()
-        is_plain = (
-            self.disposable and min(call.weights) > 0 and transport.size > 1 and self._suits_rows(n, call)
-        )
+        is_plain = min(call.weights) > 0 and transport.size > 1 and self._suits_rows(n, call)
         if not is_plain or not isinstance(transport, GroupTransport) or not (self._residual and self._server):
             return None
-        coder = self._row_coder(n)
-        assert isinstance(coder, RoundedRows)
+        if not isinstance(coder := self._row_coder(n), RoundedRows | SignRows):
+            return None
         own, runs = _own_and_others(transport.rank, coder.width, n)
-        residuals = {run: self._residual.fixed(run) for run in filter(len, runs)}
-        server = self._server.fixed(Piece(0, len(own))) if len(own) else None
-        if server is None or any(one is None for one in residuals.values()):
+        runs = list(filter(len, runs))
+        residuals = [one for run in runs if (one := self._residual.fixed(x, run)) is not None]
+        server = self._server.fixed(own.of(x), Piece(0, len(own))) if len(own) else None
+        if server is None or len(residuals) < len(runs):
             return None
         # The received rows are dead once they are summed, so they then take the sums of all shards.
         sent, received, row = (coder.blank(rows, x.device) for rows in (transport.size, transport.size, 1))
         shares, kernels = call.shares(), workspace.kernels
         others = Contributions().of(Rows(received, kernels.flag), shares, transport.rank)
-        encode = [
-            one for run, e in residuals.items() for one in coder.prepare_encode(kernels, x, run, e, sent)
-        ]
-        add_up = coder.prepare_sum(kernels, Terms(own.of(x), shares[transport.rank], *others))
-        add_up += coder.prepare_encode(kernels, own.of(x), Piece(0, len(own)), server, row)
-        phases: list[tuple[list[Launch], Kind, list[Tensor]]] = [
-            (encode, "alltoall", sent),
-            (add_up, "allgather", row),
-        ]
-        plan = [
-            (launches, [transport.prepare(kind, *pair) for pair in zip(parts, received, strict=True)])
-            for launches, kind, parts in phases
-        ]
-        decode, nbytes = (
-            coder.prepare_decode(kernels, received, x),
-            2 * (transport.size - 1) * sum(one.nbytes for one in row),
+        encode: list[Launch] = []
+        for run, residual in zip(runs, residuals, strict=True):
+            encode += coder.prepare_encode(kernels, run.of(x), residual, coder.rows_of(run, sent))
+        add_up = coder.prepare_sum(kernels, Terms(own.of(x), shares[transport.rank], *others), server, row)
+        phases = [Phase(encode, "alltoall", sent, received), Phase(add_up, "allgather", row, received)]
+        decode = coder.prepare_decode(kernels, received, x)
+        return prepare_phases(
+            transport, self.ledger, phases, [*residuals, server], write=decode, deferred=self._in_place
         )
-
-        def run(_: Checks) -> Phases[None]:
-            self.ledger.add("allreduce", nbytes)
-            for launches, transfers in plan:
-                for launch in launches:
-                    launch()
-                requests = list(map(operator.call, transfers))
-                yield None
-                for request in requests:
-                    request.wait()
-            for launch in decode:
-                launch()
-
-        return run
 
     def _reduce_piecewise(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Run both phases one piece at a time, so that encoding and decoding overlap with sending."""

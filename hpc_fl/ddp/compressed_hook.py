@@ -124,7 +124,6 @@ class CompressedHook(Hook):
         abstains = not self.replica.counts_joined_ranks or self._codec.collectives[0] == "vote"
         self._weight = 0.0 if self._joined and abstains else 1.0
         self._received: list[tuple[DDPBucket, Future[Tensor]]] = []
-        self._roll_backs: list[Callable[[], None]] = []
         self._reductions.settle()
         self._reductions.overflowed = False
         self._discarded = self._buckets_of(self._discards.begin())
@@ -207,8 +206,6 @@ class CompressedHook(Hook):
             bucket.flat.mul_(1 / scale)
         if bucket.carry:
             bucket.add_carry(bucket.carry)
-        if not self._reductions.disposable:
-            self._roll_backs.append(self._reductions.of(bucket).savepoint())
         yield from self._reductions.exchange(bucket)
         if staged is not None:
             staged.copy_(bucket.flat if scale is None else bucket.flat.mul_(scale))
@@ -248,11 +245,7 @@ class CompressedHook(Hook):
             is_scaled = self._scale_of(self._queue.laid_out[0]) is not None
             self.watch.after_exchange(dropped=self._reductions.overflowed, is_scaled=is_scaled)
         if self._reductions.overflowed:
-            for roll_back in self._roll_backs:
-                roll_back()
-            for bucket in self._queue.laid_out if self._reductions.disposable else ():
-                self._reductions.of(bucket).clear_residuals()
-                bucket.carry = {}
+            self._reductions.roll_back()
             for received, _ in self._received:  # Every optimiser of the model must skip this step.
                 received.buffer.fill_(torch.nan)
         else:
@@ -267,7 +260,7 @@ class CompressedHook(Hook):
         self._memory.end_step(is_first=is_first)
         self._queue.forget()
         self._used.clear()
-        self._received, self._roll_backs, self._saved = [], [], False
+        self._received, self._saved = [], False
 
     def _deliver(self, bucket: Bucket, kinds: Iterable[str]) -> None:
         """Write a bucket's scaled mean to DDP's buffers."""

@@ -11,7 +11,7 @@ The first wait is for the other ranks but not for the queued kernels, and the se
 takes three messages if the ranks differ in their unused parameters or discarded gradients.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,9 +23,11 @@ from hpc_fl.collectives.agreement import Agreement, CallSignature, Gather, hands
 from hpc_fl.collectives.prepared import Prepared, Workspace
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.phases import Phases
+from hpc_fl.compression import OneBit, TopK
 from hpc_fl.compression.backends.cupy_launcher import why_no_cupy
+from hpc_fl.compression.backends.prepared import Launch
 from hpc_fl.optimizers.buckets.bucket import Bucket
-from hpc_fl.optimizers.buckets.reductions import BucketReductions
+from hpc_fl.optimizers.buckets.reductions import BucketReductions, Undelivered
 from hpc_fl.optimizers.side_streams import SideStreams
 
 
@@ -52,23 +54,41 @@ class StepReductions(BucketReductions):
         self._prepared: dict[int, tuple[Tensor, Prepared]] = {}
         """For each bucket's number, its buffer and its exchange. They hold while all weights are 1."""
         self._may_prepare = False
+        self._roll_backs: list[Callable[[], None]] = []
+        """The savepoints of this step's ordinary calls."""
+        self._delivery: list[Launch] = []
+        """The launches that complete this step's prepared calls."""
 
     def begin(self, weight: float, round_: int, discarded: Collection[int] = ()) -> None:
         super().begin(weight, round_, discarded)
         on_gpus = self._call.stays_on_gpus(self._transport) and not why_no_cupy()
-        self._may_prepare = self.disposable and on_gpus and set(self._call.weights) == {1.0}
+        self._may_prepare = on_gpus and set(self._call.weights) == {1.0}
+        if not self._may_prepare:
+            self.unprepare()
+
+    def _discard(self, number: int) -> None:
+        super()._discard(number)
+        if not self.disposable:
+            self._prepared.pop(number, None)
 
     def exchange(self, bucket: Bucket) -> Phases[None]:
         """See BucketReductions. From its second exchange on, a bucket on a GPU usually has a prepared one."""
         known = self._prepared.get(bucket.number)
         if self._may_prepare and (known is None or known[0] is not bucket.flat):
             known = self._prepare(bucket)
-        if known is None or not self._may_prepare:
+        if known is None:
+            if not self.disposable:
+                self._roll_backs.append(self.of(bucket).savepoint())
             return super().exchange(bucket)
+        if (norm := self._begin_damping(bucket)) is not None:
+            self._undelivered[bucket.number] = Undelivered(norm, None, False)
+        self._delivery += known[1].delivery
         assert self._call.checks is not None
-        return known[1](self._call.checks)
+        return known[1].run(self._call.checks)
 
     def _prepare(self, bucket: Bucket) -> tuple[Tensor, Prepared] | None:
+        if not self.disposable and type(self.of(bucket).codec) not in (OneBit, TopK):
+            return None
         self._workspace = self._workspace or Workspace(bucket.flat.device)
         self._prepared.pop(bucket.number, None)
         if bucket.flat.device != self._workspace.kernels.flag.device:
@@ -137,8 +157,23 @@ class StepReductions(BucketReductions):
                 self._workspace.kernels.flag.zero_()
         return agreement.notes
 
+    def roll_back(self) -> None:
+        """Undo an overflowed step's effect on the residuals. Disposable ones are zeroed. Nothing is sent."""
+        for roll_back in self._roll_backs:
+            roll_back()
+        self._roll_backs, self._delivery = [], []
+        for bucket in self._buckets if self.disposable else ():
+            self.of(bucket).clear_residuals()
+            bucket.carry = {}
+
     def deliver(self) -> None:
         """Write the results of a finite step, which can then no longer roll back. Nothing is sent."""
+        if self._workspace is not None and self._delivery:
+            with torch.cuda.stream(stream := self._workspace.stream):
+                for launch in self._delivery:
+                    launch()
+            torch.cuda.current_stream(stream.device).wait_stream(stream)
+        self._roll_backs, self._delivery = [], []
         norms = [self._deliver(bucket) for bucket in self._buckets if bucket.number in self._undelivered]
         if results := [pair[1].to(self._buckets[0].flat.device) for pair in norms if pair is not None]:
             values = torch.stack(results)
@@ -160,5 +195,6 @@ class StepReductions(BucketReductions):
 
     def close(self) -> None:
         self._result_norms = self._workspace = None
+        self._roll_backs, self._delivery = [], []
         self.unprepare()
         super().close()

@@ -2,6 +2,7 @@
 
 import warnings
 from copy import deepcopy
+from functools import partial
 
 import pytest
 import standin
@@ -15,6 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpc_fl.collectives import node_slices
 from hpc_fl.comm.group import transport_on
+from hpc_fl.compression import TopK
+from hpc_fl.compression.limits import WarmUp
 from hpc_fl.ddp import compress
 from hpc_fl.ddp.bucket_memory import BucketMemory
 from hpc_fl.ddp.step_reductions import StepReductions
@@ -48,37 +51,61 @@ def on_hosts(hosts, work, dtype=torch.float32, **options):
     return in_threads(len(hosts), run, 200)
 
 
-def eventful_training(ddp):
-    """Return the gradients of steps with an overflow, a discard and a resume among them, and the bytes."""
+def eventful_training(ddp, **options):
+    """Return the gradients, bytes and states of steps with an overflow, a discard, a save and a resume."""
     optimizer, rank, gradients = torch.optim.SGD(ddp.parameters(), 0.01), ddp.process_group.rank(), []
-    state = compress(ddp, optimizer=optimizer, loss_scale=lambda: 4.0)
-    for step in range(8):
+    options = options if "codec" in options else {"optimizer": optimizer, **options}
+    state = compress(ddp, loss_scale=lambda: 4.0, **options)
+    for step in range(10):
         x = torch.randn(3, 31, generator=torch.Generator().manual_seed(9 * step + rank)).to(
             ddp.module[0].weight
         )
-        (ddp(x).square().sum() * (torch.inf if (step, rank) == (2, 1) else 4.0)).backward()
-        gradients += [one.grad.cpu() for one in ddp.parameters()]
+        # The small gradients of step 3 make a method damp its residuals.
+        factor = torch.inf if (step, rank) == (2, 1) else 0.01 if step == 3 else 4.0
+        (ddp(x).square().sum() * factor).backward()
+        gradients += [one.grad.float().cpu().view(torch.int32) for one in ddp.parameters()]
         if step not in (2, 4):
             optimizer.step()
         optimizer.zero_grad()
-        if step == 5:
+        if step == 6:
             state.load_state_dict(state.state_dict())
-    return gradients, state.bytes_sent, state.dense_bytes, state.state_dict()["ranks"]
+        if step == 8:
+            saved = state.state_dict()["ranks"]
+    return gradients, state.bytes_sent, state.dense_bytes, saved, state.state_dict()["ranks"]
 
 
-@pytest.mark.wide
-@pytest.mark.parametrize(("hosts", "dtype"), [("abc", torch.bfloat16), ("aabb", torch.float32)])
-def test_prepared_and_staged_buckets_give_the_bits_and_bytes_of_ordinary_calls(hosts, dtype, monkeypatch):
+CASES = {
+    "4 bits": ("abc", torch.bfloat16, {}),
+    "4 bits on nodes": ("aabb", torch.float32, {}),
+    "1-bit": ("ab", torch.bfloat16, {"codec": "onebit"}),
+    "1-bit in blocks on nodes": ("aabb", torch.float32, {"ratio": 1 / 20}),
+    "top-k": ("ab", torch.float32, {"codec": TopK(ratio=0.05, segments=(1,), schedule=WarmUp(rounds=2))}),
+    "top-k on nodes": ("aabb", torch.float32, {"codec": TopK(ratio=0.05)}),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("case", CASES)
+def test_prepared_and_staged_buckets_give_the_bits_and_bytes_of_ordinary_calls(case, monkeypatch):
     monkeypatch.setattr(node_slices, "AT_ONCE", 512)  # Some slices then pass in several parts.
+    hosts, dtype, options = CASES[case]
+    work, prepare, made = partial(eventful_training, **options), StepReductions._prepare, []
+
+    def prepare_except_on_rank_0(reductions, bucket):
+        """Mix the two kinds of calls, which must launch their collectives in one order."""
+        known = prepare(reductions, bucket) if reductions._transport.rank else None
+        made.append(known is not None)
+        return known
+
+    monkeypatch.setattr(StepReductions, "_prepare", prepare_except_on_rank_0)
     with standin.sanitize() as found:
-        prepared = on_hosts(hosts, eventful_training, dtype)
+        prepared = on_hosts(hosts, work, dtype)
     assert not found, found
+    assert any(made)
     reset = BucketMemory.reset
     monkeypatch.setattr(StepReductions, "_prepare", lambda *_: None)
     monkeypatch.setattr(BucketMemory, "reset", lambda memory, **_: reset(memory, may_stage=False))
-    torch.testing.assert_close(
-        prepared, on_hosts(hosts, eventful_training, dtype), rtol=0, atol=0, equal_nan=True
-    )
+    torch.testing.assert_close(prepared, on_hosts(hosts, work, dtype), rtol=0, atol=0)
 
 
 @pytest.mark.usefixtures("gpus_of_their_own")

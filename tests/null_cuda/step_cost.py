@@ -1,4 +1,4 @@
-"""The host's cost of a DDP step on 2 nodes of 8 null GPUs. It exits with 1 if the default misses a target.
+"""The host's cost of a DDP step on 2 nodes of 8 null GPUs. It exits with 1 if a codec misses a target.
 
 NULL_CUDA_VALUES=0 bash tests/null_cuda/run.sh DIR python -m null_cuda.step_cost [MODEL ...]
 """
@@ -34,7 +34,7 @@ HOOKS = {
     "1-bit": lambda model, _: hpc_fl.ddp.compress(model, OneBit()),
     "top-k 1%": lambda model, _: hpc_fl.ddp.compress(model, TopK(ratio=0.01)),
 }
-HOST_TARGETS = {"gpt2": 2, "gpt2xl": 3}
+HOST_TARGETS = {"gpt2": {"default": 2, "1-bit": 2.5, "top-k 1%": 2.5}, "gpt2xl": {"default": 3}}
 _ALIVE = []
 """All trainings. Memory that one of them freed would lower the peak of the next."""
 _PACKAGE = str(Path(hpc_fl.__file__).parent)
@@ -176,7 +176,8 @@ def measure(model):
                 f"{1e3 * one:.1f} at {gbit} Gbit/s" for gbit, one in estimates[hook].items()
             )
         print(line)
-    yield verdict("host time against DDP's", host["default"] / host["DDP"], HOST_TARGETS[model])
+    for hook, target in HOST_TARGETS[model].items():
+        yield verdict(f"host time against DDP's, {hook}", host[hook] / host["DDP"], target)
     for kind, target in (("all", 500), ("own", 100), ("exports", 0)):
         yield verdict(f"calls per bucket, {kind}", calls["default"][kind], target)
     for baseline, gbit, target in (("DDP", 400, 1.1), ("bf16 hook", 100, 0.9)) if estimates else ():

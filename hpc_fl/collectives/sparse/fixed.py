@@ -36,6 +36,7 @@ from hpc_fl.collectives.rows import (
 from hpc_fl.comm.phases import Phases
 from hpc_fl.compression.arrays import chunks
 from hpc_fl.compression.backends import backend_of
+from hpc_fl.compression.backends.prepared import KernelRecorder, Launch
 
 KEPT: Final = 6
 """The result holds up to so many times the elements that one rank selects.
@@ -84,15 +85,30 @@ def padded_gather(link: RowLink, mine: Selection, contributions: Contributions) 
         yield from ()  # Every rank adds for itself, so nothing more is sent.
         (indices, values), factors = contributions.of(received, shares)
         values = values * factors
-        # No sum of an element can exceed the sum of the ranks' largest magnitudes.
         if sum(shares) <= _SAFE_SHARES:
             return (indices, values), torch.zeros(1, dtype=torch.bool)
-        return (indices, values), ~(
-            torch.linalg.vector_norm(values, math.inf, 1).sum(0, keepdim=True) < math.inf
-        )
+        return (indices, values), _may_overflow(values)
 
     (indices, values), left_out = yield from link.conclude(received.failed, add_up)
     return FixedSum(lambda x: sum_sparse_rows(indices, values, x) if len(indices) else x.zero_(), left_out)
+
+
+def _may_overflow(values: Tensor) -> Tensor:
+    """Return a flag (1,) that is set unless the sum of the rows' largest magnitudes, a bound, is finite."""
+    bound: Tensor = torch.linalg.vector_norm(values, math.inf, 1).sum(0, keepdim=True)
+    return ~(bound < math.inf)
+
+
+def prepare_gathered_sum(
+    kernels: KernelRecorder, received: Sequence[Tensor], shares: Sequence[float], out: Tensor
+) -> tuple[list[Launch], list[Launch]]:
+    """Return the launches of :func:`padded_gather` that weight and check all rows, and those that sum."""
+    (indices, values), factors = Contributions().of(Rows(received, kernels.flag), shares)
+    check: list[Launch] = [partial(values.mul_, factors)]
+    if sum(shares) > _SAFE_SHARES:
+        check.append(lambda: kernels.flag.logical_or_(_may_overflow(values)))
+    starts = torch.arange(len(indices) + 1, device=out.device) * indices.shape[1]
+    return check, kernels.prepare("write_sparse", indices.view(-1), values.view(-1), starts, out)
 
 
 class _OwnersSum(ABC):

@@ -2,7 +2,7 @@
 
 import logging
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 from typing import Any, Final
@@ -18,26 +18,37 @@ from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.nodes import warn_once
 from hpc_fl.collectives.plan import Network, plan_reduction
-from hpc_fl.collectives.residual import Piece
-from hpc_fl.collectives.rows import Contributions, RowLink, add_entries, attempt, rows_device
+from hpc_fl.collectives.prepared import Phase, Prepared, Workspace, prepare_phases
+from hpc_fl.collectives.residual import RESIDUAL, FixedResidual, Piece
+from hpc_fl.collectives.rows import Contributions, RowLink, add_entries, attempt, blank_rows, rows_device
 from hpc_fl.collectives.sparse.choice import (
     ANY_EXACT,
     AUTO,
     BOUNDED,
     EXACT,
+    PADDED_GATHER,
     PADDED_SPLIT,
     bounded_warning,
 )
-from hpc_fl.collectives.sparse.fixed import Bounded, PaddedSplit, Selection, padded_gather
+from hpc_fl.collectives.sparse.fixed import (
+    Bounded,
+    PaddedSplit,
+    Selection,
+    padded_gather,
+    prepare_gathered_sum,
+)
 from hpc_fl.collectives.sparse.output import output_for
 from hpc_fl.collectives.sparse.scheme import Peers, SparseCall, SparseScheme
 from hpc_fl.collectives.sparse.split import REFRESH, Regions, SplitScheme
 from hpc_fl.collectives.sparse.vector import SparseVector, growth_exponent
+from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.phases import Phases
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression.arrays import HOST, all_finite, as_array, as_tensor, move_all_like
 from hpc_fl.compression.backends import Array
+from hpc_fl.compression.backends.prepared import KernelRecorder, Launch
 from hpc_fl.compression.codec import Inputs
+from hpc_fl.compression.limits import lengths_of
 from hpc_fl.compression.sections import codec_for, sections_of
 from hpc_fl.compression.sparse import Sparse, Threshold, TopK, sparse_parts
 from hpc_fl.errors import CodecError, NotFiniteError
@@ -149,6 +160,29 @@ class SparseSum(Compressed):
             add_entries(part.of(self._residual.both()[1]), mine.indices, mine.values * dropped * self.decay)
         self._write(partial(write, part.of(x)))
         return left_out
+
+    def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
+        transport, codec, n = self._transport, self.codec, x.numel()
+        is_plain = self._chosen == PADDED_GATHER and min(call.weights) > 0
+        if not (
+            is_plain and type(codec) is TopK and isinstance(transport, GroupTransport) and self._residual
+        ):
+            return None
+        if codec.schedule is not None and call.number < codec.schedule.rounds:  # k still changes.
+            return None
+        codec = codec.at(call.number, transport.rank)
+        k, residual = codec.most(n), self._residual.fixed(x, Piece(0, n))
+        # Prepared rows are never freed, so they may take at most the memory of a residual's two buffers.
+        if residual is None or transport.size * k > n:
+            return None
+        parts = (k, torch.int32), (k, torch.float32)
+        sent, received = (blank_rows(rows, x.device, *parts) for rows in (1, transport.size))
+        select = _prepare_selection(workspace.kernels, codec, x, residual, sent)
+        check, write = prepare_gathered_sum(workspace.kernels, received, call.shares(), x)
+        phases = [Phase(select, "allgather", sent, received)]
+        return prepare_phases(
+            transport, self.ledger, phases, [residual], check=check, write=write, deferred=self._in_place
+        )
 
     def _fixed_scheme(self, n: int, call: CollectiveCall) -> str | None:
         """Return the scheme of :mod:`.fixed` for a buffer (n,), or None for variable messages on the host."""
@@ -282,3 +316,22 @@ class SparseSum(Compressed):
         for one in self._schemes.values():
             if isinstance(one, SplitScheme):
                 one.restore(shared[1:])
+
+
+def _prepare_selection(
+    kernels: KernelRecorder, codec: TopK, x: Tensor, residual: FixedResidual, row: Sequence[Tensor]
+) -> list[Launch]:
+    """Return :meth:`TopK.select` as launches that write the indices and the values of ``row``."""
+    launches: list[Launch] = []
+    hints, segment, slot = as_array(residual.now["hint"]), Piece(0, 0), Piece(0, 0)
+    for number, length in enumerate(lengths_of(codec.segments, len(x))):
+        segment, slot = (
+            Piece(0, length).shifted(segment.stop),
+            Piece(0, codec.amount(length)).shifted(slot.stop),
+        )
+        inputs = map(segment.of, (x, residual.now[RESIDUAL], residual.new[RESIDUAL]))
+        indices, values = (slot.of(part[0]) for part in row)
+        launches += kernels.prepare("add_topk", *inputs, indices, values, hints[number])
+        if segment.start:  # The kernel counts from the start of its segment.
+            launches.append(partial(indices.add_, segment.start))
+    return launches

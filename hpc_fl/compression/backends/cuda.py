@@ -77,7 +77,7 @@ class Cuda:
             self._memory("indices", size, "int32"),
             self._memory("values", size, "float32"),
         )
-        least = self._launcher.empty((), "float32")
+        least = self._next_hint(hint)
         hint_on_device = isinstance(hint, type(g)) and hint.dtype == "float32"
         device_hint, host_hint = (hint, _float32(0)) if hint_on_device else (None, _float32(float(hint)))
         self._run("topk", "topk_sample", 1, (g, e, n, k, host_hint, device_hint, state), SAMPLE_THREADS)
@@ -317,6 +317,10 @@ class Cuda:
 
     def _run(self, file: str, kernel: str, grid: int, args: tuple[Any, ...], block: int = THREADS) -> None:
         self._launcher.launch(file, kernel, grid, block, args)
+
+    def _next_hint(self, hint: Array) -> Array:
+        """Return the memory for the smallest magnitude that a top-k call with this ``hint`` selects."""
+        return self._launcher.empty((), "float32")
 
     def _memory(self, purpose: str, size: int, dtype: str) -> Array:
         """Return the cached workspace for ``purpose``, of at least ``size`` elements. It is not cleared."""

@@ -17,7 +17,7 @@ Launch = Callable[[], object]
 class KernelRecorder(Cuda):
     """Turns calls of kernels into launches on the stream that is current now. Nothing runs until then.
 
-    It serves the kernels that need no workspace and return nothing, such as those of nearest rounding.
+    It serves the kernels of nearest rounding, 1-bit and top-k, for which the host does not wait.
 
     Attributes:
         flag: A byte (1,) on the GPU that a launch sets if it meets a NaN. The caller zeroes it.
@@ -45,6 +45,14 @@ class KernelRecorder(Cuda):
 
     def _status(self, *, take: bool = False) -> Array:
         return self._words
+
+    def _next_hint(self, hint: Array) -> Array:
+        return hint  # No hint changes a result, so a rollback need not restore it.
+
+    def _zeros(self, purpose: str, words: int) -> Array:
+        zeros = self._memory(purpose, words, "uint64")[:words]
+        self._launches.append(torch.utils.dlpack.from_dlpack(zeros.view("int64")).zero_)
+        return zeros
 
     def _run(self, file: str, kernel: str, grid: int, args: tuple[Any, ...], block: int = THREADS) -> None:
         self._launches.append(self._launcher.prepare(file, kernel, grid, block, args))

@@ -29,7 +29,7 @@ from hpc_fl.optimizers.delay_compensation import residual_damping
 from hpc_fl.optimizers.method import Method
 
 
-class _Undelivered(NamedTuple):
+class Undelivered(NamedTuple):
     """The results of a bucket's exchange that its delivery needs."""
 
     own_norm: Tensor | None
@@ -75,7 +75,7 @@ class BucketReductions:
         self._small: dict[int, Tensor] = {}
         """The positions of the smallest tensors' elements, in each bucket that has some."""
         self._small_reduction: Compressed | None = None
-        self._undelivered: dict[int, _Undelivered] = {}
+        self._undelivered: dict[int, Undelivered] = {}
 
     @property
     def disposable(self) -> bool:
@@ -144,7 +144,10 @@ class BucketReductions:
         checks = Checks() if self.deferred else None
         self._call = CollectiveCall.from_handshake(agreement, round_, mean=self._mean, checks=checks)
         for number in {int(word) for theirs in set(agreement.notes) for word in theirs.split()}:
-            self._reductions[number].clear_residuals()
+            self._discard(number)
+
+    def _discard(self, number: int) -> None:
+        self._reductions[number].clear_residuals()
 
     def _agree(self, weight: float, round_: int, discarded: Collection[int]) -> Agreement:
         placement = Placement.of_all(Placement.of(bucket.flat) for bucket in self._buckets)
@@ -167,9 +170,7 @@ class BucketReductions:
     def exchange(self, bucket: Bucket) -> Phases[None]:
         """Run a bucket's reduction up to its delivery, and set :attr:`overflowed` if the host sees a NaN."""
         call, reduction = self._call, self.of(bucket)
-        damps = self.method is not None and self.method.corrects
-        own = torch.linalg.vector_norm(bucket.flat) if damps else None
-        bucket.damping, small = 1.0, None
+        own, small = self._begin_damping(bucket), None
         if (positions := self._small.get(bucket.number)) is not None:
             small = bucket.flat.index_select(0, positions)
             bucket.flat.index_fill_(0, positions, 0.0)
@@ -177,8 +178,13 @@ class BucketReductions:
         if small is not None:
             assert self._small_reduction is not None
             failed |= yield from _fails(self._small_reduction, small, call)
-        self._undelivered[bucket.number] = _Undelivered(own, small, failed)
+        self._undelivered[bucket.number] = Undelivered(own, small, failed)
         self.overflowed |= failed
+
+    def _begin_damping(self, bucket: Bucket) -> Tensor | None:
+        """Reset the bucket's damping, and return the norm of its local gradient if the method damps."""
+        bucket.damping, damps = 1.0, self.method is not None and self.method.corrects
+        return torch.linalg.vector_norm(bucket.flat) if damps else None
 
     def reduce(self, bucket: Bucket) -> None:
         """Reduce ``bucket.flat`` in place (collective).
