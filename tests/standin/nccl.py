@@ -22,6 +22,7 @@ from torch.utils._pytree import tree_leaves
 
 from standin import streams, trace
 from standin.activity import report
+from standin.gloo import patch_gloo
 from standin.nccl_work import InFlight, Operation, Work
 
 DEADLOCK_SECONDS = 30.0
@@ -509,6 +510,7 @@ def patch_distributed():
     dist._register_comm_hook = lambda reducer, state, hook: register(reducer, state, _marking_buckets(hook))
     dist.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's statistics need CUDA's timer.
     dist.distributed_c10d.default_pg_nccl_timeout = timedelta(minutes=10)
+    patch_gloo()
 
 
 def sever(backend):

@@ -118,8 +118,8 @@ class GroupTransport(Transport):
         return group
 
     def group_for(self, tensor: Tensor) -> dist.ProcessGroup:
-        """Return the group that sends ``tensor``: the script's under NCCL, and otherwise its gloo twin."""
-        if self.nccl and tensor.is_cuda:
+        """Return the group that sends ``tensor``: the script's from a GPU, and otherwise its gloo twin."""
+        if tensor.is_cuda:
             return self._group() or self.group  # The property raises the error for a destroyed group.
         group, twin = self.group, self._on_host()
         if twin is group or twin is None:
@@ -196,7 +196,9 @@ class GroupTransport(Transport):
         """Return the tensor if the backend takes its memory, and otherwise a copy that it takes."""
         if self.nccl if tensor.is_cuda else self._takes_host_memory:
             return tensor
-        return tensor.pin_memory().to(self.device, non_blocking=True) if self.nccl else tensor.cpu()
+        if self.nccl:
+            return tensor.pin_memory().to(self.device, non_blocking=True)
+        return tensor.cpu() if self._takes_host_memory else tensor.cuda()  # The backend is "cuda:gloo".
 
     def _ring(self, nbytes: float) -> tuple[float, float]:
         """Return the :class:`Traffic` of a collective around a ring, which leaves each node once."""
