@@ -79,8 +79,9 @@ def prepare_phases(
             launch()
 
     # An ordinary call swaps its two buffers, but the addresses in a launch are fixed.
-    copies = [(now[name], new[name]) for now, new in residuals for name in new if new[name] is not now[name]]
-    store: list[Launch] = [partial(torch._foreach_copy_, *zip(*copies, strict=True))] if copies else []
+    changed = [(now[name], new[name]) for now, new in residuals for name in new if new[name] is not now[name]]
+    targets, sources = [now for now, _ in changed], [new for _, new in changed]
+    store: list[Launch] = [partial(torch._foreach_copy_, targets, sources)] if changed else []
     return Prepared(run, len(phases), [*store, *write] if deferred else store)
 
 
