@@ -9,7 +9,7 @@ import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 
-class _SharedSetting:
+class SharedSetting:
     """A context for overlapping threads: the first to enter applies a setting, and the last restores it."""
 
     def __init__(self, setting: Callable[[], AbstractContextManager[object]]) -> None:
@@ -48,8 +48,8 @@ def _full_precision() -> Iterator[None]:
         yield
 
 
-_FULL_PRECISION: Final = _SharedSetting(_full_precision)
-_MATH_ATTENTION: Final = _SharedSetting(lambda: sdpa_kernel(SDPBackend.MATH))
+_FULL_PRECISION: Final = SharedSetting(_full_precision)
+_MATH_ATTENTION: Final = SharedSetting(lambda: sdpa_kernel(SDPBackend.MATH))
 
 
 def batchable_attention(device: torch.device) -> AbstractContextManager[None]:

@@ -12,6 +12,7 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import PLAIN_CALL, Arguments, ModelCall, Output, describe_inputs, invoke, read_output
 from hpc_fl.errors import ModelError
+from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.preserve import preserved_buffers
 
 
@@ -172,7 +173,7 @@ def _describe_failing_layer(module: nn.Module, arguments: Arguments) -> str:
     for name, layer in module.named_modules():
         handles.append(layer.register_forward_pre_hook(entered(name)))
         handles.append(layer.register_forward_hook(lambda *_: call_stack.pop() and None))
-    with suppress(Exception):
+    with suppress(Exception), eager_trial():
         invoke(module, arguments)
     for handle in handles:
         handle.remove()

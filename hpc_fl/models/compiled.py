@@ -2,36 +2,22 @@
 
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
-from threading import Lock
 from typing import Any, Final
 
 import torch
 from torch import nn
 
+from hpc_fl.core.backends import SharedSetting
 
-class _Eager:
-    """Counts its users, because torch's stance is global and threads leave their blocks in any order."""
-
-    def __init__(self) -> None:
-        self._lock, self._users, self._stance = Lock(), 0, ExitStack()
-
-    def __enter__(self) -> None:
-        with self._lock:
-            if not self._users:
-                self._stance.enter_context(torch.compiler.set_stance("force_eager"))
-            self._users += 1
-
-    def __exit__(self, *_: object) -> None:
-        with self._lock:
-            self._users -= 1
-            if not self._users:
-                self._stance.close()
-
-
-EAGER: Final = _Eager()
+EAGER: Final = SharedSetting(lambda: torch.compiler.set_stance("force_eager"))
 """A context in which compiled functions run their own Python code."""
+
+
+def eager_trial() -> AbstractContextManager[None]:
+    """Return a context for a trial pass with temporary hooks, which compiled code would skip or trace."""
+    return EAGER if "torch._dynamo" in sys.modules else nullcontext()  # Importing Dynamo takes seconds.
 
 
 def disable_compilation(module: nn.Module) -> Callable[[], None]:

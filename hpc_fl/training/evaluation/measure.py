@@ -18,6 +18,7 @@ from hpc_fl.data.batch import Batch
 from hpc_fl.data.source import Int64Array, Source
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
+from hpc_fl.models.compiled import eager_trial
 from hpc_fl.training.batching.rows import Rows
 from hpc_fl.training.objectives.losses import IGNORED, BinaryCrossEntropy, Loss
 from hpc_fl.training.objectives.objective import (
@@ -241,7 +242,7 @@ def _activation_bytes(model: FlatModel, x: Tensor) -> int:
         for layer in model.module.modules()
     ]
     gpus = [device for device in model.devices if device.type == "cuda"]
-    with torch.random.fork_rng(devices=gpus):
+    with torch.random.fork_rng(devices=gpus), eager_trial():
         model(x)
     for handle in handles:
         handle.remove()

@@ -33,6 +33,7 @@ from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.batch import TARGET_KEYS, Batch
 from hpc_fl.data.loading.reading import describe
 from hpc_fl.errors import DataError, ModelError
+from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.preserve import preserved_buffers
 from hpc_fl.training.objectives.losses import IGNORED, LOSSES, batch_loss, scores_classes
 from hpc_fl.training.objectives.target_shapes import BROADCAST_ADVICE, BroadcastWatch, is_column
@@ -219,7 +220,7 @@ def _convolves_classes(module: nn.Module, call: ModelCall, batch: Batch) -> bool
     """
     layers = [one for one in module.modules() if isinstance(one, (*_CONVOLUTIONS, nn.Linear))]
     called: list[nn.Module] = []
-    with ExitStack() as hooks:
+    with eager_trial(), ExitStack() as hooks:
         for layer in layers:
             hooks.enter_context(layer.register_forward_hook(lambda one, *_: called.append(one)))
         logits = _attempt(module, call, batch).logits
@@ -227,8 +228,11 @@ def _convolves_classes(module: nn.Module, call: ModelCall, batch: Batch) -> bool
         return False
     if not all(scores_classes(logits, batch.targets, dim) for dim in (1, -1)):
         return False
-    with called[-1].register_forward_hook(
-        lambda _layer, _given, made: torch.cat([made[:, :1] + 1, made[:, 1:]], 1)
+    with (
+        eager_trial(),
+        called[-1].register_forward_hook(
+            lambda _layer, _given, made: torch.cat([made[:, :1] + 1, made[:, 1:]], 1)
+        ),
     ):
         raised = _attempt(module, call, batch).logits
     if raised is None:

@@ -244,11 +244,12 @@ class ClassesLast(nn.Sequential):
         return super().forward(x).movedim(1, -1).contiguous()
 
 
-@pytest.mark.parametrize("kind", ["built-in", "function", "own", "last"])
+@pytest.mark.parametrize("kind", ["built-in", "function", "own", "last", "compiled"])
 def test_as_many_classes_as_rows_and_columns_are_found_where_the_model_puts_them(tmp_path, kind):
     images = IMAGES[:, :, :3, :3].contiguous()
     masks = images.argmax(1)
     models = {"own": lambda: WithLoss(SEGMENTER(), F.cross_entropy), "last": lambda: ClassesLast(SEGMENTER())}
+    models["compiled"] = lambda: torch.compile(nn.Sequential(SEGMENTER()), backend="eager")
     loss = f"{__name__}:pixel_losses" if kind == "function" else "auto"
     result = run(tmp_path, models.get(kind, SEGMENTER), FORMS["samples"](images, masks, classes=3), loss=loss)
     module = assert_plain(result, SEGMENTER, cross_entropy, images, masks)
