@@ -8,6 +8,7 @@ import warnings
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
+from itertools import product
 from types import ModuleType
 
 import pytest
@@ -111,6 +112,45 @@ def test_misaligned_module_and_its_copy_save_and_load(tmp_path):
         assert copy.state_dict()["2.bias"].any()
         load_model(module, tmp_path / "model")
         assert torch.equal(model.values, expected)
+
+
+def test_no_two_storages_begin_at_one_address():
+    """torch.export would save only one of them."""
+    for sizes in product((1, 2, 3, 4), repeat=4):
+        module = nn.ParameterList(torch.ones(size, device="cuda") for size in sizes)
+        FlatModel(module)
+        inductor.check_alignment(module)
+        assert len({one.untyped_storage().data_ptr() for one in module}) == len(sizes)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+def test_misaligned_module_is_exported_with_its_weights():
+    module = nn.Sequential(nn.Linear(3, 4), nn.PReLU(), nn.Linear(4, 2), nn.BatchNorm1d(2)).cuda().eval()
+    model, x, file = FlatModel(module), torch.randn(2, 3).cuda(), io.BytesIO()
+    torch.export.save(torch.export.export(module, (x,)), file)
+    file.seek(0)
+    assert torch.equal(torch.export.load(file).module()(x), model(x))
+
+
+@needs_cudnn
+def test_cudnn_may_flatten_the_weights_of_a_dropped_flat_model():
+    layer = FlatModel(nn.LSTM(3, 3).cuda()).module
+    assert flattens(layer)
+
+
+@pytest.mark.slow
+def test_compiled_odd_sized_model_trains_like_the_plain_one(tmp_path):
+    def model():
+        return nn.Sequential(Block(12, 5), nn.Linear(5, 3))
+
+    def compiled():
+        return torch.compile(model(), backend=inductor.backend, dynamic=True)
+
+    config = hpc_fl.make_config(
+        make_case("compiled", rounds=1, runs=str(tmp_path), model=None, **SMALL).settings
+    )
+    assert hpc_fl.train(config, model=compiled).loss == pytest.approx(hpc_fl.train(config, model=model).loss)
 
 
 def test_dropped_module_is_freed_without_the_garbage_collector():

@@ -2,7 +2,7 @@
 
 The buffer has no padding, so one odd-sized tensor shifts all later ones. Inductor's GPU kernels load 16 bytes
 at a time from a parameter or buffer whose *storage offset* is a multiple of 16 bytes, and never check its
-address. A misaligned tensor therefore gets a storage that begins a few elements before it.
+address. A misaligned tensor therefore gets a storage that begins two elements before it.
 """
 
 import sys
@@ -18,6 +18,8 @@ from hpc_fl.core.flat.segments import Segment
 from hpc_fl.core.multidevice import DeviceLayout, MultiDeviceTensor
 
 ALIGNMENT: Final = 16
+_OFFSET: Final = 2
+"""The storage offset that marks a tensor as misaligned. ``view_as_complex`` needs an even one."""
 _MARGIN: Final = 128
 """Unused elements before a buffer. Their 512 bytes keep the alignment of torch's GPU allocator."""
 
@@ -34,16 +36,18 @@ def storage_offsets(values: Tensor, segments: Sequence[Segment]) -> dict[str, in
     """Return, by name, the offset in elements of each tensor that Inductor must not take for aligned.
 
     Layers that are compiled one by one share their code if their shapes are equal, whatever their offsets.
-    An aligned tensor therefore also gets an offset if a misaligned one has its shape.
+    An aligned tensor therefore also gets an offset if a misaligned one has its shape. So does a tensor at
+    which another's storage would begin, because ``torch.export`` takes storages with one address for one.
     """
     views = {s.name: s.of(values) for s in segments if s.dtype == torch.float32}
     views = {k: view for k, view in views.items() if view.is_cuda and not isinstance(view, MultiDeviceTensor)}
     shapes = {view.shape for view in views.values() if view.data_ptr() % ALIGNMENT}
-    return {
-        name: view.data_ptr() % ALIGNMENT // 4 or 2  # view_as_complex needs an even offset.
-        for name, view in views.items()
-        if view.shape in shapes and view.storage_offset()
-    }
+    offsets, beginnings = dict[str, int](), set[int]()
+    for name, view in reversed(views.items()):
+        if (view.shape in shapes or view.data_ptr() in beginnings) and view.storage_offset():
+            offsets[name] = min(_OFFSET, int(view.storage_offset()))  # A split buffer has no margin.
+            beginnings.add(view.data_ptr() - 4 * offsets[name])
+    return offsets
 
 
 def forget_compiled_code(offsets: dict[str, int]) -> None:

@@ -66,7 +66,7 @@ class _Saver:
         return alias
 
 
-def adapt_layers(module: nn.Module, shifted: Collection[Tensor]) -> None:
+def adapt_layers(module: nn.Module, shifted: Collection[Tensor], owner: object) -> None:
     """Keep cuDNN from moving the weights of recurrent layers, and save the ``shifted`` tensors as usual.
 
     cuDNN then copies a recurrent layer's weights in each call.
@@ -74,6 +74,7 @@ def adapt_layers(module: nn.Module, shifted: Collection[Tensor]) -> None:
     Args:
         module: The module, whose tensors are in their places.
         shifted: Its tensors that have a storage offset, which safetensors would refuse to save or load.
+        owner: The buffer's owner. Once that is gone, cuDNN may move the weights again.
     """
     silence_cudnn_warning(module)
     saver = _Saver(shifted)
@@ -81,7 +82,7 @@ def adapt_layers(module: nn.Module, shifted: Collection[Tensor]) -> None:
         _remove_overrides(layer)
         methods: dict[str, Callable[..., Any]] = {}
         if isinstance(layer, nn.RNNBase):
-            methods["flatten_parameters"] = _flatten_once_moved(layer)
+            methods["flatten_parameters"] = _flatten_once_free(layer, weakref.ref(owner))
         if any(id(one) in saver.addresses for one in (*layer._parameters.values(), *layer._buffers.values())):
             methods["_save_to_state_dict"] = saver.save
         if methods:
@@ -115,12 +116,12 @@ def _is_same_view(one: object, other: Tensor) -> bool:
     return (one.data_ptr(), one.shape, one.stride()) == (other.data_ptr(), other.shape, other.stride())
 
 
-def _flatten_once_moved(layer: nn.RNNBase) -> Callable[[nn.RNNBase], None]:
-    """Return a ``flatten_parameters`` that does nothing while a weight is where it is now."""
+def _flatten_once_free(layer: nn.RNNBase, owner: Callable[[], object]) -> Callable[[nn.RNNBase], None]:
+    """Return a ``flatten_parameters`` that does nothing while the owner lives and a weight has not moved."""
     places = [(part, part.data_ptr()) for weight in layer.parameters() for part in parts_of(weight)]
 
     def flatten_parameters(layer: nn.RNNBase) -> None:
-        if all(part.data_ptr() != address for part, address in places):
+        if owner() is None or all(part.data_ptr() != address for part, address in places):
             type(layer).flatten_parameters(layer)
 
     return flatten_parameters

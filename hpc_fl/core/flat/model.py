@@ -158,7 +158,7 @@ class FlatModel:
                     tensor.data = self._data_of(segment)
         if sharded:
             replace_tensors(self.module, sharded)
-        adapt_layers(self.module, [tensors[name] for name in self._offsets])
+        adapt_layers(self.module, [tensors[name] for name in self._offsets], self)
         if self._offsets:
             forget_compiled_code(self._offsets)
 
