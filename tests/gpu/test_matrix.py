@@ -6,8 +6,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 from grids import FULL
-from matrix_cases import CASES, QUICK, as_parameters, make_case, strategy_cases
+from matrix_cases import CASES, QUICK, SMALL, as_parameters, make_case, strategy_cases
 from matrix_runner import check_case
+from standin.tf32 import tensor_cores
 from torch import nn
 
 import hpc_fl
@@ -22,6 +23,14 @@ VIA_CPU = ("codec-", "sparse-", "mixer-", "exchange-", "training-adam", *QUICK)
 @pytest.mark.parametrize("case", as_parameters(CASES))
 def test_run_resumed_across_devices_matches_cpu(case, tmp_path):
     check_case(case, tmp_path, via_cpu=FULL or case.name.startswith(VIA_CPU))
+
+
+@pytest.mark.slow
+@pytest.mark.standin
+def test_batched_convolutions_under_tf32_resumed_match_cpu(tmp_path):
+    images = SMALL | {"data": {"samples": 24, "shape": [1, 28, 28]}, "training": {"executor": "vmap"}}
+    with tensor_cores():
+        check_case(make_case("tf32", model="cnn", tolerance=1e-3, **images), tmp_path, via_cpu=False)
 
 
 @pytest.mark.slow
