@@ -24,7 +24,7 @@ def configured(settings):
 def advice(settings="", gpus=("a", "b"), elements=10**7, name="Open MPI 5", **library):
     ranks = [{"host": "node", "gpus": list(own), "host_gpus": 2} for own in gpus]
     world = SimpleNamespace(name=name, **library)
-    return "".join(host_copies.host_copy_notices(configured(settings), world, ranks, elements))
+    return "".join(host_copies.host_copy_warnings(configured(settings), world, ranks, elements))
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_the_advice_suits_the_mpi_the_run_and_the_build_of_torch(monkeypatch):
     assert not advice()
 
 
-def test_a_run_gives_the_advice_once(tmp_path, monkeypatch):
+def test_a_run_gives_the_advice_once_even_without_progress(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(host_copies, "LARGE_UPDATE", 1000)
 
     def train(transport):
@@ -79,4 +79,4 @@ def test_a_run_gives_the_advice_once(tmp_path, monkeypatch):
         hpc_fl.train(configured("rounds=2"), transport=transport, run_dir=tmp_path)
 
     run_ranks(2, train)
-    assert (tmp_path / "events.jsonl").read_text().count("comm.transport=torch uses NCCL") == 1
+    assert caplog.text.count("comm.transport=torch uses NCCL") == 1

@@ -20,7 +20,7 @@ from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings, codec_is_idle
 from hpc_fl.engine.assemble.exchanges.gossip import stall_notices
-from hpc_fl.engine.assemble.exchanges.host_copies import host_copy_notices
+from hpc_fl.engine.assemble.exchanges.host_copies import host_copy_warnings
 from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.models.stages import (
     options_with_partial_norms,
@@ -103,15 +103,15 @@ def run_notices(context: RunContext) -> Iterator[str]:
 
 
 def cluster_notices(context: RunContext) -> list[str]:
-    """Return notices about idle GPUs, and about an MPI that is slower than necessary (collective)."""
+    """Return warnings about idle GPUs, and about an MPI that is slower than necessary (collective)."""
     world, cause = context.world, _why_on_cpu(context)
     if world.size == 1 or gate_of(world) is not None:  # Sites do not describe their machines to each other.
         return [f"warning: {text}" for text in unused_gpu_warnings([cause])]
     uses, causes = zip(*allgather_json(world, [gpu_use(context.model.devices), cause]), strict=True)
     wasted = next((text for text, some_idle in shared_gpus(uses) if some_idle), "")
     hidden = hidden_mpi_warning() if world.rank == 0 and not is_torch(world) else ""
-    warnings = [f"warning: {text}" for text in (*unused_gpu_warnings(causes), wasted, hidden) if text]
-    return [*warnings, *host_copy_notices(context.config, world, uses, context.model.shared)]
+    copies = host_copy_warnings(context.config, world, uses, context.model.shared)
+    return [f"warning: {text}" for text in (*unused_gpu_warnings(causes), wasted, hidden, *copies) if text]
 
 
 def _why_on_cpu(context: RunContext) -> str:
@@ -128,7 +128,7 @@ def _on_convolutions(context: RunContext) -> Iterator[str]:
     if model.layout_warning:
         yield f"warning: {model.layout_warning} vmap ignores that call, so set training.executor=loop."
     elif isinstance(executor, VmapExecutor) and executor.ignores_channels_last:
-        yield "vmap ignores the model's conversion to channels_last. To keep it, set training.executor=loop."
+        yield "warning: vmap ignores channels_last in the model. To keep it, set training.executor=loop."
     if context.config.deterministic and torch.backends.cudnn.benchmark and model.device.type == "cuda":
         yield "cudnn.benchmark is off, so that the run repeats exactly. For speed, set deterministic=false."
 

@@ -1,4 +1,4 @@
-"""The notice that MPI copies a run's updates to the host, although NCCL could send them from the GPUs."""
+"""The warning that MPI copies a run's updates to the host, although NCCL could send them from the GPUs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LARGE_UPDATE: Final = 1 << 20
 """The number of elements below which the copies over PCIe take less than a millisecond."""
 
 
-def host_copy_notices(
+def host_copy_warnings(
     config: Config, world: Transport, ranks: Sequence[GpuUse], elements: int
 ) -> Iterator[str]:
     """Yield the advice to use NCCL, if it would work for this run and save copies of a large update.
