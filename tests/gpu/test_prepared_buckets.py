@@ -79,7 +79,7 @@ CASES = {
     "4 bits on nodes": ("aabb", torch.float32, {}),
     "1-bit": ("ab", torch.bfloat16, {"codec": "onebit"}),
     "1-bit in blocks on nodes": ("aabb", torch.float32, {"ratio": 1 / 20}),
-    "top-k": ("ab", torch.float32, {"codec": TopK(ratio=0.05, segments=(1,), schedule=WarmUp(rounds=2))}),
+    "top-k": ("ab", torch.float32, {"codec": TopK(ratio=0.03, segments=(1,), schedule=WarmUp(rounds=2))}),
     "top-k on nodes": ("aabb", torch.float32, {"codec": TopK(ratio=0.05)}),
 }
 
@@ -106,6 +106,24 @@ def test_prepared_and_staged_buckets_give_the_bits_and_bytes_of_ordinary_calls(c
     monkeypatch.setattr(StepReductions, "_prepare", lambda *_: None)
     monkeypatch.setattr(BucketMemory, "reset", lambda memory, **_: reset(memory, may_stage=False))
     torch.testing.assert_close(prepared, on_hosts(hosts, work, dtype), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("ratio", "is_prepared"), [(0.03, True), (0.1, False)])
+def test_top_k_is_prepared_only_if_its_rows_hold_little_memory(ratio, is_prepared, monkeypatch):
+    prepare, made = StepReductions._prepare, []
+
+    def recording(reductions, bucket):
+        made.append(known := prepare(reductions, bucket))
+        return known
+
+    def work(ddp):
+        compress(ddp, TopK(ratio=ratio))
+        for _ in range(3):
+            ddp(torch.ones(2, 31).cuda()).sum().backward()
+
+    monkeypatch.setattr(StepReductions, "_prepare", recording)
+    on_hosts("ab", work)
+    assert any(made) == is_prepared
 
 
 @pytest.mark.usefixtures("gpus_of_their_own")

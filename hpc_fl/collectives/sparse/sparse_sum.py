@@ -60,6 +60,8 @@ _LARGEST: Final = float(np.finfo(np.float32).max)
 _NOT_FINITE: Final = -1
 _TOO_LARGE: Final = -2
 _SHARED_STATE: Final = "agreed"
+_PREPARED_MEMORY: Final = 0.25
+"""The most memory that prepared rows may take, as a share of the whole buffer's. They are never freed."""
 
 
 @dataclass(eq=False)
@@ -171,9 +173,11 @@ class SparseSum(Compressed):
         if codec.schedule is not None and call.number < codec.schedule.rounds:  # k still changes.
             return None
         codec = codec.at(call.number, transport.rank)
-        k, residual = codec.most(n), self._residual.fixed(x, Piece(0, n))
-        # Prepared rows are never freed, so they may take at most the memory of a residual's two buffers.
-        if residual is None or transport.size * k > n:
+        k, (_, _, slices) = codec.most(n), self._first_slice or (codec, n, 1)
+        row_elements = 2 * k * (1 + transport.size)  # indices and values, sent and received
+        if row_elements > _PREPARED_MEMORY * slices * n:
+            return None
+        if (residual := self._residual.fixed(x, Piece(0, n))) is None:
             return None
         parts = (k, torch.int32), (k, torch.float32)
         sent, received = (blank_rows(rows, x.device, *parts) for rows in (1, transport.size))
