@@ -40,3 +40,12 @@ def test_gradients_that_a_codec_can_represent_are_the_exact_mean(codec, device_t
         return ddp.module.weight.grad.unique().tolist()
 
     assert run_process_groups(2, work) == [[1.5], [1.5]]
+
+
+def test_gloo_reduce_scatters_gpu_tensors_as_fsdp_needs():
+    def work(group):
+        mine, everything = torch.empty(2, device="cuda"), torch.arange(4.0).cuda() + group.rank()
+        serving(group, ("cpu", "cuda"))._reduce_scatter_base(mine, everything).wait()
+        return mine.tolist()
+
+    assert run_process_groups(2, work) == [[1, 3], [5, 7]]

@@ -1,4 +1,4 @@
-"""gloo's allreduce of GPU tensors, which only a CUDA build of torch has (ProcessGroupGlooCuda.cpp).
+"""gloo's sums of GPU tensors, which only a CUDA build of torch has (ProcessGroupGlooCuda.cpp).
 
 As there, the tensors pass through the host, and the group needs a backend for their device.
 """
@@ -23,7 +23,15 @@ def _allreduce(tensors, group, operation, *_):
     return tensors, _create_work_from_future(future).boxed()
 
 
+def _reduce_scatter(output, source, group, operation, *_):
+    (total,), work = _allreduce([source.detach().clone()], group, operation)
+    members = dist.ProcessGroup.unbox(group)
+    output.detach().copy_(total.chunk(members.size())[members.rank()])
+    return output, work
+
+
 def patch_gloo():
-    """Replace the operator. The stand-ins for NCCL never reach it."""
+    """Replace the operators. The stand-ins for NCCL never reach them."""
     with warnings.catch_warnings(action="ignore"):  # torch warns of any replaced kernel.
         _LIBRARY.impl("allreduce_", _allreduce, "CUDA")
+        _LIBRARY.impl("_reduce_scatter_base_", _reduce_scatter, "CUDA")
