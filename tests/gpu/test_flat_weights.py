@@ -8,11 +8,13 @@ import warnings
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
+from functools import partial
 from itertools import product
 from types import ModuleType
 
 import pytest
 import torch
+from gloo_ranks import run_process_groups
 from matrix_cases import SMALL, make_case
 from matrix_models import OddSized, Recurrent
 from safetensors.torch import load_model, save_model
@@ -24,7 +26,7 @@ import hpc_fl
 from hpc_fl import FlatModel
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.models.deferred import build_deferred
-from hpc_fl.optimizers import DiLoCo, SynchronousOptimizer
+from hpc_fl.optimizers import DiLoCo, FedAvg, SynchronousOptimizer
 
 needs_cudnn = pytest.mark.not_on_null("it has no cuDNN")
 
@@ -87,6 +89,28 @@ def test_weights_that_cudnn_has_flattened_can_be_deferred():
     torch.testing.assert_close(deferred(x), expected)
 
 
+@needs_cudnn
+@pytest.mark.parametrize("outer", [DiLoCo, FedAvg])
+def test_outer_optimisers_follow_weights_that_cudnn_moves_in_every_step(outer):
+    torch.manual_seed(0)
+    start, samples = Recurrent(), torch.randn(2, 3, 12)
+
+    def train(device, group):
+        module = deepcopy(start).to(device)
+        optimizer = torch.optim.SGD(module.parameters(), 0.1)
+        merging = FedAvg(module, group) if outer is FedAvg else DiLoCo(module, comm=group, every=2)
+        for _ in range(4):
+            module(samples[group.rank()].to(device)).square().sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            (merging.round if outer is FedAvg else merging.step)()
+        merging.finish()
+        return nn.utils.parameters_to_vector(module.parameters()).cpu()
+
+    on_cpu, on_gpu = (run_process_groups(2, partial(train, device)) for device in ("cpu", "cuda"))
+    torch.testing.assert_close(on_gpu, [on_cpu[0]] * 2)
+
+
 def test_misaligned_tensors_show_it_and_keep_their_places():
     module = OddSized().cuda()
     expected = nn.utils.parameters_to_vector(module.parameters())
@@ -112,6 +136,15 @@ def test_misaligned_module_and_its_copy_save_and_load(tmp_path):
         assert copy.state_dict()["2.bias"].any()
         load_model(module, tmp_path / "model")
         assert torch.equal(model.values, expected)
+
+
+def test_pickled_module_has_no_offsets_and_shares_its_parameters_with_its_optimiser(tmp_path):
+    model = FlatModel(OddSized().cuda())
+    torch.save((model.module, torch.optim.SGD(model.parameters)), tmp_path / "whole")
+    module, optimizer = torch.load(tmp_path / "whole", weights_only=False)
+    save_model(module, tmp_path / "model")
+    assert torch.equal(nn.utils.parameters_to_vector(module.parameters()), model.params)
+    assert optimizer.param_groups[0]["params"][-1] is module.head.weight
 
 
 def test_no_two_storages_begin_at_one_address():

@@ -50,6 +50,14 @@ def storage_offsets(values: Tensor, segments: Sequence[Segment]) -> dict[str, in
     return offsets
 
 
+def is_shifted(tensor: Tensor) -> bool:
+    """Return whether a tensor has an offset of :func:`storage_offsets`, and fills the rest of its storage."""
+    if not (tensor.is_cuda and tensor.layout == torch.strided and 0 < tensor.storage_offset() <= _OFFSET):
+        return False
+    storage = tensor.untyped_storage()  # A slice of another storage cannot be resized.
+    return not storage.resizable() and storage.nbytes() == tensor.nbytes + 4 * int(tensor.storage_offset())
+
+
 def forget_compiled_code(offsets: dict[str, int]) -> None:
     """Make ``torch.compile`` compile again, because neither its guards nor its cache keys cover offsets.
 

@@ -1,13 +1,16 @@
 """Adapt a module's layers while their tensors are in a flat buffer. Copies and pickles stay plain layers."""
 
+import copyreg
+import pickle
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.core.flat.alignment import is_shifted
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.slots import with_own_storage
 from hpc_fl.errors import few
@@ -66,6 +69,12 @@ class _Saver:
         return alias
 
 
+def _reduce_parameter(parameter: nn.Parameter) -> tuple[Any, ...]:
+    """Pickle a parameter as torch does, but without the storage offset that a flat buffer has given it."""
+    rebuild, (data, *rest) = cast("Any", parameter).__reduce_ex__(pickle.DEFAULT_PROTOCOL)
+    return rebuild, (with_own_storage(data) if is_shifted(data) else data, *rest)
+
+
 def adapt_layers(module: nn.Module, shifted: Collection[Tensor], owner: object) -> None:
     """Keep cuDNN from moving the weights of recurrent layers, and save the ``shifted`` tensors as usual.
 
@@ -78,6 +87,8 @@ def adapt_layers(module: nn.Module, shifted: Collection[Tensor], owner: object) 
     """
     silence_cudnn_warning(module)
     saver = _Saver(shifted)
+    if shifted:  # A layer cannot pickle aliases of its parameters, which an optimiser would then not share.
+        copyreg.dispatch_table.setdefault(nn.Parameter, _reduce_parameter)
     for layer in module.modules():
         _remove_overrides(layer)
         methods: dict[str, Callable[..., Any]] = {}
