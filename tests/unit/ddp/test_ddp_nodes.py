@@ -141,7 +141,7 @@ def test_a_small_saving_on_the_link_warns_once(interface, ratio, levels, remedy,
     module, codec = Net(), TopK(ratio=ratio)
 
     def wrap(transport):
-        own = FlatModel(deepcopy(module))
+        own = FlatModel(deepcopy(module).to(memory_format=torch.contiguous_format))
         SynchronousOptimizer(
             own, torch.optim.SGD(own.parameters, 0.1), transport, codec=codec, levels=levels
         ).close()
