@@ -153,6 +153,11 @@ def test_ranks_are_spread_evenly(shared: NetLab) -> None:
     assert alone.stdout == f"{shared.layout.host_names[0]}\n"
 
 
+def test_daemons_have_no_pool_of_threads_that_could_miss_a_ranks_exit(shared: NetLab) -> None:
+    threads = run(shared, "import os; print(len(os.listdir(f'/proc/{os.getppid()}/task')))")
+    assert [int(count) < 16 for count in threads] == [True] * 3
+
+
 def test_the_interfaces_count_what_is_sent_and_the_rate_is_kept(shared: NetLab) -> None:
     size, ends = 5_000_000, 200_000  # MPI's start and end
     run(shared, EXCHANGE, 1)

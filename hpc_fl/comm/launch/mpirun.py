@@ -202,6 +202,8 @@ def environment(base: Mapping[str, str] | None = None) -> dict[str, str]:
     elsewhere = env.get("SLURM_JOB_NUM_NODES", "1") != "1" or any(name in env for name in _HOSTFILE_VARIABLES)
     if not elsewhere and not any(name.endswith("tmpdir_base") for name in env):
         env[_SESSIONS] = str(_sessions() / str(next(_starts)))
+    # Open MPI 5's daemons start ranks from threads, and then can miss the exit of a rank that ends at once.
+    env.setdefault("PRTE_MCA_odls_base_max_threads", "0")
     if os.geteuid() == 0:
         env |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
     return terminal_variables() | env
