@@ -1,4 +1,4 @@
-"""What cuDNN does to recurrent layers, after torch's aten/src/ATen/native/cudnn/RNN.cpp."""
+"""cuDNN's rules for recurrent layers, after torch's aten/src/ATen/native/cudnn/RNN.cpp."""
 
 import warnings
 from itertools import accumulate
