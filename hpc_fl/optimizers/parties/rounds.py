@@ -20,9 +20,10 @@ from hpc_fl.gossip.topology import Topology
 from hpc_fl.optimizers.diloco.across_islands import Description, digest
 from hpc_fl.optimizers.diloco.exchange import fit_codec, open_exchange
 from hpc_fl.optimizers.diloco.optimizer import DiLoCo
+from hpc_fl.optimizers.parties.gossip_streams import GossipStreams
 from hpc_fl.optimizers.parties.local_work import LocalWork, StepWatch
 from hpc_fl.optimizers.parties.settings import AnyStrategy, topology_of
-from hpc_fl.optimizers.parties.streams import GossipStreams, PartyStreams, ServerStreams
+from hpc_fl.optimizers.parties.streams import PartyStreams, ServerStreams
 from hpc_fl.strategies import Decentralised, schedule_of
 
 _MOMENTUM_LASTS: Final = 30
