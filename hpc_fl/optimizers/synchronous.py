@@ -7,7 +7,6 @@ import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final
 
 import torch
 from torch import Tensor
@@ -17,10 +16,9 @@ from hpc_fl.collectives.collective import Reduced
 from hpc_fl.collectives.node_link import warn_of_small_saving
 from hpc_fl.collectives.reduction import Route
 from hpc_fl.compression import Codec
-from hpc_fl.compression.specs import is_coarse
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.errors import ConfigError
-from hpc_fl.exchange.oscillation import RESIDUAL_DAMPING, OscillationGuard
+from hpc_fl.exchange.oscillation import RESIDUAL_DAMPING
 from hpc_fl.optimizers.buckets.bucket import Bucket
 from hpc_fl.optimizers.delay_compensation import DelayCompensation, is_supported, require_supported
 from hpc_fl.optimizers.local import GRADIENT, LocalOptimizer
@@ -31,9 +29,7 @@ from hpc_fl.optimizers.saved_state import (
     require_intact,
     tensor_faults,
 )
-
-_OSCILLATION_GROWTH: Final = 3.0
-"""The length of a gradient varies more than that of a round's update."""
+from hpc_fl.strategies.delay import PER_STEP, FeedbackDelay
 
 
 @dataclass(eq=False)
@@ -71,36 +67,32 @@ class SynchronousOptimizer(LocalOptimizer):
         self._bucket = Bucket(0, self.model.parameters, torch.float32, 1.0)
         self._bucket.share = float(self._reduction.feedback)
         warn_of_small_saving(self._reduction, self._bucket.n, self.model.device)
-        self._lookahead = self._default_lookahead() if self.lookahead is None else self.lookahead
+        delay = FeedbackDelay(self.codec, self._reduction.feedback and self._transport.size > 1, PER_STEP)
+        self._guard = delay.guard(self._correctable_momentum(), self._warn, always=bool(self.lookahead))
+        self._lookahead = SIGN_LOOKAHEAD * bool(self._guard) if self.lookahead is None else self.lookahead
         if not 0 <= self._lookahead < inf or (self._lookahead and not is_supported(self.optimizer)):
             raise ConfigError(
                 f"lookahead: got {self.lookahead} with {type(self.optimizer).__name__}; expected 0, or with "
                 "torch's SGD, Adam or AdamW a number of steps"
             )
-        sparse = getattr(self.codec, "selects", False)
-        self._guard = OscillationGuard(self._warn_of_oscillation, sparse=sparse, growth=_OSCILLATION_GROWTH)
 
-    def _warn_of_oscillation(self) -> None:
+    def _warn(self, text: str) -> None:
         if self._rank == 0:
-            warnings.warn(
-                "SynchronousOptimizer: the gradients grow, as when momentum and error feedback "
-                "oscillate. The residuals are now halved in each step, which can cost accuracy. "
-                'QSGD(4, rounding="nearest") needs no such damping.',
-                RuntimeWarning,
-                stacklevel=2,
-            )
+            warnings.warn(f"SynchronousOptimizer: {text}", RuntimeWarning, stacklevel=2)
 
     def _damp_oscillation(self, mean: Tensor, *, has_counted: bool) -> None:
-        if self._lookahead:
+        if self._guard and self._lookahead:
             self._guard.observe(mean)
             if self._guard.detected and has_counted:
                 self._reduction.scale_residuals(RESIDUAL_DAMPING)
 
-    def _default_lookahead(self) -> float:
-        if not is_coarse(self.codec) or not self._reduction.feedback or self._transport.size == 1:
+    def _correctable_momentum(self) -> float:
+        """Return the optimiser's highest momentum, or 0 if its steps cannot be corrected."""
+        if not is_supported(self.optimizer):
             return 0.0
-        has_momentum = any(group.get("momentum") or "betas" in group for group in self.optimizer.param_groups)
-        return SIGN_LOOKAHEAD if has_momentum and is_supported(self.optimizer) else 0.0
+        groups = self.optimizer.param_groups
+        # Adam without a first moment still lags through its second.
+        return max(float(next(filter(None, one.get("betas", ())), one.get("momentum", 0))) for one in groups)
 
     def _step_optimizer(self) -> None:
         if not self._lookahead:
@@ -150,7 +142,7 @@ class SynchronousOptimizer(LocalOptimizer):
         Every rank saves its own, together with the state of the model and of the wrapped optimiser.
         """
         state = flatten_state({"reduction": self._reduction.state(), "carry": self._bucket.state()})
-        state |= self._guard.state() if self._lookahead else {}
+        state |= self._guard.state() if self._guard and self._lookahead else {}
         return {"steps": torch.tensor(self.steps)} | {name: tensor.clone() for name, tensor in state.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -166,9 +158,11 @@ class SynchronousOptimizer(LocalOptimizer):
         steps = torch.tensor(0)
         self._fill({"steps": steps}, state)
         self.steps = int(steps)
-        self._guard.restore(state)
-        if self.lookahead is None and self.steps and not self._guard.state().keys() <= state.keys():
-            self._lookahead = 0.0  # The state continues with the method that it began with.
+        if self._guard:
+            self._guard.restore(state)
+            if self.lookahead is None:  # The state continues with the method that it began with.
+                is_corrected = not self.steps or not state.keys().isdisjoint(self._guard.state())
+                self._lookahead = SIGN_LOOKAHEAD if is_corrected else 0.0
         self._reduction.restore(substate(state, "reduction"))
         self._bucket.restore(substate(state, "carry"))
 

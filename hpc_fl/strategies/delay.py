@@ -1,7 +1,16 @@
-"""The correction of a server optimiser for the delay with which error feedback delivers an update."""
+"""Decides how momentum is corrected for the delay of error feedback, and warns where that is not enough.
 
-from typing import Final
+``train``, ``FedAvg``, ``DiLoCo``, ``ElasticDiLoCo`` and ``SynchronousOptimizer`` all ask this module.
+"""
 
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from math import inf, isinf
+from typing import Final, NamedTuple
+
+from hpc_fl.compression import Codec
+from hpc_fl.compression.specs import Spec, is_coarse
+from hpc_fl.exchange.oscillation import OscillationGuard
 from hpc_fl.strategies.diloco import DiLoCo
 from hpc_fl.strategies.fedavgm import FedAvgM
 from hpc_fl.strategies.momentum import stable_lookahead
@@ -9,22 +18,126 @@ from hpc_fl.strategies.strategy import Strategy
 
 _LOOKAHEAD: Final = 2.0
 """In rounds. Less leaves DiLoCo with local Adam oscillating, and more cost FedAvgM accuracy."""
+_UPDATE_GROWTH: Final = 2.0
+_GRADIENT_GROWTH: Final = 3.0
+"""The length of a gradient varies more than that of a round's update."""
+
+# The rest are results of `hpc-fl bench compression`, by strategy and local optimiser. Every local optimiser
+# but SGD counts as Adam.
+_LOSE_WITH_SIGNS: Final = {
+    ("fedadagrad", "SGD"),
+    ("fedadagrad", "Adam"),
+    ("scaffold", "Adam"),
+    ("feddyn", "SGD"),
+}
+_MEASURED_RATIO: Final = 0.01
+_HARMLESS_RATIO: Final = 0.05
+"""From this ratio on, an element waits too briefly for the results at 1% to apply."""
+_USUAL_TOP_K_ROUNDS: Final = {"SGD": 60, "Adam": 480}
+_TOP_K_ROUNDS: Final[Mapping[tuple[str, str], float]] = {
+    **dict.fromkeys([("easgd", "SGD"), ("easgd", "Adam"), ("feddyn", "Adam")], 0),
+    **dict.fromkeys([("fedavgm", "SGD"), ("diloco", "SGD"), ("fedsgd", "SGD")], 120),
+    **{(name, "SGD"): 480 for name in ("fedadam", "fedyogi")},
+    **{(name, "SGD"): inf for name in ("fedadagrad", "scaffold", "feddyn", "admm")},
+    **{(name, "Adam"): inf for name in ("diloco", "fedadagrad", "scaffold", "admm")},
+}
+"""The fewest rounds after which top-k 1% was within 3 points of dense, or infinity if none is known."""
+_MEASURED_ROUNDS: Final = 120
+"""A script does not tell its number of rounds, so it is warned only if this many are too few."""
 
 
-def has_momentum(strategy: Strategy) -> bool:
-    """Return whether the server step has momentum, which a delay can drive into an oscillation."""
-    return bool(getattr(strategy, "momentum", 0) or getattr(strategy, "beta1", 0))
+class Interface(NamedTuple):
+    """What a kind of program ``sends`` in each ``period``, and how it spells the codecs that we recommend."""
+
+    sends: str
+    period: str
+    one_bit: str
+    four_bits: str
 
 
-def lookahead_of(strategy: Strategy, *, is_bounded: bool) -> float:
-    """Return the rounds by which the server step should extrapolate under a coarse codec.
+TRAIN: Final = Interface(
+    "updates", "round", "exchange.codec=onebit", "exchange.codec='{name: qsgd, width: 4, rounding: nearest}'"
+)
+SCRIPT: Final = Interface("updates", "round", "codec=OneBit(block=64)", 'codec=QSGD(4, rounding="nearest")')
+# Nearest rounding never sends a gradient that is far smaller than its neighbours, which Adam would train.
+PER_STEP: Final = Interface("gradients", "step", SCRIPT.one_bit, 'codec=QSGD(4, rounding="adaptive")')
 
-    Args:
-        strategy: The server optimiser.
-        is_bounded: Whether the codec is 1-bit, which delays nearly every element, and the local optimiser is
-            adaptive, which bounds its steps. No element then limits the lookahead.
+
+def momentum_of(strategy: Strategy) -> float:
+    """Return the momentum of the server step, which a delay can drive into an oscillation."""
+    found = getattr(strategy, "momentum", None), getattr(strategy, "beta1", None)
+    # In a user's strategy, these names may mean anything.
+    return next((one for one in found if isinstance(one, int | float) and one), 0.0)
+
+
+@dataclass(frozen=True)
+class FeedbackDelay:
+    """The delay with which error feedback delivers a run's updates, and what the run does about it.
+
+    Attributes:
+        codec: The codec, or None for float32.
+        has_residuals: Whether the codec is in use, and what it drops waits in an error-feedback residual.
+        interface: The kind of program.
     """
-    if is_bounded or not isinstance(strategy, FedAvgM):
-        return _LOOKAHEAD
-    nesterov = isinstance(strategy, DiLoCo) and strategy.nesterov
-    return min(_LOOKAHEAD, stable_lookahead(strategy.lr, strategy.momentum, nesterov=nesterov))
+
+    codec: Codec | Spec | None
+    has_residuals: bool
+    interface: Interface
+
+    @property
+    def is_long(self) -> bool:
+        """Whether so large a part of each update waits that momentum needs the correction."""
+        return self.has_residuals and is_coarse(self.codec)
+
+    @property
+    def _codec_name(self) -> str:
+        return getattr(self.codec, "name", "")
+
+    def lookahead(self, strategy: Strategy, *, local_is_adaptive: bool) -> float:
+        """Return the rounds by which the server step of ``strategy`` should extrapolate."""
+        if not self.is_long:
+            return 0.0
+        # 1-bit delays nearly every element, and an adaptive optimiser bounds its steps, so none overshoots.
+        if (self._codec_name == "onebit" and local_is_adaptive) or not isinstance(strategy, FedAvgM):
+            return _LOOKAHEAD
+        nesterov = isinstance(strategy, DiLoCo) and strategy.nesterov
+        return min(_LOOKAHEAD, stable_lookahead(strategy.lr, strategy.momentum, nesterov=nesterov))
+
+    def guard(
+        self, momentum: float, warn: Callable[[str], object], *, always: bool = False
+    ) -> OscillationGuard | None:
+        """Return a new guard for one exchange if ``momentum`` can oscillate, or ``always``."""
+        if not (always or (self.is_long and momentum)):
+            return None
+        sends, period, _, remedy = self.interface
+        text = (
+            f"the {sends} grow, as when momentum and error feedback oscillate. The residuals are now halved "
+            f"in each {period}, which can cost accuracy. {remedy} needs no such damping."
+        )
+        growth = _GRADIENT_GROWTH if self.interface is PER_STEP else _UPDATE_GROWTH
+        sparse = getattr(self.codec, "selects", False)
+        return OscillationGuard(lambda: warn(text), sparse=sparse, growth=growth)
+
+    def accuracy_warnings(
+        self, strategy: str, *, local_is_adaptive: bool, rounds: int | None = None
+    ) -> Iterator[str]:
+        """Yield a warning for the kinds of run that lose over 3 points in ``hpc-fl bench compression``."""
+        if not self.is_long:
+            return
+        local = "Adam" if local_is_adaptive else "SGD"
+        loses_with_signs = (strategy, local) in _LOSE_WITH_SIGNS
+        better = self.interface.four_bits if loses_with_signs else self.interface.one_bit
+        advice = f"cost {strategy} with local {local} over 3 points in our benchmark. Use {better}"
+        if self._codec_name == "onebit" and loses_with_signs:
+            yield f"onebit {advice}."
+        ratio = getattr(self.codec, "ratio", None) if self._codec_name == "topk" else None
+        if ratio is None or ratio >= _HARMLESS_RATIO:
+            return
+        needed = _TOP_K_ROUNDS.get((strategy, local), _USUAL_TOP_K_ROUNDS[local]) * _MEASURED_RATIO / ratio
+        if (_MEASURED_ROUNDS if rounds is None else rounds) < needed - 0.5:
+            wait = f"topk sends an average element only every {1 / ratio:.0f} rounds"
+            wait += "" if rounds is None else f", and this run has {rounds}"
+            if isinf(needed):
+                yield f"{wait}. That {advice}."
+            else:
+                yield f"{wait}. In short runs, that {advice}, or train at least {needed:.0f} rounds."

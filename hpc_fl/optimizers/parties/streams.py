@@ -12,12 +12,10 @@ import torch
 from torch import Tensor
 
 from hpc_fl.compression import Codec
-from hpc_fl.compression.specs import is_coarse
 from hpc_fl.exchange import Updates
-from hpc_fl.exchange.oscillation import OscillationGuard
 from hpc_fl.optimizers.diloco.streams import IslandStreams
 from hpc_fl.strategies import Strategy
-from hpc_fl.strategies.delay import has_momentum, lookahead_of
+from hpc_fl.strategies.delay import SCRIPT, FeedbackDelay, momentum_of
 from hpc_fl.strategies.streams import Fragment, PartyModel
 from hpc_fl.training.context import Round, with_round
 
@@ -85,20 +83,15 @@ class ServerStreams(PartyStreams):
         exchange.serve(
             Round(), lambda excluded: Round(counted=(*{*parties} - {*excluded},), local_lr=self.local_lr)
         )
-        self._is_delayed = len(parties) > 1 and is_coarse(self.codec)
-        if self.codec is not None and self._is_delayed and has_momentum(self.server):
-            exchange.guard = OscillationGuard(self._warn_of_oscillation, sparse=self.codec.selects)
+        self._delay = FeedbackDelay(self.codec, len(parties) > 1, SCRIPT)
+        exchange.guard = self._delay.guard(momentum_of(self.server), self._warn)
         self._entered = 0.0
         """The weight with which this party has entered the present round."""
         self._size_update(0)
 
-    def _warn_of_oscillation(self) -> None:
+    def _warn(self, text: str) -> None:
         if self.across.transport.rank == 0:
-            logger.warning(
-                "FedAvg: the updates grow, as when the server's momentum and error feedback oscillate. The "
-                "residuals are now halved in each round, which can cost accuracy. "
-                'QSGD(4, rounding="nearest") needs no such damping.'
-            )
+            logger.warning("FedAvg: %s", text)
 
     def _size_update(self, elements: int) -> None:
         """Resize the memory of a dense update on a GPU, which the local steps can use between the rounds."""
@@ -132,8 +125,7 @@ class ServerStreams(PartyStreams):
 
     def _apply_dense(self, fragment: Fragment, *, blends: bool) -> None:
         if fragment.weight > 0:
-            is_bounded = self.is_adaptive and getattr(self.codec, "name", "") == "onebit"
-            lookahead = lookahead_of(self.server, is_bounded=is_bounded) if self._is_delayed else 0.0
+            lookahead = self._delay.lookahead(self.server, local_is_adaptive=self.is_adaptive)
             with_round(self.server, Round(lookahead=lookahead)).step(
                 self.agreed, fragment.update, self._state
             )
