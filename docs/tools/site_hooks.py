@@ -33,7 +33,10 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the root's pages, the generated references, and the linked source files."""
     pages = {uri: (ROOT / name).read_text() for name, uri in ROOT_PAGES.items()}
     pages["reference/cli.md"] = cli_reference()
-    pages |= {uri: f"# `{package}`\n\n::: {package}\n" for package, uri in _api_pages(config["nav"])}
+    for package, uri in _api_pages(config["nav"]):
+        # DiLoCo's methods are those of a base class that is not public.
+        options = "    options: {inherited_members: true}\n" if package == "hpc_fl.optimizers" else ""
+        pages[uri] = f"# `{package}`\n\n::: {package}\n{options}"
     for uri, text in pages.items():
         files.append(File.generated(config, uri, content=text))
     targets = {

@@ -16,13 +16,18 @@ from hpc_fl.collectives.collective import Reduced
 from hpc_fl.collectives.node_link import warn_of_small_saving
 from hpc_fl.collectives.reduction import Route
 from hpc_fl.compression import Codec
+from hpc_fl.compression.registry import named_codec
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.errors import ConfigError
-from hpc_fl.exchange.oscillation import RESIDUAL_DAMPING
 from hpc_fl.optimizers.buckets.bucket import Bucket
-from hpc_fl.optimizers.delay_compensation import DelayCompensation, is_supported, require_supported
+from hpc_fl.optimizers.delay_compensation import (
+    DelayCompensation,
+    correctable_momentum,
+    is_supported,
+    require_supported,
+)
 from hpc_fl.optimizers.local import GRADIENT, LocalOptimizer
-from hpc_fl.optimizers.method import SIGN_LOOKAHEAD
+from hpc_fl.optimizers.method import SIGN_LOOKAHEAD, rounding_for
 from hpc_fl.optimizers.saved_state import (
     per_parameter_faults,
     reduction_faults,
@@ -41,7 +46,7 @@ class SynchronousOptimizer(LocalOptimizer):
     describes the fields ``model``, ``optimizer``, ``comm``, ``transforms`` and ``ledger``.
 
     Attributes:
-        codec: The compression of the gradients, with error feedback if needed. None sends float32.
+        codec: The gradients' codec or its name, with error feedback if needed. None sends float32.
         levels: Whether only each node's sum is compressed, as in :func:`hpc_fl.collectives.reduction`.
         scheme: How top-k selections are summed, as in :class:`hpc_fl.collectives.SparseSum`.
         lookahead: The steps by which the weights are extrapolated, so that momentum does not turn error
@@ -55,20 +60,24 @@ class SynchronousOptimizer(LocalOptimizer):
         ```
     """
 
-    codec: Codec | None = field(default=None, kw_only=True)
+    codec: Codec | str | None = field(default=None, kw_only=True)
     levels: int | None = field(default=None, kw_only=True)
     scheme: str = field(default="auto", kw_only=True)
     lookahead: float | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        self.codec = named_codec(self.codec, [one.shape for one in self.model.parameters])
         route = Route(self.levels, self.scheme).arguments(self.codec)
         self._reduction = reduction(self._transport, self.codec, ledger=self.ledger, **route)
         self._bucket = Bucket(0, self.model.parameters, torch.float32, 1.0)
         self._bucket.share = float(self._reduction.feedback)
         warn_of_small_saving(self._reduction, self._bucket.n, self.model.device)
-        delay = FeedbackDelay(self.codec, self._reduction.feedback and self._transport.size > 1, PER_STEP)
-        self._guard = delay.guard(self._correctable_momentum(), self._warn, always=bool(self.lookahead))
+        advice = PER_STEP._replace(four_bits=f'codec=QSGD(4, rounding="{rounding_for(self.optimizer)}")')
+        delay = FeedbackDelay(self.codec, self._reduction.feedback and self._transport.size > 1, advice)
+        self._guard = delay.guard(
+            correctable_momentum(self.optimizer), self._warn, always=bool(self.lookahead)
+        )
         self._lookahead = SIGN_LOOKAHEAD * bool(self._guard) if self.lookahead is None else self.lookahead
         if not 0 <= self._lookahead < inf or (self._lookahead and not is_supported(self.optimizer)):
             raise ConfigError(
@@ -84,15 +93,7 @@ class SynchronousOptimizer(LocalOptimizer):
         if self._guard and self._lookahead:
             self._guard.observe(mean)
             if self._guard.detected and has_counted:
-                self._reduction.scale_residuals(RESIDUAL_DAMPING)
-
-    def _correctable_momentum(self) -> float:
-        """Return the optimiser's highest momentum, or 0 if its steps cannot be corrected."""
-        if not is_supported(self.optimizer):
-            return 0.0
-        groups = self.optimizer.param_groups
-        # Adam without a first moment still lags through its second.
-        return max(float(next(filter(None, one.get("betas", ())), one.get("momentum", 0))) for one in groups)
+                self._reduction.scale_residuals(self._guard.damping)
 
     def _step_optimizer(self) -> None:
         if not self._lookahead:
@@ -134,6 +135,7 @@ class SynchronousOptimizer(LocalOptimizer):
             self._step_optimizer()
         self.zero_grad()
         self.steps += 1
+        self._watch.count(dropped=bool(reduced.left_out))
         return reduced
 
     def state_dict(self) -> dict[str, Tensor]:

@@ -4,6 +4,9 @@ import torch
 
 from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.strategies import DiLoCo
+from hpc_fl.strategies.delay import SCRIPT, FeedbackDelay
+from hpc_fl.strategies.momentum import newest_share
 
 
 def noise(model, island, step, scale=0.1):
@@ -34,6 +37,8 @@ class SerialDiLoCo:
         self.every, self.shards, self.lr, self.momentum, self.nesterov = every, shards, lr, momentum, nesterov
         self.codec, self.local, self.delay, self.blend = codec, local, delay, blend
         self.steps, self.in_flight, self.residuals = 0, {}, {}
+        feedback = FeedbackDelay(codec, len(models) > 1 and not local, SCRIPT)
+        self.lookahead = feedback.lookahead(DiLoCo(lr, momentum, nesterov), local_is_adaptive=False)
 
     def is_due(self, number):
         return self.steps % self.every == (number + 1) * self.every // len(self.parts) % self.every
@@ -109,6 +114,9 @@ class SerialDiLoCo:
         for i, change in zip(part, update or (), strict=bool(update)):
             self.velocity[i] = self.momentum * self.velocity[i] + change
             direction = change + self.momentum * self.velocity[i] if self.nesterov else self.velocity[i]
+            if self.lookahead:
+                share = newest_share(self.lookahead, self.momentum, nesterov=self.nesterov)
+                direction = (1 - share) * self.velocity[i] + share * change / (1 - self.momentum)
             self.params[i] += self.lr * direction
         for island in self.islands:
             merged = [self.blend * island[i].float() + (1 - self.blend) * self.params[i] for i in part]

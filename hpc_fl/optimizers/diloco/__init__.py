@@ -28,9 +28,9 @@ learn from it whether an island is in ``finish()``, and whether parameters were 
 
 **Commits.** Only :class:`ElasticDiLoCo` commits: when a group of islands forms, and after each step that
 applies a fragment or averages a frozen or unfrozen parameter. A commit is a copy in memory, not a checkpoint.
-It holds the global model, the outer momentum, the steps at which fragments are due, and each island's own
-error-feedback residuals. It does not wait for exchanges in flight. Each island instead keeps their
-pseudo-gradients in its *journal*.
+It holds the global model, the outer momentum and its correction, the steps at which fragments are due, and
+each island's own error-feedback residuals. It does not wait for exchanges in flight. Each island instead
+keeps their pseudo-gradients in its *journal*.
 
 ```text
 step()   exchange --> outer step --> commit --> return
@@ -44,9 +44,11 @@ and apply the new mean after step 8. A new island starts from the committed glob
 
 | Modules, in reading order | Job |
 |---|---|
-| ``optimizer``, ``state`` | :class:`DiLoCo`, and the checks of its saved state |
+| ``optimizer`` | :class:`DiLoCo` and its options |
+| ``outer_loop``, ``state``, ``words`` | The loop that FedAvg shares, its saved state, and its wording |
 | ``island``, ``local_shard``, ``across_islands`` | This rank's island, part of the model, and peers |
 | ``streams``, ``exchange`` | Sending and applying, on the schedule of :mod:`hpc_fl.strategies.streams` |
+| ``correction``, ``local_work`` | The momentum under error feedback, and the inner steps it depends on |
 | ``phases`` | Advancing a delayed exchange on a process group, without a thread |
 | ``votes``, ``trained_parameters`` | The roll call, and the parameters to synchronise |
 | ``elastic``, ``journal`` | :class:`ElasticDiLoCo`: commits and recovery |

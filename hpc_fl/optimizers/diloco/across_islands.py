@@ -62,24 +62,28 @@ class _Problem(IntEnum):
     ONE_ISLAND = 7
 
 
-_LEAVE_OUT: Final = "Leave comm out, or pass the mesh dimension that runs across the islands."
+_LEAVE_OUT: Final = "Leave comm out, or pass the mesh dimension that runs across the {islands}."
 _MESSAGES: Final = {
     _Problem.WEIGHTS: (
         "{who} begins with other parameters than {reference}; seed torch alike before the model is made, or "
         "broadcast rank 0's. To resume with a model that is already loaded, pass the saved state as `state`."
     ),
-    _Problem.OTHER_ISLANDS: f"comm: the ranks of one island are connected to different islands. {_LEAVE_OUT}",
-    _Problem.MIXED_SHARDS: f"comm: the group joins different shards or replicas of the islands. {_LEAVE_OUT}",
+    _Problem.OTHER_ISLANDS: (
+        "comm: the ranks of one {island} are connected to different {islands}. " + _LEAVE_OUT
+    ),
+    _Problem.MIXED_SHARDS: (
+        "comm: the group joins different shards or replicas of the {islands}. " + _LEAVE_OUT
+    ),
     _Problem.OPTIONS: "the ranks have different options. Pass the same ones, and `state` on all or on none.",
     _Problem.SHARDING: (
-        "the islands shard the model differently. Give all of them the same number of shards and the same "
+        "the {islands} shard the model differently. Give all of them the same number of shards and the same "
         "placements. Only their numbers of replicas may differ."
     ),
     _Problem.SHAPES: "the ranks' trainable parameters differ in number or shape. Build the same model.",
     _Problem.ONE_ISLAND: (
         "the model's DDP or FSDP group spans all ranks of comm, so every step would average the gradients "
-        "across the islands. Give DDP a process_group, or fully_shard a mesh, with only the ranks of one "
-        "island, and let comm run across the islands."
+        "across the {islands}. Give DDP a process_group, or fully_shard a mesh, with only the ranks of one "
+        "{island}, and let comm run across the {islands}."
     ),
 }
 
@@ -125,6 +129,11 @@ class AcrossIslands:
     def vote(self, *numbers: int) -> list[int]:
         """Return :meth:`max`, for which only the first replicas use the link between the islands."""
         return self.island.max(*self._gather(*self.island.max(*numbers)).max(0).tolist())
+
+    def highest(self, **own: float) -> dict[str, float]:
+        """Return the :meth:`vote` on named flags and numbers, which may be floats."""
+        votes = self.vote(*_ordered(np.array([*own.values()], np.float64).view(np.int64)).tolist())
+        return dict(zip(own, _ordered(np.array(votes, np.int64)).view(np.float64).tolist(), strict=True))
 
     def _gather(self, *numbers: int) -> NDArray[np.int64]:
         table = allgather_integers(self.transport, *numbers)
@@ -191,8 +200,15 @@ class AcrossIslands:
         [worst] = self.max(max((problem for problem, holds in found.items() if holds), default=_Problem.NONE))
         if worst:
             who = f"rank {few(differing)}" if differing else "a rank"
-            reference = f"rank {first}" if differing else "the other islands"
-            raise ConfigError(f"DiLoCo: {_MESSAGES[_Problem(worst)].format(who=who, reference=reference)}")
+            words = self.island.words
+            reference = f"rank {first}" if differing else f"the other {words.islands}"
+            message = _MESSAGES[_Problem(worst)].format(who=who, reference=reference, **words._asdict())
+            raise ConfigError(f"{words.name}: {message}")
+
+
+def _ordered(bits: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Turn floats' bits into integers that order like the floats, or back. Negative ones order in reverse."""
+    return np.where(bits < 0, bits ^ np.iinfo(np.int64).max, bits)
 
 
 def _problems(members: Sequence[_Member]) -> dict[_Problem, bool]:

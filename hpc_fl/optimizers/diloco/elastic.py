@@ -26,10 +26,11 @@ from hpc_fl.elastic.replicas import Found, Replicas
 from hpc_fl.elastic.scripts import admit, describe_tensors, exit_for, stop_together
 from hpc_fl.errors import ConfigError, DeadRanksError, TransportError, listed
 from hpc_fl.optimizers.diloco.across_islands import digest
-from hpc_fl.optimizers.diloco.exchange import close_exchange
+from hpc_fl.optimizers.diloco.exchange import close_exchange, own_transport
 from hpc_fl.optimizers.diloco.island import Island
 from hpc_fl.optimizers.diloco.journal import Journal, JournaledStreams, RevertibleShard
 from hpc_fl.optimizers.diloco.optimizer import DiLoCo
+from hpc_fl.optimizers.diloco.words import DILOCO
 
 T = TypeVar("T")
 
@@ -75,7 +76,7 @@ class ElasticDiLoCo(DiLoCo):
 
     def __post_init__(self) -> None:
         self._revertible = RevertibleShard(self.model, offload=self.offload)
-        self._prepare(self._revertible)
+        self._prepare_diloco(self._revertible)
         island = self._island
         if any(group.size() > 1 for group in (*island.replica_groups, *island.shard_groups)):
             raise ConfigError(
@@ -96,7 +97,7 @@ class ElasticDiLoCo(DiLoCo):
 
     def _enter(self) -> Membership:
         if (ticket := Ticket.from_environment()) is None:
-            ranks = self._own_transport()
+            ranks = own_transport(self.comm, DILOCO)
             if ranks.size > 1 and runtime.launched() is not None and not runtime.ulfm():
                 raise ConfigError(
                     "ElasticDiLoCo: this launcher ends all ranks when one dies. Start the script with hpc-fl "
@@ -106,7 +107,8 @@ class ElasticDiLoCo(DiLoCo):
         if self.comm is not None:
             raise ConfigError("ElasticDiLoCo: comm: the islands are the workers of the job. Leave comm out.")
         metadata: dict[str, object] = {f"option {name}": float(getattr(self, name)) for name in _OPTIONS}
-        metadata["codec"] = repr(self.codec)
+        metadata["codec"] = repr(self._codec)
+        metadata["option delay_compensation"] = repr(self.delay_compensation)
         metadata["model's layout"] = describe_tensors(self._shard.module.state_dict())
         metadata["number of trainable parameters"] = self._shard.numel(self._shard.parameters)
         return admit(ticket, metadata)
@@ -155,8 +157,8 @@ class ElasticDiLoCo(DiLoCo):
             self._recover()
         return applied
 
-    def _make_streams(self, *arguments: Any, **options: Any) -> JournaledStreams:
-        self._journaled = JournaledStreams(*arguments, **options, journal=self._journal)
+    def _make_streams(self, **parts: Any) -> JournaledStreams:
+        self._journaled = JournaledStreams(self._strategy, **parts, local=self.local, journal=self._journal)
         return self._journaled
 
     def _wait_for_fragments(self) -> None:

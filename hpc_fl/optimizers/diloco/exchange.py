@@ -1,4 +1,4 @@
-"""Builds and closes the exchange through which DiLoCo's islands average one fragment."""
+"""Connects the islands, and builds and closes the exchange through which they average one fragment."""
 
 from __future__ import annotations
 
@@ -8,15 +8,56 @@ from math import prod
 from typing import Any
 
 import torch
+from torch import distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
 
 from hpc_fl.collectives import Allgather, reduction
 from hpc_fl.collectives.node_link import warn_of_small_saving
-from hpc_fl.collectives.reduction import Route
+from hpc_fl.collectives.reduction import Ranks, Route, transport_of
+from hpc_fl.comm import runtime
+from hpc_fl.comm.group import transport_on
+from hpc_fl.comm.launchers import is_subprocess_of_rank, launched
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Exchange, Plain, ReducedExchange
 from hpc_fl.exchange.sparse_mean import SparseMeanExchange
+from hpc_fl.optimizers.diloco.words import Words
+
+
+def connect(comm: Ranks | DeviceMesh | None, device: torch.device, words: Words) -> Transport:
+    """Return a transport over ``comm``, which on a process group makes only torch's collectives."""
+    ranks = dist.group.WORLD if comm is None and _default_group_is_the_job() else _ranks(comm, words)
+    return (
+        transport_on(ranks, device=device) if runtime.is_process_group(ranks) else own_transport(comm, words)
+    )
+
+
+def own_transport(comm: Ranks | DeviceMesh | None, words: Words) -> Transport:
+    """Return a transport of hpc_fl's over ``comm``, which has its own connections and threads."""
+    ranks = _ranks(comm, words)
+    return runtime.start() if ranks is None else transport_of(ranks)
+
+
+def _ranks(comm: Ranks | DeviceMesh | None, words: Words) -> Ranks | None:
+    if not isinstance(comm, DeviceMesh):
+        return comm
+    if comm.ndim != 1:
+        raise ConfigError(
+            f"{words.name}: comm: got a mesh of {comm.ndim} dimensions. Pass the one that runs across the "
+            f'{words.islands}, as in mesh["across"], or leave comm out.'
+        )
+    return comm.get_group()
+
+
+def _default_group_is_the_job() -> bool:
+    """Return whether torch's default group is initialised, and not just for a part of an MPI job."""
+    if not dist.is_initialized():
+        return False
+    if (launch := launched()) is None:  # A rank's subprocess runs alone, even with the rank's group.
+        return not is_subprocess_of_rank()
+    return launch.size == dist.get_world_size()
 
 
 def open_exchange(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import prod
 from typing import TYPE_CHECKING
 
@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpc_fl.comm.group.transport import translated
 from hpc_fl.errors import ModelError
+from hpc_fl.optimizers.diloco.words import DILOCO, Words
 from hpc_fl.optimizers.dtensors import is_dtensor
 
 if TYPE_CHECKING:
@@ -32,11 +33,13 @@ class Island:
         replica_groups: The groups whose ranks hold the same values: DDP's, or HSDP's replicate dimension.
         shard_groups: The groups whose ranks hold different shards.
         device: The device on which the groups communicate.
+        words: The wording of errors.
     """
 
     replica_groups: Sequence[dist.ProcessGroup] = ()
     shard_groups: Sequence[dist.ProcessGroup] = ()
     device: torch.device = field(default_factory=lambda: torch.device("cpu"))
+    words: Words = DILOCO
 
     @property
     def shard(self) -> int:
@@ -107,7 +110,7 @@ class Island:
     ) -> Tensor:
         for group in groups:
             values = values.to(self.device)
-            with _transport_errors("allreduce"):
+            with _transport_errors("allreduce", self.words):
                 dist.all_reduce(values, op, group)
         return values
 
@@ -115,20 +118,20 @@ class Island:
         home = values.device
         for group in groups if values.numel() else ():
             values = values.to(self.device)
-            with _transport_errors("broadcast"):
+            with _transport_errors("broadcast", self.words):
                 dist.broadcast(values, group=group, group_src=0)
         return values.to(home)
 
 
 @contextmanager
-def _transport_errors(collective: str) -> Iterator[None]:
+def _transport_errors(collective: str, words: Words) -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        raise translated(f"DiLoCo: {collective} inside the island", error) from error
+        raise translated(f"{words.name}: {collective} inside the {words.island}", error) from error
 
 
-def island_of(module: nn.Module, names: Collection[str]) -> Island:
+def island_of(module: nn.Module, names: Collection[str], words: Words = DILOCO) -> Island:
     """Return the island that trains the named parameters of a module. FSDP2's must be sharded now.
 
     Raises:
@@ -149,11 +152,11 @@ def island_of(module: nn.Module, names: Collection[str]) -> Island:
     for name, other in others:
         if other != island and _ranks(other) != _ranks(island):
             raise ModelError(
-                f"DiLoCo: the parameter {first} is {_describe(island)}, but {name} is {_describe(other)}. "
-                "Apply DDP or fully_shard to the whole model with one group or mesh, or freeze the "
-                "parameters that it leaves out."
+                f"{words.name}: the parameter {first} is {_describe(island)}, but {name} is "
+                f"{_describe(other)}. Apply DDP or fully_shard to the whole model with one group or mesh, or "
+                "freeze the parameters that it leaves out."
             )
-    return island
+    return replace(island, words=words)
 
 
 def _island_of_mesh(parameter: DTensor) -> Island:

@@ -56,10 +56,12 @@ class Sent:
     Attributes:
         updates: Its pseudo-gradient, or nothing if it has not contributed.
         residuals: The state of the fragment's codec before the exchange.
+        guard: The state of the fragment's guard before the exchange.
     """
 
     updates: list[Updates]
     residuals: dict[str, Tensor]
+    guard: dict[str, Tensor] = field(default_factory=dict)
 
 
 @dataclass
@@ -127,6 +129,8 @@ class JournaledStreams(IslandStreams):
     def _send_recorded(self, number: int, step: int, total: float) -> None:
         sent, fragment = self._sent.setdefault(number, Sent([], {})), self.fragments[number]
         sent.residuals = {name: tensor.clone() for name, tensor in self._residuals(fragment).items()}
+        sent.guard = self.correction.guard_state(number)
+        self.serve(fragment.exchange)
         fragment.under_way = fragment.exchange.start(map(_copy, sent.updates), step, total=total)
         self.in_flight.add(number)
 
@@ -141,10 +145,11 @@ class JournaledStreams(IslandStreams):
 
     def committable(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Return the shared state and this island's residuals, without the effects of exchanges in flight."""
-        shared, residuals = {"params": self.agreed, "momentum": self.momentum}, {}
+        shared, residuals = {"params": self.agreed, "momentum": self.momentum, **self.correction.state()}, {}
         for number, fragment in enumerate(self.fragments):
             if fragment.due and number in self.in_flight:
                 residuals[f"{number}"] = self._sent[number].residuals
+                shared |= self._sent[number].guard
                 continue
             residuals[f"{number}"] = self._residuals(fragment)
             if fragment.due:  # The result has come from a checkpoint.
@@ -159,6 +164,7 @@ class JournaledStreams(IslandStreams):
         """Continue from the shared state of :meth:`committable` and from its :meth:`schedule`."""
         self.agreed.copy_(shared["params"])
         self.momentum.copy_(shared["momentum"])
+        self.correction.restore(shared)
         for number, (fragment, (due, weight)) in enumerate(zip(self.fragments, schedule, strict=True)):
             fragment.due, fragment.weight, fragment.under_way = int(due), weight, None
             if (update := shared.get(f"update.{number}")) is not None:

@@ -16,6 +16,7 @@ from hpc_fl.core.flat import FlatModel, Segment
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.slots import Slot, as_bytes, running_statistics
 from hpc_fl.errors import ModelError
+from hpc_fl.optimizers.diloco.words import DILOCO, Words
 from hpc_fl.optimizers.dtensors import fsdp_units, is_dtensor, local_part
 from hpc_fl.optimizers.local import require_one_device
 from hpc_fl.strategies.streams import split_into_fragments
@@ -32,6 +33,7 @@ class LocalShard:
     Args:
         model: The model.
         offload: Whether vectors are in host memory, whatever the device of the parameters.
+        words: The wording of errors.
 
     Attributes:
         names: The names of all parameters, frozen or not. A tied parameter appears once.
@@ -45,12 +47,13 @@ class LocalShard:
             they are on several devices.
     """
 
-    def __init__(self, model: FlatModel | nn.Module, *, offload: bool = False) -> None:
+    def __init__(self, model: FlatModel | nn.Module, *, offload: bool = False, words: Words = DILOCO) -> None:
+        self.words = words
         self.module = module = model.module if isinstance(model, FlatModel) else model
         if not isinstance(module, nn.Module):
             raise ModelError(
-                f"DiLoCo: model: got {type(module).__name__}, expected a torch module or a FlatModel. DiLoCo "
-                "does not wrap the optimiser; call its step() after the optimiser's."
+                f"{words.name}: model: got {type(module).__name__}, expected a torch module or a FlatModel. "
+                f"{words.name} does not wrap the optimiser; call it after the optimiser's step()."
             )
         self._units = fsdp_units(module)
         self._reshard()
@@ -69,7 +72,7 @@ class LocalShard:
         self._slots = {name: Slot(module, name) for name in (*named, *self.statistics, *others)}
         used = (*self.parameters, *self.statistics, *others)
         tensors = {name: local_part(self._slots[name].tensor) for name in used}
-        self.model_device = _device_of({name: tensors[name] for name in self.parameters})
+        self.model_device = _device_of(self.words.name, {name: tensors[name] for name in self.parameters})
         self.device = torch.device("cpu") if offload else self.model_device
         self._block = CHUNK if self.model_device.type == "cpu" else _GPU_BLOCK
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
@@ -93,8 +96,8 @@ class LocalShard:
         for name, parameter in self.module.named_parameters():
             if parameter.requires_grad and id(parameter) not in held:
                 raise ModelError(
-                    f"DiLoCo: {name} was added to the model later, and would not be synchronised. Add it "
-                    "before creating DiLoCo, frozen if need be, or call finish() and create a new DiLoCo."
+                    f"{self.words.name}: {name} was added to the model later, and would not be synchronised. "
+                    f"Add it earlier, frozen if need be, or call finish() and create a new {self.words.name}."
                 )
 
     def can_average(self, name: str) -> bool:
@@ -113,7 +116,9 @@ class LocalShard:
         """Make the named parameters the synchronised ones. Raises ModelError as the constructor does."""
         self._reshard()
         if names:
-            device = _device_of({name: local_part(self._slots[name].tensor) for name in names})
+            device = _device_of(
+                self.words.name, {name: local_part(self._slots[name].tensor) for name in names}
+            )
             require_one_device(dict.fromkeys((self.model_device, device)), "DiLoCo")
         self.parameters = list(names)
 
@@ -224,8 +229,8 @@ class LocalShard:
             tensor, shape = local_part(self._slots[name].tensor), self.shape(name)
             if tensor.shape != shape:
                 raise ModelError(
-                    f"DiLoCo: {name} had the shape {tuple(shape)} on this rank and now has "
-                    f"{tuple(tensor.shape)}. Create DiLoCo after sharding or resizing the model."
+                    f"{self.words.name}: {name} had the shape {tuple(shape)} on this rank and now has "
+                    f"{tuple(tensor.shape)}. Create {self.words.name} after sharding or resizing the model."
                 )
             yield tensor
 
@@ -255,16 +260,16 @@ def _is_saved(module: nn.Module, name: str) -> bool:
     return key not in getattr(module.get_submodule(owner), "_non_persistent_buffers_set", ())
 
 
-def _device_of(parameters: Mapping[str, Tensor]) -> torch.device:
+def _device_of(who: str, parameters: Mapping[str, Tensor]) -> torch.device:
     """Return the one device of the parameters, after checking that a float32 vector can hold them."""
     if not parameters:
-        raise ModelError("DiLoCo: the model has no trainable parameter. Set requires_grad=True on one.")
+        raise ModelError(f"{who}: the model has no trainable parameter. Set requires_grad=True on one.")
     for name, tensor in parameters.items():
         if tensor.is_meta or tensor.is_complex() or tensor.layout != torch.strided:
             raise ModelError(
-                f"DiLoCo: {name} is a {tensor.layout} tensor of {tensor.dtype} on {tensor.device}. "
+                f"{who}: {name} is a {tensor.layout} tensor of {tensor.dtype} on {tensor.device}. "
                 "Trainable parameters must be dense, real and initialised."
             )
     devices = list(dict.fromkeys(part.device for one in parameters.values() for part in parts_of(one)))
-    require_one_device(devices, "DiLoCo")
+    require_one_device(devices, who)
     return devices[0]

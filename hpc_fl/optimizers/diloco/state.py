@@ -12,6 +12,7 @@ from hpc_fl.errors import CheckpointError
 from hpc_fl.optimizers.diloco.across_islands import AcrossIslands, digest
 from hpc_fl.optimizers.diloco.island import Island
 from hpc_fl.optimizers.diloco.local_shard import LocalShard
+from hpc_fl.optimizers.diloco.local_work import LocalWork
 from hpc_fl.optimizers.diloco.trained_parameters import saved_parameters
 from hpc_fl.optimizers.saved_state import (
     absence_faults,
@@ -29,6 +30,7 @@ KEPT: Final = "kept"
 KEPT_COUNT: Final = "kept_count"
 PARAMETERS: Final = "parameters"
 """The table of :meth:`TrainingWatch.state`."""
+LOCAL_WORK: Final = "local_work"
 UNSENT: Final = "unsent"
 """The number of a fragment whose ``update`` is this island's own, and whether the island contributes it."""
 
@@ -60,11 +62,11 @@ def check_state(
     Raises:
         CheckpointError: On all ranks, if any state is damaged or does not fit, or if their steps differ.
     """
-    island = across.island
-    _require_intact(across, tensor_faults(state))
+    island, words = across.island, shard.words
+    require_intact_on_all(across, tensor_faults(state))
     if not island.leads:  # such a replica needs only the schedule
         state = {name: one[:0] if name in vectors else one for name, one in state.items() if "." not in name}
-    _require_intact(across, _schedule_faults(state, vectors))
+    require_intact_on_all(across, _schedule_faults(state, vectors))
     steps = int(state[STEPS])
     names = saved_parameters(shard, state.get(PARAMETERS))
     fits = (
@@ -73,23 +75,24 @@ def check_state(
     misfit, last, negated_first = across.max(int(not fits), steps, -steps)
     if misfit or names is None:
         raise CheckpointError(
-            "DiLoCo: this is the state of another model, or of other fragments, or of another rank of "
-            "the island. Load on each rank the state that it saved, with the same model and options."
+            f"{words.name}: this is the state of another model, or of other fragments, or of another rank of "
+            f"the {words.island}. Load on each rank the state that it saved, with the same model and options."
         )
     if last != -negated_first:
         raise CheckpointError(
-            f"DiLoCo: the ranks have states of steps {-negated_first} to {last}. Load one checkpoint."
+            f"{words.name}: the ranks have states of steps {-negated_first} to {last}. Load one checkpoint."
         )
     lengths = [shard.numel(part) for part in shard.padded_fragments(fragments, names)]
-    _require_intact(across, _residual_faults(state, island, lengths))
+    require_intact_on_all(across, _residual_faults(state, island, lengths))
     return state, names
 
 
-def _require_intact(across: AcrossIslands, faults: Iterator[str]) -> None:
+def require_intact_on_all(across: AcrossIslands, faults: Iterator[str]) -> None:
     """Raise CheckpointError on all ranks if any has found a fault. Every rank must call this."""
     fault = next(faults, None)
     if across.max(int(fault is not None))[0]:
-        raise CheckpointError(damage_message("DiLoCo", fault or "another rank names the fault in its own"))
+        fault = fault or "another rank names the fault in its own"
+        raise CheckpointError(damage_message(across.island.words.name, fault))
 
 
 def _schedule_faults(state: Mapping[str, Tensor], vectors: Sequence[str]) -> Iterator[str]:
@@ -99,6 +102,8 @@ def _schedule_faults(state: Mapping[str, Tensor], vectors: Sequence[str]) -> Ite
             yield f"{name} is {state[name].tolist()!r:.60}, expected a number from 0"
     if state["due"].shape[1:] != (2,) or (state["due"] < 0).any():
         yield f"due is {state['due'].tolist()!r:.60}, expected a step and a weight for each fragment"
+    if LOCAL_WORK in state and state[LOCAL_WORK].shape != (len(LocalWork()),):
+        yield f"{LOCAL_WORK} is {state[LOCAL_WORK].tolist()!r:.60}, expected {len(LocalWork())} numbers"
     if UNSENT in state and not (
         state[UNSENT].shape == (2,) and is_count(state[UNSENT][0], 0, len(state["due"]) - 1)
     ):

@@ -18,9 +18,12 @@ from hpc_fl.comm.control import allgather_integers
 from hpc_fl.core.state import PartyStates, substate
 from hpc_fl.exchange import Updates
 from hpc_fl.optimizers.diloco.across_islands import AcrossIslands
+from hpc_fl.optimizers.diloco.correction import Correction
 from hpc_fl.optimizers.diloco.local_shard import LocalShard, checksum
+from hpc_fl.optimizers.diloco.local_work import LocalWork
 from hpc_fl.optimizers.diloco.state import UNSENT
 from hpc_fl.strategies.streams import Fragment, PartyModel, Streams
+from hpc_fl.training.context import with_round
 
 # Users' logging settings name the released path.
 logger = logging.getLogger("hpc_fl.optimizers.island_streams")
@@ -46,6 +49,7 @@ class IslandStreams(Streams):
         shard: This rank's part of the model.
         across: The connection to the other islands.
         names: The names of the parameters in each fragment.
+        correction: Gives the outer step its lookahead.
         idle: Whether the island has ended its inner steps before the others. It then contributes only the
             changes that it has left.
     """
@@ -53,6 +57,7 @@ class IslandStreams(Streams):
     shard: LocalShard
     across: AcrossIslands
     names: Mapping[Fragment, Sequence[str]]
+    correction: Correction
     idle: bool = False
     _compared = False
     _EXCLUDED = (
@@ -80,11 +85,18 @@ class IslandStreams(Streams):
         """Return the first step after ``steps`` at which a fragment is sent."""
         return next(step for step in range(steps + 1, steps + 1 + self.every) if self.sends(step))
 
+    def prepare(self, work: LocalWork) -> None:
+        """Agree on what the next send needs, given this rank's ``work`` since the last (collective)."""
+        self.correction.agree_on(work)
+
     def make_way(self) -> None:
         """Launch what must precede any other collective across the islands.
 
         There is nothing to launch here, because each exchange has a duplicate of the transport to itself.
         """
+
+    def close(self) -> None:
+        """Free any communication resources besides the fragments' exchanges. Every rank must call this."""
 
     def wait_before(self, step: int) -> None:
         """Wait for the fragments that are due before ``step``, in the order in which steps apply them."""
@@ -114,6 +126,7 @@ class IslandStreams(Streams):
             fragment, ranks = self.fragments[number], self.across.transport.size
             change = fragment.exchange.workspace("update").copy_(fragment.update)
             updates = [self._as_updates(change)] if contributes else []
+            self.serve(fragment.exchange)
             fragment.arrived(fragment.exchange(updates, fragment.due - self.strategy.delay, total=ranks))
 
     def outer_states(self) -> dict[str, OuterState]:
@@ -214,6 +227,7 @@ class IslandStreams(Streams):
     def _apply_dense(self, fragment: Fragment, *, blends: bool) -> None:
         shard, names, global_values = self.shard, self.names[fragment], self.agreed[fragment.place]
         if self.strategy.momentum:
+            self.strategy = with_round(self.strategy, self.correction.round)
             self.apply_now(fragment.place, fragment.update, {}, counted=fragment.weight > 0)
         elif fragment.weight > 0:  # The velocity would equal the update, and no later step would use it.
             global_values.add_(fragment.update, alpha=self.strategy.lr)

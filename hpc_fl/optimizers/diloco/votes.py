@@ -58,8 +58,9 @@ def vote_on_parameters(
     """
     most, negated_fewest = across.vote(len(own), -len(own))
     if most != -negated_fewest:
+        who, _, islands = across.island.words
         raise ConfigError(
-            f"DiLoCo: the islands' models have {-negated_fewest} to {most} parameters, so changes of the "
+            f"{who}: the {islands}' models have {-negated_fewest} to {most} parameters, so changes of the "
             "frozen ones cannot be matched. Build the same model."
         )
     here = across.island.max(*(min(use, Use.CHANGED) if idle else use for use in own.values()))

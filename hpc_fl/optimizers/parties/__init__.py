@@ -6,8 +6,8 @@ single fragment and no delay. This package adds only what makes islands federate
 | Module | Job |
 |---|---|
 | ``fedavg``, ``mesh`` | :class:`FedAvg` and :func:`party_mesh`, which users call |
-| ``settings``, ``local_work`` | The codec, strategy and graph as in ``train``, and what they need to know |
-| ``rounds`` | DiLoCo's outer optimiser, with weights and one of the two kinds of ``streams`` |
-| ``streams`` | A round with a server optimiser, and a round of gossip |
+| ``settings`` | The codec, strategy and graph, as in ``train`` |
+| ``rounds`` | The outer loop that DiLoCo also uses, with one of the two kinds of streams |
+| ``streams``, ``gossip_streams`` | The weights and a round with a server optimiser; a round of gossip |
 | ``checkpoint`` | A party's whole training state in ``torch.distributed.checkpoint`` |
 """

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
@@ -13,17 +11,13 @@ from torch.optim import Optimizer
 
 from hpc_fl.collectives.reduction import Ranks
 from hpc_fl.compression import Codec
-from hpc_fl.errors import CheckpointError, HpcFlError
+from hpc_fl.errors import CheckpointError
 from hpc_fl.gossip.topology import Topology
-from hpc_fl.optimizers.parties.local_work import LocalWork
 from hpc_fl.optimizers.parties.rounds import PartyRounds
 from hpc_fl.optimizers.parties.settings import AnyStrategy, codec_of, strategy_of
 
 if TYPE_CHECKING:
     from hpc_fl.optimizers.parties.checkpoint import PartyCheckpoint
-
-_WORDS: Final = {"DiLoCo": "FedAvg", "an island": "a party", "islands": "parties", "island": "party"}
-_LOCAL_WORK: Final = "local_work"
 
 
 class FedAvg:
@@ -77,17 +71,16 @@ class FedAvg:
         state: Mapping[str, Any] | None = None,
     ) -> None:
         self.model, gossips = model, topology is not None
-        with _in_terms_of_parties():
-            self._rounds = rounds = PartyRounds(
-                model,
-                comm,
-                codec=codec_of(codec, gossips=gossips),
-                strategy=strategy_of(strategy, gossips=gossips),
-                topology=topology,
-                weight=weight,
-                offload=offload,
-                resumes=state is not None,
-            )
+        self._rounds = rounds = PartyRounds(
+            model=model,
+            comm=comm,
+            codec=codec_of(codec, gossips=gossips),
+            strategy=strategy_of(strategy, gossips=gossips),
+            topology=topology,
+            weight=weight,
+            offload=offload,
+            resumes=state is not None,
+        )
         self.ledger = rounds.ledger
         self.frozen = {name for name, one in model.named_parameters() if not one.requires_grad}
         """The parameters that were frozen at the start."""
@@ -121,17 +114,14 @@ class FedAvg:
         """
         if weight is not None:
             self._rounds.weight = weight
-        with _in_terms_of_parties():
-            self._rounds.step()
+        self._rounds.step()
 
     def finish(self) -> None:
         """Wait for the parties that take more rounds, and give all parties the same model.
 
         Steps since the last round count in one more. Under a topology, the result is the mean of the models.
         """
-        with _in_terms_of_parties():
-            self._rounds.finish()
-        self._rounds.steps = self._rounds.last_round
+        self._rounds.finish()
 
     def checkpoint(self, *optimizers: Optimizer, **others: Any) -> PartyCheckpoint:
         """Return the model, ``optimizers`` and federation as one entry for ``dcp.save`` and ``dcp.load``.
@@ -152,8 +142,7 @@ class FedAvg:
 
         The state is one opaque value under :attr:`key`, so ``dcp.load`` need not know its entries.
         """
-        tensors = self._rounds.state_dict() | {_LOCAL_WORK: self._rounds.step_watch.state()}
-        return {self.key: (self._method(), *tensors.items())}
+        return {self.key: (self._method(), *self._rounds.state_dict().items())}
 
     def _method(self) -> str:
         rounds = self._rounds
@@ -174,22 +163,8 @@ class FedAvg:
                 f"FedAvg: a state does not fit. {self.key} runs {self._method()}, and got the state of "
                 f"{method}. Load on each rank the state that it saved, with the same options."
             )
-        tensors = dict(items)
-        with _in_terms_of_parties():
-            self._rounds.load_state_dict(tensors)
-        self._rounds.step_watch.work = LocalWork(*tensors[_LOCAL_WORK].tolist())
+        self._rounds.load_state_dict(dict(items))
 
     def close(self) -> None:
         """Free the communication resources."""
         self._rounds.close()
-
-
-@contextmanager
-def _in_terms_of_parties() -> Iterator[None]:
-    """Reword the errors of the code that is shared with DiLoCo."""
-    try:
-        yield
-    except HpcFlError as error:
-        if len(error.args) == 1 and isinstance(error.args[0], str):
-            error.args = (re.sub("|".join(_WORDS), lambda found: _WORDS[found[0]], error.args[0]),)
-        raise

@@ -1,37 +1,37 @@
-"""DiLoCo's outer optimiser, made to take one round of a federation in each ``step()``."""
+"""The outer loop of a federation, which takes one round in each ``step()``."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, is_dataclass
-from math import inf
-from typing import Any, Final
+from typing import Any
+from weakref import proxy
 
-import numpy as np
-from torch import Tensor
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
 
-from hpc_fl.collectives.reduction import Route
-from hpc_fl.comm.transport import Transport
+from hpc_fl.collectives.reduction import Ranks, Route
 from hpc_fl.compression import Codec
 from hpc_fl.compression.specs import Spec
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Exchange
 from hpc_fl.gossip.topology import Topology
-from hpc_fl.optimizers.diloco.across_islands import Description, digest
-from hpc_fl.optimizers.diloco.exchange import fit_codec, open_exchange
-from hpc_fl.optimizers.diloco.optimizer import DiLoCo
+from hpc_fl.optimizers.diloco.correction import Correction
+from hpc_fl.optimizers.diloco.exchange import connect, fit_codec, open_exchange, own_transport
+from hpc_fl.optimizers.diloco.local_shard import LocalShard
+from hpc_fl.optimizers.diloco.local_work import LocalWork
+from hpc_fl.optimizers.diloco.outer_loop import OuterLoop
+from hpc_fl.optimizers.diloco.words import FEDAVG
 from hpc_fl.optimizers.parties.gossip_streams import GossipStreams
-from hpc_fl.optimizers.parties.local_work import LocalWork, StepWatch
 from hpc_fl.optimizers.parties.settings import AnyStrategy, topology_of
 from hpc_fl.optimizers.parties.streams import PartyStreams, ServerStreams
-from hpc_fl.strategies import Decentralised, schedule_of
-
-_MOMENTUM_LASTS: Final = 30
-"""In steps. With 10, unclipped AdamW and 1-bit lookahead raised a Llama's loss by up to 8%."""
+from hpc_fl.strategies import Decentralised, FedAvg, schedule_of
+from hpc_fl.strategies import DiLoCo as Schedule
 
 
 @dataclass(eq=False, kw_only=True)
-class PartyRounds(DiLoCo):
+class PartyRounds(OuterLoop):
     """The implementation of :class:`hpc_fl.optimizers.FedAvg`, which describes the arguments.
 
     Attributes:
@@ -40,30 +40,29 @@ class PartyRounds(DiLoCo):
         parties: The number of parties.
     """
 
+    model: nn.Module
+    comm: Ranks | DeviceMesh | None
+    codec: Codec | None
     strategy: AnyStrategy
     topology: Topology | str | None
     weight: float
+    offload: bool
     resumes: bool
+    _state_device = "cpu"
 
     def __post_init__(self) -> None:
-        self.every = 1
-        self.levels = 1  # As in train, no result may depend on where the ranks run.
-        self.scheme = "exact" if self.codec and self.codec.collectives[:1] == ("sparse",) else "auto"
-        super().__post_init__()
-        self.step_watch = StepWatch(self._shard.all_parameters().values())
-        self._agree_on_round()
+        self.every, self.fragments, self.steps, self.ledger = 1, 1, 0, Ledger()
+        shard = LocalShard(self.model, offload=self.offload, words=FEDAVG)
+        server = None if isinstance(self.strategy, Decentralised) else self.strategy
+        correction = Correction(server or FedAvg(), self.codec if server else None, was_corrected=True)
+        self._prepare(shard, correction, watches_steps=True)
+        ranks = connect(self.comm, shard.model_device, FEDAVG) if server else own_transport(self.comm, FEDAVG)
+        self._connect_islands(ranks, resumed=self.resumes)
+        self._streams.prepare(LocalWork())  # It checks the weights before any training.
 
-    def _connect(self) -> Transport:
-        return super()._connect() if self.topology is None else self._own_transport()
-
-    def settings(self) -> str:
-        """Describe the method, which must be the same on all ranks."""
+    def _settings(self) -> object:
         codec = self.codec if is_dataclass(self.codec) else type(self.codec).__name__
-        return repr((self.strategy, codec, getattr(self.topology, "name", self.topology)))
-
-    def _describe(self, *, resumed: bool) -> Description:
-        found = super()._describe(resumed=self.resumes)
-        return found._replace(options=digest((found.options, self.settings())))
+        return self.strategy, codec, getattr(self.topology, "name", self.topology), bool(self.offload)
 
     def _fitted_codec(self, names: Sequence[str]) -> Codec | None:
         shapes = [tuple(self._shard.shape(name)) for name in names] or [(0,)]
@@ -73,18 +72,21 @@ class PartyRounds(DiLoCo):
     def _exchange(self, n: int, names: Sequence[str]) -> Exchange:
         codec, device = self._fitted_codec(names), self._shard.device
         if self.topology is None:
-            return open_exchange(self._transport, self.ledger, codec, n, device, self._route, local=False)
+            # As in train, no result may depend on where the ranks run.
+            route = Route(1, "exact" if codec and codec.collectives[:1] == ("sparse",) else "auto")
+            return open_exchange(self._transport, self.ledger, codec, n, device, route, local=False)
         return open_exchange(self._transport, self.ledger, None, 0, device, Route(), local=False)
 
-    def _make_streams(self, *arguments: Any, **options: Any) -> PartyStreams:
+    def _make_streams(self, **parts: Any) -> PartyStreams:
         self._number_parties()
-        options["codec"] = self._fitted_codec(self._shard.parameters)
+        rounds = proxy(self)  # A cycle would keep the buffers alive after the federation.
+        parts |= {"codec": self._fitted_codec(self._shard.parameters), "weight": lambda: rounds.weight}
         if not isinstance(self.strategy, Decentralised):
-            return ServerStreams(*arguments, **options, server=self.strategy)
+            return ServerStreams(Schedule(), **parts, server=self.strategy, weighting=self.strategy)
         assert self.topology is not None
         graph = topology_of(self.topology, self.parties)
         schedule_of(self.strategy, graph)  # It raises also on the replicas that do not gossip.
-        return GossipStreams(*arguments, **options, method=self.strategy, topology=graph, ledger=self.ledger)
+        return GossipStreams(Schedule(), **parts, method=self.strategy, topology=graph, ledger=self.ledger)
 
     def _number_parties(self) -> None:
         own = self._transport
@@ -94,41 +96,6 @@ class PartyRounds(DiLoCo):
                 "comm: the shards of a party order the parties differently. Give each party consecutive "
                 "ranks, or use party_mesh()."
             )
-
-    def _exchange_fragments(self, step: int) -> bool:
-        self._agree_on_round()
-        return super()._exchange_fragments(step)
-
-    def _agree_on_round(self) -> None:
-        """Check the weights, and tell the streams about the local work of all parties (collective)."""
-        weight, streams = self.weight, self._streams
-        assert isinstance(streams, PartyStreams)
-        is_valid = isinstance(weight, int | float | np.number) and 0 <= weight < inf
-        if is_valid and not isinstance(self.strategy, Decentralised):
-            weight = float(self.strategy.weights(np.array([float(weight)]))[0])
-        bits = _bits(weight) if is_valid else 0
-        work, self.step_watch.work = self.step_watch.work, LocalWork()
-        invalid, split, highest, negated_lowest, lr, sgd, adaptive, short = self._across.vote(
-            int(not is_valid),
-            int(sum(self._island.max(bits, -bits)) != 0),
-            bits,
-            -bits,
-            _bits(work.lr),
-            int(work.is_sgd),
-            int(work.steps > 0 and not work.is_sgd),
-            int(work.has_state and work.steps < _MOMENTUM_LASTS),
-        )
-        # A replica that does not lead hears of the other parties from its leader, so all ranks raise.
-        if invalid or split:
-            raise ConfigError(
-                f"weight: got {self.weight!r} on this rank. Every party needs a finite number from 0, such "
-                "as the size of its whole data set, and all its ranks must pass the same one."
-            )
-        if self.topology is not None and highest != -negated_lowest:
-            raise ConfigError("weight: the parties' weights differ, but gossip has none. Leave weight out.")
-        self._across.weight = float(weight) if self.topology is None else 1.0
-        streams.local_lr = float(np.int64(lr).view(np.float64))
-        streams.is_adaptive, streams.carries_momentum = bool(adaptive and not sgd), bool(short)
 
     @property
     def rank_inside(self) -> int:
@@ -141,21 +108,3 @@ class PartyRounds(DiLoCo):
     def anywhere(self, condition: bool) -> bool:
         """Return whether ``condition`` holds on any rank (collective)."""
         return bool(self._across.max(int(condition))[0])
-
-    def _finish(self) -> None:
-        super()._finish()
-        self.last_round = self.steps
-
-    @staticmethod
-    def _copy(tensor: Tensor) -> Tensor:
-        return tensor.detach().to("cpu", copy=True)
-
-    def _close_streams(self) -> None:
-        super()._close_streams()
-        if isinstance(self._streams, GossipStreams):
-            self._streams.close()
-
-
-def _bits(number: Any) -> int:
-    """Return the bits of a float. As integers they order like the numbers, if those are not negative."""
-    return int(np.float64(float(number)).view(np.int64))

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from math import inf
 from typing import Final
 
 import numpy as np
@@ -12,14 +12,16 @@ import torch
 from torch import Tensor
 
 from hpc_fl.compression import Codec
+from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Updates
+from hpc_fl.gossip.training import momentum_lasts
+from hpc_fl.optimizers.diloco.across_islands import digest
+from hpc_fl.optimizers.diloco.local_work import LocalWork
 from hpc_fl.optimizers.diloco.streams import IslandStreams
 from hpc_fl.strategies import Strategy
-from hpc_fl.strategies.delay import SCRIPT, FeedbackDelay, momentum_of
 from hpc_fl.strategies.streams import Fragment, PartyModel
-from hpc_fl.training.context import Round, with_round
+from hpc_fl.training.context import with_round
 
-logger = logging.getLogger(__name__)
 _STATISTICS: Final = "statistics"
 
 
@@ -29,14 +31,16 @@ class PartyStreams(IslandStreams):
 
     Attributes:
         codec: The compression of this shard, or None.
+        weight: Returns the weight of this party as the user gave it.
+        weighting: The strategy that turns it into the weight in the mean, or None under gossip.
         local_lr: The parties' highest learning rate in this round.
-        is_adaptive: Whether all parties have used an adaptive optimiser.
         carries_momentum: Whether some party has taken so few steps that its momentum outlasts the round.
     """
 
     codec: Codec | None
+    weight: Callable[[], float]
+    weighting: Strategy | None = None
     local_lr: float = 0.0
-    is_adaptive: bool = False
     carries_momentum: bool = False
     _EXCLUDED = (
         "FedAvg: the update of party %d is not finite. The party is excluded from this round, and continues "
@@ -50,6 +54,32 @@ class PartyStreams(IslandStreams):
     def __post_init__(self) -> None:
         self._statistics = self.shard.read(self.shard.statistics)
         """The running statistics after the last round, to which an excluded party returns."""
+
+    def prepare(self, work: LocalWork) -> None:
+        """See IslandStreams. Raises ConfigError on all ranks if a weight is invalid."""
+        super().prepare(work)
+        given = self.weight()
+        is_valid = isinstance(given, int | float | np.number) and 0 <= given < inf
+        weight = float(given) if is_valid else 0.0
+        if self.weighting is not None:
+            weight = float(self.weighting.weights(np.array([weight]))[0])
+        differs_inside = sum(self.across.island.max(digest(weight), -digest(weight))) != 0
+        found = self.across.highest(
+            is_invalid=not is_valid or differs_inside,
+            weight=weight,
+            negated_weight=-weight,
+            lr=float(work.lr),
+            carries_momentum=momentum_lasts(work.steps, has_state=bool(work.has_state)),
+        )
+        if found["is_invalid"]:
+            raise ConfigError(
+                f"weight: got {given!r} on this rank. Every party needs a finite number from 0, such "
+                "as the size of its whole data set, and all its ranks must pass the same one."
+            )
+        if self.weighting is None and found["weight"] != -found["negated_weight"]:
+            raise ConfigError("weight: the parties' weights differ, but gossip has none. Leave weight out.")
+        self.across.weight = 1.0 if self.weighting is None else weight
+        self.local_lr, self.carries_momentum = found["lr"], bool(found["carries_momentum"])
 
     def server_state(self) -> dict[str, Tensor]:
         return {}
@@ -78,20 +108,10 @@ class ServerStreams(PartyStreams):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._state = self.server.init(len(self.agreed), self.agreed.device)
-        self._exchange = exchange = self.fragments[0].exchange
-        parties = range(self.across.transport.size)
-        exchange.serve(
-            Round(), lambda excluded: Round(counted=(*{*parties} - {*excluded},), local_lr=self.local_lr)
-        )
-        self._delay = FeedbackDelay(self.codec, len(parties) > 1, SCRIPT)
-        exchange.guard = self._delay.guard(momentum_of(self.server), self._warn)
+        self._exchange = self.fragments[0].exchange
         self._entered = 0.0
         """The weight with which this party has entered the present round."""
         self._size_update(0)
-
-    def _warn(self, text: str) -> None:
-        if self.across.transport.rank == 0:
-            logger.warning("FedAvg: %s", text)
 
     def _size_update(self, elements: int) -> None:
         """Resize the memory of a dense update on a GPU, which the local steps can use between the rounds."""
@@ -125,10 +145,7 @@ class ServerStreams(PartyStreams):
 
     def _apply_dense(self, fragment: Fragment, *, blends: bool) -> None:
         if fragment.weight > 0:
-            lookahead = self._delay.lookahead(self.server, local_is_adaptive=self.is_adaptive)
-            with_round(self.server, Round(lookahead=lookahead)).step(
-                self.agreed, fragment.update, self._state
-            )
+            with_round(self.server, self.correction.round).step(self.agreed, fragment.update, self._state)
         self.shard.write(self.names[fragment], self.agreed)
 
     def finish(
@@ -141,11 +158,3 @@ class ServerStreams(PartyStreams):
         if self.across.max(int(has_trained))[0]:
             self.idle = True
             self.meet(round_, parties, round_, total)
-
-    def shared_state(self) -> dict[str, Tensor]:
-        return super().shared_state() | (guard.state() if (guard := self._exchange.guard) else {})
-
-    def restore_shared(self, shared: Mapping[str, Tensor]) -> None:
-        super().restore_shared(shared)
-        if self._exchange.guard:
-            self._exchange.guard.restore(shared)

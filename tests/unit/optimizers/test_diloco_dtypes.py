@@ -127,7 +127,7 @@ def test_replaced_and_strided_parameters_are_followed():
 
 def test_state_of_an_earlier_release_loads():
     model = make(FP32)
-    outer = DiLoCo(model, solo(), every=2, codec=TopK(ratio=0.2))
+    outer = DiLoCo(model, solo(), every=2, codec=TopK(ratio=0.2), delay_compensation=False)
     for step in range(3):
         move(model, 0, step)
         outer.step()

@@ -265,7 +265,7 @@ def test_a_default_group_of_only_some_ranks_of_an_mpi_job_is_not_used(ranks_of_j
     started = []
     monkeypatch.setattr(dist.distributed_c10d._world, "default_pg", gloo_group(dist.HashStore(), 0, 1))
     monkeypatch.setattr(
-        "hpc_fl.optimizers.diloco.optimizer.launched", lambda: Launch("mpirun", 0, ranks_of_job)
+        "hpc_fl.optimizers.diloco.exchange.launched", lambda: Launch("mpirun", 0, ranks_of_job)
     )
     monkeypatch.setattr(runtime, "start", lambda: started.append(True) or solo())
     DiLoCo(make())

@@ -123,7 +123,7 @@ def test_an_island_of_several_ranks_is_rejected(monkeypatch):
             return 2
 
     monkeypatch.setattr(
-        "hpc_fl.optimizers.diloco.optimizer.island_of", lambda *_: Island(replica_groups=[Pair()])
+        "hpc_fl.optimizers.diloco.outer_loop.island_of", lambda *_: Island(replica_groups=[Pair()])
     )
     with pytest.raises(ConfigError, match="distributed by DDP or FSDP2"):
         ElasticDiLoCo(island_model(), solo())

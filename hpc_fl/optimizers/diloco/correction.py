@@ -1,0 +1,129 @@
+"""Applies the correction of :mod:`hpc_fl.strategies.delay` to the outer steps of a script."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+from weakref import proxy
+
+import torch
+from torch import Tensor
+
+from hpc_fl.compression import Codec
+from hpc_fl.core.state import flatten_state, substate
+from hpc_fl.exchange import Exchange
+from hpc_fl.optimizers.diloco.across_islands import AcrossIslands
+from hpc_fl.optimizers.diloco.local_work import LocalWork
+from hpc_fl.strategies import FedAvgM, Strategy
+from hpc_fl.strategies.delay import SCRIPT, FeedbackDelay, momentum_of
+from hpc_fl.training.context import Round
+
+logger = logging.getLogger(__name__)
+_STATE: Final = "correction"
+
+
+class Correction:
+    """The lookahead of an outer optimiser, and the guard of each fragment. Both are equal on all islands.
+
+    Args:
+        server: The outer optimiser.
+        codec: The codec, or None if nothing waits in a residual.
+        switch: Whether to correct. None corrects a new run, and continues a saved state as it began.
+        was_corrected: Whether a state that does not name its method was corrected.
+
+    Attributes:
+        matters: Whether the codec is coarse. Otherwise there is nothing to agree on or to save.
+    """
+
+    def __init__(
+        self,
+        server: Strategy,
+        codec: Codec | None,
+        switch: bool | None = None,
+        *,
+        was_corrected: bool = False,
+    ) -> None:
+        self._server, self._switch, self._was_corrected = server, switch, was_corrected
+        self._delay = FeedbackDelay(codec, codec is not None, SCRIPT)
+        self.matters = self._delay.is_long
+        self._is_on = (switch is None or bool(switch)) and bool(getattr(codec, "needs_feedback", False))
+        self._local_lr, self._is_adaptive = 0.0, False
+        self._has_begun, self._last_warning = False, ""
+
+    def attach(self, across: AcrossIslands, exchanges: Sequence[Exchange]) -> None:
+        """Give the exchange of each fragment a new guard, if it needs one."""
+        self._across, self._exchanges = across, exchanges
+        self._delay = replace(self._delay, has_residuals=across.transport.size > 1)  # One encodes nothing.
+        own, momentum = proxy(self), momentum_of(self._server)  # A cycle would keep the exchanges' buffers.
+        for one in exchanges:
+            one.guard = self._delay.guard(momentum, partial(Correction._warn, own)) if self._is_on else None
+
+    def _warn(self, text: str) -> None:
+        if self._across.transport.rank == 0 and text != self._last_warning:  # The fragments warn alike.
+            logger.warning("%s: %s", self._across.island.words.name, text)
+        self._last_warning = text
+
+    def agree_on(self, work: LocalWork) -> None:
+        """Learn the islands' inner optimisers from their ``work`` since the last send (collective)."""
+        if not self.matters:
+            return
+        found = self._across.highest(steps=work.steps, lr=float(work.lr), is_sgd=work.is_sgd)
+        if not found["steps"]:
+            return
+        self._local_lr, self._is_adaptive = found["lr"], not found["is_sgd"]
+        if not self._has_begun and self._across.island.first:
+            only_averages = isinstance(self._server, FedAvgM) and not self._server.momentum
+            name = "fedavg" if only_averages else getattr(self._server, "name", "")
+            for text in self._delay.accuracy_warnings(name, local_is_adaptive=self._is_adaptive):
+                self._warn(f"codec: {text}")
+        self._has_begun = True
+
+    def serve(self, exchange: Exchange) -> None:
+        """Tell the guard of an exchange that is about to begin the learning rate, and which islands count."""
+        islands, lr = set(range(self._across.transport.size)), self._local_lr
+        exchange.serve(Round(), lambda excluded: Round(counted=(*islands - {*excluded},), local_lr=lr))
+
+    @property
+    def round(self) -> Round:
+        """The round of an outer step, with its lookahead."""
+        lookahead = self._delay.lookahead(self._server, local_is_adaptive=self._is_adaptive)
+        return Round(lookahead=lookahead if self._is_on else 0.0)
+
+    def guard_state(self, number: int) -> dict[str, Tensor]:
+        """Return the entries of :meth:`state` for a fragment's guard. The first one's have no prefix."""
+        state = guard.state() if (guard := self._exchanges[number].guard) else {}
+        return flatten_state({f"guard.{number}": state}) if number else state
+
+    def state(self) -> dict[str, Tensor]:
+        """Return the method and the guards, on the host."""
+        values = [self._is_on, self._local_lr, self._is_adaptive]
+        state = {_STATE: torch.tensor(values, dtype=torch.float64, device="cpu")} if self.matters else {}
+        for number in range(len(self._exchanges)):
+            state |= self.guard_state(number)
+        return state
+
+    def faults(self, state: Mapping[str, Tensor]) -> Iterator[str]:
+        """Check a saved state, which must name the same method on all ranks (collective)."""
+        saved = state.get(_STATE, torch.tensor([self._was_corrected, 0, 0]))
+        is_on = saved.shape == (3,) and bool(saved[0])
+        if self._across.max(int(is_on))[0] != is_on or saved.shape != (3,):
+            yield f"{_STATE} is missing, or is not that of the other ranks"
+
+    def restore(self, state: Mapping[str, Tensor]) -> None:
+        """Continue from a :meth:`state`, or from a state of an earlier release."""
+        saved = state[_STATE].tolist() if _STATE in state else (self._was_corrected, 0.0, False)
+        was_on, self._local_lr, self._is_adaptive = bool(saved[0]), saved[1], bool(saved[2])
+        if self._switch is None:
+            if not was_on and _STATE not in state and self._exchanges[0].guard and self._across.island.first:
+                self._warn(
+                    "the saved state continues as it began, with a momentum that error feedback can make "
+                    "diverge. Pass delay_compensation=True to correct it."
+                )
+            self._is_on = was_on
+        self.attach(self._across, self._exchanges)
+        for number, exchange in enumerate(self._exchanges):
+            if exchange.guard:
+                exchange.guard.restore(substate(state, f"guard.{number}") if number else state)

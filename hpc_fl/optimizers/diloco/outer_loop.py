@@ -1,0 +1,341 @@
+"""The outer loop of a training script, which DiLoCo and FedAvg share."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import Any, ClassVar, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.comm.group import GroupTransport
+from hpc_fl.comm.transport import Transport
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.state import substate
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.exchange import Exchange
+from hpc_fl.optimizers.diloco.across_islands import AcrossIslands, Description, digest
+from hpc_fl.optimizers.diloco.correction import Correction
+from hpc_fl.optimizers.diloco.exchange import close_exchange
+from hpc_fl.optimizers.diloco.island import island_of
+from hpc_fl.optimizers.diloco.local_shard import LocalShard, checksum
+from hpc_fl.optimizers.diloco.local_work import LocalWork, StepWatch
+from hpc_fl.optimizers.diloco.state import (
+    KEPT,
+    KEPT_COUNT,
+    LOCAL_WORK,
+    PARAMETERS,
+    SHARD,
+    STEPS,
+    check_state,
+    require_intact_on_all,
+    shard_identity,
+)
+from hpc_fl.optimizers.diloco.streams import IslandStreams
+from hpc_fl.optimizers.diloco.trained_parameters import TrainingWatch, Use
+from hpc_fl.optimizers.diloco.votes import Roll, call_roll, vote_on_parameters
+from hpc_fl.optimizers.local import warn_of_lost_layout
+from hpc_fl.strategies.streams import Fragment
+
+T = TypeVar("T")
+
+
+class OuterLoop(ABC):
+    """Keeps the islands in step, follows which parameters they train, ends the training, and saves its state.
+
+    A method sets the attributes, calls ``_prepare`` and ``_connect_islands``, and implements the three
+    abstract methods. Its streams decide what a round does, and :meth:`IslandStreams.prepare` lets them vote.
+    """
+
+    model: FlatModel | nn.Module
+    every: int
+    fragments: int
+    ledger: Ledger
+    steps: int
+    _state_device: ClassVar[str | None] = None
+    """The device of a saved state's tensors. None leaves each on its own."""
+
+    @abstractmethod
+    def _settings(self) -> object:
+        """Return the options of the method, whose ``repr`` must be equal on all ranks."""
+
+    @abstractmethod
+    def _exchange(self, n: int, names: Sequence[str]) -> Exchange:
+        """Open the exchange of a fragment of n elements, with the named parameters (collective)."""
+
+    @abstractmethod
+    def _make_streams(self, **parts: Any) -> IslandStreams:
+        """Return the method's streams, given the arguments that all :class:`IslandStreams` take."""
+
+    def _prepare(self, shard: LocalShard, correction: Correction, *, watches_steps: bool) -> None:
+        """Check the model and begin to observe it, without communication."""
+        self._shard, self._island = shard, island_of(shard.module, set(shard.parameters), shard.words)
+        self._initial, self._correction = shard.parameters, correction
+        self._step_watch = StepWatch(shard.all_parameters().values()) if watches_steps else None
+        self._watch = TrainingWatch(shard, self.every)
+        self._ended_at: int | None = None
+        """In :meth:`finish`, the number of inner steps that this island has taken."""
+
+    def _connect_islands(self, ranks: Transport, *, resumed: bool) -> None:
+        """Connect the islands of ``ranks``, and make this rank's model the global model."""
+        self._across = AcrossIslands(ranks, self._island, self._describe(resumed=resumed), self.ledger)
+        self._transport, self._on_group = self._across.transport, isinstance(ranks, GroupTransport)
+        warn_of_lost_layout(self.model, ranks.rank)
+        self._build_streams()
+
+    def _build_streams(self) -> None:
+        """Create the streams of the shard's parameters, with their present values as the global model."""
+        shard, leads = self._shard, self._island.leads
+        names = shard.padded_fragments(self.fragments, shard.parameters)
+        bounds = pairwise(accumulate((shard.numel(part) if leads else 0 for part in names), initial=0))
+        fragments = [
+            Fragment(slice(start, stop), self._exchange(stop - start, part if leads else []))
+            for (start, stop), part in zip(bounds, names, strict=True)
+        ]
+        self._correction.attach(self._across, [fragment.exchange for fragment in fragments])
+        self._streams = self._make_streams(
+            every=self.every,
+            agreed=shard.read(shard.parameters if leads else ()),
+            fragments=fragments,
+            serve=self._correction.serve,
+            correction=self._correction,
+            shard=shard,
+            across=self._across,
+            names=dict(zip(fragments, names, strict=True)),
+        )
+
+    def _describe(self, *, resumed: bool) -> Description:
+        shard = self._shard
+        return Description(
+            shapes=digest(shard.whole_shapes(shard.parameters)),
+            sharding=digest(shard.placements(shard.parameters)),
+            options=digest((self._settings(), resumed)),
+            weights=0 if resumed else checksum(shard.read([*shard.parameters, *shard.statistics])),
+        )
+
+    @torch.no_grad()
+    def step(self) -> bool:
+        """Count one inner step, and send or apply any fragment that is due. Every rank must call this.
+
+        An island with a non-finite update in any shard is excluded from the mean and continues from the
+        global model. Errors of the :class:`Exchange` propagate.
+
+        Returns:
+            Whether an outer update was applied in this step.
+
+        Raises:
+            ModelError: If the model has gained a trainable parameter, or an unfrozen one is on another device
+                or is not distributed like the others.
+            TransportError: On a process group, if a peer has died or the group's timeout has passed.
+        """
+        self._watch.before_step()
+        applied = self._advance()
+        self._watch.after_step()
+        return applied
+
+    def _advance(self) -> bool:
+        """Take the next step of the schedule, and return whether an outer update was applied."""
+        self.steps += 1
+        if self._streams.sends(self.steps):
+            self._agree_on_step(self.steps)
+            self._watch.mark_synchronised()
+        return self._exchange_fragments(self.steps)
+
+    def _exchange_fragments(self, step: int) -> bool:
+        self._streams.idle = self._ended_at is not None
+        return self._streams.meet(step, {}, step, self._transport.size)
+
+    def _agree_on_step(self, step: int) -> bool:
+        """Call the islands that have ended to ``step``, and return whether any parameter was averaged."""
+        if self._ended_at is None:
+            self._shard.require_no_new_parameters()
+        uses = self._watch.uses()
+        own = Roll(step=step, changes=self._streams.sends(step) and self._differ(uses))
+        while (roll := self._call_roll(own)).finishing:
+            pass  # Those islands have learnt the step, and answer the next call from it.
+        averaged = self._follow(uses, idle=self._ended_at is not None) if roll.changes else []
+        self._watch.known.update(averaged)
+        if self._step_watch and self._streams.sends(step):
+            work, self._step_watch.work = self._step_watch.work, LocalWork()
+            self._streams.prepare(work)
+        return bool(averaged)
+
+    def _call_roll(self, own: Roll) -> Roll:
+        self._streams.make_way()
+        return call_roll(self._across, own)
+
+    def _differ(self, uses: Mapping[str, Use]) -> bool:
+        """Return whether ``uses`` asks for more than outer steps on the synchronised parameters."""
+        used = {name: use for name, use in uses.items() if use != Use.FROZEN}
+        return used != dict.fromkeys(self._shard.parameters, Use.TRAINED)
+
+    def _follow(self, own: Mapping[str, Use], *, idle: bool) -> list[str]:
+        """Synchronise the parameters that any island trains from now on. Every rank must call this.
+
+        Returns:
+            The parameters that were averaged, because they were frozen or unfrozen.
+        """
+        shard = self._shard
+        trained, averaged = vote_on_parameters(self._across, own, shard.parameters, idle=idle)
+        differs = trained != shard.parameters
+        if differs:
+            island_of(shard.module, {*self._initial, *trained}, shard.words)  # It raises if they do not fit.
+            self._streams.idle = idle
+            self._streams.apply_in_flight()
+        for name, counts in averaged.items():
+            self._average(name, counts=counts)
+        if differs:
+            states = self._streams.outer_states()
+            self._select(trained)
+            self._streams.take_over(states)
+        return list(averaged)
+
+    def _average(self, name: str, *, counts: bool) -> None:
+        """Write the islands' mean to a parameter, or its global values if no island's are finite."""
+        shard = self._shard
+        mean = self._across.shard_mean(shard.read([name]), counts=counts)
+        if name in shard.parameters and not self._island.all_finite(mean):
+            mean = shard.split(shard.parameters, self._streams.global_params())[name]
+        if not torch.equal(mean, shard.read([name])):  # A write would round a float64 parameter.
+            shard.write([name], mean)
+
+    def _select(self, names: Sequence[str]) -> None:
+        """Replace the streams by new ones over the named parameters. Every rank must call this."""
+        self._shard.select(names)
+        self._watch.known.update(names)
+        self._close_streams()
+        self._build_streams()
+
+    @torch.no_grad()
+    def consensus(self) -> Tensor:
+        """Return the global parameters and the islands' mean running statistics. Every rank must call this.
+
+        Returns:
+            A float32 vector (n,) that includes the parameters that were frozen during training. Under FSDP2
+            it holds only this rank's shard of each parameter.
+        """
+        if self._shard.statistics:
+            self._call_roll(Roll(consensus=True))
+        return torch.cat([self._global_parameters(), self._mean_statistics()])
+
+    def _mean_statistics(self) -> Tensor:
+        return self._across.mean(self._shard.read(self._shard.statistics))
+
+    def _global_parameters(self) -> Tensor:
+        """Return the global values of a FlatModel's parameters, or of all that were ever synchronised."""
+        shard, values = self._shard, self._streams.global_params()
+        names = [name for name in shard.names if name in self._watch.known]
+        if isinstance(self.model, FlatModel):
+            names = [segment.name for segment in self.model.segments]
+        if names == shard.parameters:
+            return values
+        parts = shard.split(shard.parameters, values)
+        return torch.cat([parts[name] if name in parts else shard.read([name]) for name in names])
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        """Wait for the other islands, and load the global model. ``steps`` is then the most of any."""
+        self._finish()
+        self._ended_at = None
+        self._watch.mark_synchronised()
+        self._watch.forget_values()
+
+    def _finish(self) -> None:
+        """Take part in the steps of the islands that still train, and then merge the models."""
+        self._ended_at, own_model = self._island.max(self.steps, int(not self._watch.was_overwritten()))
+        while step := self._repeated(partial(self._merge_or_wait, self.steps, own_model=own_model)):
+            while self.steps < step:
+                self._advance()
+
+    def _repeated(self, operation: Callable[[], T]) -> T:
+        """Return the result of an operation. ElasticDiLoCo repeats it after a fault."""
+        return operation()
+
+    def _merge_or_wait(self, steps: int, *, own_model: int) -> int:
+        """Return the step that other islands are taking. If all have ended, merge the models and return 0."""
+        assert self._ended_at is not None
+        self._wait_for_fragments()
+        uses = self._watch.uses(final=True)
+        own = Roll(finishing=True, last=steps, own_model=own_model, changes=self._differ(uses))
+        while (roll := self._call_roll(own)).consensus:
+            self._mean_statistics()
+        if roll.step:
+            return roll.step
+        shard, idle = self._shard, self._ended_at < roll.last
+        loaded = not roll.own_model and self._across.are_equal(shard.read(shard.parameters))
+        if loaded:
+            self._streams.restart_from(shard.read(shard.parameters))
+        if roll.changes:
+            self._follow(uses, idle=idle)
+        if not loaded:
+            self._streams.idle = idle
+            self._streams.finish(roll.last, {}, roll.last + 1, self._transport.size)
+        self._load_final_model()
+        return 0
+
+    def _wait_for_fragments(self) -> None:
+        """Wait for what the other islands apply before the next roll call, as a result may need messages."""
+        self._streams.wait_before(self._streams.next_send(self.steps))
+
+    def _load_final_model(self) -> None:
+        shard = self._shard
+        shard.write(shard.parameters, self._streams.global_params())
+        if isinstance(self.model, FlatModel):
+            self.model.load(torch.cat([self._global_parameters(), self._mean_statistics()]))
+        else:
+            self._streams.average_buffers()
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return copies of the state, with the fragments in flight but without model and inner optimiser.
+
+        The state belongs to this rank, so every rank saves its own, together or one after the other.
+        """
+        shared, kept = self._streams.state()
+        own = {f"{KEPT}.{name}": tensor for name, tensor in kept.get(self._transport.rank, {}).items()}
+        return self._copies(shared | own | {KEPT_COUNT: torch.tensor(len(own))})
+
+    def _copies(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return copies of the streams' ``state``, the global model, the correction and the position."""
+        identity = shard_identity(self._shard, self._island, self._shard.parameters)
+        numbers = {STEPS: torch.tensor(self.steps), SHARD: torch.tensor(identity)}
+        found = {**numbers, PARAMETERS: self._watch.state(), "params": self._streams.agreed, **state}
+        found |= self._correction.state() | (
+            {LOCAL_WORK: self._step_watch.state()} if self._step_watch else {}
+        )
+        return {name: one.detach().to(self._state_device, copy=True) for name, one in found.items()}
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Continue from a saved state. Every rank must call this.
+
+        Args:
+            state: This rank's :meth:`state_dict`, on any device.
+
+        Raises:
+            CheckpointError: On all ranks, if a state belongs to another model, another shard or another
+                division into fragments, if it has a missing, misshapen or non-finite entry, or if the states
+                are of different steps. Nothing is changed then.
+        """
+        self._streams.make_way()
+        state, names = check_state(state, self._shard, self._across, self.fragments, self._streams.vectors())
+        require_intact_on_all(self._across, self._correction.faults(state))
+        if names != self._shard.parameters:
+            self._select(names)
+        self._correction.restore(state)  # The guard must see an exchange that the streams repeat.
+        if self._step_watch and LOCAL_WORK in state:
+            self._step_watch.work = LocalWork(*state[LOCAL_WORK].tolist())
+        self._streams.restore(state, {self._transport.rank: substate(state, KEPT)})
+        self._watch.restore(state.get(PARAMETERS))
+        self.steps = int(state[STEPS])
+
+    def close(self) -> None:
+        """Wait for fragments in flight and free the communication resources. Every rank must call this."""
+        self._close_streams()
+
+    def _close_streams(self) -> None:
+        for fragment in self._streams.fragments:
+            fragment.wait()
+            close_exchange(fragment.exchange)
+        self._streams.close()
