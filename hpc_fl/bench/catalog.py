@@ -164,6 +164,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "where": ("digits,lab,small", (
             "Accuracy; time on the virtual cluster (needs root); 4 KB latency. "
             "Also defaults: the accuracy that each codec loses on Fashion-MNIST; "
+            "strategies: the loss of each strategy with each codec on each graph, after 150 rounds; "
             "table: accuracy and bytes of allreduce and gossip; step: processor time of a round; "
             "adam: the loss of a decoder under gossip with AdamW; stragglers: time to an accuracy when "
             "ranks sleep; kernels: processor time of 1-bit mixing; placement: neighbours on one rank."

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 from pydantic import BeforeValidator, Field, field_validator, model_validator
 
-from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK
+from hpc_fl.compression.specs import default_options
 from hpc_fl.config.aggregators import Aggregator, Mean
 from hpc_fl.config.codecs import SECTIONS, Codec, CustomCodec
 from hpc_fl.config.privacy import AdaptiveClipSection, ClipSection, NoiseSection, Secure
@@ -156,28 +156,30 @@ CHANGING = ("one_peer_exponential", "one_peer_hypercube", "base", "random_matchi
 DIRECTED = ("directed_ring", "exponential", "one_peer_exponential")
 """Topologies in which a party does not send to those that send to it."""
 
+GossipRule = Literal[
+    "leaky_signs", "leaky_sparse", "lookahead_outer_momentum", "choco_full_step", "choco_exact_mean",
+    "choco_momentum", "choco_linear", "choco_small_payload", "lookahead_periodic", "lookahead_cautious",
+    "lookahead_momentum", "lookahead_low_degree", "lookahead_full_gain",
+]  # fmt: skip
+"""The rules of :mod:`hpc_fl.gossip.training`, which cannot be imported here because it loads torch."""
+
 
 class GossipSection(Section):
     """The settings of gossip over ``exchange.topology``.
 
     Attributes:
         method: How models are encoded for mixing. ``auto`` takes lookahead for 1-bit and top-k where that
-            is safe and no ``step`` is set, and otherwise the codec's default.
+            is safe and no ``step`` is set, and otherwise the codec's default. A rule's name forces that rule.
         step: The consensus step size of choco, lookahead and squeeze. None derives it from the codec and the
             topology, and ``codec`` from the codec alone.
         weights: ``auto`` is Metropolis-Hastings, uniform on regular directed graphs, and push-sum for sgp.
         radius: A neighbour moves a party by at most this distance times its weight. None sets no bound.
     """
 
-    method: Literal["auto", "dense", "direct", "choco", "lookahead", "squeeze"] = "auto"
+    method: Literal["auto", "dense", "direct", "choco", "lookahead", "squeeze", GossipRule] = "auto"
     step: Share | Literal["codec"] | None = None
     weights: Literal["auto", "metropolis", "uniform"] = "auto"
     radius: Positive | None = None
-
-    @property
-    def leaves_method_open(self) -> bool:
-        """Whether neither the method nor its step size is set."""
-        return self.method == "auto" and self.step is None
 
 
 class ExchangeSection(Section):
@@ -217,21 +219,20 @@ class ExchangeSection(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _default_ratio(cls, given: Any) -> Any:
-        """Give top-k a higher ratio under gossip, where the usual one loses several points of accuracy."""
+    def _gossip_defaults(cls, given: Any) -> Any:
+        """Give the codec the defaults that it has under gossip."""
         if not isinstance(given, dict) or given.get("topology") is None:
             return given
         codec = expand(given.get("codec"))
-        is_open = isinstance(codec, dict) and codec.get("name") == "topk" and codec.get("k") is None
-        return given | {"codec": {"ratio": GOSSIP_RATIO, **codec}} if is_open else given
+        if not isinstance(codec, dict):
+            return given
+        return given | {"codec": default_options(str(codec.get("name")), codec, gossips=True) | codec}
 
     @field_validator("codec")
     @classmethod
-    def _default_block(cls, codec: Codec) -> Codec:
-        """Give 1-bit a scale per block, unless ``block`` or ``segments`` is set. One scale loses too much."""
-        if codec.name != "onebit" or {"block", "segments"} & codec.model_fields_set:
-            return codec
-        return codec.model_copy(update={"block": SIGN_BLOCK})
+    def _codec_defaults(cls, codec: Codec) -> Codec:
+        """Add the defaults that a section lacks on its own, as inside a chain: the block of 1-bit."""
+        return codec.model_copy(update=default_options(codec.name, codec.model_dump(exclude_unset=True)))
 
     @property
     def noise(self) -> NoiseSection | None:
@@ -241,6 +242,8 @@ class ExchangeSection(Section):
     @property
     def method(self) -> str:
         """The gossip method, with ``auto`` resolved to the codec's default, which lookahead may replace."""
+        if self.gossip.method in get_args(GossipRule):
+            return "choco"  # Every rule needs what CHOCO needs.
         return self.codec.spec.mixed_by[0] if self.gossip.method == "auto" else self.gossip.method
 
     @property

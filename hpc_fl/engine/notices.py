@@ -19,10 +19,10 @@ from hpc_fl.core.telemetry.totals import describe_gossip
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.elastic.replicas import RECOVERY, REPLICATION
 from hpc_fl.exchange import ExchangeResult
+from hpc_fl.gossip.training import LEAST_MIXING
 
 _MEASUREMENTS: Final = 5
-_LEAST_SHARE: Final = 0.1
-"""Gossip mixes too little if its last ``_MEASUREMENTS`` values of ``mixing_share`` average less than this."""
+"""The number of recent values of ``mixing_share`` that are averaged."""
 _ACCURACY_GAP: Final = 0.02
 _LOSS_GAP: Final = 0.05
 """The own models differ from their mean if their accuracy, or in proportion their loss, is this far off."""
@@ -68,7 +68,7 @@ class MixingWatch:
         if self._has_warned or len(self._shares) < _MEASUREMENTS or "loss" not in record:
             return
         share = fmean(self._shares)
-        if share < _LEAST_SHARE and (symptom := _disagreement(record)):
+        if share < LEAST_MIXING and (symptom := _disagreement(record)):
             self._has_warned = True
             yield Notice(
                 f"warning: the parties' own models hardly mix: {symptom}. Gossip ({describe_gossip(record)}) "

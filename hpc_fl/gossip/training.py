@@ -1,13 +1,16 @@
 """The choice of the mixer for models in training, where accuracy counts for more than the exact mean.
 
+Every interface describes its run as a :class:`GossipRun`, and takes its mixers and warnings from here.
 The limits come from 1,000 rounds of pure averaging on the built-in graphs, with top-k from 0.5% and with
-signs (tests/unit/gossip/test_lookahead.py), and from ``hpc-fl bench gossip where=defaults``.
+signs (tests/unit/gossip/test_lookahead.py), and from ``hpc-fl bench gossip where=defaults,strategies``.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple, Protocol
+
+from torch.optim import SGD, Optimizer
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, OneBit
@@ -15,15 +18,19 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.gossip.choco import ChocoMixer
 from hpc_fl.gossip.encoded import EncodedMixer, Step
 from hpc_fl.gossip.factory import mixing
-from hpc_fl.gossip.lookahead import CAUTIOUS, Damping, LookaheadMixer
+from hpc_fl.gossip.lookahead import CAUTIOUS, STATE_NAMES, Damping, LookaheadMixer
 from hpc_fl.gossip.mixer import Mixer
 from hpc_fl.gossip.per_link import PerLinkMixer
 from hpc_fl.gossip.routes import Placement
 from hpc_fl.gossip.steps import gaussian_energy_share, phase_margin
 from hpc_fl.gossip.topology import Schedule
 
+_MOMENTUM_LASTS: Final = 30
+"""In local steps. With 10, unclipped AdamW and 1-bit lookahead raised a Llama's loss by up to 8%."""
 FEW_STEPS: Final = 10
-"""A local optimiser that keeps its state carries its momentum across rounds of fewer steps than this."""
+"""That limit in runs that began before the rules had names, and under the method ``lookahead``."""
+LEAST_MIXING: Final = 0.1
+"""Models hardly mix if they move by less than this share of an uncompressed gossip step."""
 
 _LEAST_SHARE: Final = 0.04
 """The least energy share for lookahead, about that of top-k 0.4%. Below it, most of a model never trains."""
@@ -31,6 +38,8 @@ _MILD_SHARE: Final = 0.2
 """The energy share of top-k 3%."""
 _LEAST_MARGIN: Final = 0.35
 """The phase margin of a directed ring of 6, below which the usual lookahead amplifies circling waves."""
+_LEAST_REPEATING_MARGIN: Final = 0.55
+"""NoLoCo amplifies such waves even without a codec, from a directed ring of 4, whose margin is 0.5."""
 _LOW_DEGREE_SELF_WEIGHT: Final = 0.3
 
 
@@ -72,6 +81,12 @@ class TrainingMixers:
             return make(transport, ledger, placement)
         return PerLinkMixer(transport, ledger, placement, self.period, make)
 
+    def state_names(self) -> list[str]:
+        """Return the names of a node's saved tensors, if the method has public copies."""
+        names = {LookaheadMixer.name: STATE_NAMES, ChocoMixer.name: ("public", "pull", "energy")}
+        links = [""] if self.period == 1 else [f"link{number}." for number in range(self.period or 0)]
+        return [link + name for link in links for name in names.get(self.method or "", ())]
+
     def _with_copies(
         self, codec: Codec, transport: Transport, ledger: Ledger, placement: Placement
     ) -> EncodedMixer:
@@ -82,15 +97,49 @@ class TrainingMixers:
         )
 
 
+class _Strategy(Protocol):
+    """The attributes of :class:`hpc_fl.strategies.Decentralised` that the choice reads."""
+
+    needs_exact_mean: ClassVar[bool]
+    follows_mixing: ClassVar[bool]
+    repeats_mixing: ClassVar[bool]
+    sums_mixing: ClassVar[bool]
+
+
 @dataclass(frozen=True)
-class _Run:
-    """The facts about a run by which :data:`_RULES` chooses. See :func:`default_mixers` for the fields."""
+class GossipRun:
+    """The facts about a run by which its method is chosen.
+
+    Attributes:
+        n: The number of parameters.
+        local_momentum: The result of :func:`momentum_lasts` for the local optimiser.
+        is_earlier: Whether the run began before the rules had names, and keeps the rules of that time.
+    """
 
     codec: Codec
     n: int
     schedule: Schedule
-    exact_mean: bool
-    lasting_momentum: bool
+    strategy: _Strategy
+    local_momentum: bool = False
+    is_earlier: bool = False
+
+    @property
+    def has_momentum(self) -> bool:
+        return self.local_momentum or self.strategy.follows_mixing
+
+    @property
+    def allows_lookahead(self) -> bool:
+        """Lookahead drops a part of each update, so it keeps neither the mean nor push-sum's masses."""
+        return not self.strategy.needs_exact_mean and self.schedule.doubly_stochastic
+
+    @property
+    def amplifies_mixing(self) -> bool:
+        """Whether the rules for a strategy's momentum apply."""
+        return self.strategy.follows_mixing and self.allows_lookahead and not self.is_earlier
+
+    @property
+    def period(self) -> int:
+        return self.schedule.period or 1
 
     @property
     def sends_signs(self) -> bool:
@@ -114,71 +163,155 @@ class _Run:
 class _Rule(NamedTuple):
     """A kind of run and its method: lookahead with a ``damping``, or else CHOCO with a ``step``."""
 
-    applies: Callable[[_Run], bool]
-    damping: Callable[[_Run], Damping] | None = None
+    applies: Callable[[GossipRun], bool]
+    damping: Callable[[GossipRun], Damping] | None = None
     step: float | None = None
 
 
+# With a gain of 0.25, AdamW already oscillates.
+_LOW_GAIN: Final = Damping(kept=0.6, max_gain=CAUTIOUS.max_gain)
+
 # The first rule that applies decides. CHOCO's step follows from the codec and the graph by default.
+# Configurations and saved states hold these names, so a name must keep its method.
 # fmt: off
-_RULES: Final = (
+RULES: Final = {
+    # The strategy's momentum would amplify each link's stale trend and residual, so neither is used. CHOCO,
+    # which leaves all that is unsent in the model, diverges here on non-IID data.
+    "leaky_signs": _Rule(
+        lambda run: run.amplifies_mixing and run.sends_signs and run.period > 1,
+        lambda _: Damping(kept=0.0, max_gain=0.0, in_model=0.75)),
+    # CHOCO's small step cannot hold the models together against quasi-global momentum.
+    "leaky_sparse": _Rule(
+        lambda run: run.amplifies_mixing and not (run.strategy.repeats_mixing or run.local_momentum)
+        and rotation_helps(run.codec, run.n),
+        lambda _: Damping(kept=0.0, max_gain=0.0, in_model=0.6)),
+    # NoLoCo's momentum doubles CHOCO's full step, which then overshoots.
+    "lookahead_outer_momentum": _Rule(
+        lambda run: run.amplifies_mixing and run.strategy.repeats_mixing
+        and run.sends_signs and run.is_undirected,
+        lambda _: _LOW_GAIN),
+
     # Signs are stable with any step on an undirected graph, so CHOCO does well where lookahead is unsafe.
-    _Rule(lambda run: run.sends_signs and (run.exact_mean or run.lasting_momentum) and run.is_undirected,
-          step=1.0),
-    # Lookahead drops a part of each update, so it keeps neither the parties' mean nor push-sum's masses.
-    _Rule(lambda run: run.exact_mean or not run.schedule.doubly_stochastic),
+    "choco_full_step": _Rule(
+        lambda run: run.sends_signs and run.is_undirected
+        and (run.strategy.needs_exact_mean or run.has_momentum),
+        step=1.0),
+    "choco_exact_mean": _Rule(lambda run: not run.allows_lookahead),
     # A sparse payload is late, and with a second momentum beside the lookahead the models oscillate.
-    _Rule(lambda run: not run.sends_signs and run.lasting_momentum),
+    "choco_momentum": _Rule(lambda run: not run.sends_signs and run.has_momentum),
     # A linear codec does not select the elements that matter, so lookahead would drop most of them.
-    _Rule(lambda run: not run.sends_signs and run.codec.linear),
+    "choco_linear": _Rule(lambda run: not run.sends_signs and run.codec.linear),
     # With so little in a payload, most of the model would never train.
-    _Rule(lambda run: not run.sends_signs
-          and run.sent_share < (_MILD_SHARE if is_fragile(run.schedule) else _LEAST_SHARE)),
+    "choco_small_payload": _Rule(
+        lambda run: not run.sends_signs
+        and run.sent_share < (_MILD_SHARE if is_fragile(run.schedule) else _LEAST_SHARE)),
 
     # On a periodic graph, a link's trend is the move of a whole period, and each round adds one such trend.
     # The unsent signs also hold what the other links have brought, so much of them stays in the model.
-    _Rule(lambda run: (run.schedule.period or 1) > 1,
-          lambda run: Damping(CAUTIOUS.kept, 0.45 / max(run.schedule.period or 1, 4), 0.6 * run.sends_signs)),
+    "lookahead_periodic": _Rule(
+        lambda run: run.period > 1,
+        lambda run: Damping(CAUTIOUS.kept, 0.45 / max(run.period, 4), 0.6 if run.sends_signs else 0.0)),
     # Near a long directed ring, a higher gain amplifies the waves that circle it.
-    _Rule(lambda run: is_fragile(run.schedule), lambda _: CAUTIOUS),
-    # With a gain of 0.25, AdamW already oscillates.
-    _Rule(lambda run: run.lasting_momentum, lambda _: Damping(kept=0.6, max_gain=CAUTIOUS.max_gain)),
+    "lookahead_cautious": _Rule(lambda run: is_fragile(run.schedule), lambda _: CAUTIOUS),
+    "lookahead_momentum": _Rule(lambda run: run.has_momentum, lambda _: _LOW_GAIN),
     # Few neighbours pull only weakly, so top-k from 3% can let the unsent pull pile up for longer.
-    _Rule(lambda run: run.codec.selects and run.sent_share >= _MILD_SHARE
-          and run.is_undirected and run.has_low_degree,
-          lambda _: Damping(kept=0.7, max_gain=0.45)),
+    "lookahead_low_degree": _Rule(
+        lambda run: run.codec.selects and run.sent_share >= _MILD_SHARE
+        and run.is_undirected and run.has_low_degree,
+        lambda _: Damping(kept=0.7, max_gain=0.45)),
     # All others, such as 1-bit on any static graph.
-    _Rule(lambda _: True, lambda _: Damping(kept=0.6, max_gain=0.45)),
-)
+    "lookahead_full_gain": _Rule(lambda _: True, lambda _: Damping(kept=0.6, max_gain=0.45)),
+}
 # fmt: on
 
 
-def default_mixers(
-    codec: Codec, n: int, schedule: Schedule, *, exact_mean: bool, lasting_momentum: bool
-) -> TrainingMixers:
-    """Choose the method for models: lookahead where it is safe, and otherwise the codec's own default.
+class Choice(NamedTuple):
+    """The mixers of the models and of the strategy's other buffers, and the rule that gave them, if any."""
+
+    models: TrainingMixers
+    others: TrainingMixers
+    rule: str | None = None
+
+    def unrotated(self) -> "Choice":
+        """Return the choice of a run that began before its interface rotated."""
+        return Choice(replace(self.models, rotates=False), self.others) if self.models.rotates else self
+
+
+def choose(run: GossipRun, method: str = "auto", step: Step = None) -> Choice:
+    """Choose the mixers of a run.
 
     Args:
-        codec: The compression of the models.
-        n: The number of parameters.
-        schedule: The mixing matrices.
-        exact_mean: Whether the strategy needs a mixing that preserves the mean.
-        lasting_momentum: Whether the strategy or the local optimiser carries momentum across rounds.
+        run: The run.
+        method: A key of :data:`RULES`, or a method of :class:`TrainingMixers` for all buffers. "auto" takes
+            the first rule that applies, or with a ``step`` the codec's own default.
+        step: The consensus step size. Under a rule, it applies only to the models.
     """
-    own = TrainingMixers(codec, next(iter(codec.mixed_by), None), schedule.period)
-    if own.method != ChocoMixer.name or schedule.period is None or not n:
-        return own
-    run = _Run(codec, n, schedule, exact_mean, lasting_momentum)
-    rule = next(one for one in _RULES if one.applies(run))
-    if rule.damping is None:
-        return replace(own, step=rule.step)
-    return replace(own, method=LookaheadMixer.name, damping=rule.damping(run))
+    codec, period = run.codec, run.schedule.period
+    name = next(iter(codec.mixed_by), None) if method == "auto" else method
+    if method == "auto" and name == ChocoMixer.name and step is None and period and run.n:
+        name = next(key for key, rule in RULES.items() if rule.applies(run))
+    if name is None or name not in RULES:
+        mixers = TrainingMixers(codec, name, period, step)
+        if name == LookaheadMixer.name:
+            earlier = replace(run, is_earlier=True)
+            dampings = (one.damping(run) for one in RULES.values() if one.damping and one.applies(earlier))
+            mixers = replace(mixers, damping=next(dampings))
+        return Choice(mixers, mixers)
+    rule, choco = RULES[name], TrainingMixers(codec, ChocoMixer.name, period)
+    models = replace(choco, step=step or rule.step)
+    if rule.damping is not None:
+        rotates = rotation_helps(codec, run.n)
+        models = replace(models, method=LookaheadMixer.name, damping=rule.damping(run), rotates=rotates)
+    # Updates and trackers must keep their mean.
+    return Choice(models, replace(choco, step=1.0 if run.sends_signs and run.is_undirected else None), name)
 
 
-def damping_for(codec: Codec, n: int, schedule: Schedule, *, lasting_momentum: bool) -> Damping:
-    """Return the least damping under which lookahead is stable, for a run that asks for that method."""
-    run = _Run(codec, n, schedule, False, lasting_momentum)
-    return next(one.damping(run) for one in _RULES if one.damping is not None and one.applies(run))
+def warnings_of(run: GossipRun, choice: Choice, *, measures_mixing: bool = False) -> Iterator[str]:
+    """Yield what may go wrong with a choice, each with a remedy that every interface offers.
+
+    ``measures_mixing`` says that the caller warns by itself once the models do hardly mix.
+    """
+    mixers, schedule, strategy = choice.models, run.schedule, run.strategy
+    if schedule.size == 1 or run.n <= 1:
+        return
+    name, looks_ahead = type(strategy).__name__, mixers.method == LookaheadMixer.name
+    least_margin = _LEAST_REPEATING_MARGIN if strategy.repeats_mixing else _LEAST_MARGIN
+    if strategy.follows_mixing and schedule.static and is_fragile(schedule, least_margin):
+        yield (
+            f"on the directed graph {schedule.name}, the momentum of {name} may diverge with any codec. Use "
+            "an undirected topology such as ring."
+        )
+    if not run.codec.needs_feedback:
+        return
+    is_sparse = run.codec.selects and run.sent_share < _MILD_SHARE
+    if strategy.sums_mixing and (run.sends_signs or run.codec.selects):
+        yield f"{name} adds up the errors of {run.codec.name}, and may diverge. Use gradient tracking."
+    elif strategy.follows_mixing and is_sparse:
+        yield f"with so sparse a payload, the momentum of {name} may drive the models apart. Use 1-bit."
+    elif run.is_earlier and strategy.follows_mixing and choose(run) != choose(replace(run, is_earlier=False)):
+        yield f"{name} may diverge with this gossip method. Start a new run with the default method."
+    if looks_ahead and run.codec.name == "topk" and (is_fragile(schedule) or not mixers.rotates):
+        yield (
+            f"this top-k gossip on {schedule.name} may never send small updates, and stall. Use 1-bit, or "
+            "start a run with top-k 5% and the default method on a ring or the exponential topology."
+        )
+    # CHOCO's default step is about half the energy share, and DeepSqueeze's a fifth of it.
+    is_slow = (is_sparse and not looks_ahead) or mixers.period is None or mixers.method == "squeeze"
+    if not measures_mixing and (mixers.step < LEAST_MIXING if isinstance(mixers.step, float) else is_slow):
+        yield (
+            f"with {run.codec.name} on {schedule.name}, the consensus step is so small that models hardly "
+            "mix on non-IID data. Use 1-bit with its default step on a static topology, or 16-bit floats."
+        )
+
+
+def momentum_lasts(steps: float | None, *, has_state: bool) -> bool:
+    """Return whether a local optimiser's momentum outlasts a round of so many steps, or of epochs (None)."""
+    return has_state and steps is not None and steps < _MOMENTUM_LASTS
+
+
+def keeps_state(optimizer: Optimizer) -> bool:
+    """Return whether an optimiser carries a state from step to step, as all but plain SGD do."""
+    return not isinstance(optimizer, SGD) or any(group["momentum"] for group in optimizer.param_groups)
 
 
 def rotation_helps(codec: Codec, n: int) -> bool:
@@ -189,7 +322,7 @@ def rotation_helps(codec: Codec, n: int) -> bool:
     return codec.selects and not codec.linear and n > 0 and gaussian_energy_share(codec, n) >= _MILD_SHARE
 
 
-def is_fragile(schedule: Schedule) -> bool:
+def is_fragile(schedule: Schedule, least_margin: float = _LEAST_MARGIN) -> bool:
     """Return whether the graph needs cautious damping: it changes, or it is close to a long directed ring."""
     matrix = schedule.between(0) if schedule.groups else schedule.matrix(0)
-    return not schedule.static or phase_margin(matrix) < _LEAST_MARGIN
+    return not schedule.static or phase_margin(matrix) < least_margin

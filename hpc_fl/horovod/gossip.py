@@ -22,6 +22,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import FP16, Chunks, Codec
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.topology import exponential, one_peer_exponential, ring, torus
+from hpc_fl.gossip.training import keeps_state
 from hpc_fl.horovod.combine import Average
 from hpc_fl.horovod.compressors import Compensated, Compression, Compressor, Encoding
 from hpc_fl.horovod.engine import Engine
@@ -119,8 +120,10 @@ class ParameterMixer:
         """Copy everything but the connection to the neighbours."""
         return vars(self) | {"_engine": None, "_neighbourhood": None, "_held": ExitStack(), "_in_step": False}
 
-    def begin(self, parameters: Sequence[Tensor] | None = None) -> None:
+    def begin(self, parameters: Sequence[Tensor] | None = None, *, has_state: bool = True) -> None:
         """Start a step of the optimiser's ``parameters``, including frozen ones. Every rank must call this.
+
+        ``has_state`` says whether the optimiser has a state such as momentum, which decides the method.
 
         Raises:
             ValueError: If the ranks train different parameters, or begin with different values.
@@ -139,7 +142,7 @@ class ParameterMixer:
                 self._require_agreement(serve=True)
                 self._disconnect()
         if self._neighbourhood is None:
-            self._connect(engine, trainable)
+            self._connect(engine, trainable, has_state)
         self._in_step = True
 
     def _register(self, parameters: Sequence[Tensor]) -> list[Tensor]:
@@ -179,7 +182,7 @@ class ParameterMixer:
         flags = _gather(engine, map(int, self._stepped.values()), *facts, ("parameters", shapes))
         return {one for one, theirs in zip(self._stepped, flags, strict=True) if "1" in theirs}
 
-    def _connect(self, engine: Engine, trainable: Sequence[Tensor]) -> None:
+    def _connect(self, engine: Engine, trainable: Sequence[Tensor], has_state: bool) -> None:
         """Set up the exchange of ``trainable``, from their mean over all ranks (collective)."""
         # This loads the federated training code, which a script without a topology never needs.
         from hpc_fl.horovod.neighbourhood import Neighbourhood
@@ -203,7 +206,8 @@ class ParameterMixer:
         )
 
         def connect() -> None:
-            self._neighbourhood = Neighbourhood(transport, trainable, topology, self._codec(transport), mixed)
+            codec = self._codec(transport)
+            self._neighbourhood = Neighbourhood(transport, trainable, topology, codec, mixed, has_state)
             self._held.callback(self._neighbourhood.close)
 
         engine.run(CollectiveRequest(engine.named("gossip", None), (("operation", "gossip"),), connect))
@@ -224,14 +228,14 @@ class ParameterMixer:
         assert self._neighbourhood is not None
         self._neighbourhood.mix_gradients()
 
-    def mix(self) -> None:
-        """Average the parameters with the neighbours'. Every rank must call this; it waits only for them."""
+    def mix(self, rate: float = 0.0) -> None:
+        """Average with the neighbours after a step at the learning ``rate``. Every rank must call this."""
         assert self._neighbourhood is not None
         for parameter in self._stepped:
             # torch also steps a frozen parameter that still has a gradient.
             self._stepped[parameter] |= parameter.grad is not None
         self._stepped.update(dict.fromkeys(self.parameters, True))
-        self._neighbourhood.mix()
+        self._neighbourhood.mix(rate)
         self._in_step = False
 
     def consensus(self, parameters: Sequence[Tensor]) -> None:
@@ -262,7 +266,7 @@ class WithNeighbours(Optimizer):
         """Step on this rank's gradients, then average with the neighbours. Every rank must call this."""
         neighbours, step = self._neighbours, super().step
         with self._explaining():
-            neighbours.begin(parameters_of(self))
+            neighbours.begin(parameters_of(self), has_state=keeps_state(self))
             if neighbours.method is not None:
                 loss = self._compensated_step(step, closure, neighbours.method)
             elif "_step_supports_amp_scaling" in vars(self):  # a fused optimiser handles the scaler itself
@@ -270,7 +274,7 @@ class WithNeighbours(Optimizer):
             else:
                 with self._unscaled() as overflowed:
                     loss = None if overflowed else step(closure)
-            neighbours.mix()
+            neighbours.mix(float(self.param_groups[0].get("lr") or 0.0))
         return loss
 
     def _compensated_step(

@@ -26,7 +26,9 @@ from hpc_fl.core.multidevice import concatenate
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip import mixing
 from hpc_fl.gossip.topology import Topology
+from hpc_fl.gossip.training import momentum_lasts
 from hpc_fl.optimizers.neighbours import NeighbourGossip
+from hpc_fl.optimizers.use_watch import DROPS_RANK, UseWatch
 from hpc_fl.strategies import DPSGD
 
 _LAYOUTS_DIFFER: Final = (
@@ -78,6 +80,7 @@ class Neighbourhood:
         topology: The graph, with one node per rank.
         codec: The compression of the parameters, or None.
         gradient_codec: The quantiser or 1-bit codec of the gradients, or None to mix no gradients.
+        has_state: Whether the optimiser has a state, such as momentum.
     """
 
     def __init__(
@@ -87,16 +90,23 @@ class Neighbourhood:
         topology: Topology,
         codec: Codec | None,
         gradient_codec: Codec | None,
+        has_state: bool = True,
     ) -> None:
         self._parameters, self._block, self._steps = parameters, 0, 0
         self._votes, self._vote = np.zeros(2, np.int64), list[Request]()
+        self._watch = UseWatch("DistributedOptimizer", DROPS_RANK)
         self._empty = not any(one.numel() for one in parameters)
         with ExitStack() as held:
             self._voters = transport.dup()
             held.callback(self._voters.close)
             if not self._empty:
-                self._gossip = NeighbourGossip(transport, _flatten(parameters), topology, DPSGD(), codec)
+                # Lookahead's full gain is not tuned for mixed gradients.
+                lasts = momentum_lasts(1, has_state=has_state or gradient_codec is not None)
+                self._gossip = NeighbourGossip(
+                    transport, _flatten(parameters), topology, DPSGD(), codec, local_momentum=lasts
+                )
                 held.callback(self._gossip.close)
+                self._gossip.begin(local_momentum=lasts)
                 if gradient_codec is not None:
                     direct, self._block = _for_gradients(gradient_codec)
                     self._gradients = mixing(transport, direct, method="direct")
@@ -148,12 +158,14 @@ class Neighbourhood:
         return [part.view_as(one) for part, one in zip(parts, self._parameters, strict=True)]
 
     @torch.no_grad()
-    def mix(self) -> None:
-        """Average the parameters with the neighbours', which ends the step."""
+    def mix(self, rate: float = 0.0) -> None:
+        """Average the parameters with the neighbours', which ends a step at the learning ``rate``."""
         if self._empty:
             return
+        self._gossip.stepped(rate)
         flat = _flatten(self._parameters)
-        self._gossip.mix(flat, self._steps)
+        finite = self._gossip.mix(flat, self._steps)
+        self._watch.count(dropped=not finite)
         self._steps += 1
         parts = torch.split(flat, [one.numel() for one in self._parameters])
         for parameter, part in zip(self._parameters, parts, strict=True):

@@ -12,9 +12,11 @@ from torch import Tensor
 
 from hpc_fl.compression import Codec
 from hpc_fl.compression.arrays import all_finite, as_array
+from hpc_fl.compression.registry import named_codec
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.lookahead import STATE_NAMES
 from hpc_fl.gossip.topology import Topology
+from hpc_fl.gossip.training import keeps_state, momentum_lasts
 from hpc_fl.optimizers.local import LocalOptimizer
 from hpc_fl.optimizers.neighbours import NeighbourGossip
 from hpc_fl.optimizers.saved_state import absence_faults, require_intact, tensor_faults
@@ -36,9 +38,9 @@ class DecentralisedOptimizer(LocalOptimizer):
     Attributes:
         topology: The graph, with one node per rank. It must be the same on all ranks.
         strategy: The gossip algorithm, by default D-PSGD.
-        codec: The compression of the models, or None for float32. ``OneBit()`` gets a scale per 64
-            elements. It uses lookahead gossip, and so does top-k if ``every`` is at least 10. Other codecs
-            that need error feedback use CHOCO, and all use DeepSqueeze on a topology without a period.
+        codec: The models' codec or its name, or None for float32. ``OneBit()`` gets a scale per 64
+            elements. The method is chosen as in ``train``, and is DeepSqueeze on a topology
+            without a period.
         consensus_step: Selects CHOCO with this step size, or DeepSqueeze on a time-varying topology.
         every: The number of local steps between gossip steps.
 
@@ -58,7 +60,7 @@ class DecentralisedOptimizer(LocalOptimizer):
     topology: Topology
     _: KW_ONLY
     strategy: Decentralised = field(default_factory=DPSGD)
-    codec: Codec | None = None
+    codec: Codec | str | None = None
     consensus_step: float | None = None
     every: int = 1
 
@@ -77,6 +79,7 @@ class DecentralisedOptimizer(LocalOptimizer):
                 f"{type(self).__name__}: {type(self.strategy).__name__} is asynchronous; use "
                 "AsynchronousOptimizer for it"
             )
+        self.codec = named_codec(self.codec, [one.shape for one in model.parameters], gossips=True)
         self._neighbours = NeighbourGossip(
             self._transport,
             model.params,
@@ -85,10 +88,14 @@ class DecentralisedOptimizer(LocalOptimizer):
             self.codec,
             statistics=self._statistics,
             step=self.consensus_step,
-            every=self.every,
+            local_momentum=self._momentum_lasts,
             ledger=ledger,
         )
         self.strategy, self.schedule = self._neighbours.strategy, self._neighbours.schedule
+
+    @property
+    def _momentum_lasts(self) -> bool:
+        return momentum_lasts(self.every, has_state=keeps_state(self.optimizer))
 
     @property
     def _statistics(self) -> Tensor:
@@ -108,6 +115,7 @@ class DecentralisedOptimizer(LocalOptimizer):
             WireError: If a received message is invalid. The error names the sender.
         """
         self.model.require_none_unfrozen()
+        self._neighbours.begin(local_momentum=self._momentum_lasts)  # A scheduler may have set a momentum.
         model, gradient = self.model, self._own_gradient()
         finite = all_finite(as_array(gradient))
         if finite:
@@ -119,6 +127,7 @@ class DecentralisedOptimizer(LocalOptimizer):
         self.steps += 1
         if self.steps % self.every == 0:
             self._neighbours.mix(model.params, self.steps // self.every - 1, self._statistics)
+        self._watch.count(dropped=not finite)
         return finite
 
     def state_dict(self) -> dict[str, Tensor]:
@@ -141,11 +150,11 @@ class DecentralisedOptimizer(LocalOptimizer):
         self._fill({_COUNTS: counts, **neighbours.tensors()}, state)
         steps, neighbours.rate, sound = counts.tolist()
         self.steps, neighbours.sound = int(steps), bool(sound)
-        neighbours.restore(state)
+        neighbours.restore(state, self.every)
 
     def _faults(self, state: Mapping[str, Tensor]) -> Iterator[str]:
         yield from tensor_faults(state)
-        yield from absence_faults(state, self._neighbours.required_entries(state))
+        yield from absence_faults(state, self._neighbours.required_entries(state, self.every))
         for name, one in state.items():
             mixer, _, last = name.rpartition(".")
             if last in _CHOCO_STATE:

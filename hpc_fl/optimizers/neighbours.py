@@ -4,31 +4,34 @@ It runs the algorithms of :mod:`hpc_fl.strategies` with one party per rank. A ro
 two gossip steps.
 """
 
+import warnings
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import Codec, OneBit
+from hpc_fl.compression import Codec, Identity, OneBit
 from hpc_fl.compression.arrays import all_finite, as_array
-from hpc_fl.compression.specs import SIGN_BLOCK
+from hpc_fl.compression.registry import named_codec
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange import GossipExchange
 from hpc_fl.exchange.gossip import PendingMixing
 from hpc_fl.gossip import DenseMixer, Mixer
-from hpc_fl.gossip.topology import Schedule, Topology
-from hpc_fl.gossip.training import FEW_STEPS, TrainingMixers, default_mixers, rotation_helps
+from hpc_fl.gossip.drift import DriftWatch
+from hpc_fl.gossip.topology import Topology
+from hpc_fl.gossip.training import FEW_STEPS, RULES, Choice, GossipRun, TrainingMixers, choose, warnings_of
 from hpc_fl.strategies import MODEL, Decentralised, LocalWorkResult, Own, legacy, schedule_of
 from hpc_fl.strategies.decentralised import allocate_mixed_buffers
 
-_EARLIER: Final = "mixer"
-_DEFAULT: Final = "mixing"
-"""The prefixes of the mixers' saved state, which tell the earlier method from the default one."""
+_PLAIN: Final = "mixer"
+_UNNAMED: Final = "mixing"
+"""The prefix of the mixers' saved state is the name of their rule, or else one of these two."""
 
 
 class NeighbourGossip:
@@ -45,9 +48,8 @@ class NeighbourGossip:
         statistics: The initial averaged buffers (BatchNorm statistics), equal on all ranks.
         step: The consensus step size of CHOCO, or of DeepSqueeze on a time-varying topology. None chooses the
             method and its step.
-        every: The number of local steps in a round.
+        local_momentum: The expected argument of :meth:`begin`.
         ledger: Counts the bytes sent.
-        may_rotate: Whether top-k rotates its basis where that helps, as in ``train``.
 
     Raises:
         TopologyError: If the topology does not suit the strategy.
@@ -64,9 +66,8 @@ class NeighbourGossip:
         *,
         statistics: Tensor | None = None,
         step: float | None = None,
-        every: int = 1,
+        local_momentum: bool = False,
         ledger: Ledger | None = None,
-        may_rotate: bool = False,
     ) -> None:
         ledger = ledger or Ledger()
         self.schedule = schedule = schedule_of(strategy, topology)
@@ -75,32 +76,59 @@ class NeighbourGossip:
         self._rows = allocate_mixed_buffers(self.strategy, params, 1)
         self._statistics = params.new_empty(0) if statistics is None else statistics.clone()
         self._transport, self._ledger = transport, ledger
-        self._earlier = TrainingMixers(codec, period=1 if schedule.static else None, step=step)
-        """The method of earlier releases, which their saved states and an explicit ``step`` keep."""
-        self._default = self._earlier
-        if codec is not None and step is None:
-            self._default = _default_mixers(codec, len(params), schedule, self.strategy, every)
-            self._default = replace(self._default, rotates=may_rotate and rotation_helps(codec, len(params)))
-        self._exchange = self._connect(self._default)
+        codec = codec or Identity()
+        plain = TrainingMixers(codec, period=1 if schedule.static else None, step=step)
+        self._plain = Choice(plain, plain)
+        """The method of the first releases, which their saved states and an explicit ``step`` keep."""
+        codec = named_codec("onebit") if codec == OneBit() else codec
+        self._run = GossipRun(codec, len(params), schedule, strategy, local_momentum)
+        self._has_begun = self._is_restored = False
+        self._exchange = self._connect(choose(self._run) if step is None else self._plain)
         self._own = Own({name: row[0] for name, row in self._rows.items()}, {})
         self.strategy.init(self._own)
         self._exchange.agree({MODEL: params})
-        self._default_entries = list(self._mixer_state())
         self._hook = self.strategy.hook({self._rank: self._own.kept})
         self.rate, self.sound = 0.0, False
         """The sum of the learning rates since the last gossip step, and whether any local step was taken."""
         self._in_flight: PendingMixing | None = None
         self._copies = self._rows
+        self._drift = DriftWatch()
         self._start(0)
 
-    def _connect(self, mixers: TrainingMixers) -> GossipExchange:
+    def begin(self, *, local_momentum: bool) -> None:
+        """Settle the method and warn of its risks, once. Every rank must call this before :meth:`mix`.
+
+        Args:
+            local_momentum: Whether this rank's optimiser carries its momentum across gossip steps.
+        """
+        if self._has_begun:
+            return
+        self._has_begun = True
+        if self._choice.rule is not None and not self._is_restored:
+            anywhere = np.array([local_momentum], np.int64)
+            self._transport.allreduce(anywhere, "max")
+            self._run = replace(self._run, local_momentum=bool(anywhere[0]))
+            if self._switch_to(choose(self._run)):
+                self._exchange.agree({MODEL: self._own.model})
+                self._start(0)
+        if self._rank == 0:
+            for text in warnings_of(self._run, self._choice):
+                warnings.warn(f"gossip: {text}", RuntimeWarning, stacklevel=2)
+
+    def _switch_to(self, choice: Choice) -> bool:
+        """Replace the mixers if ``choice`` has others (collective), and return whether it has."""
+        if differs := choice != self._choice:
+            self.close()
+            self._exchange = self._connect(choice)
+        return differs
+
+    def _connect(self, choice: Choice) -> GossipExchange:
         """Build a mixer for each buffer (collective). Statistics and single numbers are never encoded."""
-        self._mixers, transport, ledger = mixers, self._transport, self._ledger
+        self._choice, transport, ledger = choice, self._transport, self._ledger
         placement = tuple((rank,) for rank in range(transport.size))
-        others = replace(mixers, method="choco") if mixers.method == "lookahead" else mixers
         made: dict[str, Mixer] = {}
         for name, rows in self._rows.items():
-            make = DenseMixer if rows.shape[1] <= 1 else mixers if name == MODEL else others
+            make = DenseMixer if rows.shape[1] <= 1 else choice.models if name == MODEL else choice.others
             made[name] = make(transport, ledger, placement)
         if len(self._statistics):
             made[STATISTICS] = DenseMixer(transport, ledger, placement)
@@ -117,27 +145,31 @@ class NeighbourGossip:
         self.rate += rate
         self.sound = True
 
-    def mix(self, params: Tensor, number: int, statistics: Tensor | None = None) -> None:
+    def mix(self, params: Tensor, number: int, statistics: Tensor | None = None) -> bool:
         """Run gossip step ``number`` on ``params`` and ``statistics``, in place. Every rank must call this.
 
-        A non-finite tensor is first rolled back to its value after the previous gossip step.
+        A non-finite tensor is first rolled back to its value after the previous gossip step. The result says
+        whether ``params`` were finite.
         """
         own = self._own
         update, valid = torch.sub(params, own.model), self.sound
-        if not all_finite(as_array(update)):
+        if not (finite := all_finite(as_array(update))):
             update, valid = update.zero_(), False
         mass = self.strategy.mass(own)
+        self._drift.before_mixing(own.model, update, self.rate)
         self.strategy.before_mixing(own, LocalWorkResult(update, self.rate, valid))
         if self.strategy.overlap:
             self.wait()
         else:
             self._exchange.mix(self._rows, number)
         self.strategy.after_mixing(own, self._copies[MODEL][0], self.rate)
+        self._drift.after_mixing(own.model)
         params.copy_(own.model)
         if statistics is not None and len(statistics):
             self._mix_statistics(statistics, mass, number)
         self.rate, self.sound = 0.0, False
         self._start(number + 1)
+        return finite
 
     def _mix_statistics(self, now: Tensor, mass: float, number: int) -> None:
         """Gossip the buffers ``now`` uncompressed. ``mass`` is the push-sum weight before the step."""
@@ -176,36 +208,45 @@ class NeighbourGossip:
         return {**self.tensors(), **self._mixer_state()}
 
     def _mixer_state(self) -> dict[str, Tensor]:
-        prefix = _EARLIER if self._mixers == self._earlier else _DEFAULT
+        prefix = self._choice.rule or (_PLAIN if self._choice == self._plain else _UNNAMED)
         return flatten_state({prefix: self._exchange.state().get(self._rank, {})})
 
-    def required_entries(self, state: Mapping[str, Tensor]) -> list[str]:
-        """Return the mixers' entries that ``state`` must have, unless the earlier method saved it."""
-        return self._default_entries if substate(state, _DEFAULT) else []
+    def _saved_choice(self, state: Mapping[str, Tensor], every: int | None) -> tuple[str, Choice]:
+        """Return the prefix of the mixers' entries in ``state``, and the choice that has saved them."""
+        prefix = next((one for one in (_PLAIN, _UNNAMED, *RULES) if substate(state, one)), "")
+        if prefix == _PLAIN:
+            return prefix, self._plain
+        if prefix in RULES and "choco" in self._run.codec.mixed_by:
+            return prefix, choose(self._run, prefix)
+        if prefix != _UNNAMED or every is None or self._plain.models.step is not None:
+            return prefix, self._choice
+        models = (
+            choose(replace(self._run, local_momentum=every < FEW_STEPS, is_earlier=True)).unrotated().models
+        )
+        return prefix, Choice(
+            models, replace(models, method="choco") if models.method == "lookahead" else models
+        )
 
-    def restore(self, state: Mapping[str, Tensor]) -> None:
+    def required_entries(self, state: Mapping[str, Tensor], every: int | None = None) -> list[str]:
+        """Return the entries of the models' mixer that ``state`` must have for :meth:`restore`."""
+        prefix, choice = self._saved_choice(state, every)
+        return [f"{prefix}.{MODEL}.{name}" for name in choice.models.state_names()] if prefix else []
+
+    def restore(self, state: Mapping[str, Tensor], every: int | None = None) -> None:
         """Load the mixers' part of a result of :meth:`state`, and continue with the method that saved it.
 
         Every rank must call this.
+
+        Args:
+            state: The saved state.
+            every: A per-step optimiser's steps in a round, which decided its method before states named it.
         """
-        earlier = substate(state, _EARLIER)
-        mixers = self._earlier if earlier else self._default
-        if mixers != self._mixers:
-            self._exchange.close()
-            self._exchange = self._connect(mixers)
-        self._exchange.restore({self._rank: earlier or substate(state, _DEFAULT)})
+        prefix, choice = self._saved_choice(state, every)
+        self._switch_to(choice)
+        self._is_restored = True
+        self._exchange.restore({self._rank: substate(state, prefix)})
 
     def close(self) -> None:
         """Wait for gossip in flight and free the mixers. Every rank must call this."""
         self.wait()
         self._exchange.close()
-
-
-def _default_mixers(
-    codec: Codec, n: int, schedule: Schedule, strategy: Decentralised, every: int
-) -> TrainingMixers:
-    """Choose the method for models of n parameters, which are mixed after ``every`` optimiser steps."""
-    if codec == OneBit():
-        codec = OneBit(block=SIGN_BLOCK)
-    lasting = every < FEW_STEPS or strategy.follows_mixing
-    return default_mixers(codec, n, schedule, exact_mean=strategy.needs_exact_mean, lasting_momentum=lasting)

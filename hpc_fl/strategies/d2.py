@@ -36,6 +36,7 @@ class D2(D2Spec, Decentralised):
     """
 
     lazy: ClassVar[bool] = True
+    sums_mixing: ClassVar[bool] = True
 
     def init(self, own: Own) -> None:
         own.kept[_BEFORE] = own.model.clone()

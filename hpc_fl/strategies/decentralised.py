@@ -79,6 +79,8 @@ class Decentralised(DecentralisedNames):
         needs_exact_mean: Whether mixing must preserve the mean of the models. If not, compressed gossip uses
             lookahead by default, which keeps the models much closer.
         follows_mixing: Whether its momentum follows the moves of the mixing. That amplifies a lookahead.
+        repeats_mixing: Whether that momentum takes in each move whole, and not as one term of a slow average.
+        sums_mixing: Whether it adds up all moves of the mixing, and with them a codec's errors.
     """
 
     overlap: bool = False
@@ -88,6 +90,8 @@ class Decentralised(DecentralisedNames):
     pairwise: ClassVar[bool] = False
     needs_exact_mean: ClassVar[bool] = True
     follows_mixing: ClassVar[bool] = False
+    repeats_mixing: ClassVar[bool] = False
+    sums_mixing: ClassVar[bool] = False
     host_state: ClassVar[tuple[str, ...]] = ()
     """Patterns (:mod:`fnmatch`) that name state to keep in host memory on a GPU. All other state is restored
     to the model's devices.

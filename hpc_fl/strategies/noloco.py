@@ -36,6 +36,7 @@ class NoLoCo(NoLoCoSpec, Decentralised):
 
     needs_exact_mean: ClassVar[bool] = False
     follows_mixing: ClassVar[bool] = True
+    repeats_mixing: ClassVar[bool] = True
 
     def travels(self, n: int) -> Mapping[str, int]:
         return {_UPDATE: n}

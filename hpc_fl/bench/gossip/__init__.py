@@ -1,6 +1,7 @@
 """``hpc-fl bench gossip``: gossip's accuracy compared with FedAvg's, and the time of a neighbour exchange.
 
-``digits``, ``defaults``, ``table`` and ``adam`` measure accuracy, and ``step`` the processor time of a round.
+``digits``, ``defaults``, ``table``, ``strategies`` and ``adam`` measure accuracy, and ``step`` the processor
+time of a round.
 ``lab`` times exchanges on the virtual cluster against Horovod's allreduce and the link limit, and needs
 root and iproute2. ``small`` times 4 KB exchanges against ``MPI.Sendrecv``. ``stragglers`` times the way to an
 accuracy, ``kernels`` the 1-bit passes, and ``placement`` a ring on the virtual cluster.
@@ -16,7 +17,7 @@ from hpc_fl.bench.accuracy import Runs
 from hpc_fl.bench.collectives.cases import HOROVOD, SENDRECV, installed
 from hpc_fl.bench.collectives.ranks import Series, timings_of
 from hpc_fl.bench.collectives.records import SMALL, Place, records_of
-from hpc_fl.bench.gossip import adam, cases, costs, defaults, digits, one_step, stragglers, table
+from hpc_fl.bench.gossip import adam, cases, costs, defaults, digits, one_step, stragglers, strategies, table
 from hpc_fl.bench.gossip.cases import LAB, SHORT
 from hpc_fl.bench.record import Record
 from hpc_fl.cluster.netlab import namespaces as netns
@@ -65,6 +66,11 @@ def _defaults(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 def _table(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     parties, rounds = _number(opts, "parties", 8, least=2), _number(opts, "rounds", 30, least=2)
     return table.records_of(opts.numbers("seeds", 0), parties, rounds)
+
+
+def _strategies(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    parties, rounds = _number(opts, "parties", 16, least=2), _number(opts, "rounds", 150)
+    return strategies.records_of(opts.numbers("seeds", 0), parties, rounds)
 
 
 def _step(opts: BenchmarkOptions) -> Iterator[list[Record]]:
@@ -117,6 +123,7 @@ _PLACES: Final = {
     "digits": _digits,
     "defaults": _defaults,
     "table": _table,
+    "strategies": _strategies,
     "step": _step,
     "adam": _adam,
     "stragglers": _stragglers,

@@ -25,7 +25,7 @@ def check_mixing(config: RunSchema) -> Iterator[str]:
     methods += ("lookahead",) if "choco" in methods else ()
     if method not in methods:
         yield (
-            f"exchange.gossip.method: got {method!r} with exchange.codec: {codec.name}, "
+            f"exchange.gossip.method: got {gossip.method!r} with exchange.codec: {codec.name}, "
             f"expected {' or '.join(('auto', *methods))}"
         )
     if gossip.radius is not None and method not in ("dense", "direct"):

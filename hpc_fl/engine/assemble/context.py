@@ -162,6 +162,7 @@ class RunContext:
             buffers=self.buffers,
             min_sites=self.min_sites,
             unrotated_gossip=self.before.earlier_gossip,
+            unnamed_gossip_rules=self.before.unnamed_gossip_rules,
         )
 
 

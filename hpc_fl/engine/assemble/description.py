@@ -19,7 +19,7 @@ from hpc_fl.core.slots import running_statistics
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings, codec_is_idle
-from hpc_fl.engine.assemble.exchanges.gossip import stall_notices
+from hpc_fl.engine.assemble.exchanges.gossip import gossip_notices
 from hpc_fl.engine.assemble.exchanges.host_copies import host_copy_warnings
 from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.models.stages import (
@@ -198,7 +198,7 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
         yield f"{strategy} without a server is D-PSGD: all parties have equal weight, whatever their size"
     if context.schedule is not None:
         yield from context.schedule.notes
-        yield from stall_notices(context.exchange_context(), context.schedule)
+        yield from gossip_notices(context.exchange_context(), context.schedule)
     if context.schedule is not None and exchange.method == "squeeze":
         yield (
             "exchange.gossip.method=squeeze brings the models close, but not to consensus. choco reaches "

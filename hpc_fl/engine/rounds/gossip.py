@@ -7,7 +7,7 @@ strategy fills and reads the buffers, the topology defines the neighbours, and t
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -19,6 +19,7 @@ from torch import Tensor
 from hpc_fl.checkpoint.lazy import copy_into, materialize
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.multidevice import concatenate, place_like
+from hpc_fl.core.state import PartyStates
 from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
 from hpc_fl.engine.rounds.placement import model_placement
 from hpc_fl.engine.rounds.registry import RoundState
@@ -27,6 +28,7 @@ from hpc_fl.exchange import ExchangeResult, GossipExchange, Transforms
 from hpc_fl.exchange.gossip import LocalTotals
 from hpc_fl.exchange.mixing_probe import MixingProbe
 from hpc_fl.exchange.outbox import all_finite, finite_rows
+from hpc_fl.gossip.drift import DriftWatch, warn_of_drift
 from hpc_fl.strategies import legacy
 from hpc_fl.strategies.decentralised import MODEL, Decentralised, LocalWorkResult, Own, allocate_mixed_buffers
 from hpc_fl.training.context import round_of, with_round
@@ -69,6 +71,7 @@ class GossipRounds(Rounds):
         samples: Every party's number of samples.
         mean_model: Lets :meth:`estimate` score an estimate of the consensus model. None keeps it exact.
         probe: Measures how well a compressed method mixes.
+        choice: The record's entries about the rule that has chosen the method.
         rows: The hosted parties' mixed buffers (B, length) by name.
     """
 
@@ -80,6 +83,7 @@ class GossipRounds(Rounds):
     transforms: Transforms
     mean_model: EstimatedMeanModel | None = None
     probe: MixingProbe | None = None
+    choice: Mapping[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -100,6 +104,7 @@ class GossipRounds(Rounds):
         self.exchange.agree({MODEL: model.values[: model.shared]})
         self._gone: frozenset[int] = frozenset()
         self._measured: Mapping[str, Any] = {}
+        self._drift = {party: DriftWatch(self._report_drift) for party in self.hosted}
         self._register_state()
         if self.mean_model is not None:
             self.mean_model.start_from(self.params, self._models())
@@ -120,6 +125,18 @@ class GossipRounds(Rounds):
         placement = model_placement(model, self.strategy.host_state)
         registry.add_party_dict("strategy", kept, placement, in_place=True, rollback=True)
         registry.add_parties("exchange", exchange.state, exchange.restore)
+        registry.add_parties(
+            "drift", lambda: {party: one.state() for party, one in self._drift.items()}, self._restore_drift
+        )
+
+    def _restore_drift(self, states: PartyStates) -> None:
+        for party, watch in self._drift.items():
+            watch.restore(states.get(party, {}))
+
+    def _report_drift(self, text: str) -> None:
+        """Warn once for all hosted parties. Only rank 0 writes the run's events."""
+        if sum(watch.has_warned for watch in self._drift.values()) == 1:
+            (warn_of_drift if self.exchange.transport.rank else self.warnings.append)(text)
 
     def restore(self, state: RoundState) -> None:
         super().restore(state)
@@ -191,6 +208,7 @@ class GossipRounds(Rounds):
             for party, rate in rates.items():
                 own = self._own[party]
                 strategy.after_mixing(own, model[self._place[party]], rate)
+                self._drift[party].after_mixing(own.model)
                 for statistics in self._statistics.values():
                     statistics[self._place[party]].div_(strategy.mass(own))
         totals = self.exchange.totals(sums, sorted({*left_out, *left}))
@@ -199,7 +217,7 @@ class GossipRounds(Rounds):
     def _describe_step(self, round_: int, present: frozenset[int] | None) -> dict[str, Any]:
         """Return the record's entries about the gossip step of the round."""
         exchange, mixer = self.exchange, self.exchange.mixers[MODEL]
-        found: dict[str, Any] = {"gossip_method": mixer.method, "gossip_step": mixer.step_size}
+        found: dict[str, Any] = {"gossip_method": mixer.method, "gossip_step": mixer.step_size, **self.choice}
         if exchange.transport.size == 1:
             found["bytes_simulated"] = exchange.simulated_bytes(self.rows | self._statistics, round_, present)
         return found
@@ -211,6 +229,8 @@ class GossipRounds(Rounds):
             self.exchange.settle(self.rows)
             terms = [one.mixing for one in rounds]
             shares = [None] * len(rounds) if self.probe is None else self.probe.shares(terms)
+        for watch in self._drift.values():
+            watch.check()
         finished = []
         for one, result, share in zip(rounds, results, shares, strict=True):
             counted = tuple(party for party in one.cohort if party not in result.left_out)
@@ -257,6 +277,7 @@ class GossipRounds(Rounds):
             for statistics in self._statistics.values():
                 statistics[self._place[party]].add_(change).mul_(strategy.mass(own))
             local = LocalWorkResult(update, rate * steps[place], finite[place])
+            self._drift[party].before_mixing(own.model, update, local.rate)
             strategy.before_mixing(own, local)
             yield party, local, float(trained.loss[place])
 

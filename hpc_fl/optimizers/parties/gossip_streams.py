@@ -13,7 +13,6 @@ from torch import Tensor
 from hpc_fl.core.state import PartyStates
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.gossip.topology import Topology
-from hpc_fl.gossip.training import FEW_STEPS
 from hpc_fl.optimizers.diloco.state import KEPT
 from hpc_fl.optimizers.diloco.streams import OuterState
 from hpc_fl.optimizers.neighbours import NeighbourGossip
@@ -47,8 +46,7 @@ class GossipStreams(PartyStreams):
         if self.across.island.leads:
             self._gossip = NeighbourGossip(
                 self.across.transport, self.agreed, self.topology, self.method, self.codec,
-                statistics=self._statistics, every=1 if short_rounds else FEW_STEPS, ledger=self.ledger,
-                may_rotate=True,
+                statistics=self._statistics, local_momentum=short_rounds, ledger=self.ledger,
             )  # fmt: skip
             self.agreed = self._gossip.tensors()[_OWN_MODEL]
 
@@ -70,7 +68,8 @@ class GossipStreams(PartyStreams):
             shard.write(shard.statistics, self._statistics)
         self._statistics = self.across.mean_inside(shard.read(shard.statistics))
         if self._gossip is not None:
-            self._gossip.stepped(1.0)
+            self._gossip.begin(local_momentum=self._short_rounds)
+            self._gossip.stepped(self.local_lr)
             self._gossip.mix(values.add_(self.agreed), steps - 1, self._statistics)
         del values
         self._statistics = island.from_leader(self._statistics)

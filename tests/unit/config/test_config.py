@@ -17,6 +17,7 @@ from hpc_fl.config.load import sections_in
 from hpc_fl.config.numbers import read_value
 from hpc_fl.config.section import Custom, Named, name_of
 from hpc_fl.errors import ConfigError
+from hpc_fl.gossip.training import RULES
 
 
 def test_the_default_is_the_digits_example_and_survives_yaml() -> None:
@@ -267,7 +268,7 @@ def test_every_named_component_has_an_implementation() -> None:
     assert set(named("cohort")) == set(assemble.COHORTS)
     assert set(named("codec", ExchangeSection)) == {"auto", *SPECS} == {"auto", *CODECS}
     methods = get_args(GossipSection.model_fields["method"].annotation)
-    assert set(methods) == {"auto", "dense", "lookahead", *MIXERS}
+    assert set(methods) == {"auto", "dense", "lookahead", *MIXERS, *RULES}
     collectives = get_args(ExchangeSection.model_fields["collective"].annotation)
     assert set(collectives) == {"auto", *assemble.EXCHANGES}
 

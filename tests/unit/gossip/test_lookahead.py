@@ -13,7 +13,8 @@ from hpc_fl.errors import NotFiniteError, TransportError
 from hpc_fl.gossip import mixing, topology
 from hpc_fl.gossip.lookahead import LookaheadMixer
 from hpc_fl.gossip.topology import Schedule
-from hpc_fl.gossip.training import TrainingMixers, damping_for, default_mixers
+from hpc_fl.gossip.training import GossipRun, TrainingMixers, choose
+from hpc_fl.strategies import DPSGD
 
 N = 203
 SIGNS, SPARSE = OneBit(block=64), TopK(ratio=0.02)
@@ -25,7 +26,7 @@ def normal(seed, *shape):
 
 def made(codec, schedule, method="lookahead", transport=None, placement=None, ledger=None):
     placement = placement or (tuple(range(schedule.size)),)
-    damping = codec and damping_for(codec, N, schedule, lasting_momentum=False)
+    damping = codec and choose(GossipRun(codec, N, schedule, DPSGD()), "lookahead").models.damping
     mixers = TrainingMixers(codec, method, schedule.period, damping=damping)
     return mixers(transport or solo(), ledger or Ledger(), placement)
 
@@ -193,7 +194,7 @@ def test_a_node_without_neighbours_keeps_its_whole_update():
 )
 def test_lookahead_is_the_default_only_where_it_is_safe(codec, graph, lasting_momentum, method):
     schedule = Schedule(graph(8))
-    chosen = default_mixers(codec, 10_001, schedule, exact_mean=False, lasting_momentum=lasting_momentum)
+    chosen = choose(GossipRun(codec, 10_001, schedule, DPSGD(), lasting_momentum)).models
     assert chosen.method == method
 
 

@@ -191,7 +191,7 @@ def test_gossip_is_cautious_under_short_rounds_with_momentum_also_after_a_layer_
         for _ in range(2):
             work(model, transport.rank, optimizer, steps)
             federation.round()
-            methods.append(federation._rounds._streams._gossip._mixers.method)
+            methods.append(federation._rounds._streams._gossip._choice.models.method)
             model[0].requires_grad_(False)
         return methods
 

@@ -26,6 +26,7 @@ _KEEPS_FLOAT64_SINCE: Final = 7
 _MONITORS_OWN_MODELS_SINCE: Final = 7
 _SAMPLES_SCORES_SINCE: Final = 7
 _FOLLOWS_GRAPH_SINCE: Final = 7
+_NAMES_GOSSIP_RULES_SINCE: Final = 8
 _SEPARATES_FROZEN_SINCE: Final = 8
 _WEIGHS_MICROBATCHES_SINCE: Final = 8
 _KEEPS_ADAFACTOR_SINCE: Final = 8
@@ -83,6 +84,7 @@ def read_resume_info(
         trains_all_norms=trains_all_norms,
         scores_all_samples=since < _SAMPLES_SCORES_SINCE,
         earlier_gossip=since < _FOLLOWS_GRAPH_SINCE,
+        unnamed_gossip_rules=since < _NAMES_GOSSIP_RULES_SINCE,
         shares_frozen=unguarded or since < _SEPARATES_FROZEN_SINCE,
         weighs_by_size=since < _WEIGHS_MICROBATCHES_SINCE,
         resets_adafactor=since < _KEEPS_ADAFACTOR_SINCE,

@@ -31,6 +31,7 @@ class ResumeInfo:
         scores_all_samples: The run began in a release that scored a party on all its samples or on none.
         earlier_gossip: The run began in a release that placed parties without regard to the graph, and whose
             top-k gossip did not rotate.
+        unnamed_gossip_rules: The run began before the rules of compressed gossip had names.
         shares_frozen: The run began in a release whose parties shared a frozen parameter that changes.
         weighs_by_size: The run began in a release that weighted a custom loss's micro-batches by size.
         resets_adafactor: The run began in a release that never kept Adafactor's state between rounds.
@@ -54,6 +55,7 @@ class ResumeInfo:
     trains_all_norms: bool = False
     scores_all_samples: bool = False
     earlier_gossip: bool = False
+    unnamed_gossip_rules: bool = False
     shares_frozen: bool = False
     weighs_by_size: bool = False
     resets_adafactor: bool = False

@@ -35,6 +35,7 @@ class ExchangeContext:
         min_sites: The fewest contributing ranks that a site's policy demands for a secure sum.
         opened: Decides whether a secure sum may be opened.
         unrotated_gossip: Whether the run began before top-k gossip rotated its basis.
+        unnamed_gossip_rules: Whether the run began before the rules of compressed gossip had names.
     """
 
     config: Config
@@ -51,6 +52,7 @@ class ExchangeContext:
     min_sites: int = 0
     opened: OpenedSums = field(default_factory=OpenedSums)
     unrotated_gossip: bool = False
+    unnamed_gossip_rules: bool = False
 
     @property
     def hosted(self) -> Sequence[int]:

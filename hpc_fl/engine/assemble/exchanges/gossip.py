@@ -20,11 +20,12 @@ from hpc_fl.gossip import ClippedMixer, DenseMixer, HierarchicalMixer, Mixer, Pa
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.gossip.training import (
     FEW_STEPS,
+    Choice,
+    GossipRun,
     TrainingMixers,
-    damping_for,
-    default_mixers,
-    is_fragile,
-    rotation_helps,
+    choose,
+    momentum_lasts,
+    warnings_of,
 )
 from hpc_fl.strategies import MODEL, Decentralised, GradientTracking
 from hpc_fl.strategies.decentralised import MASS
@@ -83,49 +84,60 @@ def _mixer_of(
         return DenseMixer
     if strategy.pairwise:
         return partial(PairwiseMixer, seed=config.seed, timeout=config.comm.timeout, waits=False)
-    mixers = configured_mixers(config, codec, length, schedule, of_models=name == MODEL)
-    return replace(mixers, rotates=False) if context.unrotated_gossip else mixers
+    _, choice = _choice_of(context, schedule, length)
+    mixers = choice.models if name == MODEL else choice.others
+    # Public copies then reject a user's graph that changes without a period.
+    return replace(mixers, period=schedule.period or 1)
 
 
-def configured_mixers(
-    config: Config, codec: Codec, n: int, schedule: Schedule, *, of_models: bool = True
-) -> TrainingMixers:
-    """Return the method for the models of n parameters, or for a strategy's other buffers.
-
-    A step size without a method is CHOCO's.
-    """
-    section, strategy = config.exchange, make_decentralised(config)
-    short_rounds = (config.training.steps or FEW_STEPS) < FEW_STEPS
-    lasting = (config.keeps_optimizer and short_rounds) or strategy.follows_mixing
-    period = schedule.period or 1  # Public copies then reject a user's graph that changes without a period.
-    if section.method == "choco" == next(iter(codec.mixed_by), None) and section.gossip.leaves_method_open:
-        exact_mean = strategy.needs_exact_mean or not of_models
-        chosen = default_mixers(codec, n, schedule, exact_mean=exact_mean, lasting_momentum=lasting)
-        return replace(chosen, period=period, rotates=rotation_helps(codec, n))
-    mixers = TrainingMixers(codec, section.method, period, section.gossip.step)
-    if section.method == "lookahead":
-        return replace(mixers, damping=damping_for(codec, n, schedule, lasting_momentum=lasting))
-    return mixers
+def _run_of(config: Config, codec: Codec, n: int, schedule: Schedule, *, is_earlier: bool) -> GossipRun:
+    steps, optimizer = config.training.steps, config.training.optimizer
+    if is_earlier := is_earlier or config.exchange.gossip.method == "lookahead":
+        lasts = config.keeps_optimizer and (steps or FEW_STEPS) < FEW_STEPS
+    else:
+        groups = optimizer.options(), *config.training.optimizer_groups.values()
+        is_plain = optimizer.name == "SGD" and not any(group.get("momentum") for group in groups)
+        lasts = momentum_lasts(steps, has_state=config.keeps_optimizer and not is_plain)
+    return GossipRun(codec, n, schedule, make_decentralised(config), lasts, is_earlier)
 
 
-def stall_notices(context: ExchangeContext, schedule: Schedule) -> Iterator[str]:
-    """Yield a sentence if lookahead may never send the small updates of a sparsifier."""
-    config, n = context.config, context.model.shared
-    if config.exchange.codec.name != "topk" or config.exchange.method not in ("choco", "lookahead"):
-        return
-    mixers = configured_mixers(
-        config, make_codec(config.exchange.codec, context.model, config.seed), n, schedule
-    )
-    if mixers.method != "lookahead":
-        return
-    advice = "Use exchange.codec=onebit, or exchange.gossip.method=choco for IID data"
-    if is_fragile(schedule):
-        yield f"warning: on {schedule.name}, top-k gossip may never send small updates, and stall. {advice}."
-    elif not mixers.rotates or context.unrotated_gossip:
-        yield (
-            f"this top-k gossip may never send small updates, and stall. {advice}, or start a run with the "
-            "default ratio and method."
-        )
+def _configured_choice(config: Config, run: GossipRun) -> Choice:
+    section = config.exchange
+    # The section of a user's codec may have another default than the codec itself.
+    is_default = section.method == next(iter(run.codec.mixed_by), None)
+    method = section.gossip.method if is_default or section.gossip.method != "auto" else section.method
+    return choose(run, method, section.gossip.step)
+
+
+def _choice_of(context: ExchangeContext, schedule: Schedule, n: int) -> tuple[GossipRun, Choice]:
+    config = context.config
+    codec = make_codec(config.exchange.codec, context.model, config.seed)
+    run = _run_of(config, codec, n, schedule, is_earlier=context.unnamed_gossip_rules)
+    choice = _configured_choice(config, run)
+    return run, choice.unrotated() if context.unrotated_gossip else choice
+
+
+def configured_mixers(config: Config, codec: Codec, n: int, schedule: Schedule) -> TrainingMixers:
+    """Return the method of a new run for its models of n parameters."""
+    return _configured_choice(config, _run_of(config, codec, n, schedule, is_earlier=False)).models
+
+
+def recorded_choice(context: ExchangeContext, schedule: Schedule) -> dict[str, str]:
+    """Return the record's entries about the rule. It is also the method, unless a plain one does the same."""
+    run, choice = _choice_of(context, schedule, context.model.shared)
+    if choice.rule is None or run.n <= 1:
+        return {}
+    earlier = _run_of(context.config, run.codec, run.n, schedule, is_earlier=True)
+    plain = choose(earlier, str(choice.models.method), context.config.exchange.gossip.step)
+    has_others = bool(make_decentralised(context.config).travels(run.n))
+    is_plain = plain.models == choice.models and (plain.others == choice.others or not has_others)
+    return {"gossip_rule": choice.rule} | ({} if is_plain else {"gossip_method": choice.rule})
+
+
+def gossip_notices(context: ExchangeContext, schedule: Schedule) -> Iterator[str]:
+    """Yield the warnings about the run's strategy, codec and method on its graph."""
+    for text in warnings_of(*_choice_of(context, schedule, context.model.shared), measures_mixing=True):
+        yield f"warning: {text}"
 
 
 def _check_clipping(context: ExchangeContext, strategy: Decentralised, schedule: Schedule) -> None:

@@ -17,7 +17,7 @@ from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
 from hpc_fl.engine.rundir import RunDir, config_for_resume
 from hpc_fl.errors import CheckpointError
 from hpc_fl.gossip.topology import Schedule, exponential, one_peer_exponential, ring
-from hpc_fl.gossip.training import TrainingMixers
+from hpc_fl.gossip.training import Choice, TrainingMixers
 
 RELEASED = Path(__file__).parents[3] / "released" / "0d6498c9"
 
@@ -141,17 +141,15 @@ def test_an_optimiser_continues_a_state_with_the_method_that_saved_it(graph, mon
         return *saved, optimizer.model.values
 
     with monkeypatch.context() as patch:
-        patch.setattr(
-            "hpc_fl.optimizers.neighbours._default_mixers",
-            lambda codec, _, schedule, *__: TrainingMixers(codec, period=1 if schedule.static else None),
-        )
+        plain = TrainingMixers(OneBit(), period=1 if graph is ring else None)
+        patch.setattr("hpc_fl.optimizers.neighbours.choose", lambda _: Choice(plain, plain))
         runs = run_ranks(3, earlier)
 
     def resumed(transport):
         values, state, expected = runs[transport.rank]
         optimizer = optimizer_of(transport, way)
         fresh = optimizer.state_dict()
-        for name in (name for name in fresh if name.startswith("mixing.")):
+        for name in (name for name in fresh if ".model." in name):
             with pytest.raises(CheckpointError, match="is missing"):
                 optimizer.load_state_dict({key: one for key, one in fresh.items() if key != name})
         optimizer.model.load(values)

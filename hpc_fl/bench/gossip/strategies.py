@@ -1,0 +1,118 @@
+"""The loss of every gossip strategy with 1-bit and top-k on every built-in graph, compared with no codec.
+
+IID parties train a small MLP on synthetic classes. The strategies and the choice of mixers are those of
+:func:`hpc_fl.train`, which does not run itself: with one batched step for all parties, a run takes a second.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing
+from itertools import product
+from statistics import fmean
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl.bench.record import Record
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.compression import Identity, OneBit, TopK
+from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK
+from hpc_fl.config import make_config
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.engine.assemble.parts import make_decentralised, make_schedule
+from hpc_fl.errors import ConfigError
+from hpc_fl.gossip import HierarchicalMixer, Mixer
+from hpc_fl.gossip.training import GossipRun, choose, warnings_of
+from hpc_fl.strategies import MODEL, Decentralised, LocalWorkResult, Own
+from hpc_fl.strategies.decentralised import allocate_mixed_buffers
+
+# `train` refuses both codecs with sgp, adpsgd and random_matching.
+STRATEGIES: Final = ("noloco", "quasi_global", "dpsgd", "gradient_tracking", "d2")
+GRAPHS: Final = (
+    "one_peer_exponential", "one_peer_hypercube", "base", "ring", "directed_ring", "star", "complete", "grid",
+    "torus", "hypercube", "exponential", "random_regular", "erdos_renyi", "small_world", "expander",
+    "hierarchical",
+)  # fmt: skip
+CODECS: Final = (OneBit(block=SIGN_BLOCK), TopK(ratio=GOSSIP_RATIO))
+_TARGET: Final = 1.5
+_TENSORS: Final = (32 * 20, 32, 4 * 32, 4)
+_TRAIN, _TEST, _BATCH, _STEPS, _RATE, _GROUPS = 4000, 400, 32, 10, 0.02, 4
+
+
+def records_of(
+    seeds: Sequence[int],
+    parties: int,
+    rounds: int,
+    strategies: Sequence[str] = STRATEGIES,
+    graphs: Sequence[str] = GRAPHS,
+) -> Iterator[list[Record]]:
+    """Yield the own models' loss with each codec. A case that warns at its start has no target."""
+    groups = tuple(tuple(range(first, parties, _GROUPS)) for first in range(min(_GROUPS, parties)))
+    for name, graph in product(strategies, graphs):
+        topology = {"name": graph, "group": "rank"} if graph == "hierarchical" else graph
+        try:
+            config = make_config({"parties": parties, "strategy": name, "exchange": {"topology": topology}})
+            schedule, strategy = make_schedule(config, solo(), groups), make_decentralised(config)
+        except ConfigError:  # The graph does not suit the strategy or the number of parties.
+            continue
+        assert schedule is not None
+        runs = [GossipRun(codec, sum(_TENSORS), schedule, strategy) for codec in (Identity(), *CODECS)]
+        dense, *losses = (fmean(_own_loss(run, strategy, seed, rounds) for seed in seeds) for run in runs)
+        for run, loss in zip(runs[1:], losses, strict=True):
+            warns = any(warnings_of(run, choice := choose(run), measures_mixing=True))
+            title = f"{name}, {graph}, {run.codec.name}: {choice.rule}{', warns' * warns}"
+            yield [Record.of(title, loss, "dense", dense, None if warns else _TARGET, unit="loss")]
+
+
+@torch.inference_mode()
+def _own_loss(run: GossipRun, strategy: Decentralised, seed: int, rounds: int) -> float:
+    """Train, and return the mean test loss of the parties' own models."""
+    rng, schedule, choice = np.random.default_rng(seed), run.schedule, choose(run)
+    features = rng.normal(size=(_TRAIN + _TEST, 20))
+    labels = (np.tanh(features @ rng.normal(size=(20, 8)) / 3) @ rng.normal(size=(8, 4))).argmax(1)
+    x, y = torch.tensor(features).float(), torch.eye(4)[labels]
+    parties, share = tuple(range(schedule.size)), _TRAIN // schedule.size
+    rows = allocate_mixed_buffers(strategy, torch.tensor(rng.uniform(-0.2, 0.2, run.n)).float(), len(parties))
+    owns = [Own({name: of[party] for name, of in rows.items()}, {}) for party in parties]
+    for own in owns:
+        strategy.init(own)
+    hook, models = strategy.hook({party: owns[party].kept for party in parties}), rows[MODEL]
+    with ExitStack() as held:
+        mixers: dict[str, Mixer] = {}
+        for name in rows:
+            make, where = choice.models if name == MODEL else choice.others, (solo(), Ledger(), (parties,))
+            mixer = (
+                HierarchicalMixer(*where, groups=schedule.groups, inner=make)
+                if schedule.groups
+                else make(*where)
+            )
+            mixers[name] = held.enter_context(closing(mixer))
+        mixers[MODEL].agree(models[0])
+        for round_ in range(rounds):
+            local = models.clone()
+            drawn = rng.integers(share, size=(_STEPS, len(parties), _BATCH)) + share * np.c_[list(parties)]
+            for inputs, targets in zip(x[drawn], y[drawn], strict=True):
+                _, gradients = _loss_and_gradients(local, inputs, targets)
+                if hook is not None:
+                    hook.gradient(parties, local, gradients, models)
+                local.sub_(gradients, alpha=_RATE)
+            for own, update in zip(owns, local.sub_(models), strict=True):
+                strategy.before_mixing(own, LocalWorkResult(update, _RATE * _STEPS))
+            for name, mixer in mixers.items():
+                mixer.mix(rows[name], schedule.matrix(round_), round_)
+            for own in owns:
+                strategy.after_mixing(own, own.model, _RATE * _STEPS)
+    return float(_loss_and_gradients(models, x[_TRAIN:], y[_TRAIN:])[0])
+
+
+def _loss_and_gradients(models: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the mean cross-entropy of the MLPs ``models`` (P, n) for one-hot ``y``, and their gradients."""
+    first, first_bias, second, second_bias = models.split_with_sizes(_TENSORS, 1)
+    first, second = first.reshape(-1, 32, 20).contiguous(), second.reshape(-1, 4, 32).contiguous()
+    hidden = (first @ x.mT).add_(first_bias[..., None]).relu_()
+    log_probabilities = (second @ hidden).add_(second_bias[..., None]).log_softmax(1)
+    outer = (log_probabilities.exp() - y.mT) / x.shape[-2]
+    inner = (second.mT @ outer).mul_(hidden.sign())
+    gradients = (inner @ x).flatten(1), inner.sum(2), (outer @ hidden.mT).flatten(1), outer.sum(2)
+    return -(log_probabilities * y.mT).sum(1).mean(), torch.cat(gradients, 1)

@@ -1,0 +1,132 @@
+"""The rules of compressed gossip: their names, their warnings, and their use by every interface."""
+
+from contextlib import closing
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import hpc_fl
+from hpc_fl.bench.gossip.strategies import records_of
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.compression import Identity, OneBit, TopK
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.gossip.topology import Schedule, directed_ring, exponential, one_peer_exponential, ring
+from hpc_fl.gossip.training import RULES, GossipRun, choose, warnings_of
+from hpc_fl.optimizers import DecentralisedOptimizer
+from hpc_fl.strategies import D2, DPSGD, NoLoCo, QuasiGlobal
+
+SIGNS, SPARSE = OneBit(block=64), TopK(ratio=0.05)
+RUNS = {
+    "leaky_signs": ("noloco", "one_peer_exponential", "onebit"),
+    "leaky_sparse": ("quasi_global", "ring", "topk"),
+    "lookahead_outer_momentum": ("noloco", "ring", "onebit"),
+    "choco_full_step": ("quasi_global", "ring", "onebit"),
+    "choco_exact_mean": ("d2", "ring", "topk"),
+    "choco_momentum": ("noloco", "ring", "topk"),
+    "choco_linear": ("dpsgd", "ring", {"name": "randomk", "ratio": 0.2}),
+    "choco_small_payload": ("dpsgd", "directed_ring", {"name": "topk", "ratio": 0.01}),
+    "lookahead_periodic": ("dpsgd", "one_peer_exponential", "topk"),
+    "lookahead_cautious": ("dpsgd", "directed_ring", "onebit"),
+    "lookahead_momentum": ("noloco", "exponential", "onebit"),
+    "lookahead_low_degree": ("dpsgd", "ring", "topk"),
+    "lookahead_full_gain": ("gradient_tracking", "ring", "onebit"),
+}
+
+
+def train(folder, strategy, topology, codec, **gossip):
+    x = np.random.default_rng(0).normal(size=(70, 200)).astype("f4")
+    settings = {
+        "parties": 6, "rounds": 7, "partition": "shuffle", "strategy": strategy, "evaluate": {"every": 7},
+        "exchange": {"topology": topology, "codec": codec, "gossip": gossip}, "checkpoint": {"every": None},
+        "training": {"steps": 1, "executor": "loop", "optimizer": {"lr": 0.01}},
+        "telemetry": {"progress": False, "report": False, "tensorboard": False},
+    }  # fmt: skip
+    data = hpc_fl.from_arrays("sums", x[:60], x[:60].sum(1), x[60:], x[60:].sum(1))
+    result = hpc_fl.train(
+        hpc_fl.make_config(settings), model=lambda: nn.Linear(200, 1), dataset=data, run_dir=folder
+    )
+    return result.model.weight, read_jsonl(folder / "metrics.jsonl")[-1]
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_the_recorded_method_repeats_a_run_bitwise(rule, tmp_path):
+    weights, record = train(tmp_path / "default", *RUNS[rule])
+    assert record["gossip_rule"] == rule
+    fixed_step = {"step": 1.0} if record["gossip_step"] == 1 else {}
+    for method in {record["gossip_method"], rule}:
+        assert torch.equal(train(tmp_path / method, *RUNS[rule], method=method, **fixed_step)[0], weights)
+
+
+def test_a_run_of_an_earlier_format_keeps_its_rule_and_warns(tmp_path, monkeypatch):
+    monkeypatch.setattr("hpc_fl.engine.session.session.NEW_RUN", ResumeInfo(unnamed_gossip_rules=True))
+    assert train(tmp_path, *RUNS["leaky_signs"])[1]["gossip_rule"] == "lookahead_periodic"
+    assert "Start a new run with the default method" in (tmp_path / "events.jsonl").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("strategy", "graph"), [("noloco", "one_peer_exponential"), ("noloco", "ring"), ("quasi_global", "base")]
+)
+def test_strategies_with_momentum_converge_with_compression(strategy, graph):
+    assert [one.ratio < 1.5 for (one,) in records_of([1], 4, 100, [strategy], [graph])] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("strategy", "graph", "codec", "text"),
+    [
+        (D2(), ring, SIGNS, "Use gradient tracking"),
+        (D2(), ring, Identity(), ""),
+        (NoLoCo(), directed_ring, Identity(), "Use an undirected topology"),
+        (NoLoCo(), exponential, SIGNS, ""),
+        (NoLoCo(), one_peer_exponential, SIGNS, ""),
+        (QuasiGlobal(), ring, TopK(ratio=0.01), "drive the models apart"),
+        (DPSGD(), ring, TopK(ratio=0.001), "hardly mix"),
+        (DPSGD(), ring, SPARSE, ""),
+    ],
+)
+def test_only_risky_runs_warn(strategy, graph, codec, text):
+    run = GossipRun(codec, 10_001, Schedule(graph(16)), strategy)
+    found = " ".join(warnings_of(run, choose(run)))
+    assert text in found if text else not found
+
+
+def choice_of_script(transport, momentum=0.0, state=None, codec=SPARSE):
+    model = FlatModel(nn.Linear(500, 1))
+    model.values.zero_()
+    sgd = torch.optim.SGD(model.parameters, lr=0.1)
+    with closing(DecentralisedOptimizer(model, sgd, transport, ring(3), codec=codec, every=10)) as optimizer:
+        sgd.param_groups[0]["momentum"] = momentum
+        if state is not None:
+            optimizer.load_state_dict(state)
+        optimizer.step()
+        return optimizer._neighbours._choice, optimizer.state_dict()
+
+
+@pytest.mark.filterwarnings("ignore:gossip. this top-k")
+def test_a_script_rotates_unless_its_state_is_from_before_the_rules_had_names():
+    def on_rank(transport):
+        choice, state = choice_of_script(transport)
+        assert choice.models.rotates
+        assert choice_of_script(transport, 0.9, state)[0] == choice
+        state = {name.replace(choice.rule, "mixing"): one for name, one in state.items()}
+        for _ in range(2):
+            earlier, state = choice_of_script(transport, 0.9, state)
+            assert earlier.models == choice.unrotated().models
+
+    run_ranks(3, on_rank)
+
+
+def test_the_momentum_of_one_rank_decides_for_all():
+    assert (
+        run_ranks(3, lambda one: choice_of_script(one, 0.9 * (one.rank == 1))[0].rule)
+        == ["choco_momentum"] * 3
+    )
+
+
+def test_a_script_warns_of_a_stall():
+    with pytest.warns(RuntimeWarning, match="may never send small updates"):
+        run_ranks(3, lambda one: choice_of_script(one, codec=TopK(ratio=0.01)))
