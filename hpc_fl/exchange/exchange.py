@@ -18,7 +18,7 @@ from hpc_fl.core.multidevice import DeviceLayout, place_like
 from hpc_fl.core.state import PartyStates, State
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.exchange.delivery import Delivery, DeliveryTracker
-from hpc_fl.exchange.oscillation import RESIDUAL_DAMPING, OscillationGuard
+from hpc_fl.exchange.oscillation import OscillationGuard
 from hpc_fl.exchange.transform import Transforms
 from hpc_fl.training.context import Round, copy_with
 
@@ -290,7 +290,7 @@ class Exchange(ABC):
         if self.guard is not None and result.weight > 0:
             self.guard.observe(result.buffers["update"], local_lr)
             if self.guard.detected:
-                self._scale_residuals(RESIDUAL_DAMPING, result)
+                self._scale_residuals(self.guard.damping, result)
 
     def _scale_residuals(self, factor: float, result: ExchangeResult) -> None:  # noqa: B027 - it may have none
         """Multiply the residuals of the updates that have counted in ``result`` by ``factor``."""

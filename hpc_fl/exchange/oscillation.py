@@ -1,23 +1,33 @@
-"""Detects that error feedback and server momentum drive each other into a growing oscillation.
+"""Detects that error feedback and momentum drive each other into an oscillation, and damps it.
 
 Under top-k, an element waits in the residual for many rounds. So does one under 1-bit, if its updates are far
-larger than those of its block. No fixed lookahead covers such a delay. Halving the residuals in each round
-bounds it to one round, but costs accuracy on other tasks, so it is done only once the aggregate has begun to
-grow. The aggregate is all that this looks at, so privacy guarantees are unaffected.
+larger than those of its block. No fixed lookahead covers such a delay. Shrinking the residuals in each round
+bounds the delay, but costs a healthy run accuracy. Damping is therefore a trial:
+
+1. It starts when the aggregates are too long, compared with the calmest rounds or with the run's progress.
+   The progress is the length of the sum of all aggregates so far, to which an oscillation adds nothing.
+2. It ends if it does not help. Any aggregate shortens once, as the residuals empty, but only an oscillation
+   continues to die down after that.
+
+The aggregate is all that the guard looks at, so privacy guarantees are unaffected.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from hpc_fl.core.multidevice.tensor import parts_of
 from hpc_fl.core.state import State
 
 RESIDUAL_DAMPING: Final = 0.5
+_MILD_DAMPING: Final = 0.8
+"""Ends an oscillation that does not grow, and lets more of the small elements through."""
 _WINDOW: Final = 5
 """The rounds over which the length is averaged. The residuals build up during as many at the start."""
 _STREAK: Final = 3
@@ -26,58 +36,155 @@ _FORGETTING: Final = 1.002
 """The factor by which the calmest length rises in each round. Growth that is slower than this is normal."""
 _SPARSE_GROWTH: Final = 4.0
 """A sparse aggregate may grow by this factor in a healthy run, since its residuals take long to fill."""
+_STALLED_SHARE: Final = 0.5
+"""An aggregate that is this share of the progress is too long. Healthy runs from scratch stay below 0.35."""
+_YOUNG_ROUNDS: Final = 100
+"""A younger run has made less progress, and is allowed a share that is larger in inverse proportion."""
+_SETTLED_SHARE: Final = 0.25
+"""Damping ends only below this share of the progress. Noise can hide that an oscillation has died down."""
+_EMPTYING_ROUNDS: Final = 10
+"""After so many damped rounds, the average length no longer reflects the earlier residuals."""
+_TRIAL_ROUNDS: Final = 30
+_TRIAL_GROWTH: Final = 4
+"""Each further trial is this many times as long, since its alarm suggests that the last ended too early."""
+_HELPFUL_DECAY: Final = 0.65
+"""In the rest of a trial, an oscillation typically falls to 0.4 of its length, and a false alarm to 0.85."""
+_SUM_WINDOW: Final = 10
+"""The rounds over which the sum is averaged, which is about one period of an oscillation."""
+_SKETCH: Final = 1021
+"""The numbers that stand for the sum, whatever the model's size. A prime does not match a layer's width."""
+_CHUNK: Final = 4096 * _SKETCH
+_CPU_CHUNK: Final = 64 * _SKETCH
+"""The elements that are converted to float64 at a time."""
 _STATE: Final = "oscillation"
+_GROWTH_VALUES: Final = 5
+"""The values in a state of format 7, whose guard watches only for growth and never ends the damping."""
+_TRIAL_VALUES: Final = 4
+
+
+def _measure(aggregate: Tensor) -> tuple[float, np.typing.NDArray[np.float64]]:
+    """Return the aggregate's length, and a short linear image of the aggregate that is about as long."""
+    width, offset, totals = 2 * _SKETCH, 0, []
+    for part in parts_of(aggregate):
+        total = torch.zeros(1 + width, dtype=torch.float64, device=part.device)
+        for chunk in part.detach().reshape(-1).split(_CHUNK if part.is_cuda else _CPU_CHUNK):
+            padding = offset % width, -(offset + len(chunk)) % width
+            values = torch.nn.functional.pad(chunk, padding).double()
+            total[0] += values.dot(values)
+            total[1:] += values.view(-1, width).sum(0)
+            offset += len(chunk)
+        totals.append(total)
+    whole = np.sum([total.cpu().numpy() for total in totals], axis=0)
+    # Opposite signs keep the elements' common mean from piling up.
+    sketch = whole[1 : 1 + _SKETCH] - whole[1 + _SKETCH :]
+    # Rounding to float32 hides the order of the sums, which depends on the rank's threads and devices.
+    return float(np.float32(np.sqrt(whole[0]))), sketch.astype(np.float32).astype(np.float64)
 
 
 class OscillationGuard:
-    """Watches the length of the aggregates, which are equal on all ranks.
+    """Watches the aggregates, which are equal on all ranks, and decides how the residuals are damped.
 
     Args:
-        on_detection: Called once, when the oscillation is found.
+        on_detection: Called whenever damping starts.
         sparse: Whether the codec selects elements.
-        growth: Aggregates that are this many times as long as in the calmest rounds are an oscillation.
+        growth: Aggregates that are this many times as long as in the calmest rounds have grown.
+        on_dismissal: Called whenever damping ends because it has not helped.
+
+    Attributes:
+        damping: The factor by which the residuals are multiplied in each round while :attr:`detected`.
     """
 
+    damping: float
     _rounds: int
     _streak: int
     _average: float
     _calmest: float
     _local_lr: float
+    _damped_rounds: int
+    _trial_rounds: int
+    _emptied_length: float
+    _sum: np.typing.NDArray[np.float64]
+    _average_sum: np.typing.NDArray[np.float64]
 
     def __init__(
-        self, on_detection: Callable[[], object], *, sparse: bool = False, growth: float = 2.0
+        self,
+        on_detection: Callable[[], object],
+        *,
+        sparse: bool = False,
+        growth: float = 2.0,
+        on_dismissal: Callable[[], object] = lambda: None,
     ) -> None:
-        self._on_detection, self._growth = on_detection, growth * (_SPARSE_GROWTH if sparse else 1.0)
+        self._on_detection, self._on_dismissal = on_detection, on_dismissal
+        self._growth, self._alarming_growth = growth, growth * (_SPARSE_GROWTH if sparse else 1.0)
         self.restore({})
 
     @property
     def detected(self) -> bool:
-        """Whether the residuals are to be damped from now on."""
+        """Whether the residuals are to be damped."""
         return self._streak >= _STREAK
 
     def observe(self, aggregate: Tensor, local_lr: float = 0.0) -> None:
         """Count a round's aggregate. ``local_lr`` is the learning rate with which its length scales."""
-        if self.detected:
+        if self.detected and self._watches_only_growth:
             return
         if local_lr > self._local_lr:  # A warm-up lets the updates grow for a good reason.
             self._rounds = 0
-        # Rounding to float32 hides the order of the sum, which depends on the rank's threads and devices.
-        length = float(np.float32(float(torch.linalg.vector_norm(aggregate, dtype=torch.float64))))
+        length, sketch = _measure(aggregate)
         self._rounds, self._local_lr = self._rounds + 1, local_lr
         self._average += (length - self._average) / min(self._rounds, _WINDOW)
+        self._sum += sketch
+        self._average_sum += (self._sum - self._average_sum) / _SUM_WINDOW
+        progress = inf if self._watches_only_growth else float(np.linalg.norm(self._average_sum))
+        if self.detected:
+            self._judge_trial(progress)
+        else:
+            self._watch(length, progress)
+        if self.detected and length > self._growth * self._calmest:
+            self.damping = min(self.damping, RESIDUAL_DAMPING)
+
+    def _watch(self, length: float, progress: float) -> None:
+        """Start damping after several aggregates in a row that are too long."""
         is_early = self._rounds <= _WINDOW
         self._calmest = self._average if is_early else min(_FORGETTING * self._calmest, self._average)
-        self._streak = self._streak + 1 if not is_early and length > self._growth * self._calmest > 0 else 0
+        allowed_share = _STALLED_SHARE * max(1.0, _YOUNG_ROUNDS / self._rounds)
+        limit = min(self._alarming_growth * self._calmest, allowed_share * progress)
+        self._streak = self._streak + 1 if not is_early and length > limit > 0 else 0
         if self.detected:
+            self.damping, self._damped_rounds = _MILD_DAMPING, 0
             self._on_detection()
+
+    def _judge_trial(self, progress: float) -> None:
+        """Count a damped round, and end the damping if it was needless, or raise it if it is too weak."""
+        self._damped_rounds += 1
+        if self._damped_rounds == _EMPTYING_ROUNDS - _WINDOW:
+            self._rounds = 0  # The average forgets the long aggregates that the full residuals have made.
+        elif self._damped_rounds == _EMPTYING_ROUNDS:
+            self._emptied_length = self._average
+        elif self._damped_rounds > _EMPTYING_ROUNDS and self._average > max(self._emptied_length, progress):
+            self.damping = 0.0  # The run diverges even with the delay of one round.
+        has_helped = self._average < _HELPFUL_DECAY * self._emptied_length
+        is_settled = self._average < _SETTLED_SHARE * progress
+        if self._damped_rounds % self._trial_rounds == 0 and is_settled and not has_helped:
+            self._rounds = self._streak = 0  # The residuals build up again, as at the start.
+            self._trial_rounds *= _TRIAL_GROWTH
+            self._on_dismissal()
 
     def state(self) -> dict[str, Tensor]:
         """Return the guard's state on the host."""
         values = [self._rounds, self._streak, self._average, self._calmest, self._local_lr]
+        if not self._watches_only_growth:
+            values += [self._damped_rounds, self._trial_rounds, self._emptied_length, self.damping]
+            values += [*self._sum.tolist(), *self._average_sum.tolist()]
         return {_STATE: torch.tensor(values, dtype=torch.float64, device="cpu")}
 
     def restore(self, state: State) -> None:
         """Load a result of :meth:`state`. Without one, the guard starts again."""
-        values: list[float] = state[_STATE].tolist() if _STATE in state else [0.0] * 5
-        self._rounds, self._streak = int(values[0]), int(values[1])
-        self._average, self._calmest, self._local_lr = values[2:]
+        stored: list[float] = state[_STATE].tolist() if _STATE in state else []
+        self._watches_only_growth = len(stored) == _GROWTH_VALUES
+        growth, rest = stored[:_GROWTH_VALUES] or [0.0] * _GROWTH_VALUES, stored[_GROWTH_VALUES:]
+        self._rounds, self._streak = int(growth[0]), int(growth[1])
+        self._average, self._calmest, self._local_lr = growth[2:]
+        trial = rest[:_TRIAL_VALUES] or [0, _TRIAL_ROUNDS, 0.0, RESIDUAL_DAMPING]
+        self._damped_rounds, self._trial_rounds = int(trial[0]), int(trial[1])
+        self._emptied_length, self.damping = trial[2:]
+        self._sum, self._average_sum = np.reshape(rest[_TRIAL_VALUES:] or np.zeros(2 * _SKETCH), (2, _SKETCH))

@@ -110,13 +110,17 @@ class FeedbackDelay:
         if not (always or (self.is_long and momentum)):
             return None
         sends, period, _, remedy = self.interface
-        text = (
-            f"the {sends} grow, as when momentum and error feedback oscillate. The residuals are now halved "
-            f"in each {period}, which can cost accuracy. {remedy} needs no such damping."
+        started = (
+            f"the {sends} grow or undo each other, as when momentum and error feedback oscillate. The "
+            f"residuals are now damped in each {period}, which can cost accuracy. That ends if it does not "
+            f"help. {remedy} needs no such damping."
         )
+        ended = f"damping the residuals has not calmed the {sends} further, so it has ended."
         growth = _GRADIENT_GROWTH if self.interface is PER_STEP else _UPDATE_GROWTH
         sparse = getattr(self.codec, "selects", False)
-        return OscillationGuard(lambda: warn(text), sparse=sparse, growth=growth)
+        return OscillationGuard(
+            lambda: warn(started), sparse=sparse, growth=growth, on_dismissal=lambda: warn(ended)
+        )
 
     def accuracy_warnings(
         self, strategy: str, *, local_is_adaptive: bool, rounds: int | None = None

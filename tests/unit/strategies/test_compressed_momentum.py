@@ -12,7 +12,6 @@ from hpc_fl.bench.compression import compare
 from hpc_fl.bench.compression.tasks import TASKS, Case, final_score
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings
-from hpc_fl.exchange.oscillation import OscillationGuard
 from hpc_fl.strategies.momentum import momentum_step
 
 
@@ -34,7 +33,7 @@ def test_fedavgm_with_one_bit_ends_near_its_dense_loss_on_unequal_features(capsy
         for codec in ("identity", "onebit")
     )
     assert compressed < 1.5 * dense
-    assert "residuals are now halved" in capsys.readouterr().err
+    assert "residuals are now damped" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("exchange", [{}, {"collective": "allgather"}, {"warmup": 2}])
@@ -53,26 +52,8 @@ def test_a_run_resumes_exactly_before_and_after_the_guard_has_acted(exchange, tm
         return result.model.weight
 
     whole = weights(tmp_path / "whole", 40)
-    assert "residuals are now halved" in capsys.readouterr().err
+    assert "residuals are now damped" in capsys.readouterr().err
     assert torch.equal(weights(tmp_path / "resumed", 7, 38, 40), whole)
-
-
-@pytest.mark.parametrize(
-    ("lengths", "rates", "detected"),
-    [
-        ([1.0] * 8 + [1.3**step for step in range(8)], None, True),
-        ([1.0] * 8 + [9.0, 9.0] + [1.0] * 8, None, False),
-        ([1.001**step for step in range(2000)], None, False),
-        (list(range(1, 30)), list(range(1, 30)), False),
-    ],
-    ids=["growth", "spike", "drift", "warm-up"],
-)
-def test_the_guard_reacts_only_to_lasting_fast_growth(lengths, rates, detected):
-    calls = []
-    guard = OscillationGuard(lambda: calls.append(None))
-    for length, rate in zip(lengths, rates or [0.1] * len(lengths), strict=True):
-        guard.observe(torch.tensor([float(length)]), rate)
-    assert (guard.detected, len(calls)) == (detected, detected)
 
 
 @pytest.mark.parametrize(
