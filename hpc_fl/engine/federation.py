@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.core.telemetry.audit import Audit
-from hpc_fl.core.telemetry.events import Recorder, RoundFinished, RoundPassed
+from hpc_fl.core.telemetry.events import Notice, Recorder, RoundFinished, RoundPassed
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.callbacks import make_loop_callbacks
 from hpc_fl.engine.assemble.checkpointer import Checkpointer
@@ -346,6 +346,8 @@ class Federation:
         record |= self.callbacks.metrics()
         if rounds_done == self.round and (reached := self.callbacks.stop_reason()) is not None:
             record["reached"] = reached
+        while self.rounds.warnings:
+            self._recorder.emit(Notice(f"warning: {self.rounds.warnings.pop(0)}"))
         watched = (notice for watch in self._watches for notice in watch.notices(record))
         for notice in (*round_notices(rounds_done, finished.cohort, finished.result, causes), *watched):
             self._recorder.emit(notice)

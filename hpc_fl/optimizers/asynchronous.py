@@ -12,6 +12,7 @@ import torch
 from hpc_fl.collectives.collective import Running
 from hpc_fl.compression.arrays import all_finite, as_array
 from hpc_fl.errors import ConfigError
+from hpc_fl.gossip.drift import DriftWatch
 from hpc_fl.gossip.pairwise import Averaged, PairwiseAverager
 from hpc_fl.gossip.topology import Schedule, Topology
 from hpc_fl.optimizers.local import LocalOptimizer
@@ -61,6 +62,7 @@ class AsynchronousOptimizer(LocalOptimizer):
         )
         self._snapshot = model.params.clone()
         self._in_flight: Running[Averaged] | None = None
+        self._drift = DriftWatch()
         self.averages = 0
 
     @torch.no_grad()
@@ -80,14 +82,20 @@ class AsynchronousOptimizer(LocalOptimizer):
         finite = all_finite(as_array(gradient))
         if finite:
             self._advance()
-            self._averager.add(self.model.params - self._snapshot)
+        update = self.model.params - self._snapshot
+        if finite:
+            self._averager.add(update)
         self.steps += 1
         if self._in_flight is None or self._in_flight.done():
+            rate = float(self.optimizer.param_groups[0].get("lr") or 0.0)
+            self._drift.before_mixing(self._snapshot, update, rate)
             self._wait()
             self._in_flight = self._averager.start()
         with self._averager.locked() as buffer:
             self.model.params.copy_(buffer)
         self._snapshot.copy_(self.model.params)
+        self._drift.after_mixing(self._snapshot)
+        self._watch.count(dropped=not finite)
         return finite
 
     def _wait(self) -> None:

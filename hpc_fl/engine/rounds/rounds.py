@@ -55,6 +55,7 @@ class Rounds(ABC):
         amounts: Every party's tokens or given weight, where these replace its samples in the weights.
         params: The global model (n,) that was evaluated last, bitwise identical on every rank.
         causes: The reason for each hosted party that was excluded from the last round.
+        warnings: Texts that rank 0 has yet to emit, which it does with the next record.
         registry: All state that outlives a round. A subclass registers its components when it is built.
     """
 
@@ -73,6 +74,7 @@ class Rounds(ABC):
     def __post_init__(self) -> None:
         self.params = self.model.values.clone()
         self.causes: dict[int, str] = {}
+        self.warnings: list[str] = []
         self.registry = StateRegistry()
 
     def _register_local_training(self, optimizer: OptimizerSpec) -> None:
