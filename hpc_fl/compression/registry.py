@@ -1,5 +1,6 @@
 """The registry of built-in codecs, and decoding by the codec id in a payload's header."""
 
+from collections.abc import Iterable, Sequence
 from pkgutil import resolve_name
 from typing import Final
 
@@ -7,14 +8,39 @@ from hpc_fl.compression.codec import Buffer, Codec
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.signs import OneBit
 from hpc_fl.compression.sparse import TopK
-from hpc_fl.compression.specs import SPECS
-from hpc_fl.errors import WireError
+from hpc_fl.compression.specs import SPECS, default_options
+from hpc_fl.errors import CodecError, WireError
 
 CODECS: Final[dict[str, type[Codec]]] = {
     name: resolve_name(f"{__package__}.{spec.made_by}") for name, spec in SPECS.items()
 }
 """The built-in codec classes by configuration name."""
 _BY_ID: Final = {codec.id: codec for codec in CODECS.values()}
+
+
+def named_codec(
+    given: Codec | str | None, shapes: Iterable[Sequence[int]] = ((1,),), *, gossips: bool = False
+) -> Codec | None:
+    """Return the codec of a name, with the defaults of ``train``. A codec, or None, is returned as it is.
+
+    Args:
+        given: A codec, its name, or None for float32.
+        shapes: The shapes of the buffer's tensors, for ``"lowrank"``. The default is a placeholder.
+        gossips: Whether the codec encodes a model for its neighbours.
+
+    Raises:
+        CodecError: If no codec has this name, or the codec has an option without a default.
+    """
+    if not isinstance(given, str):
+        return given
+    if given not in CODECS:
+        raise CodecError(f"codec: got {given!r}, expected a codec or one of {', '.join(CODECS)}")
+    if given == "threshold":
+        raise CodecError("codec: 'threshold' has no default for eps. Pass hpc_fl.compression.Threshold(eps).")
+    options = default_options(given, {}, gossips=gossips)
+    if given == "lowrank":
+        options["shapes"] = tuple(map(tuple, shapes))
+    return None if given == "identity" else CODECS[given](**options)
 
 
 def decode(payload: Payload, out: Buffer) -> None:

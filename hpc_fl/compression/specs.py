@@ -6,6 +6,7 @@ fast.
 """
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Final, Literal
 
@@ -419,6 +420,16 @@ _COARSE: Final = (
     "lowrank",
 )
 _FINE_RATIO: Final = 0.25
+
+
+def default_options(name: str, given: Mapping[str, object], *, gossips: bool = False) -> dict[str, Any]:
+    """Return the options that a codec gets beside those ``given``, when it is chosen by its name."""
+    if name == "onebit" and not {"block", "segments"} & given.keys():
+        return {"block": SIGN_BLOCK}  # One scale for a whole buffer loses too much.
+    if issubclass(SPECS.get(name, Spec), SparsitySpec) and "ratio" not in given and given.get("k") is None:
+        # Under gossip, top-k's usual ratio loses several points of accuracy.
+        return {"ratio": GOSSIP_RATIO if gossips and name == "topk" else USUAL_RATIO}
+    return {}
 
 
 def is_coarse(codec: object) -> bool:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, get_args
 from pydantic import create_model, model_validator
 
 from hpc_fl.compression import limits, specs
-from hpc_fl.compression.specs import SPECS, USUAL_RATIO, Spec
+from hpc_fl.compression.specs import SPECS, Spec, default_options
 from hpc_fl.config.section import Custom, Named, Section, one_of
 from hpc_fl.core.limits import Count
 from hpc_fl.errors import CodecError
@@ -46,8 +46,9 @@ class CodecSection(Named):
     @model_validator(mode="before")
     @classmethod
     def _default_ratio(cls, given: Any) -> Any:
-        lacks_k = "ratio" in cls.model_fields and isinstance(given, dict) and given.get("k") is None
-        return {"ratio": USUAL_RATIO, **given} if lacks_k else given
+        if "ratio" not in cls.model_fields or not isinstance(given, dict):
+            return given
+        return default_options(cls.model_fields["name"].default, given) | given
 
     @model_validator(mode="after")
     def _check_options(self) -> Self:

@@ -1,13 +1,11 @@
 """The codec, the strategy and the graph of a federation, with the defaults that ``train`` gives them."""
 
 from collections.abc import Mapping
-from dataclasses import fields
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from hpc_fl import strategies
 from hpc_fl.compression import Codec, Identity, OneBit
-from hpc_fl.compression.registry import CODECS
-from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK, USUAL_RATIO
+from hpc_fl.compression.registry import CODECS, named_codec
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.gossip import topology as graphs
 
@@ -30,18 +28,15 @@ _GRAPHS: Final = (
 
 def codec_of(given: Codec | str | None, *, gossips: bool) -> Codec | None:
     """Return the codec for an object or a name, or None for float32."""
-    if isinstance(given, str) and given in CODECS:
-        kind: Any = CODECS[given]
-        ratio = GOSSIP_RATIO if gossips and given == "topk" else USUAL_RATIO
-        defaults = {"ratio": ratio, "shapes": ((1,),)}  # Each rank puts in the shapes of its shard.
-        given = kind(**{one.name: defaults[one.name] for one in fields(kind) if one.name in defaults})
+    # Here a plain OneBit() stands for its name. Each rank later puts in the shapes of its shard.
+    given = named_codec("onebit" if given == OneBit() else given, gossips=gossips)
     if given is None or type(given) is Identity:
         return None
     if not isinstance(given, Codec):
         raise CodecError(f"codec: got {given!r}, expected a codec or one of {', '.join(CODECS)}")
     if gossips and not given.mixed_by:
         raise CodecError(f'codec: {given.name} cannot gossip. Use "onebit" or "topk", or no topology.')
-    return OneBit(block=SIGN_BLOCK) if given == OneBit() else given  # One scale for a shard loses too much.
+    return given
 
 
 def strategy_of(given: AnyStrategy | str | None, *, gossips: bool) -> AnyStrategy:
