@@ -208,6 +208,16 @@ class Compressed(Reduction):
     def _charge_headers(self, nbytes: int) -> None:
         self.ledger.add("headers", allgather_bytes_sent(nbytes, self._transport.size))
 
+    def switch_rounding(self, codec: Codec) -> None:
+        """Switch between nearest and adaptive rounding of one width, and keep the residuals.
+
+        Nothing is sent, because both have one format. Prepared calls become invalid.
+        """
+        self.codec = codec
+        for level in self._levels():
+            if level is not self:
+                level.switch_rounding(codec)
+
     def scale_residuals(self, factor: float) -> None:
         if self._residual is not None:
             self._residual.scale(factor)

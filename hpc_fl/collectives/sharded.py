@@ -133,6 +133,11 @@ class Sharded(ShardedState):
         # Any divisible codec works here, even if it prefers another collective.
         return codec.divisible if cls is Sharded else super().carries(codec)
 
+    def switch_rounding(self, codec: Codec) -> None:
+        super().switch_rounding(codec)
+        self._row_coder.cache_clear()
+        self._set_residuals_apart()
+
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         if not self.disposable:
             return (yield from self._exchange(x, call))

@@ -32,15 +32,19 @@ class ShardedState(Compressed):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._server: Residual | None = None
-        apart = isinstance(self.codec, QSGD) and self.codec.adapts_levels and self._transport.size > 1
-        if self._residual is not None:
-            self._residual.apart = apart
         if self.feedback and not self.encodes_own:
-            self._server = Residual(self.decay, single=self.disposable, apart=apart)
+            self._server = Residual(self.decay, single=self.disposable)
+        self._set_residuals_apart()
         self._sums = torch.empty(0)
         self._shards = ShardOwnership(())
         cut = partial(ShardOwnership.for_codec, self.codec, ranks=self._transport.size, servers=self.servers)
         self._cut = lru_cache(1)(cut)
+
+    def _set_residuals_apart(self) -> None:
+        """Keep restored residuals out of the input if the codec tells the two apart."""
+        apart = isinstance(self.codec, QSGD) and self.codec.adapts_levels and self._transport.size > 1
+        for residual in filter(None, (self._residual, self._server)):
+            residual.apart = apart
 
     def _allocate_sums(self, x: Tensor) -> Tensor:
         """Return the buffer for the sums of the own shard, on the devices of that shard of ``x``."""

@@ -52,7 +52,7 @@ class Checkpoint:
         buckets: The names of each bucket's parameters. It is empty before the first step.
         shared: The tensors that are identical on all ranks. They may include the mean of the residuals.
         ranks: The residuals of some or all ranks.
-        method: The fields of the method that chose the codec, or "None". See ``Method.resumed``.
+        method: The fields of the method that chose the codec, or the status of ``CodecCorrections``.
     """
 
     steps: int

@@ -26,16 +26,17 @@ from hpc_fl.ddp.checkpoint import Checkpoint, warn_of_lone_save
 from hpc_fl.ddp.codecs import for_bucket
 from hpc_fl.ddp.discards import DiscardDetector
 from hpc_fl.ddp.hook import DDPBucket, Hook, Replicated
-from hpc_fl.ddp.optimizers import Corrections
+from hpc_fl.ddp.optimizers import CORRECTED, UNCORRECTED, CodecCorrections, Corrections
 from hpc_fl.ddp.replica import Layout
 from hpc_fl.ddp.step_reductions import StepReductions
-from hpc_fl.ddp.use_watch import UseWatch
+from hpc_fl.ddp.steps import observe_steps
 from hpc_fl.errors import ModelError, TransportError
 from hpc_fl.optimizers.buckets.bucket import NONE, Bucket
 from hpc_fl.optimizers.buckets.bucketing import BucketQueue, BucketWait, agree_on_order
 from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import Method
 from hpc_fl.optimizers.side_streams import SideStreams
+from hpc_fl.optimizers.use_watch import DROPS_EXCHANGE, UseWatch
 
 _SAVED: Final = "s"
 """Ends a step's note of all buckets' kinds if this rank has saved its state since the last step."""
@@ -82,7 +83,8 @@ class CompressedHook(Hook):
         """A loaded checkpoint whose buckets do not exist yet."""
         self._saved = False
         self._discards = DiscardDetector(replica.names)
-        self.watch = UseWatch(replica.names)
+        self._watch = UseWatch("ddp.compress", DROPS_EXCHANGE)
+        self.codec_corrections = CodecCorrections(codec, replica.names)
         self._corrections: Corrections | None = None
         self._memory = BucketMemory(self._queue)
         self._has_several_devices = len({one.device for one in replica.names}) > 1
@@ -92,6 +94,24 @@ class CompressedHook(Hook):
         self._handles = replica.on_gradient(used.setdefault)
         self._kinds: list[tuple[str, ...]] = []
         """The ranks' kinds of gradients in the last exchange, for each bucket."""
+        self.parameters: Collection[nn.Parameter] = replica.names
+        observe_steps(self)
+
+    def follow(self, optimizer: object) -> None:
+        """Check an optimiser, or a list of them, and round the next gradients as it needs."""
+        self._watch.check_optimizer(optimizer)
+        if self.method is not None:
+            self.method = self.method.for_optimizer(optimizer)
+            self._codec = self.method.codec
+
+    def before_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
+        """Follow each optimiser that steps, because the script need not have passed it to ``compress``."""
+        self.follow(optimizer)
+        if self.method is None and self.transport.size > 1:
+            self.codec_corrections.follow(optimizer)
+
+    def after_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
+        """Do nothing."""
 
     def use(self, method: Method, optimizers: Sequence[Optimizer]) -> None:
         """Use ``method`` from the next layout on, and correct the steps of ``optimizers`` for it."""
@@ -126,6 +146,14 @@ class CompressedHook(Hook):
         self._received: list[tuple[DDPBucket, Future[Tensor]]] = []
         self._reductions.settle()
         self._reductions.overflowed = False
+        self._reductions.wants_damping = self.codec_corrections.status == CORRECTED
+        if (
+            self.method
+            and self._queue.laid_out
+            and not self._pending
+            and self.method != self._reductions.method
+        ):
+            self._reductions.switch_rounding(self.method)
         self._discarded = self._buckets_of(self._discards.begin())
         for bucket in self._discarded:
             bucket.carry = {}  # It cancels a part of the residuals, which all ranks are about to zero.
@@ -243,7 +271,7 @@ class CompressedHook(Hook):
         self._discards.end(self._used if has_residuals else ())
         if not self.abandoned:
             is_scaled = self._scale_of(self._queue.laid_out[0]) is not None
-            self.watch.after_exchange(dropped=self._reductions.overflowed, is_scaled=is_scaled)
+            self._watch.count(dropped=self._reductions.overflowed, is_scaled=is_scaled)
         if self._reductions.overflowed:
             self._reductions.roll_back()
             for received, _ in self._received:  # Every optimiser of the model must skip this step.
@@ -253,6 +281,7 @@ class CompressedHook(Hook):
             for bucket, everyone in zip(self._queue.laid_out, self._kinds, strict=True):
                 self._deliver(bucket, everyone)
             self.steps += 1
+            self.codec_corrections.exchanged()
             if self._corrections is not None:
                 self._corrections.exchanged()
         for received, future in self._received:
@@ -340,6 +369,7 @@ class CompressedHook(Hook):
         if self._corrections is not None:
             self._corrections.close()
         self._discards.close()
-        self.watch.parameters = ()
+        self.codec_corrections.reset(UNCORRECTED)
+        self.parameters = ()
         self._reductions.close()
         super().close()

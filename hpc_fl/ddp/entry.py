@@ -19,13 +19,13 @@ from hpc_fl.ddp.hook import DenseHook, Hook, Replicated, run_hook
 from hpc_fl.ddp.hsdp.replica import Replicas, ShardedReplica
 from hpc_fl.ddp.hsdp.state import ShardedCompressionState
 from hpc_fl.ddp.hsdp.takeover import Takeover
-from hpc_fl.ddp.loss_scale import current_scale, watch_scalers
 from hpc_fl.ddp.optimizers import OptimizerLike, resolve_optimizers
 from hpc_fl.ddp.replica import Replica, unwrap
 from hpc_fl.ddp.setting import check_setting
 from hpc_fl.ddp.state import CompressionState
 from hpc_fl.errors import CodecError, ModelError, few
 from hpc_fl.optimizers.dtensors import fsdp_units
+from hpc_fl.optimizers.loss_scale import current_scale, watch_scalers
 from hpc_fl.optimizers.method import DEFAULT_RATIO, Method
 
 _NO_CODEC: Final[Any] = object()
@@ -45,7 +45,8 @@ def compress(
 ) -> CompressionState:
     """Make a DDP module, or a model with FSDP2 replicas, compress its gradients. Every rank must call this.
 
-    Pass ``optimizer`` or ``ratio`` to have a method chosen that keeps the loss, or pass a ``codec``.
+    Pass ``optimizer`` or ``ratio`` to have a method chosen that keeps the loss, or pass a ``codec``. Under a
+    coarse codec, such as 1-bit or top-k, torch's SGD with momentum, Adam and AdamW get corrected steps.
 
     Buckets are sent during the backward pass, by torch's collectives, with the backend, timeout and network
     of the module's process group. Lossy codecs get error feedback. A sharded model keeps FSDP2's
@@ -85,8 +86,7 @@ def compress(
         ModelError: If the model is no DDP module, already has a communication hook, has sparse or complex
             gradients, or uses a DDP option that bypasses hooks, or if the ratio needs another optimiser. For
             a sharded model, also if it has one replica, or uses FSDP1, tensor parallelism or several meshes.
-        CodecError: If an argument is invalid, ``codec`` is given with ``optimizer`` or ``ratio``, or the GPUs
-            lack its kernels.
+        CodecError: If an argument is invalid, ``codec`` is given with ``ratio``, or the GPUs lack its kernels.
         TransportError: On every rank, if the ranks pass different codecs or models. ``backward()`` raises it
             if an exchange fails.
 
@@ -164,18 +164,16 @@ def _create_hook(
         watch_scalers()
     read_scale = current_scale if loss_scale is None else lambda _: loss_scale()
     hook = CompressedHook(replica, transport, chosen, read_scale, route)
-    hook.watch.check_optimizer(optimizer)
     if method is not None:
         hook.use(method, optimizers)
+    hook.follow(optimizer)
     return hook, chosen
 
 
 def _ratio(codec: CodecLike, optimizer: OptimizerLike, ratio: float | None) -> float | None:
     """Return the ratio that chooses the method, if any. Raise CodecError if the arguments conflict."""
-    if optimizer is None and ratio is None:
+    if ratio is None and (optimizer is None or codec is not None):
         return None
     if codec is not None:
-        raise CodecError(
-            "ddp.compress: optimizer= and ratio= choose the codec. Leave the codec out, or both of them."
-        )
+        raise CodecError("ddp.compress: ratio= chooses the codec. Leave out either the codec or the ratio.")
     return DEFAULT_RATIO if ratio is None else ratio

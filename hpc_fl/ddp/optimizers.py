@@ -1,19 +1,26 @@
-"""The ``optimizer`` argument of :func:`hpc_fl.ddp.compress`, whose steps the lowest ratios correct."""
+"""The correction of the optimisers' steps, under the lowest ratios and under coarse codecs."""
 
 import warnings
 from collections.abc import Collection, Mapping, Sequence
-from typing import TypeAlias
+from typing import Final, TypeAlias
+from weakref import WeakKeyDictionary
 
 from torch import nn
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
+from hpc_fl.compression import Codec
 from hpc_fl.ddp.steps import observe_steps, parameters_of
 from hpc_fl.errors import ModelError, few
-from hpc_fl.optimizers.delay_compensation import DelayCompensation, require_supported
-from hpc_fl.optimizers.method import Method
+from hpc_fl.optimizers.delay_compensation import DelayCompensation, needs_correction, require_supported
+from hpc_fl.optimizers.method import SIGN_LOOKAHEAD, Method
 
 OptimizerLike: TypeAlias = object
 """An optimiser, a wrapper of one, a list of them, or None."""
+UNCORRECTED: Final = "None"
+CORRECTABLE: Final = "corrected if it has momentum"
+CORRECTED: Final = "corrected"
+"""What a state records as the method of a codec that the script has chosen."""
 
 
 def resolve_optimizers(given: OptimizerLike, names: Mapping[nn.Parameter, str]) -> list[Optimizer]:
@@ -90,3 +97,44 @@ class Corrections:
         for handle in self._handles:
             handle.remove()
         self._hooks = {}
+
+
+class CodecCorrections:
+    """Corrects each optimiser that needs it under a codec that the script has chosen, from its first step.
+
+    Attributes:
+        status: ``UNCORRECTED`` if no optimiser may be corrected, and ``CORRECTED`` once one has been.
+    """
+
+    def __init__(self, codec: Codec, parameters: Collection[nn.Parameter]) -> None:
+        self._codec, self._parameters = codec, parameters
+        self._hooks = WeakKeyDictionary[Optimizer, tuple[DelayCompensation, RemovableHandle]]()
+        self.reset(CORRECTABLE)
+
+    def reset(self, status: str) -> None:
+        """Remove the hooks from the optimisers, and continue with ``status``."""
+        while self._hooks:
+            _, (_, handle) = self._hooks.popitem()
+            handle.remove()
+        self.status, self._has_exchanged = status, False
+
+    def exchanged(self) -> None:
+        """Have the next step of each optimiser corrected."""
+        self._has_exchanged = True
+        for hook, _ in self._hooks.values():
+            hook.due = True
+
+    def follow(self, optimizer: Optimizer) -> None:
+        """Hook an optimiser that is about to step, if it is new and needs the correction."""
+        if (
+            self.status == UNCORRECTED
+            or not self._has_exchanged
+            or not needs_correction(self._codec, optimizer)
+        ):
+            return
+        inner = require_supported(optimizer)
+        # The correction reads the learning rate on the host, which a captured CUDA graph cannot do.
+        if inner not in self._hooks and not inner.defaults.get("capturable"):
+            hook = DelayCompensation(SIGN_LOOKAHEAD, self._parameters)
+            self._hooks[inner] = hook, hook.attach(inner)
+            self.status, hook.due = CORRECTED, True

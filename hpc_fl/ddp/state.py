@@ -14,7 +14,7 @@ from hpc_fl.ddp.compressed_hook import CompressedHook
 from hpc_fl.ddp.distributed_checkpoint import ABSENT, Saved, is_absent, states_being_loaded, template_of
 from hpc_fl.ddp.gather import averaged, gathered
 from hpc_fl.ddp.hook import Hook
-from hpc_fl.ddp.optimizers import OptimizerLike, resolve_optimizers
+from hpc_fl.ddp.optimizers import CORRECTABLE, CORRECTED, UNCORRECTED, OptimizerLike, resolve_optimizers
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import Method
@@ -70,8 +70,8 @@ class CompressionState:
 
     @property
     def codec(self) -> Codec | None:
-        """The codec in use, which a loaded state may have changed. None means uncompressed gradients."""
-        return self._codec
+        """The codec in use, which a loaded state or the optimiser may have changed. None is uncompressed."""
+        return self._codec if self._hook.method is None else self._hook.method.codec
 
     def use_optimizer(self, optimizer: OptimizerLike) -> None:
         """Replace the ``optimizer`` that :func:`compress` got. Only ratios below 1/15 need this call.
@@ -166,33 +166,38 @@ class CompressionState:
     def _load(self, saved: Checkpoint) -> None:
         hook = self._hook
         method, optimizers = self._method_for(saved)
-        codec = method.codec if method else self._codec
+        codec = method.codec if method else self.codec
         parameters = {name: local_part(parameter) for parameter, name in hook.replica.names.items()}
         job, feedback = replace(self._empty(), codec=repr(codec)), codec is not None and codec.needs_feedback
         part = saved.part_for(hook.transport.rank, job, parameters, feedback=feedback)
         if method is not None and isinstance(hook, CompressedHook):
             hook.use(method, optimizers)
+        elif self._ratio is None and isinstance(hook, CompressedHook):
+            # Under another codec, the state has no method to keep.
+            status = (saved.method or UNCORRECTED) if saved.codec == job.codec else CORRECTABLE
+            hook.codec_corrections.reset(status if status in (CORRECTED, UNCORRECTED) else CORRECTABLE)
         hook.load(part)
-        self._codec = codec
 
     def _method_for(self, saved: Checkpoint) -> tuple[Method | None, list[Optimizer]]:
         """Return the method that continues ``saved`` and the optimisers that it corrects, or no change."""
         if self._ratio is None:
             return None, []
         method = Method.resumed(saved.method or saved.codec, self._ratio)
-        if saved.codec == repr(method.evenly_spaced().codec):  # The script may have named that codec itself.
-            method = method.evenly_spaced()
+        if saved.codec == repr(method.evenly_spaced().codec) != repr(method.codec):
+            method = replace(method.evenly_spaced(), follows_optimizer=False)  # The script named that codec.
         if method.corrects and method != self._hook.method:
             try:
                 return method, resolve_optimizers(self._optimizer, self._hook.replica.names)
             except ModelError:  # The saved method does not fit the optimiser.
                 method = Method.within(self._ratio)
-        return None if method == self._hook.method else method, []
+        is_in_use = method.corrects and method == self._hook.method
+        return None if is_in_use else method.for_optimizer(self._optimizer), []
 
     def _empty(self) -> Checkpoint:
         hook = self._hook
-        shapes, method = hook.replica.shapes(), "None" if hook.method is None else hook.method.saved()
-        return Checkpoint(hook.steps, repr(self._codec), hook.transport.size, shapes, method=method)
+        status = hook.codec_corrections.status if isinstance(hook, CompressedHook) else UNCORRECTED
+        shapes, method = hook.replica.shapes(), status if hook.method is None else hook.method.saved()
+        return Checkpoint(hook.steps, repr(self.codec), hook.transport.size, shapes, method=method)
 
     def close(self) -> None:
         """Free the residuals, and remove the hooks from the parameters and the optimiser.

@@ -28,6 +28,7 @@ from hpc_fl.compression.backends.cupy_launcher import why_no_cupy
 from hpc_fl.compression.backends.prepared import Launch
 from hpc_fl.optimizers.buckets.bucket import Bucket
 from hpc_fl.optimizers.buckets.reductions import BucketReductions, Undelivered
+from hpc_fl.optimizers.method import Method
 from hpc_fl.optimizers.side_streams import SideStreams
 
 
@@ -96,6 +97,13 @@ class StepReductions(BucketReductions):
         if (prepared := self.of(bucket).prepare(bucket.flat, self._call, self._workspace)) is not None:
             self._prepared[bucket.number] = bucket.flat, prepared
         return self._prepared.get(bucket.number)
+
+    def switch_rounding(self, method: Method) -> None:
+        """Continue with a method that differs only in its rounding. Nothing is sent."""
+        self.method = method
+        self.unprepare()
+        for reduction in self._reductions.values():
+            reduction.switch_rounding(method.codec)
 
     def unprepare(self) -> None:
         """Drop the prepared exchanges, and with them their references to the buffers and the residuals."""

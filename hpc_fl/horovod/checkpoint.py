@@ -23,6 +23,8 @@ COMPRESSION: Final = "the compression"
 """The entry of a state's ``job`` that holds the ``repr`` of its compression."""
 METHOD: Final = "the method"
 """The entry of ``job`` with the fields of a compensated compression's method. Earlier releases saved none."""
+CORRECTED: Final = "corrected"
+"""The value of that entry if the script has chosen the codec, and the steps are corrected."""
 
 
 def saved_compression(state: object, entry: str = COMPRESSION) -> str:

@@ -6,6 +6,7 @@ from math import prod
 from typing import Any, Final, Self, TypeAlias
 
 from torch import Tensor
+from torch.optim import Optimizer
 
 from hpc_fl.collectives.cost import Candidate, choose_codec
 from hpc_fl.collectives.probe import measure_world
@@ -13,6 +14,7 @@ from hpc_fl.collectives.reduction import Route
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import QSGD, Codec, LowRank, OneBit, TopK
 from hpc_fl.compression.specs import LowRankSpec
+from hpc_fl.optimizers.delay_compensation import needs_correction
 from hpc_fl.optimizers.method import DEFAULT_RATIO, Method
 
 Shapes: TypeAlias = Sequence[tuple[int, ...]]
@@ -54,6 +56,12 @@ class Encoding:
     codec: Codec | LowRankSpec | None
     route: Route = field(default=Route(), kw_only=True, repr=False)
     """It is no part of the ``repr`` that saved states record, because those load into any route."""
+    corrected: bool = field(default=False, kw_only=True, repr=False)
+    """Whether the optimiser's steps are corrected, although no method has chosen the codec."""
+
+    def for_optimizer(self, optimizer: Optimizer) -> Self:
+        """Return this encoding as a new run of ``optimizer`` uses it."""
+        return replace(self, corrected=needs_correction(self.codec, optimizer))
 
     def choose(self, transport: Transport, shapes: Shapes) -> Codec:
         """Return the codec for a bucket of tensors with these shapes. Every rank must call this."""
@@ -79,6 +87,9 @@ class Compensated(Encoding):
 
     method: Method
     ratio: float = field(default=DEFAULT_RATIO, kw_only=True, repr=False)
+
+    def for_optimizer(self, optimizer: Optimizer) -> Self:
+        return self.using(self.method.for_optimizer(optimizer))
 
     def using(self, method: Method) -> Self:
         """Return this encoding with another method."""

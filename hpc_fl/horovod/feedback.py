@@ -24,6 +24,7 @@ from hpc_fl.horovod.compressors import Shapes
 from hpc_fl.optimizers.buckets.bucket import Bucket, views_of
 from hpc_fl.optimizers.buckets.reductions import BucketReductions, state_of
 from hpc_fl.optimizers.method import Method
+from hpc_fl.optimizers.use_watch import DROPS_EXCHANGE, UseWatch
 
 
 class Outcome(IntEnum):
@@ -59,6 +60,7 @@ class RevocableReductions:
     ) -> None:
         self._transport, self._mean, self.method = transport, mean, method
         self._reductions = BucketReductions(transport, codec, mean=mean, method=method, route=route)
+        self._watch = UseWatch("DistributedOptimizer", DROPS_EXCHANGE)
         self.outcome = Outcome.APPLIED
         self._buckets: Sequence[Bucket] = ()
         self._round = self._first_round = 0
@@ -93,7 +95,7 @@ class RevocableReductions:
             self._carries = {bucket: dict(bucket.carry) for bucket in self._buckets}
         return previous
 
-    def conclude(self, previous: Outcome, weight: float) -> None:
+    def conclude(self, previous: Outcome, weight: float, *, damps: bool) -> None:
         """Keep or undo the previous exchange, and agree on the weights of the next one (collective)."""
         agreed = np.array([previous], np.int64)
         self._transport.allreduce(agreed, "max")
@@ -104,6 +106,7 @@ class RevocableReductions:
         else:
             self._copy_state_before_step()
         self._roll_backs, self._reductions.overflowed = {}, False
+        self._reductions.wants_damping = damps
         self._reductions.begin(weight, self._round)
         self._round += 1
 
@@ -131,6 +134,10 @@ class RevocableReductions:
         """Reduce ``bucket.flat`` in place (collective). It becomes NaN on all ranks if it overflows."""
         self._roll_backs[bucket] = self._reductions.of(bucket).savepoint()
         self._reductions.reduce(bucket)
+
+    def end(self) -> None:
+        """Count an exchange of all buckets, and warn if exchanges keep overflowing."""
+        self._watch.count(dropped=self._reductions.overflowed)
 
     def lay_out(self, buckets: Sequence[Bucket]) -> None:
         """Switch to these buckets, and hand them the residuals of their parameters (collective)."""

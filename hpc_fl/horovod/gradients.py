@@ -35,6 +35,7 @@ from hpc_fl.optimizers.buckets.bucketing import (
     pack_buckets,
 )
 from hpc_fl.optimizers.delay_compensation import DelayCompensation
+from hpc_fl.optimizers.method import SIGN_LOOKAHEAD
 from hpc_fl.optimizers.side_streams import SideStreams
 
 Groups: TypeAlias = int | Sequence[Sequence[nn.Parameter]] | None
@@ -94,6 +95,9 @@ class GradientReducer:
         self._compression = compression
         self._method = method = compression.method if isinstance(compression, Compensated) else None
         self.compensation = DelayCompensation.of(method) if method and method.corrects else None
+        self._corrected = isinstance(compression, Encoding) and compression.corrected
+        if self._corrected:
+            self.compensation = DelayCompensation(SIGN_LOOKAHEAD)
 
     def may_overlap(self) -> bool:
         """Return whether buckets may be sent during the backward pass. They may not after a restart."""
@@ -238,9 +242,10 @@ class GradientReducer:
             found = wait()
             parameter.grad = found if found._nnz() else None
         self.buckets.settle()
+        self._reductions.end()
         self._synchronized = False
         if self.compensation is not None:
-            self.compensation.due = True
+            self.compensation.due = self._method is not None or self._corrected
         if self._is_per_tensor:
             self._gradients_at_exchange = self._checksum(whole=True)
         if self._encoded and not self.sees_steps:
@@ -315,8 +320,12 @@ class GradientReducer:
         """Agree on the buckets (collective). A gradient that is sparse on any rank is sent separately."""
         parameters = self.buckets.parameters
         order = agree_on_order(self._engine.transport, self.buckets.arrived, len(parameters))
-        sparse = np.array([p.grad is not None and p.grad.is_sparse for p in parameters], np.uint8)
-        self._engine.transport.allreduce(sparse, "max")
+        # A worker that joins an elastic run must not correct its steps if the others' loaded state does not.
+        flags = np.array(
+            [not self._corrected, *(p.grad is not None and p.grad.is_sparse for p in parameters)], np.uint8
+        )
+        self._engine.transport.allreduce(flags, "max")
+        self._corrected, sparse = not flags[0], flags[1:]
         unbucketed = () if self._sparse_as_dense else np.flatnonzero(sparse).tolist()
         self._sparse, self._laid_out = [parameters[number] for number in unbucketed], True
         self._order = [parameters[number] for number in order if number not in unbucketed]
@@ -453,7 +462,7 @@ class GradientReducer:
         """Overwrite the bucket's result with the ranks' weighted sum or mean of ``flat`` (collective)."""
         if self._encoded:
             if bucket.number == 0:
-                self._reductions.conclude(previous, 1.0 if weight is None else weight)
+                self._reductions.conclude(previous, 1.0 if weight is None else weight, damps=self._corrected)
             self._reductions.reduce(bucket)
             return
         flat = bucket.flat

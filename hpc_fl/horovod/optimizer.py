@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Final, cast
 
 import torch
@@ -10,8 +11,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hpc_fl.errors import ModelError, few
-from hpc_fl.horovod.checkpoint import COMPRESSION, METHOD, SavedResiduals, saved_compression
+from hpc_fl.errors import few
+from hpc_fl.horovod.checkpoint import COMPRESSION, CORRECTED, METHOD, SavedResiduals, saved_compression
 from hpc_fl.horovod.combine import Adasum, Average, Op, ReduceOptions, Sum
 from hpc_fl.horovod.compressors import Compensated, Compression, Compressor, Encoding
 from hpc_fl.horovod.gossip import ParameterMixer, WithNeighbours, parameters_of, trainable_parameters
@@ -20,8 +21,9 @@ from hpc_fl.horovod.places import rank, size
 from hpc_fl.horovod.reduce import check_adasum, grouped_allreduce
 from hpc_fl.horovod.world import ProcessSet, global_process_set, is_initialized
 from hpc_fl.optimizers.buckets.bucket import layout_of
-from hpc_fl.optimizers.delay_compensation import require_supported
+from hpc_fl.optimizers.delay_compensation import is_supported, require_supported
 from hpc_fl.optimizers.method import Method
+from hpc_fl.optimizers.use_watch import DROPS_EXCHANGE, UseWatch
 
 
 class _StepHook:
@@ -158,6 +160,8 @@ class _Distributed(Optimizer):
         job, compression = self._job(), self._wrapper_args[0]
         if isinstance(compression, Compensated):
             job[METHOD] = compression.method.saved()
+        elif isinstance(compression, Encoding) and compression.corrected:
+            job[METHOD] = CORRECTED
         return (SavedResiduals(job) if self._gradients is None else self._gradients.save(job)).to_dict()
 
     def load_compression_state(self, state: Mapping[str, Any]) -> None:
@@ -175,6 +179,9 @@ class _Distributed(Optimizer):
         if isinstance(compression, Compensated) and described.startswith(Compensated.__name__):
             method = saved_compression(state, METHOD) or described
             compression, job[COMPRESSION] = self._resumed(compression, method), described
+        elif isinstance(compression, Encoding):
+            was_corrected = saved_compression(state, METHOD) == CORRECTED
+            compression = replace(compression, corrected=was_corrected and is_supported(self._given))
         saved = SavedResiduals.from_dict(state, job, parameters_of(self))
         self._wrapper_args = compression, *self._wrapper_args[1:]
         if self._gradients is not None:
@@ -184,12 +191,9 @@ class _Distributed(Optimizer):
     def _resumed(self, compression: Compensated, saved: str) -> Compensated:
         """Return the compression that continues a state of the compression ``saved``."""
         method = Method.resumed(saved, compression.ratio)
-        if method.corrects:
-            try:
-                require_supported(self._given)
-            except ModelError:
-                method = Method.within(compression.ratio)
-        return compression.using(method)
+        if method.corrects and not is_supported(self._given):
+            method = Method.within(compression.ratio)
+        return compression.using(method.for_optimizer(self._given))
 
     def _job(self) -> dict[str, object]:
         compression = self._wrapper_args[0]
@@ -431,6 +435,10 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     _check_options(Op(op), compression, gradient_predivide_factor, backward_passes_per_step)
     if isinstance(compression, Compensated) and compression.method.corrects:
         require_supported(optimizer)
+    # Under gossip, only a compensated compression encodes gradients.
+    if isinstance(compression, Compensated) or (isinstance(compression, Encoding) and topology is None):
+        compression = compression.for_optimizer(optimizer)
+        UseWatch("DistributedOptimizer", DROPS_EXCHANGE).check_optimizer(optimizer)
     if topology is not None:
         mixing = topology, compression, op, process_set
         return _wrapped(optimizer, WithNeighbours, mixing, ParameterMixer(parameters_of(optimizer), *mixing))

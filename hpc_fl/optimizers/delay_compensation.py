@@ -16,7 +16,7 @@ Learning, ICLR 2019.
 
 import inspect
 import math
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, Final, Self
 
 import torch
@@ -24,6 +24,7 @@ from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from hpc_fl.compression.specs import is_coarse
 from hpc_fl.errors import ModelError
 from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import DEFAULT_RATIO, LEAST_RATIO, Method
@@ -80,6 +81,20 @@ def require_supported(optimizer: object) -> Optimizer:
             "with any optimiser."
         )
     return inner
+
+
+def correctable_momentum(optimizer: Optimizer) -> float:
+    """Return the optimiser's highest momentum, or 0 if its steps cannot be corrected."""
+    groups = optimizer.param_groups if is_supported(optimizer) else []
+    # Adam without a first moment still lags through its second.
+    momenta = (next(filter(None, one.get("betas", ())), one.get("momentum", 0)) for one in groups)
+    return max(map(float, momenta), default=0.0)
+
+
+def needs_correction(codec: object, optimizer: Optimizer) -> bool:
+    """Return whether the steps of ``optimizer`` are corrected under a codec that the script has chosen."""
+    is_delayed = is_coarse(codec) and getattr(codec, "needs_feedback", False)
+    return is_delayed and correctable_momentum(optimizer) > 0
 
 
 class DelayCompensation:
@@ -145,17 +160,27 @@ def _correct_adam(group: Mapping[str, Any], states: States, share: float) -> Non
     lr, (beta1, beta2) = float(group["lr"]), map(float, group["betas"])
     coupled_decay = 0.0 if group["decoupled_weight_decay"] else group["weight_decay"]
     counters = [state["step"] for state in states.values()]
-    steps = torch.stack([one.to(counters[0]) for one in counters]).tolist()  # A GPU is waited for only once.
-    for (parameter, state), step in zip(states.items(), steps, strict=True):
-        debias, root_debias = 1 - beta1**step, math.sqrt(1 - beta2**step)
+    steps = torch.stack([one.to(counters[0]) for one in counters])
+    corrections: Iterable[tuple[Any, Any]]
+    if steps.is_cpu:
+        corrections = ((1 - beta1**step, math.sqrt(1 - beta2**step)) for step in steps.tolist())
+    else:  # A fused optimiser counts on the GPU, for which the host must not wait.
+        corrections = zip(1 - beta1**steps, (1 - beta2**steps).sqrt(), strict=True)
+    for (parameter, state), (debias, root_debias) in zip(states.items(), corrections, strict=True):
         variance = state["max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"]
         for weights, gradient, momentum, squares in _slices(parameter, state["exp_avg"], variance):
             seen = _gradient_seen(weights, gradient, coupled_decay, maximize=group["maximize"])
             # MKL's sqrt is 20 times slower on zeros, of which embeddings have many.
-            ahead, root = seen.sub(momentum, alpha=1 / debias), squares.rsqrt().reciprocal_()
+            root = squares.rsqrt().reciprocal_()
             if root.dtype == torch.float16:  # The stored squares may have underflowed, and so would eps.
                 root = root.float().clamp_(min=_LEAST_FP16_ROOT)
-            weights.addcdiv_(ahead, root.add_(group["eps"] * root_debias), value=-lr * share * root_debias)
+            if steps.is_cpu:
+                ahead, rate = seen.sub(momentum, alpha=1 / debias), lr * share * root_debias
+                root.add_(group["eps"] * root_debias)
+            else:
+                ahead, rate = seen.addcdiv(momentum, debias.to(root.device), value=-1), lr * share
+                root.div_(root_debias.to(root.device)).add_(group["eps"])
+            weights.addcdiv_(ahead, root, value=-rate)
 
 
 def _correct_sgd(group: Mapping[str, Any], states: States, share: float) -> None:

@@ -18,6 +18,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CheckpointError, ConfigError, ModelError, few
 from hpc_fl.exchange import Transforms
+from hpc_fl.optimizers.use_watch import DROPS_RANK, UseWatch
 
 GRADIENT: Final = "gradient"
 """The name under which transforms receive a rank's gradient and the mean gradient."""
@@ -34,6 +35,7 @@ class PerStep:
         require_one_device(model.layout.devices, type(self).__name__)
         self.model, self._transforms, self._rank = model, transforms or Transforms(), rank
         self.steps = 0
+        self._watch = UseWatch(type(self).__name__, DROPS_RANK)
         warn_of_lost_layout(model, rank)
 
     def zero_grad(self) -> None:

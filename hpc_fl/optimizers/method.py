@@ -3,12 +3,13 @@
 import json
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from itertools import accumulate
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self
 
 import torch
 from torch import Tensor
+from torch.optim import SGD, Optimizer
 
 from hpc_fl.compression import QSGD, Chunks, Codec, OneBit
 from hpc_fl.errors import CheckpointError, CodecError
@@ -41,6 +42,7 @@ class Method:
         small_share: The share of all elements that may bypass the codec, in whole tensors of bf16.
         as_released: Whether to continue a state of an earlier release with that release's arithmetic. Each
             rank then damps by its own gradient's norm, and Nesterov's momentum is not corrected.
+        follows_optimizer: Whether :meth:`for_optimizer` may still change the rounding.
     """
 
     codec: Codec
@@ -48,6 +50,7 @@ class Method:
     lookahead: float = 0.0
     small_share: float = 0.0
     as_released: bool = False
+    follows_optimizer: bool = field(default=False, repr=False, compare=False)
 
     @property
     def corrects(self) -> bool:
@@ -70,7 +73,18 @@ class Method:
                 f"{LEAST_RATIO} to 1. To send less, use hpc_fl.optimizers.DiLoCo."
             )
         codec = next(one for one in _codecs() if _fits(one, ratio))
-        return cls._of(codec, _room_beside(codec, ratio))
+        has_choice = isinstance(codec, QSGD) and codec.adapts_levels
+        return replace(cls._of(codec, _room_beside(codec, ratio)), follows_optimizer=has_choice)
+
+    def for_optimizer(self, given: object) -> Self:
+        """Return this method with the rounding that suits an optimiser, a wrapper of one, or a list of them.
+
+        Once an optimiser has needed adaptive rounding, the method keeps that rounding for all others.
+        """
+        if not (self.follows_optimizer and isinstance(self.codec, QSGD) and base_optimizers(given)):
+            return self
+        codec = replace(self.codec, rounding=rounding_for(given))
+        return replace(self, codec=codec, follows_optimizer=not codec.adapts_levels)
 
     def saved(self) -> str:
         """Return the fields from which :meth:`resumed` recovers this method, as JSON."""
@@ -95,7 +109,8 @@ class Method:
             method = cls._of(codec, min(small_share, _room_beside(codec, ratio)))
         elif codec != method.codec:  # The smallest tensors get the least that they can have had.
             method = cls._of(codec, _bits_of(codec) * (1 / _CHUNKS_SHARE - 1) / 16)
-        return replace(method, as_released=method.corrects and as_released)
+        follows = saved.startswith("{") and bool(json.loads(saved).get("follows_optimizer"))
+        return replace(method, as_released=method.corrects and as_released, follows_optimizer=follows)
 
     @classmethod
     def _of(cls, codec: Codec, small_share: float) -> Self:
@@ -119,6 +134,26 @@ class Method:
         room = self.small_share * sum(map(torch.numel, ordered))
         totals = accumulate(map(torch.numel, ordered))
         return {one for one, total in zip(ordered, totals, strict=True) if 0 < total <= room}
+
+
+def base_optimizers(given: object) -> list[object]:
+    """Return the optimisers in a list, or inside a wrapper such as Accelerate's, ZeRO's or SAM's."""
+    if given is None:
+        return []
+    found: list[object] = []
+    for outer in given if isinstance(given, Sequence) else [given]:
+        inner = [one for one in getattr(outer, "__dict__", {}).values() if isinstance(one, Optimizer)]
+        found += inner or [outer]
+    return found
+
+
+def rounding_for(optimizer: object) -> Literal["nearest", "adaptive"]:
+    """Return the rounding of 4-bit and 8-bit gradients that suits an optimiser, or a list of them.
+
+    Adam normalises each element, and needs the small gradients that adaptive rounding sends. The price is a
+    larger error of the large gradients, which SGD follows. That error makes SGD unstable at a high rate.
+    """
+    return "nearest" if all(isinstance(one, SGD) for one in base_optimizers(optimizer)) else "adaptive"
 
 
 def _read_fields(saved: str) -> tuple[Codec | None, float | None, bool]:
@@ -148,7 +183,7 @@ def _codecs() -> Iterator[Codec]:
     """Yield the codecs of all methods, the most accurate first."""
     for width in (8, 4):
         yield QSGD(width, rounding="adaptive")
-        yield QSGD(width, rounding="nearest")  # It has the same size, so only a saved state selects it.
+        yield QSGD(width, rounding="nearest")  # It has the same size, so no ratio selects it.
     yield QSGD(2, rounding="nearest")
     yield from (OneBit(block=block) for block in _BLOCKS)
     yield from (Chunks(size, keep, 1) for size in _CHUNKS for keep in range(size // 4, _LEAST_KEEP - 1, -8))

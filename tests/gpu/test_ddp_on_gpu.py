@@ -168,7 +168,8 @@ def test_a_bucket_in_two_levels_stays_within_its_budget_of_calls_operations_wait
     assert costs.algorithm.startswith("two levels")
     assert costs.calls.total() <= 100 * BUCKETS, costs.calls.most_common(20)
     # The stand-in lists each of the four copies that store a 1-bit state, which are one kernel on a GPU.
-    assert len(ours) <= (23 if case == "onebit" else 20) * BUCKETS, costs.activity
+    # The damping under a coarse codec adds two norms, and in some steps scales the residuals.
+    assert len(ours) <= {"onebit": 26, "topk": 22}.get(case, 20) * BUCKETS, costs.activity
     assert len(costs.activity.syncs) == 2, costs.activity.syncs
     assert costs.peak_bytes - plain.peak_bytes <= 1.7 * costs.weights.nbytes
     assert all(torch.equal(other.weights, costs.weights) for other in others)

@@ -53,7 +53,7 @@ def on_hosts(hosts, work, dtype=torch.float32, **options):
 
 def eventful_training(ddp, **options):
     """Return the gradients, bytes and states of steps with an overflow, a discard, a save and a resume."""
-    optimizer, rank, gradients = torch.optim.SGD(ddp.parameters(), 0.01), ddp.process_group.rank(), []
+    optimizer, rank, gradients = torch.optim.SGD(ddp.parameters(), 0.01, 0.9), ddp.process_group.rank(), []
     options = options if "codec" in options else {"optimizer": optimizer, **options}
     state = compress(ddp, loss_scale=lambda: 4.0, **options)
     for step in range(10):
@@ -67,6 +67,8 @@ def eventful_training(ddp, **options):
         if step not in (2, 4):
             optimizer.step()
         optimizer.zero_grad()
+        if step == 7 and "ratio" not in options:  # The default method then changes to adaptive rounding.
+            optimizer = torch.optim.Adam(ddp.parameters())
         if step == 6:
             state.load_state_dict(state.state_dict())
         if step == 8:

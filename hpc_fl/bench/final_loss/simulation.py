@@ -25,15 +25,16 @@ def simulate_compression(run: Run, ranks: int) -> Result:
 
     The method must be one that does not correct the optimiser's steps.
     """
+    job = TASKS[run.task].job(run, 0, ranks)
     if run.codec:
         codec = CODECS[run.codec]
     elif run.saving:
-        codec = Method.within(1 / run.saving).codec
+        codec = Method.within(1 / run.saving).for_optimizer(job.optimizers).codec
     else:
         return Result(simulate(run, ranks, None), 0, 0)
     ledgers = [Ledger() for _ in range(ranks)]
     loss = simulate(run, ranks, lambda one: reduction(one, codec, ledger=ledgers[one.rank]).allreduce)
-    size = sum(one.nbytes for one in TASKS[run.task].job(run, 0, ranks).model.parameters())
+    size = sum(one.nbytes for one in job.model.parameters())
     # The ranks of a ring allreduce together send the buffer 2 (ranks - 1) times.
     return Result(loss, sum(one.total for one in ledgers), 2 * (ranks - 1) * size * run.steps)
 

@@ -1,7 +1,7 @@
 """The compressed allreduces of a model's gradient buckets, with their error-feedback residuals."""
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -27,6 +27,9 @@ from hpc_fl.errors import CodecError, NotFiniteError
 from hpc_fl.optimizers.buckets.bucket import Bucket
 from hpc_fl.optimizers.delay_compensation import residual_damping
 from hpc_fl.optimizers.method import Method
+
+_DAMP: Final = b"damp"
+"""Follows the numbers of the discarded buckets in a step's note, if the rank wants damping."""
 
 
 class Undelivered(NamedTuple):
@@ -56,6 +59,8 @@ class BucketReductions:
     """Whether a rank's bucket has held a NaN or an infinity since the caller reset this flag."""
     deferred = False
     """Whether the calls are optimistic, and their results may be written later."""
+    wants_damping = False
+    """Whether this rank corrects its steps without a method. If any rank does, all damp their residuals."""
 
     def __init__(
         self,
@@ -143,7 +148,9 @@ class BucketReductions:
         agreement = self._agree(weight, round_, discarded)
         checks = Checks() if self.deferred else None
         self._call = CollectiveCall.from_handshake(agreement, round_, mean=self._mean, checks=checks)
-        for number in {int(word) for theirs in set(agreement.notes) for word in theirs.split()}:
+        words = {word for theirs in set(agreement.notes) for word in theirs.split()}
+        self._damps = _DAMP in words or (self.method is not None and self.method.corrects)
+        for number in map(int, words - {_DAMP}):
             self._discard(number)
 
     def _discard(self, number: int) -> None:
@@ -151,7 +158,7 @@ class BucketReductions:
 
     def _agree(self, weight: float, round_: int, discarded: Collection[int]) -> Agreement:
         placement = Placement.of_all(Placement.of(bucket.flat) for bucket in self._buckets)
-        note = " ".join(map(str, sorted(discarded))).encode()
+        note = " ".join(map(str, sorted(discarded))).encode() + (b" " + _DAMP) * self.wants_damping
         return self._handshake(self._signature, weight, note, round_, placement)
 
     def _handshake(
@@ -182,9 +189,9 @@ class BucketReductions:
         self.overflowed |= failed
 
     def _begin_damping(self, bucket: Bucket) -> Tensor | None:
-        """Reset the bucket's damping, and return the norm of its local gradient if the method damps."""
-        bucket.damping, damps = 1.0, self.method is not None and self.method.corrects
-        return torch.linalg.vector_norm(bucket.flat) if damps else None
+        """Reset the bucket's damping, and return the norm of its local gradient if this step damps."""
+        bucket.damping = 1.0
+        return torch.linalg.vector_norm(bucket.flat) if self._damps else None
 
     def reduce(self, bucket: Bucket) -> None:
         """Reduce ``bucket.flat`` in place (collective).
@@ -212,7 +219,7 @@ class BucketReductions:
     def _gather_norms(self, own: float) -> NDArray[np.float32]:
         """Return each rank's norm as (ranks, 1), or copies of the own if no other is used (collective)."""
         everyone = np.full((self._transport.size, 1), own, np.float32)
-        if self.method is not None and not self.method.as_released:
+        if not (self.method and self.method.as_released):
             gather = (self._nodes or self._transport).allgather
             gather(everyone[0].copy().view(np.uint8), everyone.reshape(-1).view(np.uint8))
             self._charge_headers(everyone[0].nbytes)
@@ -220,12 +227,12 @@ class BucketReductions:
 
     def _damp(self, buckets: Sequence[Bucket], own: NDArray[np.float32], results: Sequence[float]) -> None:
         """Shrink stale residuals, given the norms of the local gradients (ranks, buckets) and the results."""
-        assert self.method is not None
         weights, rank = np.array(self._call.weights), self._transport.rank
         if not weights[rank]:
             return
         counted, total = weights > 0, 1.0 if self._mean else sum(self._call.weights)
-        bounds = own[rank] if self.method.as_released else weights[counted] / weights.sum() @ own[counted]
+        as_released = self.method is not None and self.method.as_released
+        bounds = own[rank] if as_released else weights[counted] / weights.sum() @ own[counted]
         for bucket, bound, result in zip(buckets, bounds.tolist(), results, strict=True):
             bucket.damping = residual_damping(bound, result / total)
             if bucket.damping < 1:

@@ -125,6 +125,7 @@ class Moments(PerStep):
             self.steps += 1
             self.ages[:, 0] += torch.tensor(self.model.has_grad)
             self._master.publish()
+        self._watch.count(dropped=bool(reduced.left_out))
         return reduced
 
     @abstractmethod

@@ -37,6 +37,7 @@ def test_the_correction_removes_the_oscillation_of_the_same_codec():
     def work(group):
         ours, plain = with_optimizer(group, module, make, 0.05), Rank(group, module, OneBit(block=64))
         plain.optimizer = make(plain.module.parameters())
+        plain.state.load_state_dict(plain.state.state_dict() | {"method": "None"})  # as in earlier releases
         return [one.train(range(60)).module().item() for one in (ours, plain)]
 
     ours, plain = on_ranks(2, work)[0]
@@ -217,8 +218,7 @@ def test_two_optimisers_are_corrected_like_one_and_a_forgotten_one_is_named():
 @pytest.mark.parametrize(
     ("arguments", "error", "message"),
     [
-        (lambda own: {"optimizer": ADAMW(own), "codec": "onebit"}, CodecError, "Leave the codec out"),
-        (lambda _: {"ratio": 0.2, "codec": "onebit"}, CodecError, "Leave the codec out"),
+        (lambda _: {"ratio": 0.2, "codec": "onebit"}, CodecError, "either the codec or the ratio"),
         (lambda _: {"ratio": 0.05}, ModelError, "needs optimizer=.* ratio=1/15"),
         (lambda own: {"optimizer": ADAMW(own), "ratio": 20}, CodecError, "ratio: got 20"),
         (lambda own: {"optimizer": RMSprop(own), "ratio": 0.05}, ModelError, "got RMSprop.* ratio=1/15"),

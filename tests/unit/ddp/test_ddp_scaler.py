@@ -8,7 +8,7 @@ from torch.amp import GradScaler
 from torch.utils.checkpoint import checkpoint
 
 from hpc_fl.compression import FP16, SignSGD
-from hpc_fl.ddp.loss_scale import current_scale, watch_scalers
+from hpc_fl.optimizers.loss_scale import current_scale, watch_scalers
 
 CODECS = MAIN | {name: WITH_FEEDBACK[name] for name in ("topk warm-up", "randomk", "threshold")}
 CODECS |= {"signsgd": SignSGD(0.01), "fp16": FP16(), "dense": None}

@@ -5,7 +5,7 @@ from itertools import count
 
 import torch
 
-from hpc_fl.ddp import loss_scale
+from hpc_fl.optimizers import loss_scale
 
 
 def test_another_threads_pass_may_end_at_any_line_of_the_lookup():

@@ -63,11 +63,14 @@ def test_each_step_is_the_codecs_with_one_correction_also_after_a_copy_or_a_seco
 
     def work():
         model, optimizer = distributed(hvd.Compression.onebit(64))
+        released = optimizer.compression_state()
+        del released["job"]["the method"]  # Such a state continues uncorrected.
+        optimizer.load_compression_state(released)
         optimizer.register_step_post_hook(hook := DelayCompensation(3.0))
         for batch in range(3):
             hook.due = True
             expected = train(model, optimizer, [batch])
-        assert not torch.equal(expected, train(*distributed(hvd.Compression.onebit(64)), range(3)))
+        assert torch.equal(expected, train(*distributed(hvd.Compression.onebit(64)), range(3)))
         assert torch.equal(expected, train(*distributed(COMPENSATED), range(3)))
         assert torch.equal(expected, train(*copy.deepcopy(distributed(COMPENSATED)), range(3)))
         model, optimizer = distributed(COMPENSATED)
@@ -228,3 +231,12 @@ def test_other_optimisers_and_sparse_gossip_are_refused():
             hvd.DistributedOptimizer(SGD(network().parameters()), compression=sparse, topology="ring")
 
     on_ranks(1, work)
+
+
+@pytest.mark.parametrize(("kind", "rounding"), [(SGD, "nearest"), (AdamW, "adaptive")])
+def test_the_rounding_suits_the_optimiser(kind, rounding):
+    def work():
+        optimizer = hvd.DistributedOptimizer(kind(network().parameters()), compression=DEFAULT)
+        assert rounding in optimizer.compression_state()["job"]["the method"]
+
+    on_ranks(2, work)

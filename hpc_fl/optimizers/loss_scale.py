@@ -31,6 +31,12 @@ class _ScaledPass:
 _LOCK: Final = threading.Lock()
 _PASSES: Final[WeakValueDictionary[int, _ScaledPass]] = WeakValueDictionary()
 """The scaled backward passes that are running, by the id of their graph task."""
+_scaled_losses = 0
+
+
+def scaled_losses() -> int:
+    """Return the number of losses that the process's scalers have scaled since :func:`watch_scalers`."""
+    return _scaled_losses
 
 
 def watch_scalers() -> None:
@@ -65,6 +71,8 @@ def current_scale(device: torch.device | None = None) -> float | Tensor:
 def _announcing(scale: Callable[..., Any]) -> Any:
     @wraps(scale)
     def wrapper(scaler: GradScaler, outputs: Any) -> Any:
+        global _scaled_losses  # noqa: PLW0603 - the wrapped method is process-wide too
+        _scaled_losses += scaler.is_enabled()
         scaled = scale(scaler, outputs)
         return _with_hooks(scaled, scaler) if scaler.is_enabled() else scaled
 
