@@ -130,7 +130,11 @@ class DiLoCo(OuterLoop):
         """Check the options and the model, without communication."""
         self._codec = named_codec(self.codec)
         self._check_options()
-        correction = Correction(self._strategy, None if self.local else self._codec, self.delay_compensation)
+        # With ``local`` no residual waits, and the lookahead divides by lr and by 1 - momentum.
+        is_correctable = not self.local and self.lr > 0 and self.momentum < 1
+        correction = Correction(
+            self._strategy, self._codec if is_correctable else None, self.delay_compensation
+        )
         self._prepare(shard, correction, watches_steps=correction.matters)
         if self.state is None:
             shard.fragments(self.fragments, shard.parameters)  # It raises if there are too few parameters.
