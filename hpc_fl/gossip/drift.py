@@ -14,7 +14,8 @@ from torch import Tensor
 
 from hpc_fl.core.multidevice import parts_of
 
-_SAMPLE: Final = 16384
+_SAMPLE: Final = 2048
+"""About this many parameters are measured, whatever the size of the model."""
 _FIRST_ROUNDS: Final = 8
 """The largest update or pull of these rounds, per unit of learning rate, is the baseline."""
 _EVERY: Final = 7
@@ -64,7 +65,7 @@ class DriftWatch:
         if self._before is None:
             return
         (start, update), self._before = self._before, None
-        sizes = torch.stack([start, update, _sample(model) - start - update]).square().mean(1).sqrt()
+        sizes = torch.stack([start, update, _sample(model) - start - update]).double().square().mean(1).sqrt()
         self._sizes = sizes.to("cpu", non_blocking=sizes.is_cuda)
         if sizes.is_cuda:
             self._downloaded = torch.cuda.current_stream(sizes.device).record_event()
@@ -107,4 +108,4 @@ class DriftWatch:
 def _sample(vector: Tensor) -> Tensor:
     """Copy evenly spaced elements to one device. An odd stride seldom divides the width of a layer."""
     parts, stride = parts_of(vector.detach()), len(vector) // _SAMPLE | 1
-    return torch.cat([part[::stride].to(parts[0].device, torch.float64) for part in parts])
+    return torch.cat([part[::stride].to(parts[0].device) for part in parts])
