@@ -16,7 +16,7 @@ import yaml
 from hpc_fl.collectives.sparse import SCHEMES
 from hpc_fl.compression.specs import SPECS as CODECS
 from hpc_fl.config import Config
-from hpc_fl.config.exchange import Dense, ExchangeSection, GossipSection
+from hpc_fl.config.exchange import Dense, ExchangeSection, GossipRule, GossipSection
 from hpc_fl.config.privacy import NoiseSection, Secure
 from hpc_fl.config.section import Named, name_of
 from hpc_fl.config.timing import Attack
@@ -216,6 +216,8 @@ def exchange_cases():
         sparse = {"scheme": name, "global_k": name == "regions"}
         yield make_case(f"sparse-{name}", exchange={"codec": component("codec", "topk"), "sparse": sparse})
     for name in choices(GossipSection, "method"):
+        if name in get_args(GossipRule):  # A rule only chooses among the mixers and their settings.
+            continue
         codec = codec_for("mixed_by", "choco" if name == "lookahead" else name)  # They take the same codecs.
         exchange = {"topology": "ring", "gossip": {"method": name}, "codec": codec}
         yield make_case(f"mixer-{name}", exchange=exchange)
