@@ -183,10 +183,10 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "models": ("mlp,cnn", "defaults: models to train."),
         "partitions": ("dirichlet,iid", "defaults, stragglers: Dirichlet 0.1 or 0.3, and IID data."),
         "methods": (
-            "fedavg,fedavg-1bit,fedavgm,ring,one-peer,exponential",
+            "fedavg,fedavg-1bit,fedavgm,ring,one-peer,exponential,quasi-global,quasi-global-1bit",
             "stragglers: methods to time. There are also fedavg-overlap and ring-overlap.",
         ),
-        "rates": ("150,210,300,420", "stragglers: learning rates to try, in thousandths."),
+        "rates": ("100,150,210,300,420", "stragglers: learning rates to try, in thousandths."),
         "sleep": ("200", "stragglers: median sleep after training, in ms."),
         "rtt": ("0", "stragglers: round trip between virtual hosts, in ms (needs root). 0 uses none."),
         "graphs": (

@@ -49,19 +49,30 @@ PARTITIONS: Final[Mapping[str, Any]] = {
 }
 DENSE: Final = "fedavg"
 ONE_BIT: Final = "fedavg-1bit"
+MOMENTUM: Final = "fedavgm"
 _OVERLAP: Final = {"strategy": {"name": "dpsgd", "overlap": True}}
 METHODS: Final[Mapping[str, Mapping[str, Any]]] = {
     DENSE: {},
     ONE_BIT: {"exchange": {"codec": "onebit"}},
     "fedavg-overlap": {"exchange": {"overlap": True}},
-    "fedavgm": {"strategy": "fedavgm"},
+    MOMENTUM: {"strategy": {"name": "fedavgm", "momentum": 0.8}},  # 0.9 needs more rounds.
     "ring": {"exchange": {"topology": "ring", "codec": "onebit"}},
     "one-peer": {"exchange": {"topology": "one_peer_exponential", "codec": "onebit"}},
     "exponential": {"exchange": {"topology": "exponential", "codec": "onebit"}},
     "ring-overlap": {"exchange": {"topology": "ring", "codec": "onebit"}, **_OVERLAP},
+    # The default decay averages over ten rounds, which is half of such a run. Only 1-bit needs that.
+    "quasi-global": {
+        "exchange": {"topology": "exponential"},
+        "strategy": {"name": "quasi_global", "decay": 0},
+    },
+    "quasi-global-1bit": {
+        "exchange": {"topology": "exponential", "codec": "onebit"},
+        "strategy": "quasi_global",
+    },
 }
 _OF_LIMIT: Final = 1.1
 _TIME_TARGET: Final = 0.85
+_QUASI_GLOBAL_TARGET: Final = 0.75
 
 
 class Run(NamedTuple):
@@ -232,7 +243,8 @@ def records_of(
     jobs: int,
 ) -> Iterator[list[Record]]:
     """Yield the records of each partition. A ``round_trip`` in seconds puts each rank on a virtual host."""
-    methods = list(dict.fromkeys([DENSE, ONE_BIT, *methods]))
+    baselines = [DENSE, ONE_BIT] if any(map(_is_plain_gossip, methods)) else [DENSE]
+    methods = list(dict.fromkeys([*baselines, *methods]))
     for partition in track({f"stragglers: {name}": name for name in partitions}):
         runs = tuned_runs(setting, methods, partition, seeds, jobs)
         if round_trip:
@@ -244,13 +256,17 @@ def records_of(
         yield list(compare(setting, results, has_targets=partition == "iid" and not round_trip))
 
 
+def _is_plain_gossip(name: str) -> bool:
+    return "topology" in METHODS[name].get("exchange", {}) and "strategy" not in METHODS[name]
+
+
 def compare(setting: Setting, results: Mapping[Run, Reached], *, has_targets: bool) -> Iterator[Record]:
-    """Compare each method's time with the faster FedAvg's, and gossip's rounds with those of 1-bit FedAvg."""
+    """Compare the times with the faster FedAvg's and FedAvgM's, and gossip's rounds with 1-bit FedAvg's."""
     by_method: dict[str, dict[Run, Reached]] = {}
     for run, reached in results.items():
         by_method.setdefault(run.method, {})[run] = reached
     seconds = {name: fmean(one.seconds for one in runs.values()) for name, runs in by_method.items()}
-    baseline = min(DENSE, ONE_BIT, key=seconds.__getitem__)
+    baseline = min(seconds.keys() & {DENSE, ONE_BIT}, key=seconds.__getitem__)
 
     def per_round(name: str) -> NDArray[np.float64]:
         """Return the measured and the least seconds of a round."""
@@ -265,18 +281,22 @@ def compare(setting: Setting, results: Mapping[Run, Reached], *, has_targets: bo
         title = f"{first.partition}, {name} at rate {first.rate:g}"
         missed = [f"{run.goal - one.accuracy:.1f}" for run, one in runs.items() if one.accuracy < run.goal]
         ends = ", ".join(f"{one.rounds} rounds in {one.seconds:.1f} s" for one in runs.values())
+        has_momentum = name.startswith("quasi-global")
+        time_target = _QUASI_GLOBAL_TARGET if has_momentum else _TIME_TARGET
         yield Record.of(
             f"{title}: to {fmean(run.goal for run in runs):.1f}% ({ends})"
             + (f", short by {', '.join(missed)} points" if missed else ""),
             seconds[name],
             baseline,
             seconds[baseline],
-            _TIME_TARGET if is_gossip and has_targets else None,
+            time_target if is_gossip and has_targets else None,
             ranks=setting.parties,
             bytes=round(fmean(one.sent for one in runs.values())),
             **({"holds": False} if missed and is_gossip and has_targets else {}),
         )
-        if is_gossip and "strategy" not in METHODS[name]:
+        if has_momentum and MOMENTUM in seconds:
+            yield Record.of(title, seconds[name], MOMENTUM, seconds[MOMENTUM], None, ranks=setting.parties)
+        if _is_plain_gossip(name):
             (ours, our_least), (theirs, their_least) = per_round(name).tolist(), per_round(ONE_BIT).tolist()
             limit = our_least / their_least
             target = _OF_LIMIT * limit if has_targets else None

@@ -258,6 +258,23 @@ def test_stragglers_compares_with_the_faster_fedavg_and_with_the_limit_of_the_sl
     assert (ring_round.bar / 1.1, peer_round.bar / 1.1) == pytest.approx((0.79, 0.74), abs=0.02)
 
 
+def test_quasi_global_must_take_three_quarters_of_fedavgs_time_and_is_compared_with_fedavgm():
+    seconds = {"fedavg": 100.0, "fedavgm": 50.0, "quasi-global": 70.0, "quasi-global-1bit": 80.0}
+    results = {
+        stragglers.Run(name, "iid", 0, 0.1, 80.0): stragglers.Reached(10, 80.0, one, 1)
+        for name, one in seconds.items()
+    }
+    setting = stragglers.Setting("", 16, 10)
+    _, _, *records = stragglers.compare(setting, results, has_targets=True)
+    assert [(one.ratio, one.holds) for one in records] == [
+        (0.7, True),
+        (1.4, None),
+        (0.8, False),
+        (1.6, None),
+    ]
+    assert [setting.config(run, 16).strategy.name for run in results][2:] == ["quasi_global"] * 2
+
+
 def test_a_straggler_sleeps_once_in_each_round_and_stops_at_its_goal(monkeypatch):
     x, y = np.random.default_rng(0).random((64, 1, 14, 14), np.float32), np.arange(64) % 10
     slept, setting = [], stragglers.Setting("", 2, 30)
