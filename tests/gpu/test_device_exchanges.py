@@ -52,7 +52,7 @@ def assert_no_payload_reaches_the_host(activity, most=FLAGS):
     assert not copies, repr(copies)
 
 
-@pytest.mark.wide(times=2)
+@pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.parametrize("case", ["onebit-blocks", "chunks", "topk-segments", "bounded", "4-bits"])
 @pytest.mark.parametrize("law", LAWS)
@@ -60,7 +60,7 @@ def test_property_of_two_levels_on_gpus(law, case):
     mpi.run_ranks("abab", lambda transport: law(transport, CASES[case], "cuda"))
 
 
-@pytest.mark.wide(times=2)
+@pytest.mark.wide
 @pytest.mark.sampled
 @pytest.mark.parametrize("case", ["onebit", "chunks", "topk", "bounded", "split", "2-bits"])
 @pytest.mark.parametrize("law", ONE_LEVEL_LAWS)

@@ -29,8 +29,8 @@ SMALL = {
 }
 NEAR = 3.0
 """The percentage points that a codec may trail after so few rounds, while its residual is still unsent."""
-MILDER = ("topk10", "fp16")
-"""These lose less than topk1 and bf16, which take the same paths."""
+MILDER = ("topk10", "fp16", "bf16", "onebit")
+"""These lose less than topk1, qsgd4 and signsgd, which take the same paths."""
 
 pytestmark = pytest.mark.usefixtures("forked")
 

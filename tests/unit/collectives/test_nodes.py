@@ -39,7 +39,7 @@ def on_hosts(hosts, work):
     return run_ranks(len(hosts), work, hosts=hosts)
 
 
-@pytest.mark.pairwise
+@pytest.mark.wide(times=3)
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", ["aabb", "abcabc", "bbbaaa"])
 @pytest.mark.parametrize("case", CASES)

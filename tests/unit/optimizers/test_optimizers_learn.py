@@ -70,6 +70,7 @@ def dense(kind: type[OneBitAdam | OneBitLamb], lr: float) -> float:
     return trained(kind, Identity(), warmup=STEPS, lr=lr)
 
 
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", [OneBit(), OneBit(block=64)], ids=["one scale", "blocks"])
 @pytest.mark.parametrize("lr", [0.003, 0.01])

@@ -86,7 +86,7 @@ def test_drift_correction_reaches_the_optimum_with_unequal_steps(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["scaffold", {"name": "feddyn", "alpha": 1.0}], ids=str)
+@pytest.mark.parametrize("strategy", ["scaffold", *full_only({"name": "feddyn", "alpha": 1.0})], ids=str)
 def test_drift_correction_converges_with_codecs_ranks_and_resume(strategy: Any, tmp_path: Path) -> None:
     """In 16 bits, with what was rounded off sent later; a party is absent now and then."""
     changes: dict[str, Any] = {

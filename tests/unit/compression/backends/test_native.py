@@ -51,7 +51,7 @@ def test_malformed_payloads_are_rejected(subject: Subject, hostile: str) -> None
     HOSTILE[hostile](subject)
 
 
-@pytest.mark.pairwise
+@pytest.mark.wide
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [12_289, 70_001])
 @pytest.mark.parametrize("law", LAWS)
