@@ -207,7 +207,7 @@ GLOBAL = {
     "ElasticDiLoCo": partial(_diloco, kind=optimizers.ElasticDiLoCo),
     "SynchronousOptimizer": partial(_wrapper, kind=optimizers.SynchronousOptimizer),
     "OneBitAdam": partial(_moments, kind=optimizers.OneBitAdam, phase="warmup"),
-    "OneBitLamb": partial(_moments, kind=optimizers.OneBitLamb, phase="warmup", lr=0.2),
+    "OneBitLamb": partial(_moments, kind=optimizers.OneBitLamb, phase="warmup", lr=0.06),
     "ZeroOneAdam": partial(_moments, kind=optimizers.ZeroOneAdam, phase="freeze"),
     "compress": _ddp,
     "DistributedOptimizer": _horovod,
