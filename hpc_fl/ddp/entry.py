@@ -86,7 +86,7 @@ def compress(
         ModelError: If the model is no DDP module, already has a communication hook, has sparse or complex
             gradients, or uses a DDP option that bypasses hooks, or if the ratio needs another optimiser. For
             a sharded model, also if it has one replica, or uses FSDP1, tensor parallelism or several meshes.
-        CodecError: If an argument is invalid, ``codec`` is given with ``ratio``, or the GPUs lack its kernels.
+        CodecError: If an argument is invalid, ``codec`` comes with ``ratio``, or the GPUs lack its kernels.
         TransportError: On every rank, if the ranks pass different codecs or models. ``backward()`` raises it
             if an exchange fails.
 

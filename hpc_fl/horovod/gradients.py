@@ -94,10 +94,9 @@ class GradientReducer:
     def _use(self, compression: type[Compressor] | Encoding) -> None:
         self._compression = compression
         self._method = method = compression.method if isinstance(compression, Compensated) else None
-        self.compensation = DelayCompensation.of(method) if method and method.corrects else None
         self._corrected = isinstance(compression, Encoding) and compression.corrected
-        if self._corrected:
-            self.compensation = DelayCompensation(SIGN_LOOKAHEAD)
+        for_codec = DelayCompensation(SIGN_LOOKAHEAD) if self._corrected else None
+        self.compensation = DelayCompensation.of(method) if method and method.corrects else for_codec
 
     def may_overlap(self) -> bool:
         """Return whether buckets may be sent during the backward pass. They may not after a restart."""
@@ -321,9 +320,8 @@ class GradientReducer:
         parameters = self.buckets.parameters
         order = agree_on_order(self._engine.transport, self.buckets.arrived, len(parameters))
         # A worker that joins an elastic run must not correct its steps if the others' loaded state does not.
-        flags = np.array(
-            [not self._corrected, *(p.grad is not None and p.grad.is_sparse for p in parameters)], np.uint8
-        )
+        is_sparse = (p.grad is not None and p.grad.is_sparse for p in parameters)
+        flags = np.array([not self._corrected, *is_sparse], np.uint8)
         self._engine.transport.allreduce(flags, "max")
         self._corrected, sparse = not flags[0], flags[1:]
         unbucketed = () if self._sparse_as_dense else np.flatnonzero(sparse).tolist()
