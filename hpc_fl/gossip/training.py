@@ -150,6 +150,10 @@ class GossipRun:
         return self.schedule.static and self.schedule.symmetric
 
     @property
+    def has_directed_groups(self) -> bool:
+        return bool(self.schedule.groups) and not self.is_undirected
+
+    @property
     def has_low_degree(self) -> bool:
         matrix = self.schedule.matrix(0)
         return min(map(matrix.self_weight, range(matrix.size))) >= _LOW_DEGREE_SELF_WEIGHT
@@ -161,7 +165,7 @@ class GossipRun:
 
 
 class _Rule(NamedTuple):
-    """A kind of run and its method: lookahead with a ``damping``, or else CHOCO with a ``step``."""
+    """A kind of run and its method: lookahead with a ``damping``, or else CHOCO, and its ``step``."""
 
     applies: Callable[[GossipRun], bool]
     damping: Callable[[GossipRun], Damping] | None = None
@@ -176,10 +180,12 @@ _LOW_GAIN: Final = Damping(kept=0.6, max_gain=CAUTIOUS.max_gain)
 # fmt: off
 RULES: Final = {
     # The strategy's momentum would amplify each link's stale trend and residual, so neither is used. CHOCO,
-    # which leaves all that is unsent in the model, diverges here on non-IID data.
+    # which leaves all that is unsent in the model, diverges here on non-IID data. Half a step lets the
+    # leak be small, which matters because the leak slows down the elements with small updates.
     "leaky_signs": _Rule(
-        lambda run: run.amplifies_mixing and run.sends_signs and run.period > 1,
-        lambda _: Damping(kept=0.0, max_gain=0.0, in_model=0.75)),
+        lambda run: run.amplifies_mixing and run.sends_signs
+        and (run.period > 1 or (run.has_directed_groups and not run.strategy.repeats_mixing)),
+        lambda _: Damping(kept=0.0, max_gain=0.0, in_model=0.95), step=0.5),
     # CHOCO's small step cannot hold the models together against quasi-global momentum.
     "leaky_sparse": _Rule(
         lambda run: run.amplifies_mixing and not (run.strategy.repeats_mixing or run.local_momentum)
