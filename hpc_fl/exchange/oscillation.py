@@ -4,8 +4,8 @@ Under top-k, an element waits in the residual for many rounds. So does one under
 larger than those of its block. No fixed lookahead covers such a delay. Shrinking the residuals in each round
 bounds the delay, but costs a healthy run accuracy. Damping is therefore a trial:
 
-1. It starts when the aggregates are too long, compared with the calmest rounds or with the run's progress.
-   The progress is the length of the sum of all aggregates so far, to which an oscillation adds nothing.
+1. It starts when the aggregates are too long, compared with the calmest rounds or with the run's progress, or
+   when their sum keeps swinging. :mod:`hpc_fl.exchange.swing` defines the progress and the swing.
 2. It ends if it does not help. Any aggregate shortens once, as the residuals empty, but only an oscillation
    continues to die down after that.
 
@@ -15,15 +15,13 @@ The aggregate is all that the guard looks at, so privacy guarantees are unaffect
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import inf
 from typing import Final
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.core.multidevice.tensor import parts_of
 from hpc_fl.core.state import State
+from hpc_fl.exchange.swing import SwingWatch, measure
 
 RESIDUAL_DAMPING: Final = 0.5
 _MILD_DAMPING: Final = 0.8
@@ -37,11 +35,15 @@ _FORGETTING: Final = 1.002
 _SPARSE_GROWTH: Final = 4.0
 """A sparse aggregate may grow by this factor in a healthy run, since its residuals take long to fill."""
 _STALLED_SHARE: Final = 0.5
-"""An aggregate that is this share of the progress is too long. Healthy runs from scratch stay below 0.35."""
+"""An aggregate that is this share of the progress is too long. Healthy runs from scratch stay below 0.4."""
+_FIRST_PROGRESS_ROUND: Final = 20
+"""The progress is a slow average, which lags too far before this round."""
 _YOUNG_ROUNDS: Final = 100
 """A younger run has made less progress, and is allowed a share that is larger in inverse proportion."""
-_SETTLED_SHARE: Final = 0.25
-"""Damping ends only below this share of the progress. Noise can hide that an oscillation has died down."""
+_SETTLED_SHARE: Final = 0.1
+"""Damping ends only if an aggregate is less than this share of the sum of all. The length of noisy or bounded
+updates does not show that an oscillation has died down.
+"""
 _EMPTYING_ROUNDS: Final = 10
 """After so many damped rounds, the average length no longer reflects the earlier residuals."""
 _TRIAL_ROUNDS: Final = 30
@@ -49,36 +51,10 @@ _TRIAL_GROWTH: Final = 4
 """Each further trial is this many times as long, since its alarm suggests that the last ended too early."""
 _HELPFUL_DECAY: Final = 0.65
 """In the rest of a trial, an oscillation typically falls to 0.4 of its length, and a false alarm to 0.85."""
-_SUM_WINDOW: Final = 10
-"""The rounds over which the sum is averaged, which is about one period of an oscillation."""
-_SKETCH: Final = 1021
-"""The numbers that stand for the sum, whatever the model's size. A prime does not match a layer's width."""
-_CHUNK: Final = 4096 * _SKETCH
-_CPU_CHUNK: Final = 64 * _SKETCH
-"""The elements that are converted to float64 at a time."""
 _STATE: Final = "oscillation"
 _GROWTH_VALUES: Final = 5
 """The values in a state of format 7, whose guard watches only for growth and never ends the damping."""
 _TRIAL_VALUES: Final = 4
-
-
-def _measure(aggregate: Tensor) -> tuple[float, np.typing.NDArray[np.float64]]:
-    """Return the aggregate's length, and a short linear image of the aggregate that is about as long."""
-    width, offset, totals = 2 * _SKETCH, 0, []
-    for part in parts_of(aggregate):
-        total = torch.zeros(1 + width, dtype=torch.float64, device=part.device)
-        for chunk in part.detach().reshape(-1).split(_CHUNK if part.is_cuda else _CPU_CHUNK):
-            padding = offset % width, -(offset + len(chunk)) % width
-            values = torch.nn.functional.pad(chunk, padding).double()
-            total[0] += values.dot(values)
-            total[1:] += values.view(-1, width).sum(0)
-            offset += len(chunk)
-        totals.append(total)
-    whole = np.sum([total.cpu().numpy() for total in totals], axis=0)
-    # Opposite signs keep the elements' common mean from piling up.
-    sketch = whole[1 : 1 + _SKETCH] - whole[1 + _SKETCH :]
-    # Rounding to float32 hides the order of the sums, which depends on the rank's threads and devices.
-    return float(np.float32(np.sqrt(whole[0]))), sketch.astype(np.float32).astype(np.float64)
 
 
 class OscillationGuard:
@@ -103,8 +79,7 @@ class OscillationGuard:
     _damped_rounds: int
     _trial_rounds: int
     _emptied_length: float
-    _sum: np.typing.NDArray[np.float64]
-    _average_sum: np.typing.NDArray[np.float64]
+    _swing: SwingWatch
 
     def __init__(
         self,
@@ -114,7 +89,7 @@ class OscillationGuard:
         growth: float = 2.0,
         on_dismissal: Callable[[], object] = lambda: None,
     ) -> None:
-        self._on_detection, self._on_dismissal = on_detection, on_dismissal
+        self._on_detection, self._on_dismissal, self._sparse = on_detection, on_dismissal, sparse
         self._growth, self._alarming_growth = growth, growth * (_SPARSE_GROWTH if sparse else 1.0)
         self.restore({})
 
@@ -129,41 +104,44 @@ class OscillationGuard:
             return
         if local_lr > self._local_lr:  # A warm-up lets the updates grow for a good reason.
             self._rounds = 0
-        length, sketch = _measure(aggregate)
+        length, sketch = measure(aggregate)
         self._rounds, self._local_lr = self._rounds + 1, local_lr
         self._average += (length - self._average) / min(self._rounds, _WINDOW)
-        self._sum += sketch
-        self._average_sum += (self._sum - self._average_sum) / _SUM_WINDOW
-        progress = inf if self._watches_only_growth else float(np.linalg.norm(self._average_sum))
+        is_early = self._rounds <= _WINDOW
+        if not self._watches_only_growth:
+            # Sparse aggregates grow where elements wait long, and their jumps then look like a swing.
+            has_long_waits = self._sparse and self._average > self._growth * self._calmest
+            self._swing.add(sketch, is_excused=is_early or has_long_waits)
         if self.detected:
-            self._judge_trial(progress)
+            self._judge_trial()
         else:
-            self._watch(length, progress)
+            self._watch(length, is_early=is_early)
         if self.detected and length > self._growth * self._calmest:
             self.damping = min(self.damping, RESIDUAL_DAMPING)
 
-    def _watch(self, length: float, progress: float) -> None:
-        """Start damping after several aggregates in a row that are too long."""
-        is_early = self._rounds <= _WINDOW
+    def _watch(self, length: float, *, is_early: bool) -> None:
+        """Start damping after several long aggregates in a row, or once the run has stalled."""
         self._calmest = self._average if is_early else min(_FORGETTING * self._calmest, self._average)
-        allowed_share = _STALLED_SHARE * max(1.0, _YOUNG_ROUNDS / self._rounds)
-        limit = min(self._alarming_growth * self._calmest, allowed_share * progress)
+        limit = self._alarming_growth * self._calmest
+        if not self._watches_only_growth and self._rounds >= _FIRST_PROGRESS_ROUND:
+            limit = min(limit, _STALLED_SHARE * max(1.0, _YOUNG_ROUNDS / self._rounds) * self._swing.progress)
         self._streak = self._streak + 1 if not is_early and length > limit > 0 else 0
-        if self.detected:
-            self.damping, self._damped_rounds = _MILD_DAMPING, 0
+        if self.detected or self._swing.has_stalled:
+            self._streak, self.damping, self._damped_rounds = _STREAK, _MILD_DAMPING, 0
             self._on_detection()
 
-    def _judge_trial(self, progress: float) -> None:
+    def _judge_trial(self) -> None:
         """Count a damped round, and end the damping if it was needless, or raise it if it is too weak."""
         self._damped_rounds += 1
+        distance = self._swing.distance
         if self._damped_rounds == _EMPTYING_ROUNDS - _WINDOW:
             self._rounds = 0  # The average forgets the long aggregates that the full residuals have made.
         elif self._damped_rounds == _EMPTYING_ROUNDS:
             self._emptied_length = self._average
-        elif self._damped_rounds > _EMPTYING_ROUNDS and self._average > max(self._emptied_length, progress):
+        elif self._damped_rounds > _EMPTYING_ROUNDS and self._average > max(self._emptied_length, distance):
             self.damping = 0.0  # The run diverges even with the delay of one round.
         has_helped = self._average < _HELPFUL_DECAY * self._emptied_length
-        is_settled = self._average < _SETTLED_SHARE * progress
+        is_settled = self._average < _SETTLED_SHARE * distance
         if self._damped_rounds % self._trial_rounds == 0 and is_settled and not has_helped:
             self._rounds = self._streak = 0  # The residuals build up again, as at the start.
             self._trial_rounds *= _TRIAL_GROWTH
@@ -174,7 +152,7 @@ class OscillationGuard:
         values = [self._rounds, self._streak, self._average, self._calmest, self._local_lr]
         if not self._watches_only_growth:
             values += [self._damped_rounds, self._trial_rounds, self._emptied_length, self.damping]
-            values += [*self._sum.tolist(), *self._average_sum.tolist()]
+            values += self._swing.values()
         return {_STATE: torch.tensor(values, dtype=torch.float64, device="cpu")}
 
     def restore(self, state: State) -> None:
@@ -187,4 +165,4 @@ class OscillationGuard:
         trial = rest[:_TRIAL_VALUES] or [0, _TRIAL_ROUNDS, 0.0, RESIDUAL_DAMPING]
         self._damped_rounds, self._trial_rounds = int(trial[0]), int(trial[1])
         self._emptied_length, self.damping = trial[2:]
-        self._sum, self._average_sum = np.reshape(rest[_TRIAL_VALUES:] or np.zeros(2 * _SKETCH), (2, _SKETCH))
+        self._swing = SwingWatch(sparse=self._sparse, stored=rest[_TRIAL_VALUES:])

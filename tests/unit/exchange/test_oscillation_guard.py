@@ -4,14 +4,14 @@ import pytest
 import torch
 
 from hpc_fl.core.multidevice.tensor import from_parts
-from hpc_fl.exchange import oscillation
+from hpc_fl.exchange import swing
 from hpc_fl.exchange.oscillation import OscillationGuard
 
 EARLY_BURST = [1.0] * 10 + [3.0] * 3
 
 
 def aggregates(lengths, *, swings, n=3001):
-    """Yield aggregates of these lengths, whose elements either swing every 8 rounds or keep their signs."""
+    """Yield aggregates of these lengths, whose elements complete ``swings`` periods in 8 rounds."""
     phases = 2 * torch.pi * torch.rand(n, generator=torch.Generator().manual_seed(0))
     for round_, length in enumerate(lengths):
         direction = torch.cos(phases + swings * round_ * torch.pi / 4)
@@ -59,6 +59,11 @@ def test_aggregates_that_never_shrink_are_damped_only_if_they_undo_each_other(sw
     assert (factors[-1], calls) == (factor, ["start"] * swings)
 
 
+def test_a_slow_swing_of_short_aggregates_is_damped():
+    """Local Adam bounds each update, so that it stays a small share of the progress."""
+    assert damping([1.0] * 90, swings=0.25)[1] == ["start"]
+
+
 def test_a_swing_that_dies_down_by_itself_is_not_damped():
     assert damping([0.95**round_ for round_ in range(150)], swings=True)[1] == []
 
@@ -93,6 +98,6 @@ def test_the_state_does_not_depend_on_how_the_aggregate_is_divided(monkeypatch):
     aggregate = next(aggregates([1.0], swings=False, n=10007))
     whole, divided = (OscillationGuard(lambda: None) for _ in range(2))
     whole.observe(aggregate)
-    monkeypatch.setattr(oscillation, "_CHUNK", 1500)
+    monkeypatch.setattr(swing, "_CPU_CHUNK", 1500)
     divided.observe(from_parts([part.clone() for part in aggregate.split([13, 7001, 2993])]))
     assert torch.equal(whole.state()["oscillation"], divided.state()["oscillation"])
