@@ -93,7 +93,9 @@ class Checkpoint:
     @property
     def identity(self) -> str:
         """A short text that is equal for the ranks' parts of one checkpoint."""
-        digest = blake2b(json.dumps([self.codec, self.buckets]).encode(), digest_size=4).hexdigest()
+        # A rank that has joined from the start has not learnt which rounding the optimiser needs.
+        codec = self.codec.replace("adaptive", "nearest")
+        digest = blake2b(json.dumps([codec, self.buckets]).encode(), digest_size=4).hexdigest()
         return f"step {self.steps} of {self.world_size} ranks ({digest})"
 
     @property

@@ -33,9 +33,11 @@ from hpc_fl.ddp.steps import observe_steps
 from hpc_fl.errors import ModelError, TransportError
 from hpc_fl.optimizers.buckets.bucket import NONE, Bucket
 from hpc_fl.optimizers.buckets.bucketing import BucketQueue, BucketWait, agree_on_order
+from hpc_fl.optimizers.buckets.guard import BucketGuard
 from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.method import Method
 from hpc_fl.optimizers.side_streams import SideStreams
+from hpc_fl.optimizers.step_guard import can_diverge
 from hpc_fl.optimizers.use_watch import DROPS_EXCHANGE, UseWatch
 
 _SAVED: Final = "s"
@@ -71,11 +73,14 @@ class CompressedHook(Hook):
     ) -> None:
         super().__init__(replica, transport)
         self._codec, self._read_scale = codec, scale
+        self._guard = BucketGuard("ddp.compress", "the default ratio")
+        self._guard.restore(codec, {})
         self._reductions = StepReductions(
             transport,
             lambda shapes: for_bucket(self._codec, shapes),
             ledger=self.ledger,
             route=route,
+            guard=self._guard,
         )
         self._queue, self._pipeline = BucketQueue(self._send), Pipeline()
         self._streams = SideStreams()
@@ -109,6 +114,8 @@ class CompressedHook(Hook):
         self.follow(optimizer)
         if self.method is None and self.transport.size > 1:
             self.codec_corrections.follow(optimizer)
+        if self._corrections is not None or self.codec_corrections.status == CORRECTED:
+            self._guard.is_wanted |= can_diverge(optimizer)
 
     def after_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
         """Do nothing."""
@@ -186,7 +193,8 @@ class CompressedHook(Hook):
         """Create the buckets, as the loaded checkpoint has them if there is one (collective)."""
         loaded, self._pending = self._pending, None
         resumed = "none" if loaded is None or not loaded.buckets else loaded.identity
-        facts = {"ddp.compress step": self.steps, "loaded state": resumed, "method": self.method}
+        method = self.method and self.method.evenly_spaced()
+        facts = {"ddp.compress step": self.steps, "loaded state": resumed, "method": method}
         self._reductions.require_agreement(facts)
         if loaded is not None and loaded.buckets:
             self._install(self._layout_in(loaded))
@@ -281,9 +289,9 @@ class CompressedHook(Hook):
             for bucket, everyone in zip(self._queue.laid_out, self._kinds, strict=True):
                 self._deliver(bucket, everyone)
             self.steps += 1
-            self.codec_corrections.exchanged()
+            self.codec_corrections.exchanged(self._guard.halvings)
             if self._corrections is not None:
-                self._corrections.exchanged()
+                self._corrections.exchanged(self._guard.halvings)
         for received, future in self._received:
             future.set_result(received.buffer)
         self._memory.end_step(is_first=is_first)
@@ -342,12 +350,15 @@ class CompressedHook(Hook):
         lost = self._buckets_of(self._discards.lost())
         for bucket in self._queue.laid_out:
             checkpoint.store(self.transport.rank, bucket, self._reductions.of(bucket), zeroed=bucket in lost)
+        checkpoint.shared.update(self._guard.state())
         self._saved |= local and any(checkpoint.ranks.values())
         return checkpoint
 
     def load(self, checkpoint: Checkpoint) -> None:
         super().load(checkpoint)
         self._reductions.settle()
+        has_begun = checkpoint.steps > 0 and checkpoint.codec == repr(self._codec)
+        self._guard.restore(self._codec, checkpoint.shared, has_begun=has_begun)
         self._pending = checkpoint
         self._discards.forget()
         fits = self._reductions.method == self.method and checkpoint.buckets in ([], self._names())

@@ -69,10 +69,10 @@ class Corrections:
         self._handles = [hook.attach(one) for one, hook in self._hooks.items()]
         observe_steps(self)
 
-    def exchanged(self) -> None:
-        """Have the next step of each optimiser corrected."""
+    def exchanged(self, halvings: int) -> None:
+        """Have the next step of each optimiser corrected, with so many halvings of the lookahead."""
         for hook in self._hooks.values():
-            hook.due = True
+            hook.due, hook.halvings = True, halvings
 
     def before_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
         """Do nothing, because a wrapper's step shows only afterwards which optimiser it has used."""
@@ -118,11 +118,11 @@ class CodecCorrections:
             handle.remove()
         self.status, self._has_exchanged = status, False
 
-    def exchanged(self) -> None:
-        """Have the next step of each optimiser corrected."""
+    def exchanged(self, halvings: int) -> None:
+        """Have the next step of each optimiser corrected, with so many halvings of the lookahead."""
         self._has_exchanged = True
         for hook, _ in self._hooks.values():
-            hook.due = True
+            hook.due, hook.halvings = True, halvings
 
     def follow(self, optimizer: Optimizer) -> None:
         """Hook an optimiser that is about to step, if it is new and needs the correction."""

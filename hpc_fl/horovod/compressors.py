@@ -16,6 +16,7 @@ from hpc_fl.compression import QSGD, Codec, LowRank, OneBit, TopK
 from hpc_fl.compression.specs import LowRankSpec
 from hpc_fl.optimizers.delay_compensation import needs_correction
 from hpc_fl.optimizers.method import DEFAULT_RATIO, Method
+from hpc_fl.optimizers.step_guard import can_diverge
 
 Shapes: TypeAlias = Sequence[tuple[int, ...]]
 
@@ -58,10 +59,14 @@ class Encoding:
     """It is no part of the ``repr`` that saved states record, because those load into any route."""
     corrected: bool = field(default=False, kw_only=True, repr=False)
     """Whether the optimiser's steps are corrected, although no method has chosen the codec."""
+    guarded: bool = field(default=False, kw_only=True, repr=False)
+    """Whether the optimiser's steps can diverge if they are corrected."""
 
     def for_optimizer(self, optimizer: Optimizer) -> Self:
         """Return this encoding as a new run of ``optimizer`` uses it."""
-        return replace(self, corrected=needs_correction(self.codec, optimizer))
+        return replace(
+            self, corrected=needs_correction(self.codec, optimizer), guarded=can_diverge(optimizer)
+        )
 
     def choose(self, transport: Transport, shapes: Shapes) -> Codec:
         """Return the codec for a bucket of tensors with these shapes. Every rank must call this."""
@@ -89,7 +94,7 @@ class Compensated(Encoding):
     ratio: float = field(default=DEFAULT_RATIO, kw_only=True, repr=False)
 
     def for_optimizer(self, optimizer: Optimizer) -> Self:
-        return self.using(self.method.for_optimizer(optimizer))
+        return replace(self.using(self.method.for_optimizer(optimizer)), guarded=can_diverge(optimizer))
 
     def using(self, method: Method) -> Self:
         """Return this encoding with another method."""

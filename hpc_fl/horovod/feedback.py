@@ -20,11 +20,38 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.horovod.checkpoint import SavedResiduals
-from hpc_fl.horovod.compressors import Shapes
+from hpc_fl.horovod.compressors import Compensated, Compressor, Encoding, Shapes
 from hpc_fl.optimizers.buckets.bucket import Bucket, views_of
+from hpc_fl.optimizers.buckets.guard import BucketGuard
 from hpc_fl.optimizers.buckets.reductions import BucketReductions, state_of
-from hpc_fl.optimizers.method import Method
+from hpc_fl.optimizers.delay_compensation import DelayCompensation
+from hpc_fl.optimizers.method import SIGN_LOOKAHEAD, Method
 from hpc_fl.optimizers.use_watch import DROPS_EXCHANGE, UseWatch
+
+
+def correction_of(
+    compression: type[Compressor] | Encoding, saved: SavedResiduals | None
+) -> tuple[DelayCompensation | None, BucketGuard]:
+    """Return the hook that corrects a compression's steps, if any, and a guard that continues ``saved``."""
+    guard = BucketGuard("DistributedOptimizer", "Compression.compensated()")
+    if isinstance(compression, Compensated) and compression.method.corrects:
+        hook = DelayCompensation.of(compression.method)
+    elif isinstance(compression, Encoding) and compression.corrected:
+        hook = DelayCompensation(SIGN_LOOKAHEAD)
+    else:
+        return None, guard
+    saved = saved or SavedResiduals({})
+    guard.restore(compression.codec, saved.tensors, has_begun=saved.exchanges > 0)
+    guard.is_wanted = compression.guarded
+    return hook, guard
+
+
+def format_of(compression: type[Compressor] | Encoding) -> str:
+    """Return a text that all ranks must share. A newcomer may round otherwise than a loaded state does."""
+    if isinstance(compression, Compensated):
+        return str(compression.using(compression.method.evenly_spaced()))
+    is_codec = isinstance(compression, Encoding)
+    return str(compression) if is_codec else getattr(compression, "__name__", "an instance")
 
 
 class Outcome(IntEnum):
@@ -95,12 +122,16 @@ class RevocableReductions:
             self._carries = {bucket: dict(bucket.carry) for bucket in self._buckets}
         return previous
 
-    def conclude(self, previous: Outcome, weight: float, *, damps: bool) -> None:
+    def conclude(self, previous: Outcome, weight: float, guard: BucketGuard, *, damps: bool) -> None:
         """Keep or undo the previous exchange, and agree on the weights of the next one (collective)."""
+        self._reductions.guard = guard
         agreed = np.array([previous], np.int64)
         self._transport.allreduce(agreed, "max")
         if agreed[0] == Outcome.DISCARDED:
             self._undo_step()
+        if agreed[0] == Outcome.PENDING or self._reductions.overflowed:
+            guard.sketch = None
+        guard.settle()
         if agreed[0] != Outcome.PENDING:
             self._before_step, self._first_round = {}, self._round
         else:
@@ -115,7 +146,7 @@ class RevocableReductions:
             roll_back()
         for bucket, state in self._before_step.items():
             self._reductions.of(bucket).restore(state)
-        self._round = self._first_round
+        self._round, self._reductions.guard.sketch = self._first_round, None
 
     def _copy_state_before_step(self) -> None:
         if not self._before_step and not self._reductions.disposable:
@@ -179,6 +210,9 @@ class RevocableReductions:
         parts = {str(one.number): self._state(one, before_step=unused) for one in self._buckets}
         parts["unsent"] = {str(numbers[parameter]): owed for parameter, owed in self._unsent.items()}
         tensors = {name: one.to("cpu", copy=True) for name, one in flatten_state(parts).items()}
+        if not unused and not self._reductions.overflowed:
+            self._reductions.guard.settle()
+        tensors |= self._reductions.guard.state()
         layout = [[numbers[one] for one in bucket.parameters] for bucket in self._buckets]
         return SavedResiduals(job, self._first_round if unused else self._round, layout, tensors)
 

@@ -17,7 +17,7 @@ from hpc_fl.horovod.checkpoint import SavedResiduals
 from hpc_fl.horovod.combine import SMALL, Average, Max, Min, ReduceOptions, Sum, allreduce_into
 from hpc_fl.horovod.compressors import Compensated, Compression, Compressor, Encoding, HalfCompressor, Shapes
 from hpc_fl.horovod.engine import Engine
-from hpc_fl.horovod.feedback import Outcome, RevocableReductions
+from hpc_fl.horovod.feedback import Outcome, RevocableReductions, correction_of, format_of
 from hpc_fl.horovod.fingerprint import fingerprint
 from hpc_fl.horovod.gather import sparse_allreduce_async
 from hpc_fl.horovod.request import CollectiveRequest, Facts
@@ -34,8 +34,6 @@ from hpc_fl.optimizers.buckets.bucketing import (
     is_nonzero,
     pack_buckets,
 )
-from hpc_fl.optimizers.delay_compensation import DelayCompensation
-from hpc_fl.optimizers.method import SIGN_LOOKAHEAD
 from hpc_fl.optimizers.side_streams import SideStreams
 
 Groups: TypeAlias = int | Sequence[Sequence[nn.Parameter]] | None
@@ -91,12 +89,11 @@ class GradientReducer:
         self.buckets.watch(parameters)
         self._attach(engine_of(options.members))
 
-    def _use(self, compression: type[Compressor] | Encoding) -> None:
+    def _use(self, compression: type[Compressor] | Encoding, saved: SavedResiduals | None = None) -> None:
         self._compression = compression
-        self._method = method = compression.method if isinstance(compression, Compensated) else None
+        self._method = compression.method if isinstance(compression, Compensated) else None
         self._corrected = isinstance(compression, Encoding) and compression.corrected
-        for_codec = DelayCompensation(SIGN_LOOKAHEAD) if self._corrected else None
-        self.compensation = DelayCompensation.of(method) if method and method.corrects else for_codec
+        self.compensation, self._guard = correction_of(compression, saved)
 
     def may_overlap(self) -> bool:
         """Return whether buckets may be sent during the backward pass. They may not after a restart."""
@@ -170,8 +167,7 @@ class GradientReducer:
         options = self._options
         self._follow_engine()
         if not self._laid_out:
-            chosen = self._compression
-            how = str(chosen) if isinstance(chosen, Encoding) else getattr(chosen, "__name__", "an instance")
+            how = format_of(self._compression)
             settings = options.op.name, how, self._sparse_as_dense, self._overlap, self._tuning is not None
             kinds = tuple([layout_of(parameter) for parameter in self.buckets.parameters])
             loaded = self._reductions.loaded
@@ -245,6 +241,7 @@ class GradientReducer:
         self._synchronized = False
         if self.compensation is not None:
             self.compensation.due = self._method is not None or self._corrected
+            self.compensation.halvings = self._guard.halvings
         if self._is_per_tensor:
             self._gradients_at_exchange = self._checksum(whole=True)
         if self._encoded and not self.sees_steps:
@@ -303,7 +300,7 @@ class GradientReducer:
         This replaces :attr:`compensation`.
         """
         self.buckets.forget()
-        self._use(compression)
+        self._use(compression, saved)
         self._reductions.method = self._method
         self.buckets.lay_out([])
         self._laid_out = False
@@ -460,7 +457,8 @@ class GradientReducer:
         """Overwrite the bucket's result with the ranks' weighted sum or mean of ``flat`` (collective)."""
         if self._encoded:
             if bucket.number == 0:
-                self._reductions.conclude(previous, 1.0 if weight is None else weight, damps=self._corrected)
+                weight = 1.0 if weight is None else weight
+                self._reductions.conclude(previous, weight, self._guard, damps=self._corrected)
             self._reductions.reduce(bucket)
             return
         flat = bucket.flat

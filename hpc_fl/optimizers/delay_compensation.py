@@ -107,13 +107,14 @@ class DelayCompensation:
 
     Attributes:
         due: Set this after an exchange. The next step is then corrected, once.
+        halvings: How often the correction is halved, because it has overshot.
     """
 
     def __init__(
         self, lookahead: float, parameters: Container[Tensor] | None = None, *, nesterov: bool = True
     ) -> None:
         self._lookahead, self._parameters, self._nesterov = lookahead, parameters, nesterov
-        self.due = False
+        self.due, self.halvings = False, 0
 
     @classmethod
     def of(cls, method: Method, parameters: Container[Tensor] | None = None) -> Self:
@@ -133,8 +134,11 @@ class DelayCompensation:
         """Correct the step that ``optimizer`` has just taken."""
         due, self.due = self.due, False
         # A GradScaler calls a fused optimiser also after an overflow, and the optimiser skips the step.
-        if not due or getattr(optimizer, "found_inf", False):
+        found_inf = getattr(optimizer, "found_inf", False)
+        is_on_gpu = isinstance(found_inf, Tensor) and not found_inf.is_cpu
+        if not due or (not is_on_gpu and found_inf):
             return
+        skipped = torch.as_tensor(found_inf).bool().reshape(()) if is_on_gpu else None
         # In torch 2.6, AdamW is no subclass of Adam, and its groups lack this key.
         is_adam = isinstance(optimizer, Adam | AdamW)
         defaults = {"decoupled_weight_decay": isinstance(optimizer, AdamW)}
@@ -146,7 +150,8 @@ class DelayCompensation:
                 continue
             if states := {one: optimizer.state[one] for one in group["params"] if self._is_compressed(one)}:
                 correct = _correct_adam if is_adam else _correct_sgd
-                correct(defaults | group, states, min(self._lookahead * (1 - momentum), room))
+                share = min(self._lookahead * (1 - momentum), room) / 2**self.halvings
+                correct(defaults | group, states, share, skipped)
 
     def _is_compressed(self, parameter: Tensor) -> bool:
         has_gradient = parameter.grad is not None and not parameter.grad.is_sparse and parameter.numel() > 0
@@ -156,7 +161,7 @@ class DelayCompensation:
 States = Mapping[Tensor, Mapping[str, Tensor]]
 
 
-def _correct_adam(group: Mapping[str, Any], states: States, share: float) -> None:
+def _correct_adam(group: Mapping[str, Any], states: States, share: float, skipped: Tensor | None) -> None:
     lr, (beta1, beta2) = float(group["lr"]), map(float, group["betas"])
     coupled_decay = 0.0 if group["decoupled_weight_decay"] else group["weight_decay"]
     counters = [state["step"] for state in states.values()]
@@ -180,16 +185,21 @@ def _correct_adam(group: Mapping[str, Any], states: States, share: float) -> Non
             else:
                 ahead, rate = seen.addcdiv(momentum, debias.to(root.device), value=-1), lr * share
                 root.div_(root_debias.to(root.device)).add_(group["eps"])
-            weights.addcdiv_(ahead, root, value=-rate)
+            weights.addcdiv_(_unless(skipped, ahead, 0.0), _unless(skipped, root, 1.0), value=-rate)
 
 
-def _correct_sgd(group: Mapping[str, Any], states: States, share: float) -> None:
+def _correct_sgd(group: Mapping[str, Any], states: States, share: float, skipped: Tensor | None) -> None:
     # SGD's buffer is a sum of gradients, not their mean.
     lr, gain = float(group["lr"]), (1 - group["dampening"]) / (1 - group["momentum"])
     for parameter, state in states.items():
         for weights, gradient, momentum in _slices(parameter, state["momentum_buffer"]):
             seen = _gradient_seen(weights, gradient, group["weight_decay"], maximize=group["maximize"])
-            weights.add_(momentum.sub(seen, alpha=gain), alpha=lr * share)
+            weights.add_(_unless(skipped, momentum.sub(seen, alpha=gain), 0.0), alpha=lr * share)
+
+
+def _unless(skipped: Tensor | None, term: Tensor, neutral: float) -> Tensor:
+    """Overwrite ``term`` with ``neutral`` if a flag on the GPU is set, without waiting for the flag."""
+    return term if skipped is None else term.masked_fill_(skipped.to(term.device), neutral)
 
 
 def _gradient_seen(weights: Tensor, gradient: Tensor, decay: float, *, maximize: bool) -> Tensor:

@@ -13,6 +13,7 @@ from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.collectives.sharded_state import PLACE, SERVER
 from hpc_fl.core.state import State, substate
 from hpc_fl.errors import CheckpointError, few
+from hpc_fl.optimizers.step_guard import GUARD, guard_faults
 
 MOST_RANKS: Final = 1 << 24
 """More ranks than any machine has."""
@@ -92,6 +93,7 @@ def bucket_faults(state: State, layout: Sequence[Sequence[Tensor]], prefix: str 
         own, where = substate(state, str(number)), f"{prefix}{number}."
         yield from reduction_faults(own, sum(parameter.numel() for parameter in parameters), where)
         yield from per_parameter_faults(substate(own, _CARRY), parameters, f"{where}{_CARRY}.")
+    yield from guard_faults(substate(state, GUARD), f"{prefix}{GUARD}.")
     residuals = [f"{number}.{RESIDUAL}" for number in range(len(layout))]
     if any(name in state for name in residuals):
         yield from absence_faults(state, residuals, prefix)

@@ -7,6 +7,7 @@ import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from math import inf
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -34,7 +35,11 @@ from hpc_fl.optimizers.saved_state import (
     require_intact,
     tensor_faults,
 )
+from hpc_fl.optimizers.step_guard import StepGuard, can_diverge, guard_faults
 from hpc_fl.strategies.delay import PER_STEP, FeedbackDelay
+
+_HALVED: Final = b"/"
+"""Follows the kinds of a rank's gradients in its note, once for each halving of the lookahead."""
 
 
 @dataclass(eq=False)
@@ -75,9 +80,9 @@ class SynchronousOptimizer(LocalOptimizer):
         warn_of_small_saving(self._reduction, self._bucket.n, self.model.device)
         advice = PER_STEP._replace(four_bits=f'codec=QSGD(4, rounding="{rounding_for(self.optimizer)}")')
         delay = FeedbackDelay(self.codec, self._reduction.feedback and self._transport.size > 1, advice)
-        self._guard = delay.guard(
-            correctable_momentum(self.optimizer), self._warn, always=bool(self.lookahead)
-        )
+        is_guarded = self.lookahead or (delay.is_long and correctable_momentum(self.optimizer))
+        reversals = self.lookahead is None and can_diverge(self.optimizer)
+        self._guard = StepGuard(delay, self._warn, reversals=reversals) if is_guarded else None
         self._lookahead = SIGN_LOOKAHEAD * bool(self._guard) if self.lookahead is None else self.lookahead
         if not 0 <= self._lookahead < inf or (self._lookahead and not is_supported(self.optimizer)):
             raise ConfigError(
@@ -92,15 +97,15 @@ class SynchronousOptimizer(LocalOptimizer):
     def _damp_oscillation(self, mean: Tensor, *, has_counted: bool) -> None:
         if self._guard and self._lookahead:
             self._guard.observe(mean)
-            if self._guard.detected and has_counted:
+            if self._guard.damping < 1 and has_counted:
                 self._reduction.scale_residuals(self._guard.damping)
 
-    def _step_optimizer(self) -> None:
+    def _step_optimizer(self, halvings: int) -> None:
         if not self._lookahead:
             self.optimizer.step()
             return
         compensation = DelayCompensation(self._lookahead)
-        compensation.due = True
+        compensation.due, compensation.halvings = True, halvings
         with compensation.attach(require_supported(self.optimizer)):
             self.optimizer.step()
 
@@ -126,13 +131,14 @@ class SynchronousOptimizer(LocalOptimizer):
         bucket.fill()
         gradient = bucket.flat
         self._transforms.per_party({GRADIENT: gradient.unsqueeze(0)}, [self._rank], self.steps)
-        reduced = self._reduction.allreduce(gradient, weight, self.steps, bucket.kinds.encode())
+        note = bucket.kinds.encode() + _HALVED * (self._guard.halvings if self._guard else 0)
+        reduced = self._reduction.allreduce(gradient, weight, self.steps, note)
         if reduced.weight > 0:
             self._damp_oscillation(gradient, has_counted=weight > 0 and self._rank not in reduced.left_out)
             self._transforms.aggregate({GRADIENT: gradient})
             entered = (kinds for rank, kinds in enumerate(reduced.notes) if rank not in reduced.left_out)
-            bucket.give([kinds.decode() for kinds in entered])
-            self._step_optimizer()
+            bucket.give([kinds.rstrip(_HALVED).decode() for kinds in entered])
+            self._step_optimizer(max(theirs.count(_HALVED) for theirs in reduced.notes))
         self.zero_grad()
         self.steps += 1
         self._watch.count(dropped=bool(reduced.left_out))
@@ -170,6 +176,7 @@ class SynchronousOptimizer(LocalOptimizer):
 
     def _faults(self, state: Mapping[str, Tensor]) -> Iterator[str]:
         yield from tensor_faults(state)
+        yield from guard_faults(state)
         yield from reduction_faults(substate(state, "reduction"), self._bucket.n, "reduction.")
         yield from per_parameter_faults(substate(state, "carry"), self._bucket.parameters, "carry.")
 

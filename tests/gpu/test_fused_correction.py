@@ -23,3 +23,19 @@ def test_the_correction_equals_the_cpus_and_waits_for_nothing():
             assert not activity.syncs
         results.append(weights.detach().cpu())
     torch.testing.assert_close(*results)
+
+
+@pytest.mark.parametrize("overflowed", [False, True])
+@pytest.mark.parametrize(("kind", "options"), [(torch.optim.AdamW, {}), (torch.optim.SGD, {"momentum": 0.9})])
+def test_a_step_that_a_scaler_has_skipped_stays_uncorrected_without_a_wait(kind, options, overflowed):
+    weights = torch.nn.Parameter(torch.zeros(50, device="cuda"))
+    optimizer, correction = kind([weights], 0.1, fused=True, **options), DelayCompensation(3.0)
+    weights.grad = torch.ones_like(weights)
+    optimizer.step()
+    before = weights.detach().cpu()
+    weights.grad.fill_(torch.nan if overflowed else 2.0)
+    optimizer.found_inf, correction.due = torch.full((), float(overflowed), device="cuda"), True
+    with standin.record() as activity:
+        correction(optimizer)
+    assert not activity.syncs
+    assert torch.equal(weights.detach().cpu(), before) == overflowed

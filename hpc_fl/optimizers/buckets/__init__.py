@@ -8,7 +8,7 @@
 
 The Horovod interface fills the buckets from autograd hooks (:class:`Buckets`), and :mod:`hpc_fl.ddp` from a
 communication hook. ``bucket`` holds one flat buffer, ``bucketing`` divides the parameters and orders the
-buckets, and ``reductions`` compresses and sums them.
+buckets, ``reductions`` compresses and sums them, and ``guard`` watches the results for an oscillation.
 
 Li et al.: PyTorch Distributed: Experiences on Accelerating Data Parallel Training, VLDB 2020.
 """

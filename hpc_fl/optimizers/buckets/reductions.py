@@ -25,8 +25,10 @@ from hpc_fl.core.state import flatten_state
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, NotFiniteError
 from hpc_fl.optimizers.buckets.bucket import Bucket
+from hpc_fl.optimizers.buckets.guard import BucketGuard
 from hpc_fl.optimizers.delay_compensation import residual_damping
 from hpc_fl.optimizers.method import Method
+from hpc_fl.optimizers.step_guard import sketch_of
 
 _DAMP: Final = b"damp"
 """Follows the numbers of the discarded buckets in a step's note, if the rank wants damping."""
@@ -53,6 +55,7 @@ class BucketReductions:
         method: The method that has chosen the codec, if any. Replace the attribute, and the result of
             ``codec``, only just before :meth:`lay_out`.
         route: The levels, and the scheme of a sparse sum.
+        guard: Watches the mean gradients while the residuals are damped. The caller settles it.
     """
 
     overflowed = False
@@ -71,9 +74,11 @@ class BucketReductions:
         ledger: Ledger | None = None,
         method: Method | None = None,
         route: Route = Route(),  # noqa: B008 - it is immutable
+        guard: BucketGuard | None = None,
     ) -> None:
         self._transport, self._codec, self._mean, self._ledger = transport, codec, mean, ledger or Ledger()
         self.method, self._route = method, route
+        self.guard = guard or BucketGuard("hpc_fl", "4 bits")
         self._nodes: Nodes | None = None
         self._buckets: Sequence[Bucket] = ()
         self._reductions: dict[int, Compressed] = {}
@@ -121,7 +126,9 @@ class BucketReductions:
             collective = REDUCTIONS[codec.collectives[0]]
             if not collective.carries(codec):
                 raise CodecError(f"collective {collective.name} cannot carry {codec.name}")
-            handshake(self._transport, {"bucket": bucket.number, "codec": codec, "elements": bucket.n})
+            # Both roundings of a method have one format, and a joined or new rank may have the other.
+            sent = self.method.evenly_spaced().codec if self.method and self.disposable else codec
+            handshake(self._transport, {"bucket": bucket.number, "codec": sent, "elements": bucket.n})
             nodes = self._nodes if wants_two_levels(codec, self._route.levels, collective) else None
             memory = {"disposable": True} if self.disposable else {"deferred": self.deferred}
             options = self._route.scheme_for(codec) | {"decay": decay} | memory
@@ -150,7 +157,8 @@ class BucketReductions:
         self._call = CollectiveCall.from_handshake(agreement, round_, mean=self._mean, checks=checks)
         words = {word for theirs in set(agreement.notes) for word in theirs.split()}
         self._damps = _DAMP in words or (self.method is not None and self.method.corrects)
-        for number in map(int, words - {_DAMP}):
+        self.guard.agree(words if self._damps else ())
+        for number in map(int, filter(bytes.isdigit, words)):
             self._discard(number)
 
     def _discard(self, number: int) -> None:
@@ -159,7 +167,7 @@ class BucketReductions:
     def _agree(self, weight: float, round_: int, discarded: Collection[int]) -> Agreement:
         placement = Placement.of_all(Placement.of(bucket.flat) for bucket in self._buckets)
         note = " ".join(map(str, sorted(discarded))).encode() + (b" " + _DAMP) * self.wants_damping
-        return self._handshake(self._signature, weight, note, round_, placement)
+        return self._handshake(self._signature, weight, note + self.guard.word(), round_, placement)
 
     def _handshake(
         self, signature: CallSignature, number: float, note: bytes, round_: int, mark: int = 0
@@ -205,8 +213,17 @@ class BucketReductions:
             if self.disposable:
                 self.of(bucket).clear_residuals()
         elif (norms := self._deliver(bucket)) is not None:
-            own, result = torch.stack(norms).tolist()
+            measured = self._with_sketch(norms, [bucket]).cpu()
+            own, result = measured[:2].tolist()
+            if self.guard.is_active:  # The shift keeps buckets from sharing the first elements.
+                sketch, earlier = measured[2:], self.guard.sketch
+                self.guard.sketch = sketch if earlier is None else earlier.roll(bucket.n) + sketch
             self._damp([bucket], self._gather_norms(own), [result])
+
+    def _with_sketch(self, norms: Sequence[Tensor], buckets: Sequence[Bucket]) -> Tensor:
+        """Return the norms, followed by the sketch of the buckets if the guard is active."""
+        values = torch.stack(list(norms))
+        return torch.cat([values, sketch_of(one.flat for one in buckets)]) if self.guard.is_active else values
 
     def _deliver(self, bucket: Bucket) -> tuple[Tensor, Tensor] | None:
         """Write a finite bucket's result. For damping, return the local gradient's norm and its own."""
@@ -234,7 +251,7 @@ class BucketReductions:
         as_released = self.method is not None and self.method.as_released
         bounds = own[rank] if as_released else weights[counted] / weights.sum() @ own[counted]
         for bucket, bound, result in zip(buckets, bounds.tolist(), results, strict=True):
-            bucket.damping = residual_damping(bound, result / total)
+            bucket.damping = min(residual_damping(bound, result / total), self.guard.damping)
             if bucket.damping < 1:
                 self.of(bucket).scale_residuals(bucket.damping)
 

@@ -80,3 +80,15 @@ def test_a_released_state_and_other_optimisers_stay_uncorrected(make):
         assert released.state.state_dict()["method"] == UNCORRECTED
 
     on_ranks(2, work)
+
+
+@pytest.mark.parametrize("options", [{}, {"gather": True, "residuals": "mean"}])
+def test_a_rank_that_has_never_stepped_saves_and_resumes_with_the_others(options):
+    def work(group):
+        first, second = (unannounced(group, ratio=DEFAULT_RATIO) for _ in range(2))
+        with first.ddp.join():
+            first.train(range(2 * group.rank()))
+        second.state.load_state_dict(first.state.state_dict(**options))
+        return second.train([2, 3]).weights
+
+    assert torch.equal(*on_ranks(2, work))

@@ -240,3 +240,15 @@ def test_the_rounding_suits_the_optimiser(kind, rounding):
         assert rounding in optimizer.compression_state()["job"]["the method"]
 
     on_ranks(2, work)
+
+
+def test_a_newcomer_trains_with_ranks_whose_loaded_state_has_another_rounding():
+    def work():
+        model = network()
+        optimizer = hvd.DistributedOptimizer(SGD(model.parameters(), 0.01), compression=DEFAULT)
+        adaptive = distributed(DEFAULT)[1].compression_state()
+        if hvd.rank() == 0:
+            optimizer.load_compression_state(adaptive)
+        return train(model, optimizer, range(3))
+
+    assert torch.equal(*on_ranks(2, work))

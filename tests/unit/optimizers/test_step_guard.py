@@ -1,0 +1,78 @@
+"""The guard of SGD's corrected steps: its remedies, its silence, and its saved state."""
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+from laws.ddp_ranks import Net, on_ranks, with_optimizer
+
+from hpc_fl.compression import OneBit, TopK
+from hpc_fl.optimizers.buckets.guard import BucketGuard
+from hpc_fl.optimizers.step_guard import StepGuard, guard_faults, sketch_of
+from hpc_fl.strategies.delay import PER_STEP, FeedbackDelay
+
+NOISE = torch.randn(110, 3000, generator=torch.Generator().manual_seed(0))
+OVERSHOOT = [NOISE[0] * (-1.2) ** step for step in range(4)]
+
+
+def watched(codec, gradients):
+    said = []
+    guard = StepGuard(FeedbackDelay(codec, True, PER_STEP), said.append)
+    for gradient in gradients:
+        guard.observe(gradient)
+    return guard, said
+
+
+@pytest.mark.parametrize(("codec", "remedies"), [(OneBit(), (0.5, 0)), (TopK(0.05), (0.7, 1))])
+def test_growing_reversals_start_a_remedy_which_ends_after_quiet_steps(codec, remedies):
+    guard, (said,) = watched(codec, OVERSHOOT)
+    assert "reverse each other" in said
+    resumed, _ = watched(codec, [])
+    resumed.restore(guard.state())
+    assert (resumed.damping, resumed.halvings) == remedies
+    for gradient in NOISE:
+        resumed.observe(gradient + NOISE[0])
+    assert (resumed.damping, resumed.halvings) == (1, 0)
+
+
+@pytest.mark.parametrize("gradients", [NOISE, OVERSHOOT[::-1]])
+def test_noise_and_shrinking_reversals_raise_no_alarm(gradients):
+    assert not watched(OneBit(), gradients)[1]
+
+
+def test_a_sketch_is_about_as_long_as_its_gradients():
+    assert 0.9 < sketch_of(NOISE[:3]).norm() / NOISE[:3].norm() < 1.1
+
+
+def test_a_shortened_state_is_a_fault():
+    state = watched(OneBit(), [])[0].state()
+    assert not list(guard_faults(state))
+    assert all(list(guard_faults(state | {name: one[:-1]})) for name, one in state.items())
+
+
+def test_ranks_take_the_shortest_lookahead_of_any():
+    guard = BucketGuard("test", "4 bits")
+    guard.agree([b"3", b"guard0", b"guard2"])
+    assert (guard.is_active, guard.halvings) == (True, 2)
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_ddp_resumes_the_guard_of_a_low_ratio_and_gives_a_released_state_none(is_released):
+    module, make = Net(), partial(torch.optim.SGD, lr=0.02, momentum=0.9)
+
+    def work(group):
+        first, second = (with_optimizer(group, module, make, 0.05) for _ in range(2))
+        saved = first.train(range(3)).state.state_dict()
+        if is_released:
+            del saved["entries"], saved["shared"]["guard.reversals"], saved["shared"]["guard.oscillation"]
+        second.state.load_state_dict(saved)
+        for name in ("module", "optimizer"):
+            getattr(second, name).load_state_dict(copy.deepcopy(getattr(first, name).state_dict()))
+        expected, found = (one.train([3, 4]).state.state_dict()["shared"] for one in (first, second))
+        if is_released:
+            assert "guard.reversals" not in found
+        else:
+            torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+    on_ranks(2, work)
