@@ -17,13 +17,12 @@ import torch
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from hpc_fl.compression import OneBit
+from hpc_fl.compression import Codec, OneBit
+from hpc_fl.compression.specs import Spec
 from hpc_fl.core.multidevice.tensor import parts_of
 from hpc_fl.core.state import State
-from hpc_fl.exchange.oscillation import RESIDUAL_DAMPING
 from hpc_fl.optimizers.delay_compensation import correctable_momentum
 from hpc_fl.optimizers.method import base_optimizers
-from hpc_fl.strategies.delay import PER_STEP, FeedbackDelay
 
 GUARD: Final = "guard"
 """The prefix of a guard's entries in a state of DDP or Horovod."""
@@ -42,6 +41,7 @@ _FORGETTING: Final = 1.01
 _QUIET_STEPS: Final = 100
 """After so many steps without an alarm the last remedy ends, since the learning rate may have fallen."""
 _MOST_ALARMS: Final = 6
+_SIGN_DAMPING: Final = 0.5
 _SPARSE_DAMPING: Final = 0.7
 
 
@@ -65,7 +65,7 @@ def sketch_of(gradients: Iterable[Tensor]) -> Tensor:
 def guard_faults(state: State, prefix: str = "") -> Iterator[str]:
     """Check the shapes in a result of :meth:`StepGuard.state`."""
     if _STATE in state:
-        for name, expected in StepGuard(FeedbackDelay(None, True, PER_STEP), print).state().items():
+        for name, expected in StepGuard(None, "", print).state().items():
             if name not in state or state[name].shape != expected.shape:
                 yield f"{prefix}{name} is missing or does not have {len(expected)} elements"
 
@@ -74,7 +74,8 @@ class StepGuard:
     """Watches the mean gradients of one run.
 
     Args:
-        delay: The run's codec and interface.
+        codec: The run's codec.
+        four_bits: How the script asks for the 4-bit codec that the warnings recommend.
         warn: Called with a text when a remedy starts.
         reversals: Whether to watch for reversals too, which only SGD's unbounded steps need.
     """
@@ -88,18 +89,27 @@ class StepGuard:
     _last: Tensor
 
     def __init__(
-        self, delay: FeedbackDelay, warn: Callable[[str], object], *, reversals: bool = True
+        self,
+        codec: Codec | Spec | None,
+        four_bits: str,
+        warn: Callable[[str], object],
+        *,
+        reversals: bool = True,
     ) -> None:
+        # Only guarded runs of DDP and Horovod load the federated strategies.
+        from hpc_fl.strategies.delay import PER_STEP, FeedbackDelay
+
+        delay = FeedbackDelay(codec, True, PER_STEP._replace(four_bits=four_bits))
         oscillation = delay.guard(0.0, warn, always=True)
         assert oscillation is not None
         self._oscillation, self._warn, self._wants_reversals = oscillation, warn, reversals
-        self._remedy, self._has_signs = delay.interface.four_bits, isinstance(delay.codec, OneBit)
+        self._remedy, self._has_signs = four_bits, isinstance(codec, OneBit)
         self.restore({})
 
     @property
     def damping(self) -> float:
         """The factor by which the residuals are to be multiplied in each step."""
-        own = 1.0 if not self._alarms else RESIDUAL_DAMPING if self._has_signs else _SPARSE_DAMPING
+        own = 1.0 if not self._alarms else _SIGN_DAMPING if self._has_signs else _SPARSE_DAMPING
         return min(own, self._oscillation.damping) if self._oscillation.detected else own
 
     @property

@@ -78,11 +78,11 @@ class SynchronousOptimizer(LocalOptimizer):
         self._bucket = Bucket(0, self.model.parameters, torch.float32, 1.0)
         self._bucket.share = float(self._reduction.feedback)
         warn_of_small_saving(self._reduction, self._bucket.n, self.model.device)
-        advice = PER_STEP._replace(four_bits=f'codec=QSGD(4, rounding="{rounding_for(self.optimizer)}")')
-        delay = FeedbackDelay(self.codec, self._reduction.feedback and self._transport.size > 1, advice)
+        advice = f'codec=QSGD(4, rounding="{rounding_for(self.optimizer)}")'
+        delay = FeedbackDelay(self.codec, self._reduction.feedback and self._transport.size > 1, PER_STEP)
         is_guarded = self.lookahead or (delay.is_long and correctable_momentum(self.optimizer))
         reversals = self.lookahead is None and can_diverge(self.optimizer)
-        self._guard = StepGuard(delay, self._warn, reversals=reversals) if is_guarded else None
+        self._guard = StepGuard(self.codec, advice, self._warn, reversals=reversals) if is_guarded else None
         self._lookahead = SIGN_LOOKAHEAD * bool(self._guard) if self.lookahead is None else self.lookahead
         if not 0 <= self._lookahead < inf or (self._lookahead and not is_supported(self.optimizer)):
             raise ConfigError(

@@ -10,7 +10,6 @@ from hpc_fl.compression import Codec
 from hpc_fl.compression.specs import Spec
 from hpc_fl.core.state import State, flatten_state, substate
 from hpc_fl.optimizers.step_guard import GUARD, StepGuard
-from hpc_fl.strategies.delay import PER_STEP, FeedbackDelay
 
 _WORD: Final = b"guard"
 
@@ -32,16 +31,23 @@ class BucketGuard:
     sketch: Tensor | None
 
     def __init__(self, interface: str, four_bits: str) -> None:
-        self._interface, self._advice = interface, PER_STEP._replace(four_bits=four_bits)
+        self._interface, self._four_bits = interface, four_bits
         self.restore(None, {})
 
     def restore(self, codec: Codec | Spec | None, state: State, *, has_begun: bool = False) -> None:
         """Continue under ``codec`` from a saved state. A run that ``has_begun`` unguarded stays so."""
         own = substate(state, GUARD)
-        self._guard = StepGuard(FeedbackDelay(codec, True, self._advice), self._warn)
-        self._guard.restore(own)
+        self._codec = codec
+        self._created: StepGuard | None = None
+        if own:
+            self._guard.restore(own)
         self._is_allowed = bool(own) or not has_begun
         self.is_wanted, self.is_active, self.halvings, self.sketch = bool(own), False, 0, None
+
+    @property
+    def _guard(self) -> StepGuard:
+        self._created = self._created or StepGuard(self._codec, self._four_bits, self._warn)
+        return self._created
 
     def _warn(self, text: str) -> None:
         warnings.warn(f"{self._interface}: {text}", RuntimeWarning, stacklevel=2)

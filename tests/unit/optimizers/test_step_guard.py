@@ -10,7 +10,6 @@ from laws.ddp_ranks import Net, on_ranks, with_optimizer
 from hpc_fl.compression import OneBit, TopK
 from hpc_fl.optimizers.buckets.guard import BucketGuard
 from hpc_fl.optimizers.step_guard import StepGuard, guard_faults, sketch_of
-from hpc_fl.strategies.delay import PER_STEP, FeedbackDelay
 
 NOISE = torch.randn(110, 3000, generator=torch.Generator().manual_seed(0))
 OVERSHOOT = [NOISE[0] * (-1.2) ** step for step in range(4)]
@@ -18,7 +17,7 @@ OVERSHOOT = [NOISE[0] * (-1.2) ** step for step in range(4)]
 
 def watched(codec, gradients):
     said = []
-    guard = StepGuard(FeedbackDelay(codec, True, PER_STEP), said.append)
+    guard = StepGuard(codec, "4 bits", said.append)
     for gradient in gradients:
         guard.observe(gradient)
     return guard, said
