@@ -179,3 +179,18 @@ def test_a_default_device_does_not_move_the_hosts_buffers(codec):
         return all(one.is_cpu for one in saved["ranks"][ddp.process_group.rank()].values())
 
     assert all(on_hosts("aabb", work))
+
+
+def test_the_guard_of_sgd_adds_no_wait():
+    def work(ddp):
+        optimizer, state = torch.optim.SGD(ddp.parameters(), 0.01, 0.9), compress(ddp, "onebit")
+        for _ in range(4):
+            optimizer.zero_grad()
+            with standin.record() as activity:
+                ddp(torch.ones(2, next(ddp.parameters()).shape[1], device="cuda")).sum().backward()
+                optimizer.step()
+        return state, activity.syncs
+
+    state, syncs = on_hosts("ab", work)[0]
+    assert all("comm.group.transport" in line for line in str(syncs).splitlines()), syncs
+    assert state.state_dict()["shared"]["guard.reversals"].any()
