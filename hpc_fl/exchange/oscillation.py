@@ -49,6 +49,8 @@ _EMPTYING_ROUNDS: Final = 10
 _TRIAL_ROUNDS: Final = 30
 _TRIAL_GROWTH: Final = 4
 """Each further trial is this many times as long, since its alarm suggests that the last ended too early."""
+_NO_TRIAL: Final = 2**52
+"""Sparse aggregates that have grown past the alarm would do so again, so their damping never ends."""
 _HELPFUL_DECAY: Final = 0.65
 """In the rest of a trial, an oscillation typically falls to 0.4 of its length, and a false alarm to 0.85."""
 _STATE: Final = "oscillation"
@@ -128,6 +130,8 @@ class OscillationGuard:
         self._streak = self._streak + 1 if not is_early and length > limit > 0 else 0
         if self.detected or self._swing.has_stalled:
             self._streak, self.damping, self._damped_rounds = _STREAK, _MILD_DAMPING, 0
+            if self._sparse and length > self._alarming_growth * self._calmest:
+                self._trial_rounds = _NO_TRIAL
             self._on_detection()
 
     def _judge_trial(self) -> None:

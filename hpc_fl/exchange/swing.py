@@ -20,6 +20,7 @@ _QUICK_ROUNDS: Final = 5
 """An average over so many rounds removes most of the codec's noise, but not an oscillation."""
 _SLOW_ROUNDS: Final = 10
 _HARMLESS_SWING: Final = 0.2
+"""Below this, the swing of a random walk, such as privacy noise makes, falls too slowly to tell."""
 _HARMLESS_SPARSE_SWING: Final = 0.3
 """Elements that are sent rarely move in larger jumps."""
 _NOTABLE_FALL: Final = 0.9
@@ -39,7 +40,7 @@ def measure(aggregate: Tensor) -> tuple[float, np.typing.NDArray[np.float64]]:
     width, offset, totals = 2 * _SKETCH, 0, []
     for part in parts_of(aggregate):
         total = torch.zeros(1 + width, dtype=torch.float64, device=part.device)
-        for chunk in part.detach().reshape(-1).split(_CHUNK if part.is_cuda else _CPU_CHUNK):
+        for chunk in torch.split(part.detach().reshape(-1), _CHUNK if part.is_cuda else _CPU_CHUNK):
             padding = offset % width, -(offset + len(chunk)) % width
             values = torch.nn.functional.pad(chunk, padding).double()
             total[0] += values.dot(values)

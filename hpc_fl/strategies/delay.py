@@ -112,7 +112,7 @@ class FeedbackDelay:
         sends, period, _, remedy = self.interface
         started = (
             f"the {sends} grow or undo each other, as when momentum and error feedback oscillate. The "
-            f"residuals are now damped in each {period}, which can cost accuracy. That ends if it does not "
+            f"residuals are now damped in each {period}, which can cost accuracy. That can end if it does not "
             f"help. {remedy} needs no such damping."
         )
         ended = f"damping the residuals has not calmed the {sends} further, so it has ended."

@@ -64,6 +64,13 @@ def test_a_slow_swing_of_short_aggregates_is_damped():
     assert damping([1.0] * 90, swings=0.25)[1] == ["start"]
 
 
+def test_pure_noise_is_not_damped():
+    guard = OscillationGuard(pytest.fail)
+    for aggregate in torch.randn(300, 1001, generator=torch.Generator().manual_seed(0)):
+        guard.observe(aggregate)
+    assert not guard.detected
+
+
 def test_a_swing_that_dies_down_by_itself_is_not_damped():
     assert damping([0.95**round_ for round_ in range(150)], swings=True)[1] == []
 
@@ -76,6 +83,11 @@ def test_damping_ends_if_the_aggregates_shorten_only_as_the_residuals_empty():
 def test_damping_stays_if_the_aggregates_continue_to_die_down():
     factors, calls = damping(EARLY_BURST + [max(0.93**round_, 0.1) for round_ in range(100)])
     assert (factors[-1], calls) == (0.5, ["start"])
+
+
+def test_damping_stays_after_sparse_aggregates_have_grown():
+    """Local Adam's updates do not die down although the damping helps."""
+    assert damping([1.0] * 10 + [9.0] * 3 + [1.0] * 70, sparse=True)[1] == ["start"]
 
 
 def test_a_second_alarm_gets_a_longer_trial():
