@@ -39,7 +39,9 @@ _WINDOW: Final = 3
 _FORGETTING: Final = 1.01
 """The calmest length rises by this factor in each step, so that it follows the noise of the batches."""
 _QUIET_STEPS: Final = 100
-"""After so many steps without an alarm the last remedy ends, since the learning rate may have fallen."""
+"""After so many steps without an alarm the damping ends, since the learning rate may have fallen."""
+_QUIET_STEPS_PER_HALVING: Final = 2000
+"""A short lookahead costs little, and trying a longer one too early makes the loss jump."""
 _MOST_ALARMS: Final = 6
 _SIGN_DAMPING: Final = 0.5
 _SPARSE_DAMPING: Final = 0.7
@@ -109,7 +111,9 @@ class StepGuard:
     @property
     def damping(self) -> float:
         """The factor by which the residuals are to be multiplied in each step."""
-        own = 1.0 if not self._alarms else _SIGN_DAMPING if self._has_signs else _SPARSE_DAMPING
+        own = 1.0
+        if self._alarms and (self._has_signs or self._quiet < _QUIET_STEPS):
+            own = _SIGN_DAMPING if self._has_signs else _SPARSE_DAMPING
         return min(own, self._oscillation.damping) if self._oscillation.detected else own
 
     @property
@@ -143,7 +147,7 @@ class StepGuard:
                     "oscillate. While that lasts, the residuals are damped and the lookahead may be "
                     f"shortened, which can cost accuracy. Lower the learning rate, or use {self._remedy}."
                 )
-        elif self._quiet >= _QUIET_STEPS:
+        elif self._quiet >= (_QUIET_STEPS_PER_HALVING if self.halvings else _QUIET_STEPS):
             self._alarms, self._quiet = max(0, self._alarms - 1), 0
 
     def state(self) -> dict[str, Tensor]:

@@ -45,7 +45,7 @@ def small_gradients():
     return Task(Scaled(sizes), x, sizes * y, lr=0.03, rounds=50, optimizer="Adam", batch=32, ranks=2)
 
 
-MOMENTUM = unequal_features(lr=0.3, momentum=0.9, rounds=80, batch=256, ranks=2)
+MOMENTUM = unequal_features(lr=0.3, momentum=0.9, rounds=120, batch=256, ranks=2)
 SMALL_GRADIENTS = small_gradients()
 SMALL_UPDATES = unequal_features(lr=0.1, rounds=30, steps=10, batch=32, ranks=3)
 RECURRING_NAN = replace(MOMENTUM, model=WithNan(), momentum=0.0, rounds=20, batch=64)
@@ -85,7 +85,7 @@ def test_no_public_interface_is_missing():
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(("codec", "factor"), [("onebit", 2), ("topk", 4.6)])
+@pytest.mark.parametrize(("codec", "factor"), [("onebit", 2), ("topk", 5.4)])
 @pytest.mark.parametrize("name", GLOBAL)
 def test_momentum_converges_although_error_feedback_delays_the_updates(name, codec, factor):
     assert error(MOMENTUM, name, codec) <= factor * dense_error(MOMENTUM, name) < 0.3
