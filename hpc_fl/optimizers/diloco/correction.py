@@ -49,7 +49,10 @@ class Correction:
         self._server, self._switch, self._was_corrected = server, switch, was_corrected
         self._delay = FeedbackDelay(codec, codec is not None, SCRIPT)
         self.matters = self._delay.is_long
-        self._is_on = (switch is None or bool(switch)) and bool(getattr(codec, "needs_feedback", False))
+        has_feedback = bool(getattr(codec, "needs_feedback", False))
+        self._is_on = (switch is None or bool(switch)) and has_feedback
+        # torch.distributed.checkpoint refuses an earlier checkpoint that lacks any entry of a new state.
+        self._is_saved = self.matters and (has_feedback or was_corrected)
         self._local_lr, self._is_adaptive = 0.0, False
         self._has_begun, self._last_warning = False, ""
 
@@ -100,7 +103,7 @@ class Correction:
     def state(self) -> dict[str, Tensor]:
         """Return the method and the guards, on the host."""
         values = [self._is_on, self._local_lr, self._is_adaptive]
-        state = {_STATE: torch.tensor(values, dtype=torch.float64, device="cpu")} if self.matters else {}
+        state = {_STATE: torch.tensor(values, dtype=torch.float64, device="cpu")} if self._is_saved else {}
         for number in range(len(self._exchanges)):
             state |= self.guard_state(number)
         return state

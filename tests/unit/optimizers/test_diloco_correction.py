@@ -11,7 +11,7 @@ from torch import nn
 
 from hpc_fl import FlatModel
 from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.compression import QSGD, OneBit, TopK
+from hpc_fl.compression import QSGD, OneBit, RandomK, TopK
 from hpc_fl.errors import CheckpointError, ConfigError, ModelError
 from hpc_fl.optimizers import DiLoCo, ElasticDiLoCo, FedAvg, SynchronousOptimizer
 
@@ -48,6 +48,11 @@ def pushed(ranks, steps=24, *, kind=DiLoCo, optimizer=torch.optim.SGD, growth=1.
     outer.finish()
     outer.close()
     return state
+
+
+def test_a_codec_without_error_feedback_adds_no_entry_that_earlier_checkpoints_lack():
+    codec = RandomK(ratio=0.1, unbiased=True)
+    assert "correction" not in run_ranks(2, partial(pushed, steps=4, codec=codec))[0]
 
 
 def test_one_bit_converges_only_with_the_correction():
