@@ -1,6 +1,7 @@
 """Decides how momentum is corrected for the delay of error feedback, and warns where that is not enough.
 
-``train``, ``FedAvg``, ``DiLoCo``, ``ElasticDiLoCo`` and ``SynchronousOptimizer`` all ask this module.
+``train``, ``FedAvg``, ``DiLoCo``, ``ElasticDiLoCo`` and ``SynchronousOptimizer`` all ask this module. DDP and
+Horovod take their guard from here too, through :mod:`hpc_fl.optimizers.step_guard`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -112,10 +113,10 @@ class FeedbackDelay:
         sends, period, _, remedy = self.interface
         started = (
             f"the {sends} grow or undo each other, as when momentum and error feedback oscillate. The "
-            f"residuals are now damped in each {period}, which can cost accuracy. That can end if it does not "
-            f"help. {remedy} needs no such damping."
+            f"residuals are now damped in each {period}, which can cost accuracy. That can end if it does "
+            f"not help. {remedy} needs no such damping."
         )
-        ended = f"damping the residuals has not calmed the {sends} further, so it has ended."
+        ended = f"damping has not calmed the {sends} further, and has ended. If the loss rises, use {remedy}."
         growth = _GRADIENT_GROWTH if self.interface is PER_STEP else _UPDATE_GROWTH
         sparse = getattr(self.codec, "selects", False)
         return OscillationGuard(

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from laws.interfaces import INTERFACES, unequal_features
 from laws.training_laws import config, params_of, run
 
 import hpc_fl
@@ -34,6 +35,13 @@ def test_fedavgm_with_one_bit_ends_near_its_dense_loss_on_unequal_features(capsy
     )
     assert compressed < 1.5 * dense
     assert "residuals are now damped" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_top_k_that_swings_at_a_constant_size_warns_and_learns(caplog):
+    task = unequal_features(lr=0.1, momentum=0.9, rounds=120, steps=5, batch=32, ranks=4)
+    assert task.error(INTERFACES["FedAvg"](task, "topk")) <= 0.06
+    assert "residuals are now damped" in caplog.text
 
 
 @pytest.mark.parametrize("exchange", [{}, {"collective": "allgather"}, {"warmup": 2}])
