@@ -29,6 +29,10 @@ _LEAST_SIZE: Final = 0.1
 """A smaller initial model, such as zeros, says nothing about the size of the trained one."""
 _PATIENCE: Final = 3
 """This many excessive pulls in a row are a drift, and not a spike."""
+_OF_UPDATE: Final = 2.0
+"""A local update explains a pull of up to this multiple of its size."""
+_JUMP: Final = 4.0
+"""An update has jumped if it is this multiple of the last one that was measured."""
 
 
 def warn_of_drift(text: str) -> None:
@@ -40,7 +44,7 @@ class DriftWatch:
     """Calls ``warn`` once if a party's pull has outgrown both its first updates and its initial model."""
 
     def __init__(self, warn: Callable[[str], None] = warn_of_drift) -> None:
-        self._warn, self._excessive = warn, 0.0
+        self._warn, self._excessive, self._explained, self._update = warn, 0.0, 0.0, 0.0
         self._rounds = self._peak_rate = self._baseline = self._initial = 0.0
         self._before: tuple[Tensor, Tensor] | None = None
         self._sizes: Tensor | None = None
@@ -80,27 +84,34 @@ class DriftWatch:
         self._initial = self._initial or max(size, _LEAST_SIZE)
         rate = self._peak_rate or 1.0  # Some optimisers have no learning rate.
         limit = max(_GROWTH * self._baseline * rate, _OF_INITIAL * self._initial, _OF_CURRENT * size)
-        self._excessive = self._excessive + 1 if self._baseline and pull > limit else 0
-        if self._rounds <= _FIRST_ROUNDS and not self._excessive:
+        if self._rounds > _FIRST_ROUNDS and update > _JUMP * self._update and _OF_UPDATE * update > limit:
+            # Another optimiser enlarges the updates once, whereas those of a diverging run keep growing.
+            self._explained = self._explained or _OF_UPDATE * update
+        self._update = update
+        self._excessive = self._excessive + 1 if self._baseline and pull > max(limit, self._explained) else 0
+        # Before the first update, a pull may be a mere rounding error.
+        if self._rounds <= _FIRST_ROUNDS and not self._excessive and (update or self._baseline):
             self._baseline = max(self._baseline, update / rate, pull / rate)
         if not self._baseline:  # Training has not begun.
             self._rounds = 0
         if self.has_warned:
             self._warn(
                 f"the parties' models drift apart: gossip now moves one over {_GROWTH:g} times as far as its "
-                "first updates did, so training is probably diverging. Start again with the default gossip "
-                "step and method, a milder codec such as bf16, or a lower learning rate."
+                "first updates did, so training is probably diverging. Follow any warning from the start "
+                "of the run. Otherwise use a lower learning rate or momentum, an undirected topology such as "
+                "ring, or, if you compress, the default gossip step and method or a codec such as bf16."
             )
 
     def state(self) -> dict[str, Tensor]:
         """Return what a checkpoint must hold, so that a resumed run is compared with its first rounds."""
         self.check()
         numbers = self._rounds, self._peak_rate, self._baseline, self._initial, self._excessive
-        return {"watch": torch.tensor(numbers, dtype=torch.float64, device="cpu")}
+        of_updates = self._explained, self._update
+        return {"watch": torch.tensor(numbers + of_updates, dtype=torch.float64, device="cpu")}
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """Load a result of :meth:`state`. With an empty one, the next rounds count as the first."""
-        numbers = state["watch"].tolist() if state else [0.0] * 5
+        *numbers, self._explained, self._update = state["watch"].tolist() if state else [0.0] * 7
         self._rounds, self._peak_rate, self._baseline, self._initial, self._excessive = numbers
         self._sizes = None
 

@@ -40,6 +40,10 @@ _LEAST_MARGIN: Final = 0.35
 """The phase margin of a directed ring of 6, below which the usual lookahead amplifies circling waves."""
 _LEAST_REPEATING_MARGIN: Final = 0.55
 """NoLoCo amplifies such waves even without a codec, from a directed ring of 4, whose margin is 0.5."""
+_SAFE_MOMENTUM: Final = 0.5
+"""From 0.55, NoLoCo diverges without a codec on exponential and one-peer graphs of 8 to 32 parties."""
+_SAFE_UNDIRECTED_MOMENTUM: Final = 0.8
+"""On a static undirected graph it diverges only with a codec, as with 1-bit and 0.9 on a ring."""
 _LOW_DEGREE_SELF_WEIGHT: Final = 0.3
 
 
@@ -104,6 +108,7 @@ class _Strategy(Protocol):
     follows_mixing: ClassVar[bool]
     repeats_mixing: ClassVar[bool]
     sums_mixing: ClassVar[bool]
+    tracks_gradients: ClassVar[bool]
 
 
 @dataclass(frozen=True)
@@ -114,6 +119,7 @@ class GossipRun:
         n: The number of parameters.
         local_momentum: The result of :func:`momentum_lasts` for the local optimiser.
         is_earlier: Whether the run began before the rules had names, and keeps the rules of that time.
+        is_per_step: Whether a per-step optimiser gossips after fewer than :data:`FEW_STEPS` steps.
     """
 
     codec: Codec
@@ -122,6 +128,7 @@ class GossipRun:
     strategy: _Strategy
     local_momentum: bool = False
     is_earlier: bool = False
+    is_per_step: bool = False
 
     @property
     def has_momentum(self) -> bool:
@@ -169,11 +176,13 @@ class _Rule(NamedTuple):
 
     applies: Callable[[GossipRun], bool]
     damping: Callable[[GossipRun], Damping] | None = None
-    step: float | None = None
+    step: Callable[[GossipRun], float] | None = None
 
 
 # With a gain of 0.25, AdamW already oscillates.
 _LOW_GAIN: Final = Damping(kept=0.6, max_gain=CAUTIOUS.max_gain)
+_SMALL_LEAK: Final = Damping(kept=0.0, max_gain=0.0, in_model=0.99)
+_LARGE_LEAK: Final = Damping(kept=0.0, max_gain=0.0, in_model=0.95)  # Quasi-global momentum diverges at 0.98.
 
 # The first rule that applies decides. CHOCO's step follows from the codec and the graph by default.
 # Configurations and saved states hold these names, so a name must keep its method.
@@ -185,12 +194,7 @@ RULES: Final = {
     "leaky_signs": _Rule(
         lambda run: run.amplifies_mixing and run.sends_signs
         and (run.period > 1 or (run.has_directed_groups and not run.strategy.repeats_mixing)),
-        lambda _: Damping(kept=0.0, max_gain=0.0, in_model=0.95), step=0.5),
-    # CHOCO's small step cannot hold the models together against quasi-global momentum.
-    "leaky_sparse": _Rule(
-        lambda run: run.amplifies_mixing and not (run.strategy.repeats_mixing or run.local_momentum)
-        and rotation_helps(run.codec, run.n),
-        lambda _: Damping(kept=0.0, max_gain=0.0, in_model=0.6)),
+        lambda run: _SMALL_LEAK if run.strategy.repeats_mixing else _LARGE_LEAK, step=lambda _: 0.5),
     # NoLoCo's momentum doubles CHOCO's full step, which then overshoots.
     "lookahead_outer_momentum": _Rule(
         lambda run: run.amplifies_mixing and run.strategy.repeats_mixing
@@ -201,7 +205,7 @@ RULES: Final = {
     "choco_full_step": _Rule(
         lambda run: run.sends_signs and run.is_undirected
         and (run.strategy.needs_exact_mean or run.has_momentum),
-        step=1.0),
+        step=lambda _: 1.0),
     "choco_exact_mean": _Rule(lambda run: not run.allows_lookahead),
     # A sparse payload is late, and with a second momentum beside the lookahead the models oscillate.
     "choco_momentum": _Rule(lambda run: not run.sends_signs and run.has_momentum),
@@ -210,8 +214,13 @@ RULES: Final = {
     # With so little in a payload, most of the model would never train.
     "choco_small_payload": _Rule(
         lambda run: not run.sends_signs
-        and run.sent_share < (_MILD_SHARE if is_fragile(run.schedule) else _LEAST_SHARE)),
+        and run.sent_share < (_MILD_SHARE if run.is_per_step or is_fragile(run.schedule) else _LEAST_SHARE)),
 
+    # With a residual for each link, top-k stalls small updates, and CHOCO's step hardly mixes non-IID models.
+    # A step of twice the energy share diverges.
+    "leaky_sparse": _Rule(
+        lambda run: run.period > 1 and run.codec.selects and not run.is_earlier,
+        lambda _: _SMALL_LEAK, step=lambda run: min(0.4, 1.45 * run.sent_share)),
     # On a periodic graph, a link's trend is the move of a whole period, and each round adds one such trend.
     # The unsent signs also hold what the other links have brought, so much of them stays in the model.
     "lookahead_periodic": _Rule(
@@ -264,7 +273,7 @@ def choose(run: GossipRun, method: str = "auto", step: Step = None) -> Choice:
             mixers = replace(mixers, damping=next(dampings))
         return Choice(mixers, mixers)
     rule, choco = RULES[name], TrainingMixers(codec, ChocoMixer.name, period)
-    models = replace(choco, step=step or rule.step)
+    models = replace(choco, step=step or (rule.step(run) if rule.step else None))
     if rule.damping is not None:
         rotates = rotation_helps(codec, run.n)
         models = replace(models, method=LookaheadMixer.name, damping=rule.damping(run), rotates=rotates)
@@ -282,21 +291,31 @@ def warnings_of(run: GossipRun, choice: Choice, *, measures_mixing: bool = False
         return
     name, looks_ahead = type(strategy).__name__, mixers.method == LookaheadMixer.name
     least_margin = _LEAST_REPEATING_MARGIN if strategy.repeats_mixing else _LEAST_MARGIN
-    if strategy.follows_mixing and schedule.static and is_fragile(schedule, least_margin):
+    amplifies_waves = strategy.follows_mixing or strategy.tracks_gradients
+    momentum = getattr(strategy, "momentum", 0.0) if strategy.repeats_mixing else 0.0
+    safe_momentum = _SAFE_UNDIRECTED_MOMENTUM if run.is_undirected else _SAFE_MOMENTUM
+    if amplifies_waves and schedule.static and is_fragile(schedule, least_margin):
         yield (
-            f"on the directed graph {schedule.name}, the momentum of {name} may diverge with any codec. Use "
-            "an undirected topology such as ring."
+            f"on the directed graph {schedule.name}, {name} may diverge even without a codec. Use an "
+            "undirected topology such as ring."
+        )
+    elif momentum > safe_momentum and (run.codec.needs_feedback or not run.is_undirected):
+        yield (
+            f"with a momentum of {momentum:g}, {name} may diverge on {schedule.name}. Use a momentum of "
+            f"{_SAFE_MOMENTUM:g}, or a ring without a codec."
         )
     if not run.codec.needs_feedback:
         return
     is_sparse = run.codec.selects and run.sent_share < _MILD_SHARE
+    tolerates_top_k = strategy.repeats_mixing and schedule.static and not is_sparse
     if strategy.sums_mixing and (run.sends_signs or run.codec.selects):
         yield f"{name} adds up the errors of {run.codec.name}, and may diverge. Use gradient tracking."
-    elif strategy.follows_mixing and is_sparse:
-        yield f"with so sparse a payload, the momentum of {name} may drive the models apart. Use 1-bit."
+    elif strategy.follows_mixing and run.codec.selects and not tolerates_top_k:
+        yield f"with a sparse payload, the momentum of {name} may drive the models apart. Use 1-bit."
     elif run.is_earlier and strategy.follows_mixing and choose(run) != choose(replace(run, is_earlier=False)):
         yield f"{name} may diverge with this gossip method. Start a new run with the default method."
-    if looks_ahead and run.codec.name == "topk" and (is_fragile(schedule) or not mixers.rotates):
+    drops_unsent = looks_ahead and not mixers.damping.in_model
+    if drops_unsent and run.codec.name == "topk" and (is_fragile(schedule) or not mixers.rotates):
         yield (
             f"this top-k gossip on {schedule.name} may never send small updates, and stall. Use 1-bit, or "
             "start a run with top-k 5% and the default method on a ring or the exponential topology."

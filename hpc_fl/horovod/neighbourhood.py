@@ -103,8 +103,9 @@ class Neighbourhood:
                 # Lookahead's full gain is not tuned for mixed gradients.
                 lasts = momentum_lasts(1, has_state=has_state or gradient_codec is not None)
                 self._gossip = NeighbourGossip(
-                    transport, _flatten(parameters), topology, DPSGD(), codec, local_momentum=lasts
-                )
+                    transport, _flatten(parameters), topology, DPSGD(), codec,
+                    local_momentum=lasts, is_per_step=True,
+                )  # fmt: skip
                 held.callback(self._gossip.close)
                 self._gossip.begin(local_momentum=lasts)
                 if gradient_codec is not None:

@@ -16,7 +16,7 @@ from hpc_fl.compression.registry import named_codec
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.lookahead import STATE_NAMES
 from hpc_fl.gossip.topology import Topology
-from hpc_fl.gossip.training import keeps_state, momentum_lasts
+from hpc_fl.gossip.training import FEW_STEPS, keeps_state, momentum_lasts
 from hpc_fl.optimizers.local import LocalOptimizer
 from hpc_fl.optimizers.neighbours import NeighbourGossip
 from hpc_fl.optimizers.saved_state import absence_faults, require_intact, tensor_faults
@@ -89,6 +89,7 @@ class DecentralisedOptimizer(LocalOptimizer):
             statistics=self._statistics,
             step=self.consensus_step,
             local_momentum=self._momentum_lasts,
+            is_per_step=self.every < FEW_STEPS,
             ledger=ledger,
         )
         self.strategy, self.schedule = self._neighbours.strategy, self._neighbours.schedule

@@ -16,7 +16,7 @@ from torch import Tensor
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Identity, OneBit
 from hpc_fl.compression.arrays import all_finite, as_array
-from hpc_fl.compression.registry import named_codec
+from hpc_fl.compression.specs import SIGN_BLOCK
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -49,6 +49,7 @@ class NeighbourGossip:
         step: The consensus step size of CHOCO, or of DeepSqueeze on a time-varying topology. None chooses the
             method and its step.
         local_momentum: The expected argument of :meth:`begin`.
+        is_per_step: As in :class:`GossipRun`.
         ledger: Counts the bytes sent.
 
     Raises:
@@ -67,6 +68,7 @@ class NeighbourGossip:
         statistics: Tensor | None = None,
         step: float | None = None,
         local_momentum: bool = False,
+        is_per_step: bool = False,
         ledger: Ledger | None = None,
     ) -> None:
         ledger = ledger or Ledger()
@@ -80,8 +82,8 @@ class NeighbourGossip:
         plain = TrainingMixers(codec, period=1 if schedule.static else None, step=step)
         self._plain = Choice(plain, plain)
         """The method of the first releases, which their saved states and an explicit ``step`` keep."""
-        codec = named_codec("onebit") if codec == OneBit() else codec
-        self._run = GossipRun(codec, len(params), schedule, strategy, local_momentum)
+        codec = OneBit(block=SIGN_BLOCK) if codec == OneBit() else codec
+        self._run = GossipRun(codec, len(params), schedule, strategy, local_momentum, is_per_step=is_per_step)
         self._has_begun = self._is_restored = False
         self._exchange = self._connect(choose(self._run) if step is None else self._plain)
         self._own = Own({name: row[0] for name, row in self._rows.items()}, {})

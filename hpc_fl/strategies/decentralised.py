@@ -81,6 +81,7 @@ class Decentralised(DecentralisedNames):
         follows_mixing: Whether its momentum follows the moves of the mixing. That amplifies a lookahead.
         repeats_mixing: Whether that momentum takes in each move whole, and not as one term of a slow average.
         sums_mixing: Whether it adds up all moves of the mixing, and with them a codec's errors.
+        tracks_gradients: Whether a second mixed buffer steers its local steps.
     """
 
     overlap: bool = False
@@ -92,6 +93,7 @@ class Decentralised(DecentralisedNames):
     follows_mixing: ClassVar[bool] = False
     repeats_mixing: ClassVar[bool] = False
     sums_mixing: ClassVar[bool] = False
+    tracks_gradients: ClassVar[bool] = False
     host_state: ClassVar[tuple[str, ...]] = ()
     """Patterns (:mod:`fnmatch`) that name state to keep in host memory on a GPU. All other state is restored
     to the model's devices.

@@ -38,6 +38,7 @@ class GradientTracking(GradientTrackingSpec, Decentralised):
 
     host_state: ClassVar[tuple[str, ...]] = (_STEPS,)
     needs_exact_mean: ClassVar[bool] = False
+    tracks_gradients: ClassVar[bool] = True
 
     def travels(self, n: int) -> Mapping[str, int]:
         return {_TRACKER: n}

@@ -25,6 +25,7 @@ TASK = unequal_features(lr=0.5, rounds=30, batch=4, ranks=3)
         pytest.param(lambda _: 1.0, lambda t: 1 / t, 0, id="decay"),
         pytest.param(lambda t: 1e-5 * t, lambda _: 1, 0, id="small"),
         pytest.param(lambda t: 0.001 + (t % 35 < 2 < t), lambda _: 1, 0, id="spikes"),
+        pytest.param(lambda t: 0.001 + (t > 10), lambda _: 1, 0, id="another optimiser"),
     ],
 )
 def test_only_a_large_and_lasting_growth_is_a_drift(pull, rate, warnings):
@@ -34,6 +35,13 @@ def test_only_a_large_and_lasting_growth_is_a_drift(pull, rate, warnings):
         watch.before_mixing(model, torch.full((5,), pull(t)), rate(t))
         watch.after_mixing(model)
     assert len(said) == warnings
+
+
+def test_rounding_errors_before_the_first_update_are_no_baseline():
+    watch, model = DriftWatch(pytest.fail), torch.full((5,), 0.1)
+    for t in range(40):
+        watch.before_mixing(model, torch.full((5,), 0.1 * (t > 9)), float(t > 9))
+        watch.after_mixing(model + (0.5 if t > 9 else 1e-7))
 
 
 @pytest.mark.parametrize("name", GOSSIP)

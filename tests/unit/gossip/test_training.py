@@ -9,27 +9,28 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.bench.gossip.strategies import records_of
-from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import Identity, OneBit, TopK
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.gossip.topology import Schedule, directed_ring, exponential, one_peer_exponential, ring
 from hpc_fl.gossip.training import RULES, GossipRun, choose, warnings_of
 from hpc_fl.optimizers import DecentralisedOptimizer
-from hpc_fl.strategies import D2, DPSGD, NoLoCo, QuasiGlobal
+from hpc_fl.strategies import D2, DPSGD, GradientTracking, NoLoCo, QuasiGlobal
 
 SIGNS, SPARSE = OneBit(block=64), TopK(ratio=0.05)
 RUNS = {
     "leaky_signs": ("noloco", "one_peer_exponential", "onebit"),
-    "leaky_sparse": ("quasi_global", "ring", "topk"),
+    "leaky_sparse": ("dpsgd", "one_peer_exponential", "topk"),
     "lookahead_outer_momentum": ("noloco", "ring", "onebit"),
     "choco_full_step": ("quasi_global", "ring", "onebit"),
     "choco_exact_mean": ("d2", "ring", "topk"),
-    "choco_momentum": ("noloco", "ring", "topk"),
+    "choco_momentum": ("quasi_global", "ring", "topk"),
     "choco_linear": ("dpsgd", "ring", {"name": "randomk", "ratio": 0.2}),
     "choco_small_payload": ("dpsgd", "directed_ring", {"name": "topk", "ratio": 0.01}),
-    "lookahead_periodic": ("dpsgd", "one_peer_exponential", "topk"),
+    "lookahead_periodic": ("dpsgd", "one_peer_exponential", "onebit"),
     "lookahead_cautious": ("dpsgd", "directed_ring", "onebit"),
     "lookahead_momentum": ("noloco", "exponential", "onebit"),
     "lookahead_low_degree": ("dpsgd", "ring", "topk"),
@@ -72,7 +73,9 @@ def test_a_run_of_an_earlier_format_keeps_its_rule_and_warns(tmp_path, monkeypat
     ("strategy", "graph"), [("noloco", "one_peer_exponential"), ("noloco", "ring"), ("quasi_global", "base")]
 )
 def test_strategies_with_momentum_converge_with_compression(strategy, graph):
-    assert [one.ratio < 1.5 for (one,) in records_of([1], 4, 100, [strategy], [graph])] == [True, True]
+    (signs,), (sparse,) = records_of([1], 4, 100, [strategy], [graph])
+    assert signs.ratio < 1.5
+    assert sparse.ratio < 1.5 or "warns" in sparse.case
 
 
 @pytest.mark.parametrize(
@@ -83,7 +86,15 @@ def test_strategies_with_momentum_converge_with_compression(strategy, graph):
         (NoLoCo(), directed_ring, Identity(), "Use an undirected topology"),
         (NoLoCo(), exponential, SIGNS, ""),
         (NoLoCo(), one_peer_exponential, SIGNS, ""),
-        (QuasiGlobal(), ring, TopK(ratio=0.01), "drive the models apart"),
+        (NoLoCo(), one_peer_exponential, SPARSE, "Use 1-bit"),
+        (NoLoCo(), ring, SPARSE, ""),
+        (NoLoCo(momentum=0.7), exponential, Identity(), "Use a momentum of 0.5"),
+        (NoLoCo(momentum=0.9), ring, SIGNS, "Use a momentum of 0.5"),
+        (NoLoCo(momentum=0.9), ring, Identity(), ""),
+        (GradientTracking(), directed_ring, Identity(), "Use an undirected topology"),
+        (GradientTracking(), exponential, Identity(), ""),
+        (QuasiGlobal(), ring, SPARSE, "drive the models apart"),
+        (DPSGD(), one_peer_exponential, SPARSE, ""),
         (DPSGD(), ring, TopK(ratio=0.001), "hardly mix"),
         (DPSGD(), ring, SPARSE, ""),
     ],
@@ -94,11 +105,25 @@ def test_only_risky_runs_warn(strategy, graph, codec, text):
     assert text in found if text else not found
 
 
-def choice_of_script(transport, momentum=0.0, state=None, codec=SPARSE):
+def test_the_sparsest_leaky_payload_reaches_consensus():
+    schedule = Schedule(one_peer_exponential(4))
+    choice = choose(GossipRun(TopK(ratio=0.031), 2000, schedule, DPSGD()))
+    assert choice.rule == "leaky_sparse"
+    rows = torch.randn(4, 2000, generator=torch.Generator().manual_seed(0))
+    with closing(choice.models(solo(), Ledger(), (range(4),))) as mixer:
+        mixer.agree(torch.zeros(2000))
+        for round_ in range(300):
+            mixer.mix(rows, schedule.matrix(round_), round_)
+    assert rows.std(0).mean() < 0.1
+
+
+def choice_of_script(transport, momentum=0.0, state=None, codec=SPARSE, every=10):
     model = FlatModel(nn.Linear(500, 1))
     model.values.zero_()
     sgd = torch.optim.SGD(model.parameters, lr=0.1)
-    with closing(DecentralisedOptimizer(model, sgd, transport, ring(3), codec=codec, every=10)) as optimizer:
+    with closing(
+        DecentralisedOptimizer(model, sgd, transport, ring(3), codec=codec, every=every)
+    ) as optimizer:
         sgd.param_groups[0]["momentum"] = momentum
         if state is not None:
             optimizer.load_state_dict(state)
@@ -125,6 +150,12 @@ def test_the_momentum_of_one_rank_decides_for_all():
         run_ranks(3, lambda one: choice_of_script(one, 0.9 * (one.rank == 1))[0].rule)
         == ["choco_momentum"] * 3
     )
+
+
+@pytest.mark.filterwarnings("ignore:.*hardly mix")
+def test_gossip_after_every_step_drops_nothing_of_a_small_payload():
+    choices = run_ranks(3, lambda one: choice_of_script(one, codec=TopK(ratio=0.01), every=1)[0])
+    assert choices[0].rule == "choco_small_payload"
 
 
 def test_a_script_warns_of_a_stall():

@@ -93,7 +93,7 @@ def test_a_run_that_began_with_1_per_cent_keeps_it(tmp_path):
     assert "may never send small updates" in (tmp_path / "events.jsonl").read_text()
 
 
-@pytest.mark.parametrize(("graph", "warns"), [("one_peer_exponential", True), ("ring", False)])
+@pytest.mark.parametrize(("graph", "warns"), [("directed_ring", True), ("ring", False)])
 def test_top_k_warns_on_the_graphs_on_which_it_still_stalls(tmp_path, graph, warns):
     own_accuracy(tmp_path, topology=graph, codec="topk")
     assert ("may never send small updates" in (tmp_path / "events.jsonl").read_text()) == warns
