@@ -73,7 +73,7 @@ class NeighbourGossip:
     ) -> None:
         ledger = ledger or Ledger()
         self.schedule = schedule = schedule_of(strategy, topology)
-        self.strategy = legacy.adapt_gossip_strategy(strategy)
+        self.strategy = strategy = legacy.adapt_gossip_strategy(strategy)
         self._rank = transport.rank
         self._rows = allocate_mixed_buffers(self.strategy, params, 1)
         self._statistics = params.new_empty(0) if statistics is None else statistics.clone()

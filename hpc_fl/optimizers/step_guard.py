@@ -118,7 +118,7 @@ class StepGuard:
 
     @property
     def halvings(self) -> int:
-        """How often to halve the lookahead. Use the largest of all ranks, whose devices may round apart."""
+        """The halvings of the lookahead. Use the largest of all ranks, whose devices may round apart."""
         return max(0, self._alarms - self._has_signs)
 
     def observe(self, mean: Tensor) -> None:

@@ -91,6 +91,13 @@ class _GlobalModelAdapter(_Adapter):
 
 
 class _GossipAdapter(_Adapter):
+    def __init__(self, strategy: Any) -> None:
+        super().__init__(strategy)
+        # A strategy without our base class lacks the attributes by which its mixer is chosen.
+        self.needs_exact_mean: bool = getattr(strategy, "needs_exact_mean", True)
+        for name in ("follows_mixing", "repeats_mixing", "sums_mixing", "tracks_gradients"):
+            setattr(self, name, getattr(strategy, name, False))
+
     @property
     def overlap(self) -> bool:
         return bool(self._strategy.overlaps)

@@ -1,4 +1,4 @@
-"""What all rounds between parties share, and the round with a weighted mean and a server step."""
+"""The base of all rounds between parties, and the round with a weighted mean and a server step."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ def watched(codec, gradients):
 
 
 @pytest.mark.parametrize(("codec", "remedies"), [(OneBit(), (0.5, 0)), (TopK(0.05), (0.7, 1))])
-def test_growing_reversals_start_a_remedy_which_ends_after_quiet_steps(codec, remedies):
+def test_growing_reversals_start_a_remedy_which_ends_after_quiet_steps(codec, remedies, monkeypatch):
     guard, (said,) = watched(codec, OVERSHOOT)
     assert "reverse each other" in said
     resumed, _ = watched(codec, [])
@@ -32,6 +32,9 @@ def test_growing_reversals_start_a_remedy_which_ends_after_quiet_steps(codec, re
     assert (resumed.damping, resumed.halvings) == remedies
     for gradient in NOISE:
         resumed.observe(gradient + NOISE[0])
+    assert (resumed.damping, resumed.halvings) == (1, remedies[1])
+    monkeypatch.setattr("hpc_fl.optimizers.step_guard._QUIET_STEPS_PER_HALVING", len(NOISE))
+    resumed.observe(NOISE[0])
     assert (resumed.damping, resumed.halvings) == (1, 0)
 
 
