@@ -26,7 +26,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.compression.specs import is_coarse
 from hpc_fl.errors import ModelError
-from hpc_fl.optimizers.dtensors import local_part
+from hpc_fl.optimizers.dtensors import is_dtensor, local_part
 from hpc_fl.optimizers.method import DEFAULT_RATIO, LEAST_RATIO, Method
 
 __all__ = [
@@ -45,6 +45,9 @@ _MOST_SHARE: Final = 0.5
 _LEAST_FP16_ROOT: Final = 2.0**-12
 _SLICE: Final = {"cpu": 1 << 17, "cuda": 1 << 24}
 """The elements that are corrected at once: few enough for a CPU's cache, or for a small part of a GPU."""
+
+States = Mapping[Tensor, Mapping[str, Tensor]]
+_Tensors = tuple[Tensor, ...]
 
 
 def residual_damping(ranks: float, mean: float) -> float:
@@ -115,6 +118,8 @@ class DelayCompensation:
     ) -> None:
         self._lookahead, self._parameters, self._nesterov = lookahead, parameters, nesterov
         self.due, self.halvings = False, 0
+        self._counted: dict[int, tuple[list[Tensor], list[float]]] = {}
+        """For each parameter group, Adam's step counters and their values when the host last read them."""
 
     @classmethod
     def of(cls, method: Method, parameters: Container[Tensor] | None = None) -> Self:
@@ -137,82 +142,118 @@ class DelayCompensation:
         found_inf = getattr(optimizer, "found_inf", False)
         is_on_gpu = isinstance(found_inf, Tensor) and not found_inf.is_cpu
         if not due or (not is_on_gpu and found_inf):
+            self._counted.clear()
             return
         skipped = torch.as_tensor(found_inf).bool().reshape(()) if is_on_gpu else None
         # In torch 2.6, AdamW is no subclass of Adam, and its groups lack this key.
         is_adam = isinstance(optimizer, Adam | AdamW)
         defaults = {"decoupled_weight_decay": isinstance(optimizer, AdamW)}
-        for group in optimizer.param_groups:
+        for number, group in enumerate(optimizer.param_groups):
             momentum = float(group["betas"][0] if is_adam else group["momentum"])
             # With Nesterov's momentum, the share 1 - momentum of the step follows the gradient already.
             room = _MOST_SHARE - (1 - momentum if group.get("nesterov") else 0.0)
             if not 0 < momentum < 1 or room <= 0 or (group.get("nesterov") and not self._nesterov):
                 continue
             if states := {one: optimizer.state[one] for one in group["params"] if self._is_compressed(one)}:
-                correct = _correct_adam if is_adam else _correct_sgd
                 share = min(self._lookahead * (1 - momentum), room) / 2**self.halvings
-                correct(defaults | group, states, share, skipped)
+                if is_adam:
+                    for alike in self._by_step_count(number, states):
+                        _correct_adam(defaults | group, alike, share, skipped)
+                else:
+                    _correct_sgd(group, states, share, skipped)
+
+    def _by_step_count(self, number: int, states: States) -> Iterable[States]:
+        """Divide a group's parameters into those with equal step count, device and dtype.
+
+        A fused optimiser counts on the GPU. Counts stay equal while the same parameters step, so the host
+        waits to read them only when those change.
+        """
+        counters = [state["step"] for state in states.values()]
+        known, counts = self._counted.get(number, ([], []))
+        if counters[0].is_cpu or list(map(id, counters)) != list(map(id, known)):
+            counts = torch.stack([one.to(counters[0]) for one in counters]).tolist()
+            self._counted[number] = counters, counts
+        divided: dict[object, dict[Tensor, Mapping[str, Tensor]]] = {}
+        for (parameter, state), count in zip(states.items(), counts, strict=True):
+            divided.setdefault((count, parameter.device, parameter.dtype), {})[parameter] = state
+        return divided.values()
 
     def _is_compressed(self, parameter: Tensor) -> bool:
-        has_gradient = parameter.grad is not None and not parameter.grad.is_sparse and parameter.numel() > 0
+        has_gradient = (grad := parameter.grad) is not None and not grad.is_sparse and parameter.numel() > 0
         return has_gradient and (self._parameters is None or parameter in self._parameters)
 
 
-States = Mapping[Tensor, Mapping[str, Tensor]]
-
-
 def _correct_adam(group: Mapping[str, Any], states: States, share: float, skipped: Tensor | None) -> None:
+    """Correct parameters that have the same step count, device and dtype."""
     lr, (beta1, beta2) = float(group["lr"]), map(float, group["betas"])
     coupled_decay = 0.0 if group["decoupled_weight_decay"] else group["weight_decay"]
-    counters = [state["step"] for state in states.values()]
-    steps = torch.stack([one.to(counters[0]) for one in counters])
-    corrections: Iterable[tuple[Any, Any]]
-    if steps.is_cpu:
-        corrections = ((1 - beta1**step, math.sqrt(1 - beta2**step)) for step in steps.tolist())
-    else:  # A fused optimiser counts on the GPU, for which the host must not wait.
-        corrections = zip(1 - beta1**steps, (1 - beta2**steps).sqrt(), strict=True)
-    for (parameter, state), (debias, root_debias) in zip(states.items(), corrections, strict=True):
-        variance = state["max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"]
-        for weights, gradient, momentum, squares in _slices(parameter, state["exp_avg"], variance):
-            seen = _gradient_seen(weights, gradient, coupled_decay, maximize=group["maximize"])
-            # MKL's sqrt is 20 times slower on zeros, of which embeddings have many.
-            root = squares.rsqrt().reciprocal_()
-            if root.dtype == torch.float16:  # The stored squares may have underflowed, and so would eps.
-                root = root.float().clamp_(min=_LEAST_FP16_ROOT)
-            if steps.is_cpu:
-                ahead, rate = seen.sub(momentum, alpha=1 / debias), lr * share * root_debias
-                root.add_(group["eps"] * root_debias)
-            else:
-                ahead, rate = seen.addcdiv(momentum, debias.to(root.device), value=-1), lr * share
-                root.div_(root_debias.to(root.device)).add_(group["eps"])
-            weights.addcdiv_(_unless(skipped, ahead, 0.0), _unless(skipped, root, 1.0), value=-rate)
+    counter = next(iter(states.values()))["step"]
+    step: Any = counter.item() if counter.is_cpu else counter.to(next(iter(states)).device)
+    debias = 1 - beta1**step
+    root_debias = math.sqrt(1 - beta2**step) if counter.is_cpu else (1 - beta2**step) ** 0.5
+    variance = "max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"
+    for weights, gradients, momenta, squares in _batches(states, "exp_avg", variance):
+        seen = _gradients_seen(weights, gradients, coupled_decay, maximize=group["maximize"])
+        if squares[0].is_cpu:  # MKL's sqrt is 20 times slower on zeros, of which embeddings have many.
+            roots = tuple(one.rsqrt().reciprocal_() for one in squares)
+        else:
+            roots = torch._foreach_sqrt(squares)
+        if roots[0].dtype == torch.float16:  # The stored squares may have underflowed, and so would eps.
+            roots = tuple(root.float().clamp_(min=_LEAST_FP16_ROOT) for root in roots)
+        if counter.is_cpu:
+            ahead, rate = torch._foreach_sub(seen, momenta, alpha=1 / debias), lr * share * root_debias
+            torch._foreach_add_(roots, group["eps"] * root_debias)
+        else:
+            ahead, rate = torch._foreach_div(momenta, debias), -lr * share  # Both are negated.
+            torch._foreach_sub_(ahead, seen)
+            torch._foreach_div_(roots, root_debias)
+            torch._foreach_add_(roots, group["eps"])
+        torch._foreach_addcdiv_(weights, _unless(skipped, ahead, 0.0), _unless(skipped, roots, 1.0), -rate)
 
 
 def _correct_sgd(group: Mapping[str, Any], states: States, share: float, skipped: Tensor | None) -> None:
     # SGD's buffer is a sum of gradients, not their mean.
     lr, gain = float(group["lr"]), (1 - group["dampening"]) / (1 - group["momentum"])
+    for weights, gradients, momenta in _batches(states, "momentum_buffer"):
+        seen = _gradients_seen(weights, gradients, group["weight_decay"], maximize=group["maximize"])
+        behind = torch._foreach_sub(momenta, seen, alpha=gain)
+        torch._foreach_add_(weights, _unless(skipped, behind, 0.0), alpha=lr * share)
+
+
+def _unless(skipped: Tensor | None, terms: _Tensors, neutral: float) -> _Tensors:
+    """Overwrite ``terms`` with ``neutral`` if a flag on the GPU is set, without waiting for the flag."""
+    if skipped is not None:
+        for term in terms:
+            term.masked_fill_(skipped.to(term.device), neutral)
+    return terms
+
+
+def _gradients_seen(weights: _Tensors, gradients: _Tensors, decay: float, *, maximize: bool) -> _Tensors:
+    """Return the gradients as the optimiser has added them to its momentum."""
+    gradients = torch._foreach_neg(gradients) if maximize else gradients
+    return torch._foreach_add(gradients, weights, alpha=float(decay)) if decay else gradients
+
+
+def _batches(states: States, *names: str) -> Iterator[tuple[_Tensors, ...]]:
+    """Yield the weights, gradients and named states of as many parameters as one GPU launch should take."""
+    rows: list[_Tensors] = []
+    elements, most = 0, _SLICE.get(next(iter(states)).device.type, _SLICE["cuda"])
     for parameter, state in states.items():
-        for weights, gradient, momentum in _slices(parameter, state["momentum_buffer"]):
-            seen = _gradient_seen(weights, gradient, group["weight_decay"], maximize=group["maximize"])
-            weights.add_(_unless(skipped, momentum.sub(seen, alpha=gain), 0.0), alpha=lr * share)
+        for row in _slices(most, parameter, *map(state.__getitem__, names)):
+            if rows and elements + row[0].numel() > most:
+                yield tuple(zip(*rows, strict=True))
+                rows, elements = [], 0
+            rows.append(row)
+            elements += row[0].numel()
+    yield tuple(zip(*rows, strict=True))
 
 
-def _unless(skipped: Tensor | None, term: Tensor, neutral: float) -> Tensor:
-    """Overwrite ``term`` with ``neutral`` if a flag on the GPU is set, without waiting for the flag."""
-    return term if skipped is None else term.masked_fill_(skipped.to(term.device), neutral)
-
-
-def _gradient_seen(weights: Tensor, gradient: Tensor, decay: float, *, maximize: bool) -> Tensor:
-    """Return the gradient as the optimiser has added it to its momentum."""
-    gradient = -gradient if maximize else gradient
-    return gradient.add(weights, alpha=float(decay)) if decay else gradient
-
-
-def _slices(parameter: Tensor, *state: Tensor) -> Iterator[tuple[Tensor, ...]]:
+def _slices(most: int, parameter: Tensor, *state: Tensor) -> Iterator[_Tensors]:
     """Yield the same rows of a parameter, its gradient and its state, so that temporaries stay small."""
     assert parameter.grad is not None
-    tensors = tuple(map(local_part, (parameter, parameter.grad, *state)))
-    weights, most = tensors[0], _SLICE.get(parameter.device.type, _SLICE["cuda"])
+    tensors: _Tensors = (parameter, parameter.grad, *state)
+    tensors = tuple(map(local_part, tensors)) if is_dtensor(parameter) else tensors
+    weights = tensors[0]
     if weights.numel() <= most:
         yield tensors
     else:

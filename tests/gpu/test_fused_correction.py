@@ -9,19 +9,21 @@ from hpc_fl.optimizers.delay_compensation import DelayCompensation
 pytestmark = pytest.mark.standin
 
 
-def test_the_correction_equals_the_cpus_and_waits_for_nothing():
+def test_the_correction_equals_the_cpus_and_waits_only_when_other_parameters_step():
     results = []
     for device in ("cpu", "cuda"):
-        weights = torch.nn.Parameter(torch.zeros(50, device=device))
-        optimizer, correction = torch.optim.AdamW([weights], 0.1, fused=True), DelayCompensation(3.0)
-        for step in range(3):
-            weights.grad = torch.randn(50, generator=torch.Generator().manual_seed(step)).to(device)
+        weights = [torch.nn.Parameter(torch.zeros(n, device=device)) for n in (50, 7, 13)]
+        optimizer, correction = torch.optim.AdamW(weights, 0.1, fused=True), DelayCompensation(3.0)
+        draws = torch.Generator().manual_seed(0)
+        for step in range(5):
+            for one in weights[: 2 if step < 2 else 3]:
+                one.grad = torch.randn(len(one), generator=draws).to(device)
             optimizer.step()
             correction.due = True
             with standin.record() as activity:
                 correction(optimizer)
-            assert not activity.syncs
-        results.append(weights.detach().cpu())
+            assert step in (0, 2) or not activity.syncs
+        results.append(torch.cat(weights).detach().cpu())
     torch.testing.assert_close(*results)
 
 
@@ -32,6 +34,8 @@ def test_a_step_that_a_scaler_has_skipped_stays_uncorrected_without_a_wait(kind,
     optimizer, correction = kind([weights], 0.1, fused=True, **options), DelayCompensation(3.0)
     weights.grad = torch.ones_like(weights)
     optimizer.step()
+    correction.due = True
+    correction(optimizer)
     before = weights.detach().cpu()
     weights.grad.fill_(torch.nan if overflowed else 2.0)
     optimizer.found_inf, correction.due = torch.full((), float(overflowed), device="cuda"), True
