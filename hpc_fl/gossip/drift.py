@@ -46,7 +46,7 @@ class DriftWatch:
     def __init__(self, warn: Callable[[str], None] = warn_of_drift) -> None:
         self._warn, self._excessive, self._explained, self._update = warn, 0.0, 0.0, 0.0
         self._rounds = self._peak_rate = self._baseline = self._initial = 0.0
-        self._before: tuple[Tensor, Tensor] | None = None
+        self._before: tuple[list[Tensor], list[Tensor]] | None = None
         self._sizes: Tensor | None = None
         self._downloaded: torch.cuda.Event | None = None
 
@@ -68,8 +68,13 @@ class DriftWatch:
         """Measure the mixed ``model``. It is checked a round later, so no GPU is waited for."""
         if self._before is None:
             return
-        (start, update), self._before = self._before, None
-        sizes = torch.stack([start, update, _sample(model) - start - update]).double().square().mean(1).sqrt()
+        (starts, updates), self._before = self._before, None
+        squares = []
+        for start, update, mixed in zip(starts, updates, _sample(model), strict=True):
+            pull = mixed.sub_(start).sub_(update)
+            norms = [torch.linalg.vector_norm(one, dtype=torch.float64) for one in (start, update, pull)]
+            squares.append(torch.stack(norms).square().to(starts[0].device))
+        sizes = (torch.stack(squares).sum(0) / sum(map(len, starts))).sqrt()
         self._sizes = sizes.to("cpu", non_blocking=sizes.is_cuda)
         if sizes.is_cuda:
             self._downloaded = torch.cuda.current_stream(sizes.device).record_event()
@@ -116,7 +121,7 @@ class DriftWatch:
         self._sizes = None
 
 
-def _sample(vector: Tensor) -> Tensor:
-    """Copy evenly spaced elements to one device. An odd stride seldom divides the width of a layer."""
+def _sample(vector: Tensor) -> list[Tensor]:
+    """Copy evenly spaced elements on each device. An odd stride seldom divides the width of a layer."""
     parts, stride = parts_of(vector.detach()), len(vector) // _SAMPLE | 1
-    return torch.cat([part[::stride].to(parts[0].device) for part in parts])
+    return [part[::stride].clone() for part in parts]

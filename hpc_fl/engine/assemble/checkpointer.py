@@ -140,6 +140,7 @@ class Checkpointer:
         if self._context.party is None and snapshot.meta.get("party_ranks", 1) == 1:
             return
         early = EARLY in shared and len(shared[EARLY]) > 0
+        lost.discard("drift.watch")  # It affects no weight, and takes a new baseline.
         reports = allgather_json(self._world, (sorted(lost), early))
         changed = "the model is split over ranks differently than in the checkpoint"
         if names := sorted({name for of_rank, _ in reports for name in of_rank}):

@@ -88,6 +88,8 @@ def test_a_run_that_changes_its_split_equals_an_unsplit_run(changes, tmp_path, c
     for rounds, cut in enumerate([None, "2", "4", None], 1):
         on_ranks(tmp_path / "split", cut, normalised, rounds=rounds, **changes)
     found, expected = stored(tmp_path / "split"), stored(tmp_path / "whole")
+    for state in (*found.parties.values(), *expected.parties.values()):
+        state.pop("drift.watch", None)  # Each rank watches its own layers.
     torch.testing.assert_close((found.tensors, found.parties), (expected.tensors, expected.parties))
     torch.testing.assert_close(
         *(load_file(tmp_path / one / "model.safetensors") for one in ("split", "whole"))
