@@ -91,12 +91,13 @@ def test_a_table_may_grow(executor: str, cohort: Any, tmp_path: Path) -> None:
 
 def test_all_ranks_reload_the_same_data(tmp_path: Path) -> None:
     """Data that are divided: every rank reads the same ones, and parties stay where they are."""
+    data = {"name": f"{__name__}:divided", "online": 1}
+    # Independent runs in threads would reset torch's generator while another builds its model.
+    alone = run(solo(), tmp_path / "alone", data=data)
 
     def ranks(transport: Transport) -> None:
-        data = {"name": f"{__name__}:divided", "online": 1}
         session = run(transport, tmp_path / "run", data=data)
         assert session.parties.sizes.sum() == 80 + 3 * 20
-        alone = run(solo(), tmp_path / f"alone{transport.rank}", data=data)
         torch.testing.assert_close(params_of(session), params_of(alone), rtol=1e-4, atol=1e-5)
 
     run_ranks(3, ranks)

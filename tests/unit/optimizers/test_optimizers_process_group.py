@@ -38,9 +38,9 @@ def test_process_group_gives_the_result_of_the_in_process_transport(kind, option
         torch.testing.assert_close(found, expected, rtol=1e-6, atol=1e-6)
 
 
-def test_diloco_rejects_an_optimiser_as_its_model_and_a_name_as_its_codec():
+def test_diloco_rejects_an_optimiser_as_its_model_and_an_unknown_name_as_its_codec():
     module = nn.Linear(2, 2)
     with pytest.raises(ModelError, match="got SGD, expected a torch module"):
         DiLoCo(torch.optim.SGD(module.parameters()), solo())
-    with pytest.raises(CodecError, match="'onebit' given; pass a codec object"):
-        DiLoCo(module, solo(), codec="onebit")
+    with pytest.raises(CodecError, match="twobit"):
+        DiLoCo(module, solo(), codec="twobit")
