@@ -46,7 +46,8 @@ _LEAST_FP16_ROOT: Final = 2.0**-12
 _SLICE: Final = {"cpu": 1 << 17, "cuda": 1 << 24}
 """The elements that are corrected at once: few enough for a CPU's cache, or for a small part of a GPU."""
 
-States = Mapping[Tensor, Mapping[str, Tensor]]
+States = list[tuple[Tensor, Mapping[str, Tensor]]]
+"""Parameters with their optimiser states. A dictionary would call Python to hash each tensor."""
 _Tensors = tuple[Tensor, ...]
 
 
@@ -154,7 +155,8 @@ class DelayCompensation:
             room = _MOST_SHARE - (1 - momentum if group.get("nesterov") else 0.0)
             if not 0 < momentum < 1 or room <= 0 or (group.get("nesterov") and not self._nesterov):
                 continue
-            if states := {one: optimizer.state[one] for one in group["params"] if self._is_compressed(one)}:
+            compressed = filter(self._is_compressed, group["params"])
+            if states := [(one, optimizer.state[one]) for one in compressed]:
                 share = min(self._lookahead * (1 - momentum), room) / 2**self.halvings
                 if is_adam:
                     for alike in self._by_step_count(number, states):
@@ -168,14 +170,14 @@ class DelayCompensation:
         A fused optimiser counts on the GPU. Counts stay equal while the same parameters step, so the host
         waits to read them only when those change.
         """
-        counters = [state["step"] for state in states.values()]
+        counters = [state["step"] for _, state in states]
         known, counts = self._counted.get(number, ([], []))
         if counters[0].is_cpu or list(map(id, counters)) != list(map(id, known)):
             counts = torch.stack([one.to(counters[0]) for one in counters]).tolist()
             self._counted[number] = counters, counts
-        divided: dict[object, dict[Tensor, Mapping[str, Tensor]]] = {}
-        for (parameter, state), count in zip(states.items(), counts, strict=True):
-            divided.setdefault((count, parameter.device, parameter.dtype), {})[parameter] = state
+        divided: dict[object, States] = {}
+        for (parameter, state), count in zip(states, counts, strict=True):
+            divided.setdefault((count, parameter.device, parameter.dtype), []).append((parameter, state))
         return divided.values()
 
     def _is_compressed(self, parameter: Tensor) -> bool:
@@ -187,8 +189,8 @@ def _correct_adam(group: Mapping[str, Any], states: States, share: float, skippe
     """Correct parameters that have the same step count, device and dtype."""
     lr, (beta1, beta2) = float(group["lr"]), map(float, group["betas"])
     coupled_decay = 0.0 if group["decoupled_weight_decay"] else group["weight_decay"]
-    counter = next(iter(states.values()))["step"]
-    step: Any = counter.item() if counter.is_cpu else counter.to(next(iter(states)).device)
+    counter = states[0][1]["step"]
+    step: Any = counter.item() if counter.is_cpu else counter.to(states[0][0].device)
     debias = 1 - beta1**step
     root_debias = math.sqrt(1 - beta2**step) if counter.is_cpu else (1 - beta2**step) ** 0.5
     variance = "max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"
@@ -237,14 +239,15 @@ def _gradients_seen(weights: _Tensors, gradients: _Tensors, decay: float, *, max
 def _batches(states: States, *names: str) -> Iterator[tuple[_Tensors, ...]]:
     """Yield the weights, gradients and named states of as many parameters as one GPU launch should take."""
     rows: list[_Tensors] = []
-    elements, most = 0, _SLICE.get(next(iter(states)).device.type, _SLICE["cuda"])
-    for parameter, state in states.items():
+    elements, most = 0, _SLICE.get(states[0][0].device.type, _SLICE["cuda"])
+    for parameter, state in states:
         for row in _slices(most, parameter, *map(state.__getitem__, names)):
-            if rows and elements + row[0].numel() > most:
+            size = row[0].numel()
+            if rows and elements + size > most:
                 yield tuple(zip(*rows, strict=True))
                 rows, elements = [], 0
             rows.append(row)
-            elements += row[0].numel()
+            elements += size
     yield tuple(zip(*rows, strict=True))
 
 
