@@ -48,7 +48,7 @@ _MEASURED_ROUNDS: Final = 120
 
 
 class Interface(NamedTuple):
-    """What a kind of program ``sends`` in each ``period``, and how it spells the codecs that we recommend."""
+    """A kind of program: what it ``sends`` in each ``period``, and how it spells recommended codecs."""
 
     sends: str
     period: str
