@@ -462,3 +462,13 @@ def test_an_error_on_all_ranks_is_printed_once(tmp_path: Path, program: str | No
         )  # fmt: skip
         assert done.returncode == 2
         assert done.stderr.count("strategy.name: ") == 1, done.stderr
+
+
+@pytest.mark.slow
+def test_agreements_are_right_beside_a_busy_stall_detector(tmp_path: Path) -> None:
+    """Two threads inside Open MPI's agreement corrupt about one value in 300."""
+    body = 'print("AGREED", {transport.agree(0x55555555) for _ in range(3000)})'
+    text = UNGUARDED.format(say_after="30.0; stall_detector.CHECK_INTERVAL = 1e-5", body=body)
+    code, output = Job(tmp_path, "", ulfm=True, text=text).end(TIME_LIMIT)
+    assert code == 0, output
+    assert output.count(f"AGREED {{{0x55555555}}}") == 3, output

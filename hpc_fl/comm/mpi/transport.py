@@ -1,6 +1,8 @@
 """The transport over MPI: thin, because a small allreduce takes only a few microseconds."""
 
 import os
+import threading
+from array import array
 from collections.abc import Callable
 from typing import Final, NoReturn
 from weakref import WeakSet
@@ -32,11 +34,18 @@ from hpc_fl.comm.transport import (
     RequestGroup,
     Shorter,
     Transport,
+    wait_until,
 )
 from hpc_fl.errors import TransportError
 
 _OPS: Final = Operations(sum=MPI.SUM, min=MPI.MIN, max=MPI.MAX, prod=MPI.PROD)
 _IN_PLACE: Final = MPI.IN_PLACE
+AGREEMENT_LOCK: Final = threading.Lock()
+"""Keeps background threads out of MPI while another thread works on one of ULFM's agreements.
+
+If a second thread receives a message of the agreement meanwhile, Open MPI 5.0 queues a corrupt copy
+(``era_cb_fn``). The ranks then agree on a wrong value, or crash.
+"""
 
 
 class MpiTransport(Transport):
@@ -282,16 +291,30 @@ class MpiTransport(Transport):
     def agree(self, flags: int) -> int:
         with operations.collective(self.comm, self.calls, "agree"):
             while True:
-                self.comm.Ack_failed()
                 try:
-                    return self.comm.Agree(flags)
+                    return self._agree_once(flags)
                 except MPI.Exception as error:
                     if error.Get_error_class() not in operations.RANK_FAILURE_ERRORS:
                         raise  # otherwise another rank has just died, and all survivors retry
 
+    def _agree_once(self, flags: int) -> int:
+        """Poll an agreement, so that the stall detector can still report while a rank is late."""
+        agreed = array("i", [flags])
+        with AGREEMENT_LOCK:
+            self.comm.Ack_failed()
+            request = self.comm.Iagree(agreed)
+
+        def is_done() -> bool:
+            with AGREEMENT_LOCK:
+                return request.Test()
+
+        wait_until(is_done, None, "agree")
+        return agreed[0]
+
     def shrink(self) -> "MpiTransport":
         with operations.collective(self.comm, self.calls, "shrink"):
-            comm = self.comm.Shrink()
+            with AGREEMENT_LOCK:
+                comm = self.comm.Shrink()
             try:
                 return MpiTransport(comm, self.timeout, own=True)
             except MPI.Exception:  # another rank died, and others may be waiting in the new group
