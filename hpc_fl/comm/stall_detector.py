@@ -14,9 +14,10 @@ from typing import Final
 
 from mpi4py import MPI
 
+from hpc_fl.comm import exits
 from hpc_fl.comm.guard import end_job, end_job_on_uncaught_errors
 from hpc_fl.comm.launch.liveness import report_dead_ranks
-from hpc_fl.comm.mpi.transport import MpiTransport
+from hpc_fl.comm.mpi.transport import AGREEMENT_LOCK, MpiTransport
 from hpc_fl.comm.stalls import CHECK_INTERVAL, REPORT_AFTER, WARN_AFTER, RankState, Reports, exit_if_orphaned
 from hpc_fl.comm.transport import CallCounters
 from hpc_fl.errors import EXIT_FAILURE
@@ -44,7 +45,8 @@ class StallDetector:
         self.over = threading.Event()
         self._sent: list[MPI.Request] = []
         self._reports = Reports(self.transport.size, WARN_AFTER)
-        end_job_on_uncaught_errors(self.transport)
+        # On one communicator, a failing rank's vote would meet the barrier of a rank that has exited.
+        end_job_on_uncaught_errors(self.transport.dup())
         self.thread = threading.Thread(target=self._watch, name="hpc_fl attendance", daemon=True)
         self.thread.start()
 
@@ -52,13 +54,14 @@ class StallDetector:
         listening, heard = self.transport.concurrent, None
         while not self.over.wait(CHECK_INTERVAL):
             exit_if_orphaned(self._parent)
-            if self.transport.concurrent and (dead := _dead_ranks(self.transport.comm)) != heard:
-                report_dead_ranks(heard := dead or [])
-            try:
-                if listening:
-                    self._report()
-            except MPI.Exception:  # a rank has died, and MPI tells the ranks that wait for it
-                listening = False
+            with AGREEMENT_LOCK:
+                if self.transport.concurrent and (dead := _dead_ranks(self.transport.comm)) != heard:
+                    report_dead_ranks(heard := dead or [])
+                try:
+                    if listening:
+                        self._report()
+                except MPI.Exception:  # a rank has died, and MPI tells the ranks that wait for it
+                    listening = False
 
     def _report(self) -> None:
         """Send this rank's state to rank 0 if it changed. On rank 0, also receive and check the reports."""
@@ -115,7 +118,10 @@ def _wait_at_exit() -> None:
         barriers = [
             comm.Ibarrier() for comm in (detector.transport.comm for detector in own) if not _dead_ranks(comm)
         ]
+        alone_from = time.monotonic() + exits.ALONE_AFTER
         while not MPI.Request.Testall(barriers):
+            if time.monotonic() > alone_from:
+                exits.exits_alone()
             time.sleep(_POLL_SECONDS)
     for detector in own:
         detector.over.set()

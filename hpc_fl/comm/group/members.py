@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -68,6 +68,13 @@ class Members:
         if _TWIN not in known:
             known[_TWIN] = _construct(group, range(group.size()), f"{self.name}.host", {"cpu": backend}), self
         return known[_TWIN][0]
+
+
+def with_subgroups(groups: Iterable[dist.ProcessGroup]) -> Iterator[dist.ProcessGroup]:
+    """Yield these groups, and all that transports have derived from them."""
+    for group in groups:
+        yield group
+        yield from with_subgroups(child for child, _ in _SUBGROUPS.get(group, {}).values())
 
 
 def known_groups() -> int:

@@ -26,7 +26,7 @@ from contextlib import suppress
 from multiprocessing.util import Finalize
 from typing import Any, Final, NoReturn
 
-from hpc_fl.comm import stalls
+from hpc_fl.comm import exits, stalls
 from hpc_fl.comm.guard import BEFORE_REPORT, print_failure
 from hpc_fl.comm.launch.liveness import let_mpirun_read
 from hpc_fl.comm.torch.signal_handlers import wait_for_handlers
@@ -251,4 +251,6 @@ def _wait_at_exit() -> None:
         monitor.state.ended = True
         monitor.report()
     for monitor in _monitors:
+        if not monitor.released.wait(exits.ALONE_AFTER):
+            exits.exits_alone()
         monitor.released.wait()

@@ -13,6 +13,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import broadcast_bytes
+from hpc_fl.comm.group.departure import PARTY_GROUPS, announce_departure
 from hpc_fl.comm.launchers import as_srun_tasks, device_rank, launched
 from hpc_fl.comm.torch import addresses
 from hpc_fl.comm.torch.rendezvous import START_WITHIN, serve_store
@@ -56,6 +57,7 @@ def party_mesh(
         dist.new_subgroups_by_enumeration(rows.tolist(), timeout, backend)[0]  # type: ignore[no-untyped-call]
         for rows in (ranks.T, ranks)
     ]
+    PARTY_GROUPS.update(groups)
     return DeviceMesh.from_group(groups, device, ranks, mesh_dim_names=("across", "inside"))
 
 
@@ -106,4 +108,4 @@ def _start(backend: str, timeout: timedelta) -> None:
     dist.init_process_group(
         backend, store=store, rank=transport.rank, world_size=transport.size, timeout=timeout
     )
-    transport.close()
+    announce_departure(transport)

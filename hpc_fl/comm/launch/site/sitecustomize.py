@@ -10,8 +10,8 @@ from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 from pathlib import Path
 from types import TracebackType
-from typing import Any, NoReturn
 
+from hpc_fl.comm.exits import on_exit_code
 from hpc_fl.comm.launch.liveness import leave_report, report_left
 from hpc_fl.errors import EXIT_FAILURE
 
@@ -28,21 +28,13 @@ def _report_first_exception(
         sys.__excepthook__(kind, error, trace)
 
 
-class _Exit(SystemExit):
-    """A SystemExit that reports a nonzero code to the launcher if uncaught. Python has no hook for that."""
-
-    def __del__(self) -> None:
-        # Without a calling frame, the exception was not caught and the program is exiting.
-        if os.getpid() == _RANK and sys._getframe().f_back is None and self.code:
-            code = self.code if isinstance(self.code, int) else EXIT_FAILURE
-            leave_report(code, f"a rank exited with code {code}\n")
+def _report_exit(code: int) -> None:
+    if os.getpid() == _RANK and code:
+        leave_report(code, f"a rank exited with code {code}\n")
 
 
-def _exit(status: Any = None, /) -> NoReturn:
-    raise _Exit(status)
-
-
-sys.excepthook, sys.exit = _report_first_exception, _exit
+sys.excepthook = _report_first_exception
+on_exit_code(_report_exit)
 _shadowed = PathFinder.find_spec("sitecustomize", [place for place in sys.path if place != _HERE])
 if _shadowed is not None and _shadowed.loader is not None:
     _shadowed.loader.exec_module(module_from_spec(_shadowed))

@@ -1,0 +1,46 @@
+"""How a rank's script has ended, and what the rank does if the others keep running.
+
+A rank stays alive at its exit until all ranks exit, as MPI requires. Its launcher therefore sees no exit
+code, and Python does not tell exit handlers the code either. Only the standard library is imported.
+"""
+
+import os
+import sys
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+from hpc_fl.errors import EXIT_FAILURE
+
+ALONE_AFTER: Final = 5.0
+"""Seconds within which ranks that exit for the same reason have all done so."""
+WHEN_ALONE: Final[list[Callable[[], None]]] = []
+"""Functions that run once, when this rank has waited that long at its exit."""
+_listeners: Final[list[tuple[int, Callable[[int], object]]]] = []
+
+
+def on_exit_code(listener: Callable[[int], object]) -> None:
+    """Call ``listener`` with the exit code if a later ``sys.exit`` ends this very process."""
+    _listeners.append((os.getpid(), listener))
+    sys.exit = _exit
+
+
+def exits_alone() -> None:
+    """Run those functions of :data:`WHEN_ALONE` that have not run yet."""
+    while WHEN_ALONE:
+        WHEN_ALONE.pop()()
+
+
+class _Exit(SystemExit):
+    """A SystemExit that notices when nothing has caught it."""
+
+    def __getattribute__(self, name: str) -> Any:
+        value = super().__getattribute__(name)
+        if name == "code" and sys._getframe().f_back is None:  # Python itself asks, in order to exit.
+            for process, listener in _listeners:
+                if process == os.getpid():
+                    listener((value or 0) if isinstance(value, int | None) else EXIT_FAILURE)
+        return value
+
+
+def _exit(status: Any = None, /) -> NoReturn:
+    raise _Exit(status)
