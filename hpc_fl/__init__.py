@@ -6,6 +6,8 @@ Names are loaded when they are first used: ``import hpc_fl`` does not import tor
 from __future__ import annotations
 
 import os
+import signal
+from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,6 +37,11 @@ __version__: Final = "0.4.0"
 # cores many times over. This value is about 10 us. OpenMP reads it when torch is imported.
 if not {"GOMP_SPINCOUNT", "OMP_WAIT_POLICY"} & os.environ.keys():
     os.environ["GOMP_SPINCOUNT"] = "1000"
+
+# A batch job starts its script with SIGUSR1 ignored, but a container's runtime may have reset that.
+if "HPC_FL_JOB_NOTES" in os.environ and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
+    with suppress(ValueError):  # Only the main thread can set handlers.
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
 _NAMES: Final = {
     "config": ("Config", "load_config", "make_config"),

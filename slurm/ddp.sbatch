@@ -36,17 +36,13 @@ first="$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)"
 address="$(scontrol show node "$first" | sed -n 's/.*NodeAddr=\([^ ]*\).*/\1/p')"
 port="${MASTER_PORT:-$((20000 + SLURM_JOB_ID % 10000))}"
 
-# Wait for the ranks after SIGTERM, so that they can save their state.
-trap : TERM
-# Each node expands SLURM_NODEID for itself.
-code=0
-srun --ntasks="$SLURM_NNODES" --ntasks-per-node=1 --cpus-per-task="$cores" --mpi=none --kill-on-bad-exit \
-    bash -c 'exec torchrun --node-rank="$SLURM_NODEID" "$@"' torchrun \
-    --nnodes="$SLURM_NNODES" --nproc-per-node="$ranks" --master-addr="$address" --master-port="$port" "$@" || code=$?
+package="$(python3 -P -c 'import hpc_fl; print(*hpc_fl.__path__)' 2>/dev/null)" || package=hpc_fl
+source "$package/cluster/slurm/requeue.sh" || {
+    echo "hpc-fl job $SLURM_JOB_ID: python3 has no hpc_fl, so this job does not requeue itself" >&2
+    run_script() { trap : TERM && "$@"; }
+}
 
-# Slurm would count an exit during a preemption's grace time as a failure.
-job="${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}"
-if ((code != 0)) && [[ "$(scontrol show job "$job")" == *PreemptTime=[0-9]* ]]; then
-    exec scontrol requeue "$job"
-fi
-exit "$code"
+# Each node expands SLURM_NODEID for itself.
+run_script srun --ntasks="$SLURM_NNODES" --ntasks-per-node=1 --cpus-per-task="$cores" --mpi=none --kill-on-bad-exit \
+    bash -c 'exec torchrun --node-rank="$SLURM_NODEID" "$@"' torchrun \
+    --nnodes="$SLURM_NNODES" --nproc-per-node="$ranks" --master-addr="$address" --master-port="$port" "$@"

@@ -3,9 +3,9 @@
 #
 #   sbatch -N 2 --ntasks-per-node=4 --gpus-per-node=4 -c 8 slurm/parties.sbatch train.py [ARGUMENT ...]
 #
-# Shortly before its time limit, the job requeues itself, at most MAX_REQUEUES times (20). The script then starts
-# again, and must load its own checkpoint, so save one after each round. Submit from any folder that all nodes see.
-# The job uses the active environment, or else ./.venv.
+# The job requeues itself when it is preempted, and shortly before its time limit, at most MAX_REQUEUES times (20).
+# The script then starts again, and must load its own checkpoint, so save one after each round. Submit from any folder
+# that all nodes see. The job uses the active environment, or else ./.venv.
 
 #SBATCH --job-name=hpc-fl-parties
 #SBATCH --nodes=2
@@ -21,13 +21,8 @@ fail() { echo "hpc-fl job $SLURM_JOB_ID: $*" >&2 && exit 2; }
 PATH="${VIRTUAL_ENV:-$PWD/.venv}/bin:$PATH"
 export OMP_NUM_THREADS="${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}"
 
-requeue() {
-    ((${SLURM_RESTART_COUNT:-0} < ${MAX_REQUEUES:-20})) || fail "out of requeues: submit again to continue"
-    echo "hpc-fl job $SLURM_JOB_ID: the time limit is near, so the job requeues"
-    exec scontrol requeue "${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}"
-}
-trap requeue USR1
+package="$(python3 -P -c 'import hpc_fl; print(*hpc_fl.__path__)' 2>/dev/null)" || package=hpc_fl
+source "$package/cluster/slurm/requeue.sh" || fail "python3 has no hpc_fl: activate your environment, then submit again"
 
-# NCCL needs each rank to see all GPUs of its node. The shell handles a signal only while it waits.
-srun --mpi=none --kill-on-bad-exit --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" python "$@" &
-wait $!
+# NCCL needs each rank to see all GPUs of its node.
+run_script srun --mpi=none --kill-on-bad-exit --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" python "$@"

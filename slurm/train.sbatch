@@ -22,7 +22,8 @@
 #   It ends with 2      the configuration is wrong: one line in slurm-JOBID.out says which key.
 #   It ends with 1, 137 a rank failed, or was killed (for memory, often): slurm-JOBID.out names it. It is not
 #                       requeued; once the cause is gone, resume by hand from the newest checkpoint.
-#   It does not fit     a whole job was too short for one round: raise --time, and resume by hand as above.
+#   It does not fit     a whole job was too short for one round, or for a script's work before or after train:
+#                       raise --time, and resume by hand as above.
 
 #SBATCH --job-name=hpc-fl
 #SBATCH --nodes=1

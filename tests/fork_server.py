@@ -92,6 +92,8 @@ def _fork_for(connection):
             connection.sendall(b"%d\n" % code)
         os._exit(0)
     _die_with(lifeline)
+    if job["ignores_usr1"]:
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     connection.sendall(b"%d\n" % os.getpid())
     connection.close()
     for source, target in zip(others[len(NAMESPACES) :], job["descriptors"], strict=True):

@@ -17,6 +17,7 @@ from io import StringIO
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from hpc_fl.comm.launch.job_notes import job_asks_to_stop
 from hpc_fl.comm.launch.liveness import ROLL_FOLDER, leave_report, let_mpirun_read
 from hpc_fl.core.telemetry.log import log_displayed
 from hpc_fl.errors import (
@@ -226,7 +227,7 @@ class StopSignals:
     """A context manager that records SIGTERM, SIGUSR1 and SIGINT as a request to stop gracefully.
 
     A second SIGINT raises KeyboardInterrupt. Python handles signals only in the main thread, so in any other
-    thread no handlers are installed.
+    thread no handlers are installed. A SIGUSR1 that a batch job has sent before the block counts too.
 
     Args:
         heard: Called with the name of the first signal.
@@ -259,6 +260,8 @@ class StopSignals:
             self._previous_handlers = {
                 signum: signal.signal(signum, self._handle_signal) for signum in _STOP_SIGNALS
             }
+        if job_asks_to_stop():
+            self.ask("SIGUSR1")
         return self
 
     def __exit__(self, *_: object) -> None:

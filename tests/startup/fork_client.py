@@ -32,6 +32,7 @@ def run_forked(address):
     job = {
         "arguments": sys.orig_argv, "variables": variables, "path": sys.path, "folder": os.getcwd(),  # noqa: PTH109
         "descriptors": descriptors, "client": os.getpid(),
+        "ignores_usr1": signal.getsignal(signal.SIGUSR1) is signal.SIG_IGN,
     }  # fmt: skip
     lifeline, _ = os.pipe()  # The write end closes when this process dies, which kills the fork.
     namespaces = [os.open(f"/proc/self/ns/{name}", os.O_RDONLY) for name in NAMESPACES]

@@ -43,13 +43,15 @@ def loss(outputs, targets):
         time.sleep(0.02 * next(calls))
     return cross_entropy(outputs, targets, reduction="none")
 """
-SLOW_METRIC = """\
-import time
-from pathlib import Path
+PAUSE = """\
+import os, pathlib, time
 
-def metric(outputs, targets):
-    time.sleep(0 if Path("hurry").exists() else 2)
-    return 0.0
+def pause(phase):
+    pathlib.Path(phase).touch()
+    while not os.path.exists(f"{phase}-over"):
+        time.sleep(0.1)
+
+pause("loading")
 """
 STUCK = """\
 import time
@@ -331,17 +333,22 @@ def test_a_round_that_outlasts_the_job_is_requeued_once_and_then_fails(new_desk:
     assert "round 4 does not fit into the time limit" in endless.output
 
 
-def test_the_language_example_is_requeued_and_ends_with_the_same_adapter(desk: Desk) -> None:
-    (desk.folder / "slow.py").write_text(SLOW_METRIC)
-    words = ["--ntasks-per-node=1", str(ROOT / "slurm" / "train.sbatch"), str(instruction_example.SCRIPT)]
-    words += [*instruction_example.prepare(desk.folder), "rounds=8", "evaluate.metrics.slow=slow:metric"]
-    job = desk.sbatch(f"--export=ALL,PYTHONPATH={desk.folder}", *words)
-    job.reach(1)
-    desk.cluster.call("scancel", "--batch", "--signal=USR1", job.number)
-    job.until(lambda: desk.cluster.job(job.number)["Restarts"] != "0", "not requeued")
-    assert not (job.run / "adapter").exists()
-    (desk.folder / "hurry").touch()
-    whole = desk.sbatch(f"--export=ALL,PYTHONPATH={desk.folder}", *words)
+def test_the_language_example_is_warned_while_it_loads_and_saves_and_keeps_its_adapter(desk: Desk) -> None:
+    script = instruction_example.SCRIPT.read_text()
+    saves = "    result.model.save_pretrained"
+    (desk.folder / "tune.py").write_text(PAUSE + script.replace(saves, f"    pause('saving')\n{saves}"))
+    words = ["--ntasks-per-node=1", "--time=10", str(ROOT / "slurm" / "train.sbatch"), "tune.py"]
+    words += [*instruction_example.prepare(desk.folder), "rounds=2"]
+    job = desk.sbatch(*words)
+    for warnings, phase in enumerate(("loading", "saving"), 1):
+        job.until((desk.folder / phase).exists, f"the script is not {phase}")
+        assert not (job.run / "adapter").exists()
+        desk.cluster.call("scancel", "--batch", "--signal=USR1", job.number)
+        job.until(lambda n=warnings: job.output.count("asking the ranks to stop") == n, "no warning")
+        time.sleep(1)  # Nothing shows when an ignored signal has arrived.
+        (desk.folder / f"{phase}-over").touch()
+    assert "SIGUSR1 stopped the run after round 1 of 2" in job.output
+    whole = desk.sbatch(*words)
     assert job.ended() == whole.ended() == ("COMPLETED", "0:0"), job.output
     assert desk.cluster.job(job.number)["Restarts"] == "1"
     first, second = ((one.run / "adapter" / "adapter_model.safetensors").read_bytes() for one in (job, whole))
@@ -354,7 +361,7 @@ def test_a_job_that_is_cancelled_at_once_leaves_its_checkpoint(desk: Desk) -> No
     assert desk.hpc_fl("cancel", "--now", job.number).returncode == 0
     assert job.ended()[0] == "CANCELLED"
     assert (job.run / "checkpoints" / "round-00000001").is_dir()
-    assert "requeueing" not in job.output
+    assert "requeues" not in job.output
     job.assert_no_crash_report()
 
 

@@ -14,24 +14,21 @@
 # With --elastic among the arguments, the default is no launcher: hpc-fl starts a job step for each task itself.
 set -euo pipefail
 
-# Exit codes of hpc-fl train: invalid configuration, and stopped by a signal after writing a checkpoint.
-readonly EXIT_CONFIG=2 EXIT_RESUME=75
+source "$(dirname -- "${BASH_SOURCE[0]}")/requeue.sh"
+
 readonly KILLED_BY_USR1=138
 # The seconds before the time limit at which a round that is still running is given up. Past the limit, Slurm
 # would end the job as TIMEOUT, and not requeue it.
 readonly LAST_MOMENT=10
-
-say() { echo "hpc-fl job $job_id: $*"; }
-
-# In an array, one task's plain job id is also the id of the whole array, so use ARRAY_TASK.
-job_id="$SLURM_JOB_ID"
-[[ -z "${SLURM_ARRAY_JOB_ID:-}" ]] || job_id="${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
+# The seconds that a cancelled script gets outside of train. This is Slurm's default KillWait.
+readonly CANCEL_WAIT=30
 
 [[ -v python ]] || python=("$PWD/.venv/bin/python")
 # Without -P, a checkout in the working directory would hide the installed package, such as a container's.
 hpc_fl=("${python[@]}" -P -m hpc_fl)
 train=("${hpc_fl[@]}" train)
-[[ "${1:-}" != *.py ]] || train=("${python[@]}")
+is_script=''
+[[ "${1:-}" != *.py ]] || is_script=yes
 [[ ! -v own_ranks ]] || launcher=(env)
 for argument in "$@"; do
     if [[ "$argument" == --elastic && ! -v launcher ]]; then
@@ -75,12 +72,6 @@ fi
 # A rank aborts when it loses its connection to a dead rank. Delay the abort, or mpirun may blame the wrong rank.
 export OMPI_MCA_mpi_abort_delay="${OMPI_MCA_mpi_abort_delay:-1}"
 
-# Many clusters kill the ranks as soon as the job is preempted, and Slurm would count that exit as a failure.
-preempted() { [[ "$(scontrol show job "$job_id")" == *PreemptTime=[0-9]* ]]; }
-ended_by_slurm() { [[ "$(scontrol show job "$job_id")" =~ JobState=([A-Z]+) && "${BASH_REMATCH[1]}" != RUNNING ]]; }
-# Print the job's end as Unix time, or nothing if it has no limit.
-end_time() { SLURM_TIME_FORMAT=%s scontrol show job "$job_id" | sed -n 's/.* EndTime=\([0-9][0-9]*\) .*/\1/p' || true; }
-
 # mpirun reports every stop as a crash, with advice on debugging. Copy the launcher's errors, but hold such reports
 # back until the line "$LAST_LINE EXIT-CODE", and drop them if the job was stopped.
 # `read` discards the NUL byte after a report.
@@ -115,9 +106,6 @@ relay_errors() {
     printf %s "$rule${line%"$LAST_LINE "*}$held"
 }
 
-# A signal interrupts wait. Bash remembers the exit code for a final wait.
-wait_for() { while kill -0 "$1" 2>/dev/null; do wait "$1" 2>/dev/null || true; done; }
-
 # $ranks is the launcher's process, and $early a signal that arrived while there was none.
 ranks='' early=''
 signal_ranks() { if [[ -n "$ranks" ]]; then kill "-$1" "$ranks" 2>/dev/null || true; else early="$1"; fi; }
@@ -133,15 +121,19 @@ launch() {
     wait_for "$ranks"
     code=0
     wait "$ranks" || code=$?
-    # SIGUSR1 kills ranks that do not handle it yet, or no longer. Neither have anything to save.
+    # SIGUSR1 kills ranks that do not handle it yet, or no longer.
     if [[ -v asked_to_stop ]] && ((code == KILLED_BY_USR1)); then code=$EXIT_RESUME; fi
     if [[ -v out_of_time ]] && ((code != EXIT_CONFIG)); then code=$EXIT_RESUME; fi
+    if [[ -v killed ]] && ((code == 0)); then code=$EXIT_RESUME; fi
     ranks=''
     # Closing the pipe would not end the relay, because the srun of a lost node may still hold it.
     (echo "$LAST_LINE $code" >&"$errors") || true
     exec {errors}>&-
     wait_for "$relay"
 }
+
+# mpirun can exit with 0 after Slurm has killed its ranks.
+may_be_killed() { preempted || ended_by_slurm; }
 
 previous=''
 for argument in "$@"; do
@@ -152,22 +144,44 @@ done
 : "${run_dir:=runs/job-$SLURM_JOB_ID}"
 if [[ -v doctor || -v own_ranks ]]; then
     [[ ! -v doctor ]] || set -- doctor --cluster --json "$run_dir/doctor.json"
-    trap 'signal_ranks TERM' TERM
+    trap 'note_term; signal_ranks TERM' TERM
+    trap requeue_script USR1
     launch "${hpc_fl[@]}" "$@"
-    if preempted; then # whatever the code, because mpirun can exit with 0 after Slurm has killed its ranks
-        say "preempted; requeueing"
-        exec scontrol requeue "$job_id"
-    fi
-    exit "$code"
+    if ((code == 0)) && may_be_killed; then code=1; fi
+    end_job "$code" has_requeues_left
 fi
 say "the run's folder is $(realpath -ms -- "$run_dir")" # hpc-fl status reads this line.
-# A config.yaml in the folder is from an earlier start.
-[[ ! -e "$run_dir/config.yaml" ]] || set -- "$@" --resume
+
+# comm/launch/job_notes.py is the script's side of these notes.
+notes="$(realpath -ms -- "$run_dir")/.job"
+rm -f -- "$notes/stop" "$notes/phase"
+leave_note() { mkdir -p -- "$notes" && touch -- "$notes/$1"; }
+phase() { cat -- "$notes/phase" 2>/dev/null || true; }
+if [[ -n "$is_script" ]]; then
+    # SIGUSR1 must not kill a script that loads its model or saves its result. Launchers reset ignored signals,
+    # so each rank ignores it for itself.
+    train=(sh -c 'trap "" USR1; export HPC_FL_JOB_NOTES="$0"; exec "$@"' "$notes" "${python[@]}")
+fi
+
+# Call a function with the folder of each of the job's runs, whose files may be missing.
+each_run() {
+    local folder
+    { realpath -m -- "$run_dir" && cat -- "$notes"/run-*; } 2>/dev/null | sort -u |
+        while IFS= read -r folder; do "$1" "$folder" 2>/dev/null; done || true
+}
+write_times() { stat -c %y -- "$1/config.yaml" "$1/metrics.jsonl"; }
+last_round() { tail -n 1 -- "$1/metrics.jsonl" | sed -n 's/^{"round": *\([0-9]*\).*/\1/p'; }
+saved_round() { printf '%s\n' "$1"/checkpoints/* | sed -n 's/.*round-\([0-9]*\)$/\1/p' | tail -n 1; }
+total() { each_run "$1" | awk '{ sum += $1 } END { print sum + 0 }'; }
+writes_before="$(each_run write_times)" rounds_before="$(total last_round)" saved_before="$(total saved_round)"
+has_written() { [[ "$(each_run write_times)" != "$writes_before" ]]; }
+[[ -z "$writes_before" ]] || set -- "$@" --resume
 
 # mpirun and srun forward SIGUSR1 to the ranks on all nodes, which finish the round and write a checkpoint.
 ask_to_stop() {
     say "SIG$1: asking the ranks to stop"
     asked_to_stop=yes
+    [[ -z "$is_script" ]] || leave_note stop || true
     signal_ranks USR1
 }
 
@@ -184,12 +198,14 @@ watch_time_limit() {
         sleep $((end - $(date +%s) - LAST_MOMENT))
     done
 }
-watch=''
+watches=()
+# The subshell keeps a trap from changing $!, which launch may be about to read.
+start_watch() { watches+=("$("$@" >/dev/null 2>&1 & echo $!)"); }
+after() { sleep "$1" && "${@:2}"; }
 warned() {
     ask_to_stop USR1
-    [[ -z "$watch" ]] || return 0
-    watch_time_limit >/dev/null 2>&1 &
-    watch=$!
+    note_usr1
+    ((${#watches[@]} > 0)) || start_watch watch_time_limit
 }
 trap warned USR1
 
@@ -197,34 +213,33 @@ trap warned USR1
 # still write to the run. An elastic job's launcher only asks its workers to stop, and the requeue ends their steps.
 give_up_round() {
     [[ -n "$ranks" ]] || return 0
-    say "the time limit has come in the middle of a round"
-    out_of_time=yes
+    say "the time limit has come before the ranks could stop"
+    out_of_time=yes by_hand=''
     signal_ranks TERM
-    (sleep $((LAST_MOMENT / 2)) && signal_ranks KILL) >/dev/null 2>&1 &
-    watch=$!
+    start_watch after $((LAST_MOMENT / 2)) signal_ranks KILL
 }
 trap give_up_round USR2
 
-# Until the ranks have written to the run there is nothing to save, and SIGUSR1 would kill them or be lost.
-last_writes() { stat -c %y -- "$run_dir/config.yaml" "$run_dir/metrics.jsonl" 2>/dev/null || true; }
-writes_before="$(last_writes)"
-last_round() { tail -n 1 -- "$run_dir/metrics.jsonl" 2>/dev/null | sed -n 's/^{"round": *\([0-9]*\).*/\1/p' || true; }
-round_before="$(last_round)"
-again=yes
 cancel() {
-    if [[ "$(scontrol show job "$job_id")" == *Reason=TimeLimit* ]]; then # without a warning, or a lowered limit
+    if [[ "$(show_job)" == *Reason=TimeLimit* ]]; then # without a warning, or a lowered limit
         give_up_round
         return
     fi
-    again=no
+    note_term
+    ask_to_stop TERM
     # Slurm also sends SIGTERM to a job that it requeues, which must stay in the queue.
-    if [[ "$(last_writes)" == "$writes_before" && "$(scontrol show job "$job_id")" == *JobState=RUNNING* ]] &&
-        ! preempted; then
+    [[ -n "$cancelled" && "$(show_job)" == *JobState=RUNNING* ]] || return 0
+    if ! has_written; then
         say "cancelled before the ranks were ready"
         scancel "$job_id" || true
+        [[ -z "$is_script" ]] || kill_script
+    elif [[ -n "$(phase)" && "$(phase)" != training ]]; then
+        say "the script has $CANCEL_WAIT s to end"
+        trap kill_script ALRM
+        start_watch after "$CANCEL_WAIT" kill -ALRM $$
     fi
-    ask_to_stop TERM
 }
+kill_script() { killed=yes && signal_ranks TERM; }
 trap cancel TERM
 
 # Run the ranks and set $code to their exit code. Start nothing if a stop was already requested.
@@ -236,14 +251,14 @@ run() {
 
     local last_event
     last_event="$(tail -n 1 "$run_dir/events.jsonl" 2>/dev/null || true)"
-    # mpirun can exit with 0 after Slurm has killed its ranks.
-    if ((code == 0)) && [[ "$last_event" != *RunFinished* ]]; then
+    if ((code == 0)) && [[ "$(phase)" == stopped || "$last_event" == *'"reason": "stopped by'* ]]; then
+        code=$EXIT_RESUME # The script has ended normally, with an unfinished model.
+    elif ((code == 0)) && [[ "$(phase)" != returned && "$last_event" != *RunFinished* ]]; then
         say "the ranks are gone, but the run is not finished"
-        code=1
-    elif ((code == 0)) && [[ "$last_event" == *'"reason": "stopped by'* ]]; then # a script that has ended normally
-        code=$EXIT_RESUME
-    elif ((code == EXIT_RESUME)) && [[ "$last_event" == *'"reason": "completed'* ]] &&
-        [[ "$(last_writes)" != "$writes_before" ]]; then
+        if [[ -v asked_to_stop ]]; then code=$EXIT_RESUME; else code=1; fi
+    elif [[ -n "$is_script" ]]; then # A complete run does not show that the rest of the script has finished.
+        if ((code == 0)) && [[ ! "${launcher[0]##*/}" =~ ^(srun|env)$ ]] && may_be_killed; then code=1; fi
+    elif ((code == EXIT_RESUME)) && [[ "$last_event" == *'"reason": "completed'* ]] && has_written; then
         say "the run was complete before the signal"
         code=0
     fi
@@ -262,22 +277,36 @@ lost_nodes() {
     launcher=("${on_others[@]}" -n $((nodes * per_node)) --host "$(IFS=, && echo "${alive[*]/%/:$per_node}")")
 }
 
+made_progress() {
+    if (($(total last_round) > rounds_before || $(total saved_round) > saved_before)); then
+        rm -f -- "$notes/idle"
+        return
+    fi
+    # Ranks that stop with time left get one more start: the signal may have been sent by hand, or an elastic
+    # run may have lacked workers.
+    if [[ ! -v out_of_time && ! -e "$notes/idle" ]] && leave_note idle; then return; fi
+    rm -f -- "$notes/idle"
+    local problem advice="Ask for more time (--time)"
+    if [[ ! -v out_of_time ]]; then
+        problem="the ranks were stopped twice before they had trained a round"
+    elif [[ "$(phase)" == returned ]]; then
+        problem="the script's work after train does not fit into the time limit"
+    elif ! has_written; then
+        problem="loading the model and the data does not fit into the time limit"
+    else
+        problem="round $(($(total last_round) + 1)) does not fit into the time limit"
+        advice+=", or shorten the rounds (training.steps, cohort.size)"
+    fi
+    say "$problem, so the job is not requeued. $advice, and submit it with --run-dir $run_dir"
+    return 1
+}
+
 run "$@"
 # Without --no-kill Slurm ends the job a little later, and requeues it.
-while ((code != 0 && code != EXIT_CONFIG && code != EXIT_RESUME)) && [[ "$again" == yes ]] &&
+while ((code != 0 && code != EXIT_CONFIG && code != EXIT_RESUME)) && [[ -z "$cancelled" ]] &&
     ! preempted && lost_nodes; do
     run "$@" --resume
 done
 
-[[ -z "$watch" ]] || kill "$watch" 2>/dev/null || true
-round_now="$(last_round)"
-if [[ -v out_of_time ]] && ((code == EXIT_RESUME && ${round_now:-0} <= ${round_before:-0})); then
-    say "round $((${round_now:-0} + 1)) does not fit into the time limit, so the job is not requeued. Ask for more" \
-        "time (--time), or shorten the rounds (training.steps, cohort.size), and submit it with --run-dir $run_dir" >&2
-    exit 1
-fi
-if ((code == EXIT_RESUME)) && [[ "$again" == yes ]] || { ((code != 0 && code != EXIT_CONFIG)) && preempted; }; then
-    say "requeueing (exit code $code is not a failure); it resumes from the newest checkpoint in $run_dir"
-    exec scontrol requeue "$job_id"
-fi
-exit "$code"
+kill "${watches[@]}" 2>/dev/null || true
+end_job "$code" made_progress

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import builtins
 import sys
+import threading
 import warnings
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from hpc_fl.comm.launch.job_notes import note_phase, note_run
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.engine.round_clock import OTHER_RANK, TIME_LIMIT
 from hpc_fl.engine.rundir import newest_run
@@ -42,8 +44,10 @@ def note_stop(result: Result, rounds: int, signals: StopSignals, *, own_signals:
             there, and decides itself what follows.
     """
     outcome = result.outcome
-    unseen = outcome.stopped == TIME_LIMIT or (own_signals and outcome.stopped == OTHER_RANK)
+    unseen = outcome.stopped in (TIME_LIMIT, "SIGUSR1") or (own_signals and outcome.stopped == OTHER_RANK)
     signal = signals.received or (outcome.stopped if unseen else None)
+    if result.rank == 0:
+        note_phase("stopped" if signal and outcome.stopped else "returned")
     if signal is None or result.run_dir is None:
         return
     if own_signals and not (signal in ("SIGINT", OTHER_RANK) and _is_interactive()):
@@ -58,10 +62,16 @@ def note_stop(result: Result, rounds: int, signals: StopSignals, *, own_signals:
 
 
 def exit_if_stopped(request: Request) -> None:
-    """Exit with code 75 if a signal has stopped this process, unless ``request`` resumes the stopped run."""
+    """Exit with code 75 if a signal has stopped this process, unless ``request`` resumes the stopped run.
+
+    Otherwise tell the batch job, if there is one, that the run begins.
+    """
     stops = STOPS.copy()  # Ranks that are threads share the list.
     if not stops or _resumed_folder(request) in {stop.folder for stop in stops}:
         STOPS.clear()
+        note_phase("training" if threading.current_thread() is threading.main_thread() else "threaded")
+        if folder := request.run_dir or _resumed_folder(request):  # Any other run restarts after a requeue.
+            note_run(Path(folder).resolve())
         return
     print(
         f"hpc_fl: {stops[-1].signal} came during the run in {stops[-1].folder}, so this process starts no "

@@ -48,6 +48,20 @@ def test_a_signal_in_the_last_round_leaves_a_finished_model_and_still_ends_the_l
     assert exits_with_75(run_dir=tmp_path / "second")
 
 
+def test_a_warning_before_train_stops_the_first_unfinished_run_after_a_round(tmp_path, monkeypatch):
+    notes, folders = tmp_path / "notes", [tmp_path / "first", tmp_path / "second"]
+    monkeypatch.setenv("HPC_FL_JOB_NOTES", str(notes))
+    hpc_fl.train(config(), run_dir=folders[0])
+    (notes / "stop").touch()
+    assert hpc_fl.train(config(), run_dir=folders[0], resume=True).outcome.stopped is None
+    assert (notes / "phase").read_text() == "returned\n"
+    with pytest.warns(StoppedRunWarning, match="SIGUSR1 stopped the run after round 1 of 4"):
+        hpc_fl.train(config(), run_dir=folders[1], resume=True)
+    assert exits_with_75(run_dir=tmp_path / "third")
+    assert (notes / "phase").read_text() == "stopped\n"
+    assert {note.read_text() for note in notes.glob("run-*")} == {f"{folder}\n" for folder in folders}
+
+
 def test_only_ctrl_c_is_forgotten_in_an_interactive_session(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
     for number in (signal.SIGINT, signal.SIGTERM):

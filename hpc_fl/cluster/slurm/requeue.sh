@@ -1,0 +1,79 @@
+# shellcheck shell=bash
+# When a batch job requeues itself. job.sh and the templates that call srun themselves source this file.
+
+# Exit codes of hpc-fl train: invalid configuration, and stopped by a signal after writing a checkpoint.
+readonly EXIT_CONFIG=2 EXIT_RESUME=75
+# Slurm does not say who has sent SIGUSR1. With more seconds left than these, it counts as sent by hand.
+readonly EARLIEST_WARNING=1800
+
+# In an array, one task's plain job id is also the id of the whole array, so use ARRAY_TASK.
+job_id="$SLURM_JOB_ID"
+[[ -z "${SLURM_ARRAY_JOB_ID:-}" ]] || job_id="${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
+
+say() { echo "hpc-fl job $job_id: $*"; }
+
+show_job() { SLURM_TIME_FORMAT=%s scontrol show job "$job_id"; }
+preempted() { [[ "$(show_job)" == *PreemptTime=[0-9]* ]]; }
+ended_by_slurm() { [[ "$(show_job)" =~ JobState=([A-Z]+) && "${BASH_REMATCH[1]}" != RUNNING ]]; }
+# Print the job's end as Unix time, or nothing if it has no limit.
+end_time() { show_job | sed -n 's/.* EndTime=\([0-9][0-9]*\) .*/\1/p' || true; }
+
+# A signal interrupts wait. Bash remembers the exit code for a final wait.
+wait_for() { while kill -0 "$1" 2>/dev/null; do wait "$1" 2>/dev/null || true; done; }
+
+by_hand='' cancelled=''
+note_usr1() {
+    local end
+    end="$(end_time)"
+    if ((${end:-0} - $(date +%s) > EARLIEST_WARNING)) || [[ "$(show_job)" == *TimeLimit=UNLIMITED* ]]; then
+        by_hand=yes
+    fi
+}
+note_term() { preempted || cancelled=yes; }
+
+# End the job. An unfinished job is requeued if it was preempted, was told to by hand, or was stopped after making
+# progress. Crashes and cancellations are not requeued.
+#   $1  the ranks' exit code: 0 if they have finished, and $EXIT_RESUME if they were stopped
+#   $2  a function that succeeds if the job has made progress, and otherwise says what to do
+end_job() {
+    local code="$1" made_progress="$2" reason
+    if ((code == 0 || code == EXIT_CONFIG)) || [[ -n "$cancelled" || "$(show_job)" == *JobState=CANCELLED* ]]; then
+        exit "$code"
+    elif preempted; then # Many clusters kill the ranks at once, and Slurm would count that exit as a failure.
+        reason=preempted
+    elif ((code != EXIT_RESUME)); then
+        exit "$code"
+    elif [[ -n "$by_hand" ]]; then
+        reason="stopped by hand"
+    else
+        "$made_progress" >&2 || exit 1
+        reason="stopped before the end"
+    fi
+    say "$reason, so the job requeues (exit code $code is not a failure)"
+    exec scontrol requeue "$job_id"
+}
+
+# The job cannot see a script's own checkpoints, so it assumes progress for a limited number of starts.
+has_requeues_left() {
+    ((${SLURM_RESTART_COUNT:-0} >= ${MAX_REQUEUES:-20})) || return 0
+    say "out of requeues (MAX_REQUEUES=${MAX_REQUEUES:-20}): check that the script advances, and submit it again"
+    return 1
+}
+# On SIGUSR1, such a script has no round to finish. The requeue sends SIGTERM to its ranks.
+requeue_script() {
+    note_usr1
+    end_job "$EXIT_RESUME" has_requeues_left
+}
+
+# Run the srun command of a script that keeps its own checkpoints, and end the job.
+run_script() {
+    local step code=0
+    "$@" & # The shell handles a signal only while it waits.
+    step=$!
+    trap requeue_script USR1
+    # If Slurm has signalled the ranks too, let them save their state: on SIGTERM, srun would kill them.
+    trap 'note_term; preempted || ended_by_slurm || kill "$step" 2>/dev/null || true' TERM
+    wait_for "$step"
+    wait "$step" || code=$?
+    end_job "$code" has_requeues_left
+}

@@ -1,0 +1,138 @@
+"""When a job requeues, for a stop in each phase of its script. Small programs play Slurm and ``train``."""
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+from jobs import ROOT, finish, start
+
+from hpc_fl.cluster.slurm.script import BODY
+
+PROGRAMS = {
+    "scontrol": """
+        [[ $1 != requeue ]] || exec touch "requeued-$2"
+        format="+${SLURM_TIME_FORMAT:-%FT%T}" preempted=None
+        [[ ! -e preempted ]] || preempted=$(date "$format")
+        echo "JobState=RUNNING EndTime=$(date -d "$(<left) sec" "$format") PreemptTime=$preempted"
+    """,
+    "scancel": "",
+    "sleep": "exec /bin/sleep 0.3",
+    "srun": 'exec env --default-signal=USR1 python "${@: -1}"',
+    "torchrun": "",
+    "mpirun": '"$@"; exit 0',  # as after Slurm has killed its ranks
+}
+STEPS = """\
+import os, signal, sys, time
+from pathlib import Path
+
+def send(name, left=120):
+    Path("left").write_text(str(left))
+    os.kill(int(os.environ["BATCH"]), getattr(signal, name))
+
+def warn(left=120):
+    "Have the job warned, and return once its signal has taken effect here."
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    send("SIGUSR1", left)
+    while not signal.sigpending():
+        time.sleep(0.01)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
+
+def train(folder="run", rounds=2):
+    from hpc_fl.comm.launch.job_notes import job_asks_to_stop, note_phase, note_run
+    note_run(Path(folder).resolve())
+    metrics = Path(folder, "metrics.jsonl")
+    metrics.parent.mkdir(exist_ok=True)
+    assert "--resume" in sys.argv or not metrics.exists()
+    done = int(metrics.read_text()[10:-2]) if metrics.exists() else 0
+    done = min(rounds, done + 1) if job_asks_to_stop() else rounds
+    metrics.write_text('{"round": %d}\\n' % done)
+    note_phase("returned" if done == rounds else "stopped")
+    if done < rounds:
+        sys.exit()
+
+def handle(action): signal.signal(signal.SIGUSR1, lambda *_: action())
+def preempt(): Path("preempted").touch()
+def die(): os.kill(os.getpid(), signal.SIGKILL)
+def hang():
+    while not Path("requeued-6_2").exists():
+        time.sleep(0.01)
+    die()
+"""
+REQUEUED = "requeued"
+
+
+@pytest.fixture
+def run_job(tmp_path: Path):
+    """Return a function that starts a job once, and returns its exit code or REQUEUED, and its output."""
+    for name, text in PROGRAMS.items():
+        (tmp_path / name).write_text(f"#!/bin/bash\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    slurm = {
+        "SLURM_JOB_ID": "7", "SLURM_ARRAY_JOB_ID": "6", "SLURM_ARRAY_TASK_ID": "2", "SLURM_NTASKS": "1",
+        "SLURM_NNODES": "1", "SLURM_JOB_NODELIST": "n1", "SLURM_TIME_FORMAT": "%a %T",
+        "PATH": f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}", "VIRTUAL_ENV": "",
+    }  # fmt: skip
+
+    def run(steps, body=BODY, launcher="env", python="python", **variables):
+        for name in ("requeued-6_2", "preempted", "saved"):
+            (tmp_path / name).unlink(missing_ok=True)
+        (tmp_path / "left").write_text("3600")
+        (tmp_path / "mine.py").write_text(f"{STEPS}{steps}\nPath('saved').touch()\n")
+        job = f"export BATCH=$$; run_dir=run python=({python}) launcher=({launcher}); source {body} mine.py"
+        code, output = finish(start(["bash", "-c", job], tmp_path, **slurm, **variables))
+        ending = REQUEUED if (tmp_path / "requeued-6_2").exists() else code
+        assert (tmp_path / "saved").exists() == (ending == 0), output
+        return ending, output
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("steps", "endings", "message"),
+    [
+        ("warn(); train()", [REQUEUED, 0], ""),
+        ("warn(5); hang()", [1], "loading the model and the data does not fit"),
+        ("train(); warn()", [0], ""),
+        ("train(); warn(5); hang()", [REQUEUED, 1], "work after train does not fit"),
+        ("train('a'); warn(); train('b', 4)", [REQUEUED, REQUEUED, REQUEUED, 0], ""),
+        ("handle(lambda: print('my handler')); train(); warn()", [0], "my handler"),
+        ("handle(sys.exit); warn()", [REQUEUED, 1], "stopped twice"),
+        ("handle(sys.exit); warn(86400)", [REQUEUED, REQUEUED], "by hand"),
+        ("preempt(); warn(5); hang()", [REQUEUED], "preempted"),
+        ("train(); preempt(); warn()", [0], ""),
+        ("train(); warn(); sys.exit(3)", [3], ""),
+        ("send('SIGTERM'); hang()", [143], "before the ranks were ready"),
+        ("train(); send('SIGTERM'); hang()", [143], "30 s to end"),
+    ],
+)
+def test_a_job_completes_only_with_its_whole_script(run_job, steps, endings, message):
+    for expected in endings:
+        ending, output = run_job(steps)
+        assert ending == expected, output
+    assert not message or output.count(message) == 1, output
+
+
+def test_a_script_that_is_killed_after_train_is_requeued_although_mpirun_succeeds(run_job):
+    assert run_job("train(); preempt(); die()", launcher="mpirun")[0] == REQUEUED
+
+
+def test_a_script_survives_the_warning_in_a_container_that_resets_signals(run_job):
+    assert run_job("train(); warn()", python="env --default-signal=USR1 python")[0] == 0
+
+
+@pytest.mark.parametrize("template", ["ddp", "parties"])
+@pytest.mark.parametrize(
+    ("steps", "restarts", "expected"),
+    [
+        ("preempt(); die()", 20, REQUEUED),
+        ("send('SIGUSR1'); hang()", 0, REQUEUED),
+        ("send('SIGUSR1', 86400); hang()", 20, REQUEUED),
+        ("sys.exit(75)", 20, 1),
+        ("die()", 0, 137),
+        ("send('SIGTERM'); hang()", 0, 143),
+    ],
+)
+def test_templates_for_own_scripts_follow_the_rule(run_job, template, steps, restarts, expected):
+    ending, output = run_job(steps, ROOT / f"slurm/{template}.sbatch", SLURM_RESTART_COUNT=str(restarts))
+    assert ending == expected, output
