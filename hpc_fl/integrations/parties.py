@@ -2,6 +2,7 @@
 
 import warnings
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -9,9 +10,11 @@ import torch
 from torch import distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
+from torch.utils._pytree import tree_map_only
 
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.optimizers import DiLoCo, FedAvg, party_mesh
+from hpc_fl.optimizers.diloco.words import describe_layout
 
 
 class PartyTraining:
@@ -45,6 +48,9 @@ class PartyTraining:
         self._ranks_per_party, self._options = ranks_per_party, options
         self.outer: FedAvg | DiLoCo | None = None
         self._mesh: DeviceMesh | None = None
+        self._is_merged = False
+        self._unmerged: dict[str, Any] | None = None
+        """A host copy of the state from before the final merge, for the last checkpoint."""
 
     def connect(self, device: torch.device) -> dist.ProcessGroup:
         """Return the process group of this party. The first call is collective."""
@@ -86,20 +92,33 @@ class PartyTraining:
     def after_step(self, *, ends_epoch: bool) -> None:
         """Count a step of the optimiser, and end a round if one is due."""
         self._steps += 1
+        self._is_merged, self._unmerged = False, None
         self._trained.update(name for name, one in self._model.named_parameters() if one.requires_grad)
         if isinstance(self.outer, DiLoCo):
             self.outer.step()
         elif self.outer is not None and (self._steps % self.every == 0 if self.every else ends_epoch):
             self.outer.round()
 
-    def finish(self) -> None:
-        """Give all parties the same model (collective)."""
-        if self.outer is not None:
-            self.outer.finish()
+    def finish(self, *, before_checkpoint: bool = False) -> None:
+        """Give all parties the same model, unless they have taken no step since the last call (collective).
+
+        Args:
+            before_checkpoint: Whether :meth:`save` still writes the state from before the merge, so that a
+                longer training resumes as if it had not stopped. A later call without it frees that state.
+        """
+        if not before_checkpoint:
+            self._unmerged = None
+        if self.outer is None or self._is_merged:
+            return
+        if before_checkpoint:
+            self._unmerged = tree_map_only(torch.Tensor, lambda one: one.to("cpu", copy=True), self._state())
+        self.outer.finish()
+        self._is_merged = True
 
     def close(self) -> None:
         """Free the latest training's resources (collective)."""
         outer, self.outer = self.outer, None
+        self._is_merged, self._unmerged = False, None
         if outer is not None:
             outer.close()
 
@@ -107,17 +126,51 @@ class PartyTraining:
         assert self._mesh is not None
         return dist.get_global_rank(self._mesh.get_group("inside"), 0)
 
-    def save(self, folder: Path, step: int) -> None:
-        """Write this rank's file, without communication. Only a party's first rank writes its optimiser."""
+    def _state(self) -> dict[str, Any]:
+        """Return the part of this rank's file that a round changes."""
         assert self.outer is not None
-        saved: dict[str, Any] = {"step": step, "steps": self._steps, "outer": self.outer.state_dict()}
+        saved: dict[str, Any] = {"steps": self._steps, "outer": self.outer.state_dict()}
         saved["buffers"] = dict(self._model.named_buffers())
         if dist.get_rank() == self._leader():
+            self._trained.update(self.outer.changed_frozen())
             parameters = self._model.named_parameters()
             saved["trained"] = {name: one.detach() for name, one in parameters if name in self._trained}
+        return saved
+
+    def save(self, folder: Path, step: int) -> None:
+        """Write this rank's file, without communication. Only a party's first rank writes its optimiser."""
+        saved = (self._unmerged or self._state()) | {"step": step}
+        if dist.get_rank() == self._leader():
             saved["own"] = [one.state_dict() for one in self._own]
         folder.mkdir(parents=True, exist_ok=True)
         torch.save(saved, folder / f"rank_{dist.get_rank()}.pt")
+
+    def _check_layout(self, folder: Path, step: int) -> None:
+        """Raise CheckpointError on all ranks if other parties have saved ``folder`` (collective)."""
+        assert self._mesh is not None
+        rank, world = dist.get_rank(), dist.get_world_size()
+        parties, size = self._mesh.shape
+        # The last rank adds the files of any further ranks. Each rank may see only its node's files.
+        own = [_saved_as_leader(folder, rank, step)]
+        while rank == world - 1 and own[-1] is not None:
+            own.append(_saved_as_leader(folder, rank + len(own), step))
+        everyone: list[Any] = [None] * world
+        dist.all_gather_object(everyone, own)
+        found = [leads for part in everyone for leads in part]
+        ranks, leaders = len(found) - found.count(None), found.count(True)
+        is_damaged = not leaders or ranks % leaders or None in found[:ranks]  # The load reports that.
+        if is_damaged or (leaders, ranks) == (parties, world):
+            return
+        message = (
+            f"{folder} holds the states of {describe_layout([ranks // leaders] * leaders)}, but this run has "
+            f"{describe_layout([size] * parties)}."
+        )
+        if self.method is not DiLoCo or ranks != leaders * size or leaders < parties:
+            raise CheckpointError(
+                f"{message} The folder cannot be loaded. Use the saved layout, or move the folder away to "
+                "continue from the checkpoint's model alone."
+            )
+        warnings.warn(f"{message} The others' unsent work is dropped.", RuntimeWarning, stacklevel=2)
 
     @torch.no_grad()
     def _load(self, folder: Path, step: int) -> Any:
@@ -130,6 +183,7 @@ class PartyTraining:
                 stacklevel=2,
             )
             return None
+        self._check_layout(folder, step)
         fault = ""
         try:
             files = (folder / f"rank_{rank}.pt" for rank in dict.fromkeys((dist.get_rank(), self._leader())))
@@ -144,10 +198,26 @@ class PartyTraining:
                 f"{folder} cannot be loaded ({fault or 'see another rank'}). Resume with the same ranks and "
                 "parties, or delete that folder to start all parties from the checkpoint's one model."
             )
+        if self.differ(sorted(leaders["trained"])):
+            warnings.warn(
+                "Some parameters had changed in only some parties. The others resume with the values in the "
+                "checkpoint's one model.",
+                RuntimeWarning,
+                stacklevel=2,
+            )
         tensors = dict(self._model.named_parameters()) | dict(self._model.named_buffers())
         for name, values in (leaders["trained"] | mine["buffers"]).items():
-            tensors[name].copy_(values)
+            # Under srun, earlier releases saved a model without the DDP wrapper.
+            tensors[name if name in tensors else f"module.{name}"].copy_(values)
         self._steps, self._trained = mine["steps"], self._trained | set(leaders["trained"])
         for one, state in zip(self._own, leaders["own"], strict=True):
             one.load_state_dict(state)
         return mine["outer"]
+
+
+def _saved_as_leader(folder: Path, rank: int, step: int) -> bool | None:
+    """Return whether a rank was the first of its party, or None if it has no intact file of this step."""
+    with suppress(Exception):  # torch.load raises whatever its unpickler meets.
+        saved = torch.load(folder / f"rank_{rank}.pt", "cpu", weights_only=True, mmap=True)
+        return "own" in saved if saved["step"] == step else None
+    return None

@@ -14,6 +14,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
+import islands_mishaps as mishaps
 import islands_parties as parties
 import islands_trainers as trainers
 import pytest
@@ -335,12 +336,20 @@ CHECKS = {
     "ddp_parties_resume": partial(
         parties.resumes_from_a_distributed_checkpoint, ddp, codec="topk", strategy="fedavgm"
     ),
+    "fsdp_mishaps": partial(mishaps.in_an_own_loop, fsdp),
+    "ddp_mishaps": partial(mishaps.in_an_own_loop, ddp),
+    "trainer_mishaps": partial(mishaps.in_a_framework, mishaps.under_trainer),
+    "lightning_mishaps": partial(mishaps.in_a_framework, mishaps.under_lightning),
     "parties_weights_must_agree": partial(parties.weights_inside_a_party_must_agree, fsdp),
     "lightning_runs_diloco": trainers.lightning_runs_diloco,
     "trainer_runs_diloco": trainers.trainer_runs_diloco,
     "frameworks_weight_the_parties_own_data": trainers.frameworks_weight_the_parties_own_data,
     "trainer_resumes_exactly": trainers.trainer_resumes_exactly,
     "lightning_resumes_exactly": trainers.lightning_resumes_exactly,
+    "trainer_loads_the_best_model": trainers.trainer_loads_the_best_model_with_no_step_left,
+    "trainer_scores_each_row_once": trainers.trainer_scores_each_row_once,
+    "lightning_scores_each_row_once": trainers.lightning_scores_each_row_once,
+    "trainer_counts_the_tokens_of_a_party": trainers.trainer_counts_the_tokens_of_a_party,
     "example_with_ddp": example_with_ddp,  # last, because it destroys the process group
 }
 
@@ -365,3 +374,5 @@ if __name__ == "__main__":
     gc.freeze()
     arguments = Path(sys.argv[1]), sys.argv[2:] or list(CHECKS)
     multiprocessing.start_processes(run_rank, arguments, RANKS, start_method="fork")
+    if not sys.argv[2:]:
+        trainers.tasks_of_srun_divide_the_data_and_one_writes()

@@ -142,10 +142,18 @@ class AcrossIslands:
 
     def are_equal(self, values: Tensor) -> bool:
         """Return whether the islands have the same ``values`` in every shard. Every rank must call this."""
-        own = checksum(values)
-        highest, negated_lowest = self._gather(own, -own).max(0).tolist()
-        [first] = self.island.from_leader(torch.tensor([own])).tolist()
-        return not self.island.max(int(highest != -negated_lowest or own != first))[0]
+        return not self.differ([checksum(values)])[0]
+
+    def agree(self, number: int) -> bool:
+        """Return whether all ranks of all islands have the same ``number``. Every rank must call this."""
+        return not sum(self.vote(number, -number))
+
+    def differ(self, hashes: Sequence[int], *, replicas: bool = True) -> list[int]:
+        """Return for each hash whether the islands, or their ``replicas``, differ in a shard (collective)."""
+        if not hashes:
+            return []
+        first = self.island.from_leader(torch.tensor(hashes)).tolist() if replicas else hashes
+        return self.island.max(*map(int, (self._gather(*hashes) != np.array(first)).any(0)))
 
     def shard_mean(self, values: Tensor, *, counts: bool) -> Tensor:
         """Return the mean of a shard's ``values`` over the islands. Every rank must call this.

@@ -157,6 +157,13 @@ class ElasticDiLoCo(DiLoCo):
             self._recover()
         return applied
 
+    def _adopt_loaded(self) -> bool:
+        is_adopted = super()._adopt_loaded()
+        if not is_adopted and self._has_loaded() and self._journal.absent_until >= 0:
+            # A joiner's script has loaded the run's first weights over the global model.
+            self._shard.write(self._shard.parameters, self._streams.agreed)
+        return is_adopted
+
     def _make_streams(self, **parts: Any) -> JournaledStreams:
         self._journaled = JournaledStreams(self._strategy, **parts, local=self.local, journal=self._journal)
         return self._journaled
@@ -355,6 +362,7 @@ class ElasticDiLoCo(DiLoCo):
 
     def close(self) -> None:
         """Free all resources. On the store backend, an island that has not finished then counts as lost."""
+        self._watch_start(None)
         self._leave()
         self._free()
         self._attempt = None

@@ -28,7 +28,7 @@ from hpc_fl.optimizers.diloco.words import Words
 
 def connect(comm: Ranks | DeviceMesh | None, device: torch.device, words: Words) -> Transport:
     """Return a transport over ``comm``, which on a process group makes only torch's collectives."""
-    ranks = dist.group.WORLD if comm is None and _default_group_is_the_job() else _ranks(comm, words)
+    ranks = dist.group.WORLD if comm is None and default_group_is_the_job() else _ranks(comm, words)
     return (
         transport_on(ranks, device=device) if runtime.is_process_group(ranks) else own_transport(comm, words)
     )
@@ -51,7 +51,7 @@ def _ranks(comm: Ranks | DeviceMesh | None, words: Words) -> Ranks | None:
     return comm.get_group()
 
 
-def _default_group_is_the_job() -> bool:
+def default_group_is_the_job() -> bool:
     """Return whether torch's default group is initialised, and not just for a part of an MPI job."""
     if not dist.is_initialized():
         return False

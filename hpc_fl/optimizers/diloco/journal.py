@@ -22,11 +22,6 @@ class RevertibleShard(LocalShard):
         super().__init__(model, offload=offload)
         self._overwritten: list[tuple[Sequence[str], Tensor]] = []
 
-    @property
-    def buffers(self) -> list[str]:
-        """The names of the buffers that the islands average at the end."""
-        return [*self.statistics, *self._checksums]
-
     def remember(self, names: Sequence[str]) -> None:
         """Copy the named tensors for :meth:`revert`."""
         self._overwritten.append((names, self.read(names)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import accumulate, pairwise
+from itertools import accumulate, compress, pairwise
 from typing import Final
 from zlib import crc32
 
@@ -77,11 +77,23 @@ class LocalShard:
         self._block = CHUNK if self.model_device.type == "cpu" else _GPU_BLOCK
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
         self._checksums = {name: checksum(tensors[name]) for name in others}
+        self._held = self._present(self.names)
+
+    @property
+    def buffers(self) -> list[str]:
+        """The names of the buffers that the islands average at the end."""
+        return [*self.statistics, *self._checksums]
 
     def all_parameters(self) -> dict[str, Tensor]:
         """Return the parameters by name. A frozen one that the module has dropped is left out."""
         self._reshard()
-        return self._present(self.names)
+        self._held = self._present(self.names)
+        return self._held
+
+    def held_parameters(self) -> dict[str, Tensor]:
+        """Return :meth:`all_parameters` without resharding, which a backward pass would not survive."""
+        now = self._present(self.names)
+        return self._held | {name: one for name, one in now.items() if is_dtensor(one) or not self._units}
 
     def _present(self, names: Iterable[str]) -> dict[str, Tensor]:
         found = {}
@@ -157,6 +169,10 @@ class LocalShard:
     def changed_buffers(self) -> dict[str, bool]:
         """Return whether each saved floating-point buffer, other than ``statistics``, has changed."""
         return {name: checksum(self._slots[name].tensor) != was for name, was in self._checksums.items()}
+
+    def restore_changed_buffers(self, flags: Sequence[bool]) -> None:
+        """Count the buffers as changed that :meth:`changed_buffers` had flagged before a resume."""
+        self._checksums |= dict.fromkeys(compress(self._checksums, flags), -1)
 
     def read(self, names: Sequence[str]) -> Tensor:
         """Return a copy of the named tensors as one float32 vector."""

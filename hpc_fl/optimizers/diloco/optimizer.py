@@ -135,7 +135,7 @@ class DiLoCo(OuterLoop):
         correction = Correction(
             self._strategy, self._codec if is_correctable else None, self.delay_compensation
         )
-        self._prepare(shard, correction, watches_steps=correction.matters)
+        self._prepare(shard, correction, saves_work=correction.matters)
         if self.state is None:
             shard.fragments(self.fragments, shard.parameters)  # It raises if there are too few parameters.
 
@@ -189,4 +189,4 @@ class DiLoCo(OuterLoop):
         best checkpoint, these are kept and become the global model.
         """
         super().finish()
-        self.steps = 0
+        self.steps = self._began_at = 0

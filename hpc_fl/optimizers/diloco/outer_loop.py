@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, compress, pairwise
 from typing import Any, ClassVar, TypeVar
 
 import torch
@@ -22,10 +22,14 @@ from hpc_fl.optimizers.diloco.correction import Correction
 from hpc_fl.optimizers.diloco.exchange import close_exchange
 from hpc_fl.optimizers.diloco.island import island_of
 from hpc_fl.optimizers.diloco.local_shard import LocalShard, checksum
-from hpc_fl.optimizers.diloco.local_work import LocalWork, StepWatch
+from hpc_fl.optimizers.diloco.local_work import LocalWork
+from hpc_fl.optimizers.diloco.repair import replace_non_finite
+from hpc_fl.optimizers.diloco.start import Start, adopt_loaded
 from hpc_fl.optimizers.diloco.state import (
+    CHANGED_BUFFERS,
     KEPT,
     KEPT_COUNT,
+    LOADED,
     LOCAL_WORK,
     PARAMETERS,
     SHARD,
@@ -34,6 +38,7 @@ from hpc_fl.optimizers.diloco.state import (
     require_intact_on_all,
     shard_identity,
 )
+from hpc_fl.optimizers.diloco.step_watch import StepWatch
 from hpc_fl.optimizers.diloco.streams import IslandStreams
 from hpc_fl.optimizers.diloco.trained_parameters import TrainingWatch, Use
 from hpc_fl.optimizers.diloco.votes import Roll, call_roll, vote_on_parameters
@@ -70,11 +75,13 @@ class OuterLoop(ABC):
     def _make_streams(self, **parts: Any) -> IslandStreams:
         """Return the method's streams, given the arguments that all :class:`IslandStreams` take."""
 
-    def _prepare(self, shard: LocalShard, correction: Correction, *, watches_steps: bool) -> None:
+    def _prepare(self, shard: LocalShard, correction: Correction, *, saves_work: bool) -> None:
         """Check the model and begin to observe it, without communication."""
         self._shard, self._island = shard, island_of(shard.module, set(shard.parameters), shard.words)
         self._initial, self._correction = shard.parameters, correction
-        self._step_watch = StepWatch(shard.all_parameters().values()) if watches_steps else None
+        self._step_watch, self._saves_work = StepWatch(shard), saves_work
+        self._began_at = 0
+        """The number of inner steps at the start, or at the last resume."""
         self._watch = TrainingWatch(shard, self.every)
         self._ended_at: int | None = None
         """In :meth:`finish`, the number of inner steps that this island has taken."""
@@ -84,7 +91,25 @@ class OuterLoop(ABC):
         self._across = AcrossIslands(ranks, self._island, self._describe(resumed=resumed), self.ledger)
         self._transport, self._on_group = self._across.transport, isinstance(ranks, GroupTransport)
         warn_of_lost_layout(self.model, ranks.rank)
+        is_first = not hasattr(self, "_streams")  # ElasticDiLoCo connects again after each fault.
         self._build_streams()
+        if is_first:
+            self._watch_start(Start(self._streams, warns=not resumed))
+
+    def _watch_start(self, start: Start | None) -> None:
+        """Replace the watch for weights that are loaded before the next step."""
+        if self._step_watch.start:
+            self._step_watch.start.close()
+        self._step_watch.start = start
+
+    @property
+    def excluded(self) -> bool:
+        """Whether this island's latest update was excluded as not finite. All its ranks see the same."""
+        return self._streams.excluded
+
+    def changed_frozen(self) -> list[str]:
+        """Return the names of the frozen parameters that have changed on this rank, such as an EMA copy."""
+        return self._watch.frozen.changed()
 
     def _build_streams(self) -> None:
         """Create the streams of the shard's parameters, with their present values as the global model."""
@@ -105,7 +130,10 @@ class OuterLoop(ABC):
             shard=shard,
             across=self._across,
             names=dict(zip(fragments, names, strict=True)),
+            optimizers=self._step_watch.optimizers,
         )
+        if start := self._step_watch.start:
+            start.streams = self._streams
 
     def _describe(self, *, resumed: bool) -> Description:
         shard = self._shard
@@ -132,8 +160,15 @@ class OuterLoop(ABC):
             TransportError: On a process group, if a peer has died or the group's timeout has passed.
         """
         self._watch.before_step()
-        applied = self._advance()
+        applied = self._take_step()
         self._watch.after_step()
+        return applied
+
+    def _take_step(self) -> bool:
+        applied = self._advance()
+        # Not earlier, because ElasticDiLoCo repeats the comparison after a fault.
+        if (start := self._step_watch.start) and start.is_compared:
+            self._watch_start(None)
         return applied
 
     def _advance(self) -> bool:
@@ -149,19 +184,43 @@ class OuterLoop(ABC):
         return self._streams.meet(step, {}, step, self._transport.size)
 
     def _agree_on_step(self, step: int) -> bool:
-        """Call the islands that have ended to ``step``, and return whether any parameter was averaged."""
+        """Call the islands that have ended to ``step``, and return whether the global model has changed."""
         if self._ended_at is None:
             self._shard.require_no_new_parameters()
         uses = self._watch.uses()
         own = Roll(step=step, changes=self._streams.sends(step) and self._differ(uses))
+        own = own._replace(loaded=self._has_loaded(), spoilt=self._streams.may_be_spoilt(step))
         while (roll := self._call_roll(own)).finishing:
             pass  # Those islands have learnt the step, and answer the next call from it.
+        if start := self._step_watch.start:
+            start.is_compared = True
+        if roll.loaded:
+            self._adopt_loaded()
+        if roll.spoilt:
+            self._repair()
         averaged = self._follow(uses, idle=self._ended_at is not None) if roll.changes else []
         self._watch.known.update(averaged)
-        if self._step_watch and self._streams.sends(step):
+        if self._streams.sends(step):
             work, self._step_watch.work = self._step_watch.work, LocalWork()
             self._streams.prepare(work)
-        return bool(averaged)
+        return bool(averaged or roll.loaded)
+
+    def _has_loaded(self) -> bool:
+        start = self._step_watch.start
+        return start is not None and start.loaded is not None
+
+    def _adopt_loaded(self) -> bool:
+        return adopt_loaded(self._step_watch.start, self._streams)
+
+    def _repair(self) -> None:
+        """Replace the buffers and the frozen parameters that a NaN has reached (collective)."""
+        shard, frozen, buffers = self._shard, self._watch.frozen, self._streams.local_buffers()
+        names = [*buffers, *filter(shard.can_average, frozen.names())]
+        replace_non_finite(names, {*buffers, *frozen.changed()}, shard, self._across)
+
+    def _differing(self, names: Sequence[str]) -> list[str]:
+        """Return the named parameters in which the islands differ, by sending hashes (collective)."""
+        return list(compress(names, self._across.differ(self._watch.frozen.fingerprints(names))))
 
     def _call_roll(self, own: Roll) -> Roll:
         self._streams.make_way()
@@ -185,8 +244,11 @@ class OuterLoop(ABC):
             island_of(shard.module, {*self._initial, *trained}, shard.words)  # It raises if they do not fit.
             self._streams.idle = idle
             self._streams.apply_in_flight()
+        frozen = [name for name in averaged if name not in shard.parameters and shard.can_average(name)]
+        equal = {*frozen} - {*self._differing(frozen)}  # such as a base model that all have loaded
         for name, counts in averaged.items():
-            self._average(name, counts=counts)
+            if name not in equal:
+                self._average(name, counts=counts)
         if differs:
             states = self._streams.outer_states()
             self._select(trained)
@@ -242,13 +304,23 @@ class OuterLoop(ABC):
         self._ended_at = None
         self._watch.mark_synchronised()
         self._watch.forget_values()
+        self._watch_start(Start(self._streams, warns=True))
 
     def _finish(self) -> None:
         """Take part in the steps of the islands that still train, and then merge the models."""
-        self._ended_at, own_model = self._island.max(self.steps, int(not self._watch.was_overwritten()))
+        was_loaded = self._was_only_loaded() or self._watch.was_overwritten()
+        self._ended_at, own_model = self._island.max(self.steps, int(not was_loaded))
         while step := self._repeated(partial(self._merge_or_wait, self.steps, own_model=own_model)):
             while self.steps < step:
-                self._advance()
+                self._take_step()
+
+    def _was_only_loaded(self) -> bool:
+        """Return whether the island has other weights than the global model, but has not trained at all."""
+        start = self._step_watch.start
+        is_untrained = self.steps == self._began_at and not (start and start.has_trained)
+        # The resumed model of a single island, which has trained before, cannot be told from a loaded one.
+        is_telling = start is not None or self._transport.size > 1
+        return bool(self._island.max(int(is_untrained and is_telling and self._streams.has_moved()))[0])
 
     def _repeated(self, operation: Callable[[], T]) -> T:
         """Return the result of an operation. ElasticDiLoCo repeats it after a fault."""
@@ -260,6 +332,7 @@ class OuterLoop(ABC):
         self._wait_for_fragments()
         uses = self._watch.uses(final=True)
         own = Roll(finishing=True, last=steps, own_model=own_model, changes=self._differ(uses))
+        own = own._replace(loaded=self._has_loaded())
         while (roll := self._call_roll(own)).consensus:
             self._mean_statistics()
         if roll.step:
@@ -268,6 +341,8 @@ class OuterLoop(ABC):
         loaded = not roll.own_model and self._across.are_equal(shard.read(shard.parameters))
         if loaded:
             self._streams.restart_from(shard.read(shard.parameters))
+        elif roll.loaded:
+            self._adopt_loaded()
         if roll.changes:
             self._follow(uses, idle=idle)
         if not loaded:
@@ -303,8 +378,13 @@ class OuterLoop(ABC):
         numbers = {STEPS: torch.tensor(self.steps), SHARD: torch.tensor(identity)}
         found = {**numbers, PARAMETERS: self._watch.state(), "params": self._streams.agreed, **state}
         found |= self._correction.state() | (
-            {LOCAL_WORK: self._step_watch.state()} if self._step_watch else {}
+            {LOCAL_WORK: self._step_watch.state()} if self._saves_work else {}
         )
+        # A new state has neither entry, which torch.distributed.checkpoint would miss in an earlier one.
+        if self.steps and any(flags := [*self._shard.changed_buffers().values()]):
+            found[CHANGED_BUFFERS] = torch.tensor(flags)
+        if (start := self._step_watch.start) and start.has_trained and start.loaded is not None:
+            found[LOADED] = start.loaded
         return {name: one.detach().to(self._state_device, copy=True) for name, one in found.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -324,14 +404,31 @@ class OuterLoop(ABC):
         if names != self._shard.parameters:
             self._select(names)
         self._correction.restore(state)  # The guard must see an exchange that the streams repeat.
-        if self._step_watch and LOCAL_WORK in state:
-            self._step_watch.work = LocalWork(*state[LOCAL_WORK].tolist())
+        self._step_watch.work = LocalWork(*state[LOCAL_WORK].tolist() if LOCAL_WORK in state else ())
         self._streams.restore(state, {self._transport.rank: substate(state, KEPT)})
+        if CHANGED_BUFFERS in state:
+            self._shard.restore_changed_buffers(state[CHANGED_BUFFERS].flatten().tolist())
         self._watch.restore(state.get(PARAMETERS))
-        self.steps = int(state[STEPS])
+        self.steps = self._began_at = int(state[STEPS])
+        self._watch_start(self._resumed_start(state))
+
+    def _resumed_start(self, state: Mapping[str, Tensor]) -> Start | None:
+        """Return a watch for loaded weights, unless the saved model may hold work that has yet to be sent."""
+        work = self._step_watch.work
+        # torch.distributed.checkpoint may have taken one step, with a learning rate of 0.
+        has_work = self.steps % self.every or work.steps > (work.lr == 0) or state["due"][:, 0].any()
+        streams = self._streams
+        keeps_own = self.fragments > 1 or streams.local or streams.strategy.blend or self._transport.size == 1
+        if LOADED not in state and (has_work or (self.steps and keeps_own)):
+            return None
+        start = Start(self._streams, warns=False)
+        if LOADED in state:
+            start.loaded, start.has_trained, start.has_stepped = state[LOADED].clone(), True, True
+        return start
 
     def close(self) -> None:
         """Wait for fragments in flight and free the communication resources. Every rank must call this."""
+        self._watch_start(None)
         self._close_streams()
 
     def _close_streams(self) -> None:

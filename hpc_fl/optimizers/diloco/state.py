@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from math import prod
 from typing import Final
 
 from torch import Tensor
@@ -31,8 +32,12 @@ KEPT_COUNT: Final = "kept_count"
 PARAMETERS: Final = "parameters"
 """The table of :meth:`TrainingWatch.state`."""
 LOCAL_WORK: Final = "local_work"
+CHANGED_BUFFERS: Final = "changed_buffers"
+LOADED: Final = "loaded"
+"""The weights of :class:`Start`, in a state from before the islands have compared them."""
 UNSENT: Final = "unsent"
 """The number of a fragment whose ``update`` is this island's own, and whether the island contributes it."""
+MODEL_ALONE: Final = "To continue from the model alone, load one saved model on all ranks, and no state."
 
 
 def shard_identity(shard: LocalShard, island: Island, names: Sequence[str]) -> int:
@@ -74,9 +79,13 @@ def check_state(
     )
     misfit, last, negated_first = across.max(int(not fits), steps, -steps)
     if misfit or names is None:
+        whole = sum(map(prod, shard.whole_shapes(names or shard.parameters)))
+        [largest] = across.max(state["params"].numel())
         raise CheckpointError(
             f"{words.name}: this is the state of another model, or of other fragments, or of another rank of "
-            f"the {words.island}. Load on each rank the state that it saved, with the same model and options."
+            f"the {words.island}. It was saved in shards of up to {largest} elements, and the model trains "
+            f"{whole}. Load on each rank the state that it saved, with the same model, options and ranks per "
+            f"{words.island}. {MODEL_ALONE}"
         )
     if last != -negated_first:
         raise CheckpointError(
@@ -104,6 +113,8 @@ def _schedule_faults(state: Mapping[str, Tensor], vectors: Sequence[str]) -> Ite
         yield f"due is {state['due'].tolist()!r:.60}, expected a step and a weight for each fragment"
     if LOCAL_WORK in state and state[LOCAL_WORK].shape != (len(LocalWork()),):
         yield f"{LOCAL_WORK} is {state[LOCAL_WORK].tolist()!r:.60}, expected {len(LocalWork())} numbers"
+    if LOADED in state and state["params"].numel() and state[LOADED].shape != state["params"].shape:
+        yield f"{LOADED} has the shape {tuple(state[LOADED].shape)}, expected that of params"
     if UNSENT in state and not (
         state[UNSENT].shape == (2,) and is_count(state[UNSENT][0], 0, len(state["due"]) - 1)
     ):

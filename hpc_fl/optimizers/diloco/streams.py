@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
@@ -11,6 +11,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.collectives.sharded_state import whole_residual
@@ -21,7 +22,9 @@ from hpc_fl.optimizers.diloco.across_islands import AcrossIslands
 from hpc_fl.optimizers.diloco.correction import Correction
 from hpc_fl.optimizers.diloco.local_shard import LocalShard, checksum
 from hpc_fl.optimizers.diloco.local_work import LocalWork
+from hpc_fl.optimizers.diloco.repair import reset_optimizers
 from hpc_fl.optimizers.diloco.state import UNSENT
+from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.strategies.streams import Fragment, PartyModel, Streams
 from hpc_fl.training.context import with_round
 
@@ -50,6 +53,8 @@ class IslandStreams(Streams):
         across: The connection to the other islands.
         names: The names of the parameters in each fragment.
         correction: Gives the outer step its lookahead.
+        optimizers: The inner optimisers.
+        excluded: Whether the island's latest update was not finite.
         idle: Whether the island has ended its inner steps before the others. It then contributes only the
             changes that it has left.
     """
@@ -58,6 +63,8 @@ class IslandStreams(Streams):
     across: AcrossIslands
     names: Mapping[Fragment, Sequence[str]]
     correction: Correction
+    optimizers: Collection[Optimizer] = ()
+    excluded: bool = False
     idle: bool = False
     _compared = False
     _EXCLUDED = (
@@ -164,13 +171,21 @@ class IslandStreams(Streams):
                 kept[self.across.transport.rank] = {f"update.{RESIDUAL}": torch.cat(parts)}
             fragment.exchange.restore(kept)
 
+    def has_moved(self) -> bool:
+        """Return whether this rank is a first replica whose parameters are not the global model."""
+        shard = self.shard
+        held = shard.held_parameters()
+        parts = shard.split(shard.parameters, self.agreed) if self.across.island.leads else {}
+        pairs = ((local_part(held[name]).flatten(), values) for name, values in parts.items())
+        return any(not torch.equal(own, values.to(own)) for own, values in pairs)
+
     def global_params(self) -> Tensor:
         """Return this rank's shard of the global model. Every rank of the island must call this."""
         island = self.across.island
         return island.from_leader(self.agreed if island.leads else self.shard.empty(self.shard.parameters))
 
     def _updates(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> Iterator[Updates]:
-        island, number = self.across.island, self.across.transport.rank
+        island = self.across.island
         names, change = self.names[fragment], fragment.exchange.workspace("update")
         mean = self._mean_of_differing_replicas(names)
         if island.leads:
@@ -180,12 +195,30 @@ class IslandStreams(Streams):
             self._warn_if_identical(change)
         if self.idle and not island.max(int(change.any()))[0]:
             return
-        if self._is_finite(change):
+        if self._admit(change):
             yield self._as_updates(change)
-            return
-        if island.first:
-            logger.warning(self._EXCLUDED, number)
-        self.shard.write(self.shard.parameters, self.global_params())
+        else:
+            self.shard.write(self.shard.parameters, self.global_params())
+
+    def _admit(self, change: Tensor) -> bool:
+        """Return whether the island's update counts. If not, warn and reset its optimisers."""
+        self.excluded = not self._is_finite(change)
+        if self.excluded:
+            if self.across.island.first:
+                logger.warning(self._EXCLUDED, self.across.transport.rank)
+            reset_optimizers(self.optimizers, self.shard, self.across.island)
+        return not self.excluded
+
+    def local_buffers(self) -> list[str]:
+        """Return the buffers that an exclusion does not restore."""
+        return self.shard.buffers
+
+    def may_be_spoilt(self, step: int) -> bool:
+        """Return whether ``step`` sends a NaN that may also be in a local buffer or a frozen parameter."""
+        if len(self.shard.names) == len(self.shard.parameters) and not self.local_buffers():
+            return False
+        sent = [name for fragment in self._due_to_send(step) for name in self.names[fragment]]
+        return not self.shard.extremes(sent).isfinite().all()
 
     def _is_finite(self, change: Tensor) -> bool:
         return self.across.island.all_finite(change)

@@ -8,6 +8,7 @@ from enum import IntEnum
 import torch
 from torch import Tensor
 
+from hpc_fl.optimizers.diloco.frozen import FrozenWatch
 from hpc_fl.optimizers.diloco.local_shard import LocalShard
 from hpc_fl.optimizers.dtensors import local_part
 
@@ -33,6 +34,7 @@ class TrainingWatch:
 
     Attributes:
         known: The names of the parameters that are or were synchronised.
+        frozen: Follows the values of the parameters that are not synchronised.
     """
 
     def __init__(self, shard: LocalShard, every: int) -> None:
@@ -42,7 +44,7 @@ class TrainingWatch:
         self._trained_for = dict.fromkeys(shard.parameters, 1)
         """The number of inner steps, including the last one, for which a parameter counts as trained."""
         self._tensors = shard.all_parameters()
-        self._initial = _versions(self._tensors)
+        self.frozen = FrozenWatch(shard)
         self._frozen: dict[str, tuple[int, int]] = {}
         """The version and the fingerprint of each known parameter that was frozen in the last step."""
         self._versions: dict[str, int] = {}
@@ -83,14 +85,11 @@ class TrainingWatch:
         )
 
     def uses(self, *, final: bool = False) -> dict[str, Use]:
-        """Return the use of every parameter. With ``final``, any write to a frozen one counts as a change."""
+        """Return the use of every parameter. With ``final``, the values of the frozen ones are checked."""
         self._tensors = self._shard.all_parameters()
         changed = set(self._changed)
         if final:
-            written = (
-                name for name, now in _versions(self._tensors).items() if now != self._initial.get(name)
-            )
-            changed.update(filter(self._shard.can_average, written))
+            changed.update(filter(self._shard.can_average, self.frozen.changed()))
         return {
             name: Use.TRAINED if name in self._trained_for else Use.CHANGED if name in changed else Use.FROZEN
             for name in self._shard.names
@@ -108,6 +107,9 @@ class TrainingWatch:
         """Return a table (4, parameters) of what is synchronised, known, changed and still being trained."""
         names, groups = self._shard.names, (set(self._shard.parameters), self.known, self._changed)
         rows = [[int(name in group) for name in names] for group in groups]
+        # A second bit, because torch.distributed.checkpoint could not load earlier tables into a larger one.
+        changed = set(self.frozen.changed())
+        rows[2] = [flag + 2 * (name in changed) for name, flag in zip(names, rows[2], strict=True)]
         return torch.tensor([*rows, [self._trained_for.get(name, 0) for name in names]])
 
     def restore(self, state: Tensor | None = None) -> None:
@@ -118,7 +120,8 @@ class TrainingWatch:
             self._trained_for = dict.fromkeys(self._shard.parameters, 1)
             return
         names = self._shard.names
-        self.known, self._changed = set(_flagged(names, state[1])), set(_flagged(names, state[2]))
+        self.known, self._changed = set(_flagged(names, state[1])), set(_flagged(names, state[2] % 2))
+        self.frozen = FrozenWatch(self._shard, _flagged(names, state[2] // 2))
         self._trained_for = {name: n for name, n in zip(names, state[3].tolist(), strict=True) if n}
 
 

@@ -20,6 +20,8 @@ class Roll(NamedTuple):
         last: If it is finishing, its number of steps.
         own_model: If it is finishing, whether its model is still the one that it has trained.
         changes: Whether it has trained other parameters than the synchronised ones.
+        loaded: Whether it has begun to train from other weights than the global model.
+        spoilt: Whether a NaN may have reached its buffers or frozen parameters.
     """
 
     step: int = 0
@@ -28,6 +30,8 @@ class Roll(NamedTuple):
     last: int = 0
     own_model: int = 0
     changes: int = 0
+    loaded: int = 0
+    spoilt: int = 0
 
 
 def call_roll(across: AcrossIslands, own: Roll) -> Roll:

@@ -1,5 +1,6 @@
 """The words in which the code that DiLoCo and FedAvg share addresses the user."""
 
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
 
@@ -13,3 +14,9 @@ class Words(NamedTuple):
 
 DILOCO: Final = Words("DiLoCo", "island", "islands")
 FEDAVG: Final = Words("FedAvg", "party", "parties")
+
+
+def describe_layout(sizes: Collection[int]) -> str:
+    """Return a phrase such as "2 parties of 4 ranks", given each party's number of ranks."""
+    ranks = " or ".join(map(str, sorted({*sizes})))
+    return f"{len(sizes)} {'party' if len(sizes) == 1 else 'parties'} of {ranks} rank{'s' * (ranks != '1')}"

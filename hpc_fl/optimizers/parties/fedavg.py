@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
+import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.optim import Optimizer
@@ -13,11 +14,14 @@ from hpc_fl.collectives.reduction import Ranks
 from hpc_fl.compression import Codec
 from hpc_fl.errors import CheckpointError
 from hpc_fl.gossip.topology import Topology
+from hpc_fl.optimizers.diloco.state import MODEL_ALONE
 from hpc_fl.optimizers.parties.rounds import PartyRounds
 from hpc_fl.optimizers.parties.settings import AnyStrategy, codec_of, strategy_of
 
 if TYPE_CHECKING:
     from hpc_fl.optimizers.parties.checkpoint import PartyCheckpoint
+
+_RANKS: Final = "ranks_per_party"
 
 
 class FedAvg:
@@ -25,7 +29,8 @@ class FedAvg:
 
     A party is the process group of a DDP module, the mesh of an FSDP2 module, or one rank for a plain module.
     All parties must start with the same parameters, and every rank must make the same calls. Each shard
-    exchanges with its counterparts in the other parties. Frozen parameters are neither sent nor copied.
+    exchanges with its counterparts in the other parties. Frozen parameters are neither sent nor copied,
+    unless they change. Weights that all parties load before their first step become the global model.
 
     Args:
         model: The model. Pass the DDP wrapper if there is one.
@@ -104,10 +109,20 @@ class FedAvg:
         """The number of rounds so far."""
         return self._rounds.steps
 
+    @property
+    def excluded(self) -> bool:
+        """Whether this party was excluded from the last round as not finite. All its ranks see the same."""
+        return self._rounds.excluded
+
+    def changed_frozen(self) -> list[str]:
+        """Return the names of the frozen parameters that have changed on this rank, such as an EMA copy."""
+        return self._rounds.changed_frozen()
+
     def round(self, weight: float | None = None) -> None:
         """End this party's round, wait for the others, and load the new model with its running statistics.
 
-        A party whose update or statistics are not finite is excluded, with a warning.
+        A party whose update or statistics are not finite is :attr:`excluded`, with a warning. Any state of
+        its optimisers that is not finite is reset, so the party counts again in the next round.
 
         Args:
             weight: The party's weight from this round on. None keeps it.
@@ -120,6 +135,7 @@ class FedAvg:
         """Wait for the parties that take more rounds, and give all parties the same model.
 
         Steps since the last round count in one more. Under a topology, the result is the mean of the models.
+        Frozen parameters that have changed are averaged.
         """
         self._rounds.finish()
 
@@ -135,14 +151,15 @@ class FedAvg:
         """
         from hpc_fl.optimizers.parties.checkpoint import PartyCheckpoint
 
-        return PartyCheckpoint(self, self.model, optimizers, others)
+        return PartyCheckpoint(self, self._rounds, optimizers, others)
 
     def state_dict(self) -> dict[str, Any]:
         """Return host copies of this rank's state, without the model and the local optimiser.
 
         The state is one opaque value under :attr:`key`, so ``dcp.load`` need not know its entries.
         """
-        return {self.key: (self._method(), *self._rounds.state_dict().items())}
+        state = self._rounds.state_dict() | {_RANKS: torch.tensor(self._rounds.ranks_inside, device="cpu")}
+        return {self.key: (self._method(), *state.items())}
 
     def _method(self) -> str:
         rounds = self._rounds
@@ -156,14 +173,25 @@ class FedAvg:
         Raises:
             CheckpointError: On all ranks, if a state is damaged, or is of another rank, method or round.
         """
-        own = state.get(self.key) if isinstance(state, Mapping) else None
-        method, *items = own if isinstance(own, tuple) and own else ("another rank or program",)
-        if self._rounds.anywhere(method != self._method()):
+        states = state if isinstance(state, Mapping) else {}
+        own = states.get(self.key, next(iter(states.values()), None))  # Another rank's names the layout too.
+        is_state = isinstance(own, tuple) and own and isinstance(own[0], str)
+        method, *items = own if is_state else ("another rank or program",)
+        entries, ranks = dict(items), self._rounds.ranks_inside
+        saved = int(entries.pop(_RANKS, ranks))  # Earlier releases saved none.
+        layout = (
+            f" It was saved with {saved} ranks per party, and this run has {ranks}." if saved != ranks else ""
+        )
+        if self._rounds.anywhere(self.key not in states or method != self._method()):
             raise CheckpointError(
                 f"FedAvg: a state does not fit. {self.key} runs {self._method()}, and got the state of "
-                f"{method}. Load on each rank the state that it saved, with the same options."
+                f"{method}.{layout} Load on each rank the state that it saved, with the same options. "
+                + MODEL_ALONE
             )
-        self._rounds.load_state_dict(dict(items))
+        try:
+            self._rounds.load_state_dict(entries)
+        except CheckpointError as error:
+            raise CheckpointError(f"{error}{layout}") from None
 
     def close(self) -> None:
         """Free the communication resources."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -20,7 +19,6 @@ from hpc_fl.optimizers.parties.streams import PartyStreams
 from hpc_fl.strategies import MODEL, Decentralised
 from hpc_fl.strategies.streams import PartyModel
 
-logger = logging.getLogger(__name__)
 _METHOD: Final = "method"
 _OWN_MODEL: Final = f"row.{MODEL}"
 
@@ -61,9 +59,7 @@ class GossipStreams(PartyStreams):
         mean = self._mean_of_differing_replicas(names)
         if island.leads:
             shard.subtract_written(names, self.agreed, values, mean)
-        if not self._is_finite(values):
-            if island.first:
-                logger.warning(self._EXCLUDED, self.across.transport.rank)
+        if not self._admit(values):
             values.zero_()
             shard.write(shard.statistics, self._statistics)
         self._statistics = self.across.mean_inside(shard.read(shard.statistics))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, is_dataclass
+from math import prod
 from typing import Any
 from weakref import proxy
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from hpc_fl.collectives.reduction import Ranks, Route
@@ -23,6 +25,7 @@ from hpc_fl.optimizers.diloco.local_shard import LocalShard
 from hpc_fl.optimizers.diloco.local_work import LocalWork
 from hpc_fl.optimizers.diloco.outer_loop import OuterLoop
 from hpc_fl.optimizers.diloco.words import FEDAVG
+from hpc_fl.optimizers.dtensors import local_part
 from hpc_fl.optimizers.parties.gossip_streams import GossipStreams
 from hpc_fl.optimizers.parties.settings import AnyStrategy, topology_of
 from hpc_fl.optimizers.parties.streams import PartyStreams, ServerStreams
@@ -55,7 +58,7 @@ class PartyRounds(OuterLoop):
         shard = LocalShard(self.model, offload=self.offload, words=FEDAVG)
         server = None if isinstance(self.strategy, Decentralised) else self.strategy
         correction = Correction(server or FedAvg(), self.codec if server else None, was_corrected=True)
-        self._prepare(shard, correction, watches_steps=True)
+        self._prepare(shard, correction, saves_work=True)
         ranks = connect(self.comm, shard.model_device, FEDAVG) if server else own_transport(self.comm, FEDAVG)
         self._connect_islands(ranks, resumed=self.resumes)
         self._streams.prepare(LocalWork())  # It checks the weights before any training.
@@ -104,6 +107,35 @@ class PartyRounds(OuterLoop):
         for group in self._island.replica_groups:
             number = number * group.size() + group.rank()
         return number
+
+    @property
+    def ranks_inside(self) -> int:
+        """The number of ranks in this party."""
+        return prod(group.size() for group in (*self._island.replica_groups, *self._island.shard_groups))
+
+    def own_frozen(self, *, compares: bool) -> dict[int, Tensor]:
+        """Return host copies of the frozen shards that are this party's own, by number, on a first replica.
+
+        With ``compares``, the call is collective and finds the shards in which the parties differ. Otherwise
+        it finds the shards that have changed.
+        """
+        names = self._watch.frozen.names()
+        compares = compares and self._across.agree(len(names))
+        own = self._differing(names) if compares else self.changed_frozen()
+        tensors, number = self._shard.all_parameters(), self._shard.names.index
+        return {
+            number(one): local_part(tensors[one]).to("cpu", copy=True) for one in own if self._island.leads
+        }
+
+    def load_frozen(self, saved: Mapping[int, Tensor]) -> None:
+        """Load a result of :meth:`own_frozen`. Every rank of the party must call this."""
+        names, tensors = self._shard.names, self._shard.all_parameters()
+        flags = self._island.from_leader(torch.tensor([int(number in saved) for number in range(len(names))]))
+        for number in flags.nonzero()[:, 0].tolist():
+            own = local_part(tensors[names[number]])
+            if number in saved and saved[number].shape == own.shape:  # load_state_dict rejects other shards.
+                own.copy_(saved[number])
+            own.copy_(self._island.from_leader(own.contiguous()))
 
     def anywhere(self, condition: bool) -> bool:
         """Return whether ``condition`` holds on any rank (collective)."""

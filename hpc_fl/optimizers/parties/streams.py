@@ -87,6 +87,9 @@ class PartyStreams(IslandStreams):
     def vectors(self) -> list[str]:
         return ["params", *self.server_state()]
 
+    def local_buffers(self) -> list[str]:
+        return self.shard.buffers[len(self.shard.statistics) :]
+
     def _is_finite(self, change: Tensor) -> bool:
         names = self.shard.statistics
         return super()._is_finite(change) and (not names or super()._is_finite(self.shard.read(names)))
@@ -152,9 +155,6 @@ class ServerStreams(PartyStreams):
         self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
     ) -> None:
         """Take one more round among the parties that have trained since their last one, if there are any."""
-        names = self.shard.parameters if self.across.island.leads else ()
-        blocks = zip(self.shard.blocks(names), self.shard.block_places(names), strict=True)
-        has_trained = any(not torch.equal(own, self.agreed[place].to(own)) for own, place in blocks)
-        if self.across.max(int(has_trained))[0]:
+        if self.across.max(int(self.has_moved()))[0]:
             self.idle = True
             self.meet(round_, parties, round_, total)

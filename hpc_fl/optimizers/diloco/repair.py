@@ -1,0 +1,52 @@
+"""Removes what a NaN leaves outside the trained weights, which would exclude an island for good."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from hpc_fl.optimizers.diloco.across_islands import AcrossIslands, digest
+from hpc_fl.optimizers.diloco.island import Island
+from hpc_fl.optimizers.diloco.local_shard import LocalShard
+from hpc_fl.optimizers.dtensors import local_part
+
+_ZERO_AT_FIRST: Final = {"step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum"}
+"""The state of Adam, SGD and Adagrad. It is reset in place, as CUDA graphs and checkpoints rely on it."""
+
+
+def reset_optimizers(optimizers: Collection[Optimizer], shard: LocalShard, island: Island) -> None:
+    """Reset each optimiser state that is not finite in some shard. The whole island must call this."""
+    parameters = shard.all_parameters().values()
+    own = [any(not _are_finite(one.state.get(p, {}).values()) for one in optimizers) for p in parameters]
+    for parameter, is_spoilt in zip(parameters, island.max(*map(int, own)), strict=True):
+        for optimizer in optimizers if is_spoilt else ():
+            state = optimizer.state.get(parameter, {})
+            if state.keys() <= _ZERO_AT_FIRST and all(map(torch.is_tensor, state.values())):
+                for tensor in state.values():
+                    tensor.zero_()
+            else:  # Only the optimiser knows the first values, and sets them in its next step.
+                optimizer.state.clear()
+
+
+def replace_non_finite(
+    names: Sequence[str], changed: Collection[str], shard: LocalShard, across: AcrossIslands
+) -> None:
+    """Give each ``changed`` tensor of ``names`` that is not finite the other islands' mean (collective)."""
+    if not across.agree(digest(shard.whole_shapes(names))) or not names:
+        return
+    own = (name in changed and not _are_finite(shard.blocks([name])) for name in names)
+    here = across.island.max(*map(int, own))
+    for name, is_spoilt, anywhere in zip(names, here, across.vote(*here), strict=True):
+        if anywhere:
+            mean = across.shard_mean(shard.read([name]), counts=True)
+            if is_spoilt and _are_finite([mean]):
+                shard.write([name], mean)
+
+
+def _are_finite(values: Iterable[object]) -> bool:
+    tensors = (local_part(one) for one in values if isinstance(one, Tensor))
+    return all(one.to_dense().float().isfinite().all() for one in tensors)

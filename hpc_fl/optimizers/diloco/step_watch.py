@@ -1,0 +1,70 @@
+"""Observes the script's optimiser steps, on which the first round and the settings of a codec depend."""
+
+from __future__ import annotations
+
+import weakref
+from threading import Lock
+from typing import ClassVar
+
+import torch
+from torch import Tensor
+from torch._compile import _disable_dynamo
+from torch.optim import SGD, Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from hpc_fl.optimizers.diloco.local_shard import LocalShard
+from hpc_fl.optimizers.diloco.local_work import LocalWork
+from hpc_fl.optimizers.diloco.start import Start
+
+
+class StepWatch:
+    """Notes the steps of any optimiser of the parameters of ``shard``, for as long as it lives.
+
+    Attributes:
+        work: The steps since the last send.
+        optimizers: The optimisers that have taken a step.
+        start: Is told of the first step. It is None once the islands have met.
+    """
+
+    _all: ClassVar[tuple[weakref.ref[StepWatch], ...]] = ()
+    _lock: ClassVar = Lock()
+
+    def __init__(self, shard: LocalShard) -> None:
+        self._shard, self._ids, self.work = shard, set(map(id, shard.all_parameters().values())), LocalWork()
+        self.optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self.start: Start | None = None
+        # One hook serves all watches and stays, because torch's hooks must not change while a step runs them.
+        with self._lock:
+            if not self._all:
+                # A compiled step must not trace the hooks. torch.compiler.disable would import the compiler.
+                register_optimizer_step_pre_hook(_disable_dynamo(StepWatch._start_in_all))
+                register_optimizer_step_post_hook(_disable_dynamo(StepWatch._note_in_all))
+            StepWatch._all = (*(one for one in self._all if one()), weakref.ref(self))
+
+    @staticmethod
+    def _start_in_all(optimizer: Optimizer, *_: object) -> None:
+        for reference in StepWatch._all:
+            if (watch := reference()) and (start := watch.start) and not start.has_stepped:
+                ids = set(map(id, watch._shard.held_parameters().values()))  # A load may replace them.
+                if groups := [one for one in optimizer.param_groups if ids & {*map(id, one["params"])}]:
+                    watch._ids = ids
+                    start.before_step(moves=any(group.get("lr") != 0 for group in groups))
+
+    @staticmethod
+    def _note_in_all(optimizer: Optimizer, *_: object) -> None:
+        for reference in StepWatch._all:
+            if (watch := reference()) is not None:
+                watch.note(optimizer)
+
+    def note(self, optimizer: Optimizer) -> None:
+        """Count a step, unless ``optimizer`` belongs to another model."""
+        for group in optimizer.param_groups:
+            if not self._ids.isdisjoint(map(id, group["params"])):
+                self.optimizers.add(optimizer)
+                kind = isinstance(optimizer, SGD), bool(optimizer.state)
+                self.work = LocalWork(self.work.steps + 1, group.get("lr") or 0.0, *kind)
+                return
+
+    def state(self) -> Tensor:
+        """Return ``work`` as a vector."""
+        return torch.tensor([float(one) for one in self.work], dtype=torch.float64, device="cpu")

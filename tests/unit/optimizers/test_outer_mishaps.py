@@ -1,0 +1,164 @@
+"""FedAvg and DiLoCo with weights that are loaded late, a NaN batch, and frozen weights that change."""
+
+from copy import deepcopy
+from functools import partial
+
+import pytest
+import torch
+from dying_ranks import Death, on_dying_ranks
+from torch import nn
+
+from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.errors import CheckpointError
+from hpc_fl.optimizers import DiLoCo, ElasticDiLoCo, FedAvg
+from hpc_fl.optimizers.diloco.local_shard import LocalShard
+
+METHODS = {
+    "fedavgm": partial(FedAvg, strategy="fedavgm", codec="onebit"),
+    "gossip": partial(FedAvg, topology="ring", codec="onebit"),
+    "diloco": partial(DiLoCo, every=2),
+    "streaming": partial(DiLoCo, every=2, fragments=2, delay=1),
+    "elastic": partial(ElasticDiLoCo, every=2),
+}
+each_method = pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
+assert_equal = partial(torch.testing.assert_close, rtol=0, atol=0)
+
+
+class Student(nn.Module):
+    """Its loss depends on a frozen base, an EMA copy and a running mean."""
+
+    def __init__(self, seed=0):
+        super().__init__()
+        values = torch.randn(4, 8, generator=torch.Generator().manual_seed(seed))
+        self.weight, self.bias = (nn.Parameter(one.clone()) for one in values[:2])
+        self.base, self.ema = (nn.Parameter(one.clone(), requires_grad=False) for one in values[2:])
+        self.register_buffer("centre", torch.zeros(8))
+
+    def forward(self, x):
+        self.centre.lerp_(x, 0.1)
+        return (self.weight * (x - self.centre) + self.bias + self.base - self.ema).square().mean()
+
+
+def train(model, optimizer, outer, party, steps, nan_at=None):
+    """Take rounds of two steps, and return after which steps the party counted as excluded."""
+    excluded = []
+    for step in steps:
+        x = torch.randn(8, generator=torch.Generator().manual_seed(100 * party + step))
+        model(x * (torch.nan if step == nan_at else 1)).backward()
+        if optimizer:
+            optimizer.step()
+        else:
+            model.weight.data -= 0.1 * model.weight.grad
+        model.zero_grad()
+        model.ema.data.lerp_(model.weight.data, 0.1)
+        if isinstance(outer, DiLoCo):
+            outer.step()
+        elif step % 2:
+            outer.round()
+        excluded += [step] * outer.excluded
+    return excluded
+
+
+def end(model, outer):
+    outer.finish()
+    outer.close()
+    return model.state_dict()
+
+
+def from_pretrained(transport, method, way, *, late):
+    model, pretrained = Student(seed=int(not late)), Student(1).state_dict()
+    outer = method(model, transport)
+    if way == "data":
+        for name, one in model.named_parameters():
+            one.data.copy_(pretrained[name])
+    else:
+        model.load_state_dict(pretrained, assign=way == "assign")
+    optimizer = None if way == "no optimiser" else torch.optim.SGD(model.parameters(), 0.1)
+    steps = range({"no step": 0, "one step": 1, "idle party": 4 * transport.rank}.get(way, 4))
+    train(model, optimizer, outer, transport.rank, steps[:1])
+    if way == "resumed":
+        state, _ = outer.state_dict(), outer.close()
+        outer = method(model, transport, state=state)
+    train(model, optimizer, outer, transport.rank, steps[1:])
+    end(model, outer)
+    return model.weight, model.bias, model.base
+
+
+@each_method
+@pytest.mark.parametrize(
+    "way", ["data", "assign", "no optimiser", "no step", "one step", "idle party", "resumed"]
+)
+def test_rounds_start_from_weights_that_are_loaded_late(method, way):
+    run = partial(from_pretrained, method=method, way=way)
+    assert_equal(run_ranks(2, partial(run, late=True)), run_ranks(2, partial(run, late=False)))
+
+
+def test_loaded_weights_outlive_a_death_in_the_first_outer_step():
+    run = partial(from_pretrained, method=METHODS["elastic"], way="data")
+    for message in range(0, 12, 3):
+        weight, *_ = on_dying_ranks(3, partial(run, late=True), {2: Death(0, message)})[0]
+        assert (weight - Student(1).weight).norm() < 0.3 * (Student().weight - Student(1).weight).norm()
+
+
+def test_different_loaded_weights_are_an_update_with_a_warning(caplog):
+    def party(transport):
+        model = Student()
+        outer = FedAvg(model, transport)
+        model.bias.data.fill_(transport.rank)
+        train(model, None, outer, transport.rank, range(2))
+        return model.bias
+
+    torch.testing.assert_close(run_ranks(2, party), [torch.full((8,), 0.5)] * 2)
+    assert caplog.text.count("counts as an update") == 1
+
+
+@each_method
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.Adagrad, torch.optim.NAdam])
+def test_a_party_counts_again_after_a_nan_batch(method, kind):
+    def party(transport):
+        model = Student()
+        outer, optimizer = method(model, transport), kind(model.parameters())
+        excluded = train(model, optimizer, outer, transport.rank, range(8), 3 if transport.rank else None)
+        return excluded, end(model, outer)
+
+    (never, first), (once, second) = run_ranks(2, party)
+    assert (never, once) == ([], [3] if method is METHODS["streaming"] else [3, 4])
+    assert_equal(first, second)
+
+
+@each_method
+def test_finish_averages_an_ema_copy_after_a_resume_and_never_reads_the_base(method, monkeypatch):
+    read, names = LocalShard.read, set()
+    monkeypatch.setattr(LocalShard, "read", lambda shard, some: names.update(some) or read(shard, some))
+
+    def party(transport):
+        model = Student()
+        outer = method(model, transport)
+        model.load_state_dict(Student(1).state_dict())
+        train(model, None, outer, transport.rank, range(4))
+        resumed, state, _ = deepcopy(model), outer.state_dict(), outer.close()
+        return model.ema, end(resumed, method(resumed, transport, state=state))
+
+    own, found = zip(*run_ranks(2, party), strict=True)
+    assert_equal(*found)
+    assert_equal(found[0]["ema"], sum(own) / 2)
+    assert "base" not in names
+
+
+@pytest.mark.parametrize("change", [torch.neg, partial(torch.roll, shifts=4), torch.clone])
+def test_a_frozen_tensor_of_any_alignment_counts_as_changed_by_its_values(change):
+    model = Student()
+    model.base.data = torch.randn(8169, dtype=torch.bfloat16)[1:]
+    outer = FedAvg(model, solo())
+    model.base.data = change(model.base.data)
+    assert outer.changed_frozen() == ["base"] * (change is not torch.clone)
+
+
+def test_a_state_of_fewer_parties_names_them_on_all_ranks():
+    state, _ = run_ranks(2, lambda transport: FedAvg(Student(), transport).state_dict())
+
+    def party(transport):
+        with pytest.raises(CheckpointError, match=r"the state of 2 parties.* from the model alone"):
+            FedAvg(Student(), transport, state=state)
+
+    run_ranks(3, party)
