@@ -49,6 +49,8 @@ and apply the new mean after step 8. A new island starts from the committed glob
 | ``island``, ``local_shard``, ``across_islands`` | This rank's island, part of the model, and peers |
 | ``streams``, ``exchange`` | Sending and applying, on the schedule of :mod:`hpc_fl.strategies.streams` |
 | ``correction``, ``local_work`` | The momentum under error feedback, and the inner steps it depends on |
+| ``step_watch``, ``start`` | Observing the inner optimisers, and weights that are loaded before them |
+| ``frozen``, ``repair`` | Frozen parameters that change, and the recovery from a NaN |
 | ``phases`` | Advancing a delayed exchange on a process group, without a thread |
 | ``votes``, ``trained_parameters`` | The roll call, and the parameters to synchronise |
 | ``elastic``, ``journal`` | :class:`ElasticDiLoCo`: commits and recovery |
