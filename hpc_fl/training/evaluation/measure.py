@@ -1,6 +1,7 @@
 """Computes per-sample losses and accuracies for evaluation, and reduces them over the ranks."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any, Final
 
 import numpy as np
@@ -13,6 +14,7 @@ from hpc_fl.comm.gate.kinds.scores import SITE_SCORES
 from hpc_fl.comm.transport import Buffer, ReduceOp, Transport
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import logits_of, read_output
+from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.source import Int64Array, Source
@@ -242,7 +244,9 @@ def _activation_bytes(model: FlatModel, x: Tensor) -> int:
         for layer in model.module.modules()
     ]
     gpus = [device for device in model.devices if device.type == "cuda"]
-    with torch.random.fork_rng(devices=gpus), eager_trial():
+    # The pass of a party with several ranks waits for the others, which may be threads that share the lock.
+    lock = GLOBAL_GENERATORS if model.share.ranks == 1 else nullcontext()
+    with lock, torch.random.fork_rng(devices=gpus), eager_trial():
         model(x)
     for handle in handles:
         handle.remove()
