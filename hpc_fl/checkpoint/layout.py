@@ -4,7 +4,8 @@ root/round-00000012/             one checkpoint
 root/round-00000013.tmp-1f2e/    one being written or removed, or what a killed run left of one
 root/round-00000012.replaced/    for a moment, while round 12 is written a second time
 root/round-00000014/timed        an empty file: only the clock has asked for this checkpoint
-root/best.json                   the round of the best checkpoint
+root/best.json                   the round of the best checkpoint; it is installed inside that checkpoint
+                                 and then moved here, so that no kill separates the two
 """
 
 import json
@@ -63,13 +64,17 @@ def begin(root: Path, round: int) -> Path:
 
 
 def recover(root: Path) -> None:
-    """Finish or undo a checkpoint replacement that was interrupted by a kill. Raises OSError."""
+    """Finish or undo a checkpoint's installation that was interrupted by a kill. Raises OSError."""
     for old in root.glob(f"round-*{_REPLACED}"):
         final = old.with_suffix("")
         if final.exists():
             discard(old)
         else:
             old.rename(final)
+    for marker in sorted(root.glob(f"round-*/{BEST}")):
+        if _ROUND.fullmatch(marker.parent.name):
+            marker.replace(root / BEST)
+            sync_folder(root)
 
 
 def install(temporary: Path, final: Path) -> None:

@@ -33,7 +33,6 @@ from hpc_fl.checkpoint.files import (
     DamagedError,
     FileRecord,
     Manifest,
-    replace_durably,
     sync_folder,
     write_durably,
     write_tensors,
@@ -150,7 +149,7 @@ class CheckpointStore:
                     raise
             try:
                 parts = on_every(transport, lambda: _write_part(temporary, snapshot, transport.rank), turn)
-                folder = on_root(transport, lambda: str(self._install(temporary, snapshot, parts)))
+                folder = on_root(transport, lambda: str(self._install(temporary, snapshot, parts, best)))
             except CheckpointError:
                 if transport.rank == 0:
                     shutil.rmtree(temporary, ignore_errors=True)
@@ -160,7 +159,7 @@ class CheckpointStore:
                 f"the checkpoint of round {snapshot.round} was not written: {error}. "
                 f"Earlier ones are intact; check space, permissions, and that every rank sees the folder"
             ) from error
-        on_root(transport, lambda: self._prune(snapshot.round, best, present))
+        on_root(transport, lambda: self._prune(snapshot.round, present))
         return Path(folder)
 
     def write_frozen(
@@ -228,24 +227,24 @@ class CheckpointStore:
                 return folder / MODEL
         return None
 
-    def _install(self, temporary: Path, snapshot: Snapshot, parts: list[dict[str, Any]]) -> Path:
+    def _install(self, temporary: Path, snapshot: Snapshot, parts: list[dict[str, Any]], best: bool) -> Path:
         write_durably(temporary / MANIFEST, [_manifest_of(snapshot, parts).encode()])
         if snapshot.meta.get(layout.TIMED):
             (temporary / layout.TIMED).touch()
+        if best:
+            write_durably(temporary / layout.BEST, [json.dumps({"round": snapshot.round}).encode() + b"\n"])
         sync_folder(temporary)
         final = self.root / layout.folder_name(snapshot.round)
         layout.install(temporary, final)
         return final
 
-    def _prune(self, newest: int, best: bool, among: set[int]) -> None:
+    def _prune(self, newest: int, among: set[int]) -> None:
         name = layout.folder_name(newest)
         try:
-            if best:
-                replace_durably(self.root / layout.BEST, json.dumps({"round": newest}).encode() + b"\n")
             superseded = layout.prune(self.root, newest, self.keep, among)
         except OSError as error:
             raise CheckpointError(
-                f"{name} was written, but {layout.BEST} or the removal of older ones failed: {error}; "
+                f"{name} was written, but the removal of older ones failed: {error}; "
                 f"check free space and permissions of {self.root}"
             ) from error
         if superseded:

@@ -121,10 +121,10 @@ def test_everything_is_on_the_disk_before_the_rename_and_the_manifest_is_last(
     assert sorted(steps[:5]) == sorted(f"fsync {part}.safetensors" for part in parts)
     assert steps[5:] == [
         "fsync manifest.json",
+        "fsync best.json",
         "fsync round-00000001",
         "rename to round-00000001",
         "fsync checkpoints",
-        "fsync best.json.tmp",
         "replace to best.json",
         "fsync checkpoints",
     ]
