@@ -9,9 +9,12 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 from math import isclose, prod
+from pathlib import Path
 from typing import Any, Final, Self
 
 import torch
@@ -19,9 +22,11 @@ from pydantic import TypeAdapter
 from torch import Tensor
 
 from hpc_fl.checkpoint.agreement import all_problems
+from hpc_fl.checkpoint.files import DamagedError
+from hpc_fl.checkpoint.frozen import FROZEN
 from hpc_fl.checkpoint.lazy import byte_chunks, materialize
 from hpc_fl.checkpoint.separate import SeparateStores
-from hpc_fl.checkpoint.store import CheckpointStore, Snapshot
+from hpc_fl.checkpoint.store import CheckpointStore, Snapshot, read_manifest
 from hpc_fl.checkpoint.tensor_file import open_tensors
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import declare
@@ -35,6 +40,10 @@ _KEY: Final = "model"
 _WRAPPERS: Final = re.compile(r"(?<![^.])(_orig_mod|_checkpoint_wrapped_module)\.")
 """What torch.compile and activation checkpointing add to a name. A resumed run may add or drop them."""
 _BUFFER_TOLERANCE: Final = 1e-5
+_MEMBER: Final = re.compile(r"^members\.\d+\.")
+"""What an ensemble's model file adds to a name."""
+_OTHER_VALUES: Final = "the frozen"
+"""The start of the difference that is listed last, and that the stored weights can remove."""
 
 Digest = int | list[float]
 """The checksum of a tensor's bytes, or two sums over a floating-point buffer."""
@@ -86,10 +95,51 @@ class ModelIdentity:
         return {_KEY: {"trained": trained, "frozen": self.frozen, "buffers": buffers}}
 
 
+class StoredFrozen:
+    """The frozen tensors that a run began with, as far as the checkpoints in ``root`` hold them.
+
+    ``meta`` is the metadata of a commit that is newer than the checkpoints, or an empty mapping.
+    """
+
+    def __init__(self, root: Path, meta: Mapping[str, Any]) -> None:
+        store, files, round_ = CheckpointStore(root), sorted(root.glob("frozen-*.safetensors")), 0
+        for round_ in reversed(store.rounds()):
+            if (file := store.model_file(round_)) is not None:
+                files, meta = [*files, file], meta or read_manifest(file.parent).meta
+                break
+        # Up to format 6 there are no digests, and the model file says which values the run had.
+        self._digests = _stored_identity(meta[_KEY], round_).frozen if _KEY in meta else None
+        self._tensors: dict[str, list[Tensor]] = {}
+        for file in files if meta else ():
+            with suppress(DamagedError):  # The resume is then refused, unless it needs nothing of the file.
+                for key, tensor in open_tensors(file).items():
+                    for alias in {key, _MEMBER.sub("", key)}:
+                        self._tensors.setdefault(_plain(alias), []).append(tensor)
+
+    def replacement(self, name: str, key: str, present: Tensor, *, is_buffer: bool) -> Tensor | None:
+        """Return the tensor ``name``, stored under ``key``, if it differs from the ``present`` one."""
+        stored, digest = self._tensors.get(_plain(key), []), partial(_digest, is_buffer=is_buffer)
+        if not (
+            stored := [one for one in stored if (one.shape, one.dtype) == (present.shape, present.dtype)]
+        ):
+            return None
+        wanted = digest(stored[-1]) if self._digests is None else self._digests.get(_plain(name))
+        if wanted is None or _same(wanted, digest(present)):
+            return None
+        return next((one for one in stored if _same(wanted, digest(one))), None)
+
+
 def require_same_model(
-    model: ModelIdentity, snapshot: Snapshot, store: CheckpointStore | SeparateStores, world: Transport
+    model: ModelIdentity,
+    snapshot: Snapshot,
+    store: CheckpointStore | SeparateStores,
+    world: Transport,
+    *,
+    load_frozen: bool = False,
 ) -> None:
     """Check that ``model`` wrote the snapshot, as far as that has recorded it. Every rank must call this.
+
+    ``load_frozen`` is the value of ``checkpoint.load_frozen``, on which the error's advice depends.
 
     Raises:
         CheckpointError: On every rank, with the names of the tensors that differ.
@@ -100,11 +150,22 @@ def require_same_model(
         file = store.model_file(snapshot.round) if world.rank == 0 else None
         differences = _earlier_differences(snapshot, {} if file is None else open_tensors(file), model)
     problem = "; ".join(differences)
-    if found := all_problems(declare(world, CHECKPOINTS), problem, "the model differs"):
-        raise CheckpointError(
-            f"the checkpoint of round {snapshot.round} belongs to another model: {problem or found}. Resume "
-            "with the model that the run began with, or start a new run in another folder."
+    if not (found := all_problems(declare(world, CHECKPOINTS), problem, "the model differs")):
+        return
+    problem, advice = problem or found, ""
+    if problem.startswith(_OTHER_VALUES):
+        is_left_out = FROZEN in snapshot.meta and snapshot.meta[FROZEN]["file"] is None
+        advice = (
+            " The run folder has no copy of these weights that fits. If they are initialised at random, call "
+            "torch.manual_seed before you load the model of the new run."
+            if load_frozen or is_left_out
+            else " If these weights are initialised at random, set checkpoint.load_frozen=true to resume "
+            "with the stored ones."
         )
+    raise CheckpointError(
+        f"the checkpoint of round {snapshot.round} belongs to another model: {problem}. Resume with the "
+        f"model that the run began with, or start a new run in another folder.{advice}"
+    )
 
 
 def _stored_identity(stored: Any, round_: int) -> ModelIdentity:
@@ -165,7 +226,7 @@ def _name_differences(verb: str, stored: Collection[str], now: Collection[str]) 
 
 def _value_differences(stored: Mapping[str, Digest], now: Mapping[str, Digest]) -> Iterator[str]:
     if changed := [name for name in stored if name in now and not _same(stored[name], now[name])]:
-        yield f"the frozen {few(changed)} had other values"
+        yield f"{_OTHER_VALUES} {few(changed)} had other values"
 
 
 def _digest(tensor: Tensor, *, is_buffer: bool) -> Digest:

@@ -266,6 +266,7 @@ class From7(Migration):
     def config(tree: Tree) -> None:
         _add_missing(tree, deterministic=True)
         _add_missing(tree.get("comm"), move_parties=False)
+        _add_missing(tree.get("checkpoint"), load_frozen=False)
         training = tree.get("training")
         schedule = training.get("schedule") if isinstance(training, dict) else None
         if isinstance(schedule, dict) and schedule.get("name") in ("CyclicLR", "OneCycleLR"):

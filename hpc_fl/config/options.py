@@ -44,7 +44,7 @@ UNRESTRICTED: Final = frozenset(
     | {"exchange.delay_compensation"}
     | choices("partition", "dirichlet shards quantity shuffle natural")
     | keys("evaluate", "every parties metrics monitor mode samples estimate")
-    | keys("checkpoint", "every keep best seconds frozen")
+    | keys("checkpoint", "every keep best seconds frozen load_frozen")
     | keys("telemetry", "progress tensorboard report mlflow wandb audit")
     | keys("comm", "transport threads timeout key interface")
     # placement.py lists the options under which parties may move.

@@ -62,6 +62,8 @@ class CheckpointSection(Section):
             5 minutes, or longer if checkpoints would take over 5% of the time. None writes no timed ones.
         frozen: Whether the run folder holds the frozen weights: once for all checkpoints, and in the final
             model.
+        load_frozen: Whether a resume replaces frozen weights that differ from the stored ones, with a
+            warning. Otherwise such a resume is refused.
     """
 
     every: Count | None = 10
@@ -69,6 +71,7 @@ class CheckpointSection(Section):
     best: bool = True
     seconds: NotNegative | Literal["auto"] | None = "auto"
     frozen: bool = True
+    load_frozen: bool = False
 
 
 class Stop(Section):

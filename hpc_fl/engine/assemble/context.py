@@ -39,9 +39,7 @@ from hpc_fl.engine.assemble.models.changing_frozen import changing_frozen_notice
 from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
-from hpc_fl.engine.assemble.models.model import (
-    takes_float64,
-)
+from hpc_fl.engine.assemble.models.model import BuiltModule, takes_float64
 from hpc_fl.engine.assemble.models.stages import (
     divide_ranks,
     require_separable_loss,
@@ -182,6 +180,7 @@ def make_context(
     unset: Sequence[str] = (),
     own_schedule: ScheduleSection | None = None,
     callbacks: Sequence[Callback] = (),
+    on_built: Callable[[BuiltModule], None] = lambda _: None,
 ) -> RunContext:
     """Build the data, the model and the executor of a run on this rank. Every rank must call this.
 
@@ -201,6 +200,7 @@ def make_context(
         unset: Which of ``partition`` and ``parties`` the user has left open, so that the data may set them.
         own_schedule: The learning-rate schedule as this rank was given it, with any functions from Python.
         callbacks: The user's callbacks on this rank, which may keep parties on their home ranks.
+        on_built: May change the module's values, before all ranks get those of rank 0.
 
     Returns:
         The context, with the resolved configuration.
@@ -226,6 +226,7 @@ def make_context(
     parties = make_parties(asked, opened, transport, device, placement, before, unset=unset)
     try:
         built = module_for_parties(asked, model, parties, world, kept, before)
+        on_built(built)
         # A model needs the data's shapes, so the precision of its inputs is known only now. Tables are
         # standardised, which float32 holds well.
         if takes_float64(built.module, before) and parties.recipe is None and parties.linked is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -37,6 +38,8 @@ from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
 from hpc_fl.engine.assemble.description import cluster_notices, describe_run, run_notices
+from hpc_fl.engine.assemble.models.model import BuiltModule
+from hpc_fl.engine.assemble.models.stored_frozen import load_stored_frozen
 from hpc_fl.engine.assemble.privacy import make_privacy_callback
 from hpc_fl.engine.assemble.training.evaluation import evaluation_notices
 from hpc_fl.engine.assemble.training.own_models import own_model_notices
@@ -141,12 +144,18 @@ class Session:
                 unset=unset_division(config),
                 own_schedule=config.training.schedule,
                 callbacks=self._callbacks,
+                on_built=partial(self._load_frozen, transport.rank),
             )
             if not self._recovery.repeated:
                 self._notes += [f"warning: {text}" for text in setting_warnings(config)]
             on_failure.callback(self.parties.close)
             self._build(metrics, given, elastic, resume=resume)
             on_failure.pop_all()
+
+    def _load_frozen(self, rank: int, built: BuiltModule) -> None:
+        config, root = self._agreement.config, self._agreement.first.checkpoints
+        if config.checkpoint.load_frozen and self._before.resumed and rank == 0:
+            load_stored_frozen(root, self._recovery.found.meta, config.training.buffers, self._warn, built)
 
     def _build(
         self,
@@ -169,7 +178,10 @@ class Session:
         )
         self._folder, self.keeps_files = storage.folder, storage.keeps_files
         if storage.snapshot is not None:
-            require_same_model(context.identity, storage.snapshot, storage.checkpoints, context.world)
+            loads = context.config.checkpoint.load_frozen
+            require_same_model(
+                context.identity, storage.snapshot, storage.checkpoints, context.world, load_frozen=loads
+            )
             self.context = context = replace(context, continues=True)
         rounds = make_rounds(context, metrics)
         if not recovery.repeated:

@@ -8,7 +8,7 @@ from laws.training_laws import QUIET
 from torch import nn
 
 import hpc_fl
-from hpc_fl.checkpoint import CheckpointStore
+from hpc_fl.checkpoint import CheckpointStore, export_model
 from hpc_fl.checkpoint.model_file import read_model
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.errors import CheckpointError
@@ -113,6 +113,59 @@ def test_a_resume_with_another_model_names_the_difference_and_changes_nothing(
         train(lambda: blocks(**other), tmp_path, rounds=3)
     assert "resumed" not in json.loads((tmp_path / "versions.json").read_text())
     assert train(blocks, tmp_path).loss == first.loss
+
+
+def loaded(seeds, width):
+    """Return a model function whose frozen layer and table differ in each call, and so on each rank."""
+
+    def model():
+        layers = (
+            nn.Linear(6, width),
+            nn.Linear(width, 6),
+            nn.Linear(6, 6).requires_grad_(False),
+            nn.Linear(6, 3),
+        )
+        seed = seeds.pop()
+        layers[2].weight.data.add_(0.01 * seed)
+        layers[2].register_buffer("table", torch.full((2,), 1.0 + seed))
+        return nn.Sequential(*layers)
+
+    return model
+
+
+@pytest.mark.parametrize(
+    ("width", "earlier", "changes"),
+    [
+        (40, False, {"ranks": 2}),  # So small a frozen share is in each checkpoint.
+        (4, False, {"ranks": 2, "parallel": {"party_ranks": 2, "cuts": ["2"]}}),
+        (4, False, {"strategy": "ensemble"}),
+        (4, True, {}),
+    ],
+)
+def test_the_key_that_a_refusal_names_resumes_with_the_stored_frozen_weights(
+    width, earlier, changes, tmp_path
+):
+    first, other, folder = loaded([0] * 4, width), loaded([1, 2, 3, 4], width), tmp_path / "run"
+    whole = train(first, tmp_path / "whole", **changes)
+    train(first, folder, rounds=1, **changes)
+    if earlier:
+        as_format_6(folder)
+    if "ranks" not in changes:
+        with pytest.raises(CheckpointError, match=r"set checkpoint\.load_frozen=true"):
+            train(other, folder, **changes)
+    resumed = train(other, folder, checkpoint={"load_frozen": True}, **changes)
+    torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
+    assert resumed.loss == whole.loss
+    assert export_model(folder).read_bytes() == export_model(whole.run_dir).read_bytes()
+    assert "other values for the frozen 2.weight, 2.table" in (folder / "events.jsonl").read_text()
+
+
+def test_frozen_weights_that_the_folder_lacks_are_refused_with_and_without_the_key(tmp_path):
+    model = loaded([1, 2, 3], 4)
+    train(model, tmp_path, rounds=1, checkpoint={"frozen": False})
+    for loads in (False, True):
+        with pytest.raises(CheckpointError, match="no copy of these weights"):
+            train(model, tmp_path, checkpoint={"load_frozen": loads})
 
 
 def test_a_resume_accepts_another_split_a_compiled_wrapper_and_a_table_with_other_rounding(tmp_path):
