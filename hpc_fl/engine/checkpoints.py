@@ -67,15 +67,30 @@ class RoundCheckpoints:
         return self._save(rounds_done, None, due=due, best=best, continues=continues, is_start=True)
 
     def save_round(
-        self, rounds_done: int, scores: Scores | None, *, due: bool, continues: bool, timed: bool = False
+        self,
+        rounds_done: int,
+        scores: Scores | None,
+        *,
+        due: bool,
+        continues: bool,
+        timed: bool = False,
+        stops: bool = False,
     ) -> str | None:
         """Write the round's checkpoint if it is due or a callback asks. Return a callback's stop reason.
 
-        A checkpoint that is only ``timed`` never becomes the best one, which would then depend on the clock.
+        A checkpoint that is written only because it is ``timed``, or because the run ``stops`` unfinished,
+        does not compete for the best one, which would then depend on the clock.
         """
         best = due and self._update_best(scores)
         return self._save(
-            rounds_done, scores, due=due, best=best, continues=continues, is_start=False, timed=timed
+            rounds_done,
+            scores,
+            due=due,
+            best=best,
+            continues=continues,
+            is_start=False,
+            timed=timed,
+            stops=stops,
         )
 
     def _save(
@@ -88,6 +103,7 @@ class RoundCheckpoints:
         continues: bool,
         is_start: bool,
         timed: bool = False,
+        stops: bool = False,
     ) -> str | None:
         def prepare_commit() -> tuple[Snapshot, int]:
             self._callbacks.before_commit()
@@ -95,13 +111,17 @@ class RoundCheckpoints:
             return self._checkpointer.state(rounds_done, meta), bytes_sent
 
         pending = PendingCheckpoint(
-            due=due, best=best, continues=continues, is_start=is_start, prepare_commit=prepare_commit
+            due=due or stops, best=best, continues=continues, is_start=is_start, prepare_commit=prepare_commit
         )
         with self._callbacks.around_checkpoint(pending):
             stop = pending.stop if continues else None
-            pending.due = due or pending.due or stop is not None
+            best = self._update_best(scores) if pending.due and not (due or stops) else best
+            pending.due = due or pending.due or stops or stop is not None
             if pending.due:
-                self._write(rounds_done, best=best if due else self._update_best(scores))
+                # Until a checkpoint has competed, a stop's stands in, so that the best one can be exported.
+                is_scored_stop = stops or (stop is not None and scores is not None and not scores.estimated)
+                stands_in = is_scored_stop and self._settings.best and self._best is None
+                self._write(rounds_done, best=best or stands_in)
             elif timed:
                 self._write(rounds_done, best=False, timed=True)
         return stop

@@ -171,11 +171,11 @@ class Federation:
         """Run the remaining rounds, unless a callback, a signal or the job's time limit stops the run.
 
         The last round is always saved in a checkpoint. Its record also has its scores, unless the stop came
-        after the round's training.
+        during the round's checkpoint.
         """
         if self.barrier is not None:
             return self._run(signals, None)
-        meetings = Meetings(self._transport, signals, self.round, self._config.comm.timeout)
+        meetings = Meetings(self._transport, signals, self.round, self._config.comm.timeout, self._clock)
         with meetings.open():
             return self._run(signals, meetings)
 
@@ -196,27 +196,26 @@ class Federation:
                 cohort, mixed = self._train_until_meeting(meetings, signals)
             failure = self.callbacks.failure()
             due = self._due(signals, failure)
-            done = self._complete or failure is not None or due > Due.CHECKPOINT
             scheduled = self._checkpoints.is_scheduled(self.round)
 
-            # 2. Evaluate. The scores may complete the run by reaching its target.
-            round_scores = None
-            if done or self._is_evaluated:
-                exact = done or scheduled
-                scores = round_scores = self._evaluate_round(exact=exact, failed=failure is not None)
+            # 2. Evaluate, as a run without a stop would. The scores may complete the run.
+            ends, round_scores = self._complete or failure is not None, None
+            if ends or self._is_evaluated:
+                round_scores = self._evaluate_round(exact=ends or scheduled, failed=failure is not None)
                 due = self._due(signals, failure)  # An evaluation can take minutes.
-            stopped = due.stop_reason(signals)
-            done = done or self._complete or stopped is not None
+            ends, stopped = ends or self._complete, due.stop_reason(signals)
+            recorded = round_scores if stopped is None else self._scores_at_stop(round_scores)
+            scores, done = recorded or scores, ends or stopped is not None
 
             # 3. Record. This precedes the checkpoint, so that no saved round lacks its record.
-            self.report(cohort, mixed, round_scores)
+            self.report(cohort, mixed, recorded)
 
             # 4. Checkpoint.
-            timed = due is Due.CHECKPOINT
+            timed, stops = due is Due.CHECKPOINT, stopped is not None
             if scheduled:
                 self.rounds.restart_estimate()
             reason = self._checkpoints.save_round(
-                self.round, round_scores, due=done or scheduled, continues=not done, timed=timed
+                self.round, round_scores, due=ends or scheduled, continues=not done, timed=timed, stops=stops
             )
             if not done and reason is None and (scheduled or timed):  # So can a checkpoint.
                 reason = self._due(signals, failure).stop_reason(signals)
@@ -320,6 +319,13 @@ class Federation:
         if scores.estimated and self._complete:  # Only exact scores may complete a run.
             return self._evaluate_round(exact=True, failed=failed)
         return self.callbacks.final_scores(scores) if self._complete and not failed else scores
+
+    def _scores_at_stop(self, scores: Scores | None) -> Scores:
+        """Return exact scores for an interrupted run. Early stopping does not see a further evaluation."""
+        if scores is None or scores.estimated:
+            scores = self._evaluate()
+            self.callbacks.on_interrupt(scores)
+        return scores
 
     def _evaluate(self, *, exact: bool = True) -> Scores:
         with self._spans("evaluate"), self._clock.timing("evaluate"):

@@ -4,12 +4,15 @@ Rounds that evaluate or write a scheduled checkpoint are meetings that every ran
 signal or a timed checkpoint, one rank has to call a meeting while the others train or wait for neighbours.
 A thread of each rank therefore polls the other ranks' threads::
 
-    until a rank calls:   allreduce(does this rank call?, its round)
+    until a rank calls:   allreduce(does this rank call?, its round, the last round that it lets others begin)
     then:                 hold back this rank's next decision
                           meeting = allreduce(the first round after which this rank can still meet, "max")
 
 The meeting follows the furthest round that any rank has begun, or the next. It decides nothing itself: the
 ranks then ask the :class:`RoundClock` what is due, as they do after any round with a barrier.
+
+The slowest rank must catch up before a meeting. A rank therefore pauses once it leads by more rounds than
+another rank's clock allows. Nothing else would hold it back under AD-PSGD, and little on a wide graph.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config.barrier import barrier_reason, describe_barrier
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.round_clock import RoundClock
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rounds.gossip import GossipRounds
 from hpc_fl.errors import TransportError, TransportTimeout
@@ -36,6 +40,8 @@ from hpc_fl.errors import TransportError, TransportTimeout
 _IDLE_SECONDS: Final = 0.1
 """The pause between two polls. A rank that calls a meeting waits about this long for the others' answer."""
 _PROGRESS_SECONDS: Final = 0.01
+_POLLS_PER_LEAD: Final = 10
+"""A short lead needs more polls, which tell the other ranks that one has slowed down."""
 _READS_EACH_ROUND: Final = ("after_round", "after_record", "metrics")
 
 
@@ -68,15 +74,23 @@ class Meetings:
         signals: This rank calls a meeting as soon as it has received one.
         rounds_done: The number of rounds that all ranks have completed.
         timeout: The value of ``comm.timeout``.
+        clock: Times this rank's rounds, and so limits the other ranks' lead.
     """
 
     def __init__(
-        self, transport: Transport, signals: StopSignals, rounds_done: int, timeout: float | None
+        self,
+        transport: Transport,
+        signals: StopSignals,
+        rounds_done: int,
+        timeout: float | None,
+        clock: RoundClock | None = None,
     ) -> None:
         self._transport, self._signals, self._timeout = declare(transport, CLOCK_WISHES), signals, timeout
         self._changed, self._wake = threading.Condition(), threading.Event()
         self._undecided = self._furthest = self._slowest = rounds_done + 1
         """The first round after which this rank can still meet, and the latest and earliest of all ranks."""
+        self._clock, self._horizon = clock or RoundClock(transport, None), self._undecided + 1
+        """The horizon is the last round that a rank may begin."""
         self._called = 0
         """The round of the last meeting that a rank has called."""
         self._calls = self._holds_back = self._closes = self._abandons = False
@@ -109,6 +123,8 @@ class Meetings:
     def meet_after(self, rounds_done: int, *, planned: bool, calls: bool) -> bool:
         """Return whether all ranks meet after the round that this rank has just completed.
 
+        The call waits while this rank is too far ahead to begin another round.
+
         Args:
             rounds_done: The number of rounds that this rank has completed.
             planned: Whether every rank knows by itself that it meets the others after this round.
@@ -118,8 +134,13 @@ class Meetings:
             self._calls = calls and not planned and self._called < rounds_done
             if self._calls:
                 self._wake.set()
-            if not self._changed.wait_for(self._may_decide, self._timeout):
-                raise TransportTimeout(f"the call for a meeting: not answered within {self._timeout} s")
+            slowest = self._slowest
+            while not self._changed.wait_for(lambda: self._may_decide(rounds_done, planned), self._timeout):
+                if self._slowest == slowest:
+                    raise TransportTimeout(
+                        f"another rank has not answered or ended its round within {self._timeout} s"
+                    )
+                slowest = self._slowest
             if self._error is not None:
                 raise self._error
             self._undecided = rounds_done + 1
@@ -128,8 +149,9 @@ class Meetings:
             self._await_slowest()
         return meets
 
-    def _may_decide(self) -> bool:
-        return self._error is not None or not (self._calls or self._holds_back)
+    def _may_decide(self, rounds_done: int, planned: bool) -> bool:
+        may_proceed = planned or rounds_done <= self._called or rounds_done < self._horizon
+        return self._error is not None or (may_proceed and not (self._calls or self._holds_back))
 
     def _await_slowest(self) -> None:
         """Wait for all ranks. The slowest may be many rounds behind, and gets the time limit for each."""
@@ -147,7 +169,8 @@ class Meetings:
     def _serve(self, polls: Transport) -> None:
         try:
             while self._poll(polls):
-                self._wake.wait(_PROGRESS_SECONDS if self._closes else _IDLE_SECONDS)
+                idle = min(_IDLE_SECONDS, self._clock.lead_seconds / _POLLS_PER_LEAD)
+                self._wake.wait(_PROGRESS_SECONDS if self._closes else idle)
                 self._wake.clear()
         except BaseException as error:
             with self._changed:
@@ -159,8 +182,13 @@ class Meetings:
         with self._changed:
             is_signalled = self._signals.requested is not None and self._called < self._undecided
             mine = self._calls or is_signalled, not self._closes, self._undecided, -self._undecided
-        is_called, is_open, self._furthest, minus_slowest = self._maxima(polls, *mine)
-        self._slowest = -minus_slowest
+            horizon = self._undecided + self._clock.allowed_lead()
+        is_called, is_open, self._furthest, minus_slowest, minus_horizon = self._maxima(
+            polls, *mine, -horizon
+        )
+        with self._changed:
+            self._slowest, self._horizon = -minus_slowest, -minus_horizon
+            self._changed.notify_all()
         if is_called:
             with self._changed:
                 self._holds_back, undecided = True, self._undecided

@@ -35,6 +35,9 @@ _REMEMBERED: Final = 3
 _HEADROOM: Final = 1.1
 _CLOSING_SECONDS: Final = 15.0
 """The time that a job needs after its last checkpoint. ``job.sh`` ends the ranks 10 s before the limit."""
+_LEAD_SHARE: Final = 0.25
+_LEAST_LEAD_SECONDS, _MOST_LEAD_SECONDS = 0.25, 30.0
+"""A gossip rank may lead by this share of the interval, which delays a checkpoint or a stop as much."""
 
 Phase = Literal["train", "evaluate", "checkpoint"]
 
@@ -75,13 +78,16 @@ class RoundClock:
         self._limit, self._saved_at = TimeLimit(), now()
         phases: tuple[Phase, ...] = "train", "evaluate", "checkpoint"
         self._seconds = {phase: deque([0.0], maxlen=_REMEMBERED) for phase in phases}
+        self._trains_since = inf
 
     @contextmanager
     def timing(self, phase: Phase) -> Iterator[None]:
         """Measure one phase of a round. A checkpoint also restarts the interval."""
         began = self._now()
+        self._trains_since = began if phase == "train" else inf
         yield
         self._seconds[phase].append(self._now() - began)
+        self._trains_since = inf
         if phase == "checkpoint":
             self._saved_at = self._now()
 
@@ -101,6 +107,17 @@ class RoundClock:
         if not self._limit.allows(_HEADROOM * next_round + _CLOSING_SECONDS):
             return Due.OUT_OF_TIME
         return Due.CHECKPOINT if self._now() - self._saved_at >= self._seconds_apart() else Due.NOTHING
+
+    @property
+    def lead_seconds(self) -> float:
+        """The time that a gossip rank may need to catch up with the furthest one."""
+        return min(max(_LEAD_SHARE * self._seconds_apart(), _LEAST_LEAD_SECONDS), _MOST_LEAD_SECONDS)
+
+    def allowed_lead(self) -> int:
+        """Return the rounds that this rank trains in :attr:`lead_seconds`, at least 1. Any thread may ask."""
+        if not (longest := max(self._seconds["train"].copy())):  # No round has been timed yet.
+            return 1
+        return max(1, int(self.lead_seconds / max(longest, self._now() - self._trains_since)))
 
     def _seconds_apart(self) -> float:
         if self._interval == "auto":

@@ -67,6 +67,7 @@ class Callback:
             step_hook, on_trained, after_server_step    (not with gossip, streaming or vertical learning)
             after_round, failure
             after_evaluation, final_scores              (only in evaluated rounds, and in the last one)
+            on_interrupt                                (only if a stop needs a further evaluation)
             after_record, metrics
             around_checkpoint
                 before_commit                           (only in elastic runs)
@@ -182,6 +183,13 @@ class Callback:
             scores: The evaluation, which takes place every ``evaluate.every`` rounds and in the last round.
                 Under compressed gossip, ``scores.estimated`` may be set. If a callback then has a
                 :meth:`stop_reason`, this hook runs again with the round's exact scores.
+        """
+
+    def on_interrupt(self, scores: Scores) -> None:
+        """Receive the scores of a round that is evaluated only for a stop by a signal or the time limit.
+
+        Args:
+            scores: The evaluation. An uninterrupted run lacks it, so it must not affect later rounds.
         """
 
     def final_scores(self, scores: Scores) -> Scores:

@@ -80,7 +80,7 @@ class EarlyStopping(Callback):
         return None
 
     def checkpoint_meta(self) -> Mapping[str, Any]:
-        return {"goal": {"last": self.last, "best": self.best, "idle": self.idle}}
+        return {"goal": {"last": self.last, "best": self.best, "idle": self.idle, "key": self._watched.key}}
 
     def restore_meta(self, meta: Mapping[str, Any]) -> None:
         state = meta.get("goal", {"last": {}, "best": {}, "idle": 0})
@@ -91,5 +91,5 @@ class EarlyStopping(Callback):
             )
         self.last, self.best, self.idle = state["last"], state["best"], state["idle"]
         is_chosen = self.monitor is not None or self.own_models
-        if is_chosen and self._watched.key not in self.best:  # It was not watched before.
+        if is_chosen and self._watched.key not in (*self.best, state.get("key")):  # It was not watched.
             self.idle = 0

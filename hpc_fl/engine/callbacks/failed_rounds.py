@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.exchange import ExchangeResult
@@ -24,6 +25,13 @@ class FailedRoundLimit(Callback):
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         if self.failed < self.limit:  # Gossip may have run further rounds before the failure is known.
             self.failed = 0 if result.changes else self.failed + bool(cohort or result.refused)
+
+    def checkpoint_meta(self) -> Mapping[str, Any]:
+        # A run that has failed gets all its attempts again when it is resumed.
+        return {"failed rounds": self.failed} if 0 < self.failed < self.limit else {}
+
+    def restore_meta(self, meta: Mapping[str, Any]) -> None:
+        self.failed = min(meta.get("failed rounds", 0), self.limit - 1)
 
     def failure(self) -> str | None:
         if self.failed < self.limit:

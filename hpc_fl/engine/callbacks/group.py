@@ -72,6 +72,10 @@ class CallbackGroup(Callback):
         for member in self.members:
             member.after_evaluation(scores)
 
+    def on_interrupt(self, scores: Scores) -> None:
+        for member in self.members:
+            member.on_interrupt(scores)
+
     def final_scores(self, scores: Scores) -> Scores:
         for member in self.members:
             scores = member.final_scores(scores)

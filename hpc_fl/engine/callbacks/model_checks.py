@@ -37,6 +37,8 @@ class ModelChecks(Callback):
     def after_evaluation(self, scores: Scores) -> None:
         self.guard.check()
 
+    on_interrupt = after_evaluation
+
     def checkpoint_meta(self) -> Mapping[str, Any]:
         self.guard.check()
         return {}

@@ -174,6 +174,8 @@ class PrivacyCallback(Callback):
     def after_evaluation(self, scores: Scores) -> None:
         self._update()
 
+    on_interrupt = after_evaluation
+
     def after_run(self) -> None:
         """Charge the calls since the last round, and release what is left of the reservation."""
         self._update()

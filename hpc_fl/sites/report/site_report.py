@@ -38,6 +38,8 @@ class SiteReport(OwnReport):
     def after_evaluation(self, scores: Scores) -> None:
         self._scores = scores
 
+    on_interrupt = after_evaluation
+
     def final_scores(self, scores: Scores) -> Scores:
         self._scores = scores
         return scores

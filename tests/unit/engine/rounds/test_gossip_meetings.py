@@ -4,6 +4,9 @@ import io
 import json
 import threading
 import time
+from collections import Counter
+from functools import partial
+from itertools import pairwise
 
 import pytest
 import torch
@@ -12,9 +15,10 @@ from safetensors.torch import load
 
 import hpc_fl
 from hpc_fl.comm.runtime import StopSignals
-from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.core.telemetry import events, read_jsonl
 from hpc_fl.core.telemetry.progress import ProgressSink
+from hpc_fl.engine.round_clock import RoundClock
 from hpc_fl.engine.session.session import Session
 from hpc_fl.errors import HpcFlError
 
@@ -32,6 +36,22 @@ SETTINGS = {
 LONG = {"parties": 6, "partition": "shuffle", "rounds": 30, "evaluate": {"every": 30}}
 SHIFTING = {"training": {"local": f"{__name__}:shift"}}
 TIMES = {"seconds", "exchange_seconds", "wait_seconds", "round_seconds", "elapsed", "time"}
+
+
+@pytest.fixture(autouse=True)
+def now(monkeypatch):
+    """Give each rank's clock a time of its own, which all but stands still unless a test adds to it."""
+    seconds, init = Counter(), RoundClock.__init__
+
+    def read(rank):
+        return seconds[rank] + 1e-6 * time.monotonic()
+
+    monkeypatch.setattr(
+        RoundClock,
+        "__init__",
+        lambda self, ranks, interval: init(self, ranks, interval, partial(read, ranks.rank)),
+    )
+    return seconds
 
 
 class Barrier(hpc_fl.Callback):
@@ -166,6 +186,36 @@ def test_timed_checkpoints_are_written_between_evaluations_and_change_nothing(tm
     written = [one["round"] for one in logged(tmp_path / "timed", "CheckpointWritten")]
     assert written == list(range(1, 10))
     assert model_of(tmp_path / "timed") == model_of(tmp_path / "plain")
+
+
+def test_a_fast_rank_postpones_neither_a_slow_ranks_checkpoints_nor_its_stop(tmp_path, now):
+    far_ahead = threading.Event()
+
+    def act(round_, rank, signals):
+        if rank == 0:
+            now[0] += 0.5
+            far_ahead.wait(0.3 if round_ == 0 else 0)  # Time for the other rank to run away, if it can.
+        if (rank, round_) == (1, 20):
+            far_ahead.set()
+        if (rank, round_) == (0, 6):
+            signals.ask("a test")
+
+    changes = LONG | SHIFTING | {"parties": 2, "checkpoint": {"every": None, "seconds": 1}}
+    train(tmp_path, 2, act=act, strategy="adpsgd", **changes)
+    written = [0, *(one["round"] for one in logged(tmp_path, "CheckpointWritten"))]
+    assert max(later - earlier for earlier, later in pairwise(written)) <= 3
+    assert written[-1] in (7, 8)
+
+
+def test_the_allowed_lead_shrinks_while_a_round_takes_long(now):
+    clock = RoundClock(solo(), 40)
+    with clock.timing("train"):
+        assert clock.allowed_lead() == 1
+        now[0] += 0.9
+    with clock.timing("train"):
+        assert clock.allowed_lead() == 11
+        now[0] += 4
+        assert clock.allowed_lead() == 2
 
 
 def test_rounds_that_fail_everywhere_end_the_run_long_before_its_next_evaluation(tmp_path):
