@@ -6,6 +6,8 @@ from hpc_fl.integrations.transformers import compress, federate
 compression = compress(trainer)  # or: federate(trainer, every=100)
 trainer.train()
 ```
+
+Importing this module extends ``TrainingArguments``, so that it finds the ranks of srun and mpirun.
 """
 
 from collections.abc import Callable
@@ -14,10 +16,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from hpc_fl.ddp.codecs import CodecLike
-from hpc_fl.errors import ConfigError, ModelError
+from hpc_fl.errors import ModelError
 from hpc_fl.integrations.folder import load_folder, save_folder
 from hpc_fl.integrations.packages import import_framework
 from hpc_fl.integrations.parties import PartyTraining
+from hpc_fl.integrations.trainer_launch import connect_before_arguments, span_all_ranks, unprepare
+from hpc_fl.integrations.trainer_parties import PartyCallback
 from hpc_fl.integrations.training import TrainingCompression, require_exchange
 from hpc_fl.optimizers import DiLoCo, FedAvg
 
@@ -26,8 +30,8 @@ __all__ = ["compress", "federate"]
 _TRANSFORMERS: Final = import_framework("transformers")
 _SAVE: Final = "_save_optimizer_and_scheduler"
 _LOAD: Final = "_load_optimizer_and_scheduler"
-_PARTIES: Final = "parties"
-"""The folder inside a checkpoint with the states of all parties."""
+
+connect_before_arguments(_TRANSFORMERS.TrainingArguments)
 
 
 def compress(trainer: Any, codec: CodecLike = None, **options: Any) -> TrainingCompression:
@@ -53,6 +57,7 @@ def compress(trainer: Any, codec: CodecLike = None, **options: Any) -> TrainingC
     """
     _require_plain_trainer(trainer, "compress")
     compression = CompressionCallback(trainer, codec, **options)
+    span_all_ranks(trainer)
     _attach(trainer, compression)
     return compression
 
@@ -63,6 +68,9 @@ def federate(trainer: Any, method: type[FedAvg | DiLoCo] = FedAvg, **options: An
     DDP then averages gradients only inside a party. Checkpoints hold the state of every party, and resume
     exactly. Trainer's logging and saving involve all ranks, so all parties must take the same number of
     steps. If their data sets differ in size, set ``max_steps`` and ``every``.
+
+    An evaluation covers the rows of all parties. With ``compute_metrics``, all ranks get their predictions
+    and labels.
 
     Args:
         trainer: A ``transformers.Trainer`` that has not trained yet. For FedAvg it has this party's data.
@@ -78,7 +86,8 @@ def federate(trainer: Any, method: type[FedAvg | DiLoCo] = FedAvg, **options: An
             "federate needs DDP inside a party. With FSDP2, use FedAvg or DiLoCo in your own loop."
         )
     training = PartyTraining(method, **options)
-    _attach(trainer, _PartyCallback(trainer, training))
+    span_all_ranks(trainer)
+    _attach(trainer, PartyCallback(trainer, training))
     return training
 
 
@@ -90,25 +99,17 @@ def _require_plain_trainer(trainer: Any, caller: str) -> None:
             f"{caller} needs Trainer.{missing[0]}, which transformers {_TRANSFORMERS.__version__} lacks. "
             'Install a release that has it: pip install "transformers>=5,<6"'
         )
-    for kind, name in ((CompressionCallback, "compress"), (_PartyCallback, "federate")):
+    for kind, name in ((CompressionCallback, "compress"), (PartyCallback, "federate")):
         if any(isinstance(one, kind) for one in trainer.callback_handler.callbacks):
             raise ModelError(f"{name} was already called on this trainer. Keep the result of the first call.")
 
 
-def _attach(trainer: Any, callback: "CompressionCallback | _PartyCallback") -> None:
+def _attach(trainer: Any, callback: "CompressionCallback | PartyCallback") -> None:
     trainer.callback_handler.callbacks.insert(0, callback)  # Those of report_to must see the logs after it.
     # Callbacks never learn which checkpoint is resumed, and on_save misses the checkpoint after a SIGTERM.
     setattr(trainer, _SAVE, partial(callback.save, getattr(trainer, _SAVE)))
     setattr(trainer, _LOAD, partial(callback.load, getattr(trainer, _LOAD)))
     trainer.train = partial(callback.train, trainer.train)
-
-
-def _unprepare(trainer: Any) -> None:
-    """Have the model wrapped again. Accelerate never wraps one that it has prepared for evaluation."""
-    is_bare = getattr(trainer.model_wrapped, "_orig_mod", trainer.model_wrapped) is trainer.model
-    if is_bare and trainer.args.world_size > 1 and not trainer.is_fsdp_enabled:
-        vars(trainer.model).pop("_is_accelerate_prepared", None)
-        trainer.model_wrapped = trainer.model
 
 
 class CompressionCallback(TrainingCompression, _TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-defined]
@@ -124,7 +125,7 @@ class CompressionCallback(TrainingCompression, _TRANSFORMERS.TrainerCallback):  
         if self._trainer.model_init is not None:
             self._release()  # The state would keep the old parameters beside the new model.
         else:
-            _unprepare(self._trainer)
+            unprepare(self._trainer)
         return train(*args, **kwargs)
 
     def save(self, save_optimizer: Callable[[str], None], output_dir: str) -> None:
@@ -162,73 +163,3 @@ class CompressionCallback(TrainingCompression, _TRANSFORMERS.TrainerCallback):  
         if "loss" in logs or "train_loss" in logs:
             logs.update(self.metrics())
             state.log_history[-1].update(self.metrics())
-
-
-class _PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-defined]
-    """Confines one trainer's DDP and data to a party, and passes its events on to ``training``."""
-
-    def __init__(self, trainer: Any, training: PartyTraining) -> None:
-        self._trainer, self._training = trainer, training
-        self._checkpoint: str | None = None
-        self._inside = inside = training.connect(trainer.args.device)
-        trainer.args.average_tokens_across_devices = False  # It would make all ranks meet in every step.
-        accelerator = trainer.accelerator
-        if (handler := accelerator.ddp_handler) is not None:
-
-            class InsideParty(type(handler)):  # type: ignore[misc]
-                def to_kwargs(self) -> dict[str, Any]:
-                    return {**handler.to_kwargs(), "process_group": inside}
-
-            accelerator.ddp_handler = InsideParty(**vars(handler))
-        if training.has_own_data and trainer.args.world_size > 1:
-            trainer.get_train_dataloader = partial(self._party_loader, trainer.get_train_dataloader)
-
-    def _party_loader(self, get_loader: Callable[[], Any]) -> Any:
-        """Return the training loader, which divides the party's data among the party's ranks alone."""
-        loader = get_loader()
-        shard: Any = getattr(loader, "batch_sampler", None)
-        if getattr(shard, "num_processes", None) != self._trainer.args.world_size:
-            raise ConfigError(
-                "federate cannot divide this data set inside a party. Use one with a length and the usual "
-                "sampler, without dispatch_batches, or use FedAvg in your own loop."
-            )
-        shard.num_processes, shard.process_index = self._inside.size(), self._inside.rank()
-        loader.rng_types = None  # All ranks would meet at the start of each epoch. The seed does the same.
-        return loader
-
-    def train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Train with a model that DDP wraps, also after an evaluation."""
-        _unprepare(self._trainer)
-        return train(*args, **kwargs)
-
-    def save(self, save_optimizer: Callable[[str], None], output_dir: str) -> None:
-        """Save the first party's optimiser, as Trainer does, and then the states of all parties."""
-        save_optimizer(output_dir)
-        if self._training.outer is not None:
-            self._training.save(Path(output_dir, _PARTIES), self._trainer.state.global_step)
-
-    def load(self, load_optimizer: Callable[[str | None], None], checkpoint: str | None) -> None:
-        """Load the optimiser, and note the checkpoint for the training that is about to begin."""
-        load_optimizer(checkpoint)
-        self._checkpoint = checkpoint
-
-    def on_train_begin(self, args: Any, state: Any, control: Any, train_dataloader: Any, **_: Any) -> None:
-        trainer, training = self._trainer, self._training
-        batches = len(train_dataloader) if hasattr(train_dataloader, "__len__") else None
-        by_epoch = "epoch" in (args.eval_strategy, args.save_strategy, args.logging_strategy)
-        follows_epochs = by_epoch or (training.has_own_data and training.every is None)
-        if training.differ(state.max_steps, follows_epochs and batches):
-            raise ConfigError(
-                "The parties' epochs differ in length, but Trainer needs all ranks at the same step. Set "
-                'max_steps, pass every= to federate, and evaluate, log and save by "steps".'
-            )
-        checkpoint, self._checkpoint = self._checkpoint, None
-        folder = Path(checkpoint, _PARTIES) if checkpoint and state.global_step else None
-        own = filter(None, (trainer.optimizer, trainer.lr_scheduler, trainer.accelerator.scaler))
-        training.begin(trainer.model_wrapped, trainer.train_dataset, list(own), folder, state.global_step)
-
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._training.after_step(ends_epoch=float(state.epoch).is_integer())
-
-    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._training.finish()

@@ -1,0 +1,43 @@
+"""Tells one validation set that all parties have from a set for each party."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from hashlib import blake2b
+from typing import Any
+
+import numpy as np
+import torch
+from torch import distributed as dist
+
+
+@contextmanager
+def fixed_seed() -> Iterator[None]:
+    """Draw the same random numbers on every rank's CPU, without using up those of the training."""
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)
+        yield
+
+
+def party_digest(batches: Iterable[Any], inside: dist.ProcessGroup) -> bytes:
+    """Return one hash of the batches of a party's ranks (collective in the party)."""
+    own, digests = blake2b(), [b""] * inside.size()
+    with fixed_seed():  # A collator may mask tokens at random.
+        for batch in batches:
+            for part in _contents(batch):
+                own.update(part)
+    dist.all_gather_object(digests, own.digest(), inside)
+    return blake2b(b"".join(digests)).digest()
+
+
+def _contents(value: Any) -> Iterator[bytes]:
+    if isinstance(value, torch.Tensor):
+        yield value.detach().cpu().to_dense().contiguous().view(-1).view(torch.uint8).numpy().tobytes()
+    elif isinstance(value, np.ndarray):
+        yield value.tobytes()
+    elif isinstance(value, Mapping | list | tuple):
+        for one in value.values() if isinstance(value, Mapping) else value:
+            yield from _contents(one)
+    elif isinstance(value, str | bytes | int | float | None):
+        yield repr(value).encode()
+    else:  # What cannot be compared counts as the party's own, so that no row is skipped.
+        yield str(dist.get_rank()).encode()

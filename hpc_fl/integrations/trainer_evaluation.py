@@ -1,0 +1,200 @@
+"""Trainer's evaluation over the rows of all parties, whose validation sets may differ."""
+
+from collections.abc import Callable, Iterable, Iterator, Sized
+from contextlib import contextmanager
+from functools import partial
+from itertools import chain, islice
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+from torch import distributed as dist
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+
+from hpc_fl.errors import ConfigError
+from hpc_fl.integrations.packages import import_framework
+from hpc_fl.integrations.parties import PartyTraining
+from hpc_fl.integrations.shared_data import fixed_seed, party_digest
+
+_TRANSFORMERS: Final = import_framework("transformers")
+_ACCELERATE: Final = import_framework("accelerate")
+UNDIVIDED: Final = "hpc_fl_undivided"
+"""The attribute of a prepared loader with the loader that Accelerate was given."""
+
+
+@contextmanager
+def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
+    """Set an attribute for the duration of the block."""
+    before = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, before)
+
+
+class PartyEvaluation:
+    """Extends one trainer, so that it scores each row of each party once.
+
+    A set that all parties have is divided among all ranks, and any other among the ranks of its party.
+    """
+
+    def __init__(self, trainer: Any, training: PartyTraining, inside: dist.ProcessGroup) -> None:
+        self._trainer, self._differ, self._inside = trainer, training.differ, inside
+        self._digests: dict[str, tuple[Any, bytes]] = {}
+        """The latest data set of each metric prefix, and its hash."""
+        trainer.accelerator.prepare_data_loader = partial(_prepare, trainer.accelerator.prepare_data_loader)
+        trainer.evaluate = partial(self._evaluate, trainer.evaluate)
+        trainer.evaluation_loop = partial(self._loop, trainer.evaluation_loop)
+
+    def _evaluate(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        given = args[0] if args else kwargs.get("eval_dataset")
+        sets = self._trainer.eval_dataset if given is None else given
+        if self._differ(names := list(sets) if isinstance(sets, dict) else None):
+            raise ConfigError(
+                f"eval_dataset: this party names its sets {names}, and another party does not. Use the same "
+                "names in the same order."
+            )
+        return evaluate(*args, **kwargs)
+
+    def _loop(
+        self, loop: Callable[..., Any], dataloader: Any, description: str, *args: Any, **kwargs: Any
+    ) -> Any:
+        trainer = self._trainer
+        is_own = self._is_own(dataloader, kwargs.get("metric_key_prefix", ""))
+        if trainer.args.eval_use_gather_object:
+            if is_own:
+                raise ConfigError("eval_use_gather_object needs one data set for all parties. Turn it off.")
+            return loop(dataloader, description, *args, **kwargs)
+        group = self._inside if is_own else None
+        receivers = group if description == "Prediction" else None
+        steps = _Lockstep(trainer.accelerator, dataloader, self._batches(dataloader, group), receivers)
+        with (
+            replaced(trainer.accelerator, "gather", steps.gather),
+            replaced(trainer, "gather_function", partial(steps.gather, repeats=trainer.args.eval_batch_size)),
+            replaced(trainer.args, "average_tokens_across_devices", False),
+        ):
+            return loop(steps, description, *args, **kwargs)
+
+    def _is_own(self, loader: Any, name: str) -> bool:
+        """Return whether the parties' data sets differ (collective). An unprepared loader is not divided."""
+        if self._inside.size() == dist.get_world_size() or not hasattr(loader, UNDIVIDED):
+            return False
+        dataset = getattr(loader, UNDIVIDED).dataset
+        if self._differ(len(dataset) if isinstance(dataset, Sized) else None):
+            return True
+        if isinstance(dataset, Iterator):
+            return True  # Hashing would use it up.
+        # Trainer copies a Hugging Face data set for each evaluation, but the copies have one fingerprint.
+        source, (known, digest) = (
+            getattr(dataset, "_fingerprint", dataset),
+            self._digests.get(name, ("", b"")),
+        )
+        is_known = source is known or (isinstance(source, str) and source == str(known))
+        if self._differ(is_known) or not is_known:
+            digest = party_digest(self._batches(loader, self._inside), self._inside)
+            self._digests[name] = source, digest
+        return self._differ(digest)
+
+    def _batches(self, prepared: Any, group: dist.ProcessGroup | None) -> Iterable[Any]:
+        """Return this rank's batches, without the repeated rows by which Accelerate would bias the loss."""
+        loader, rank, ranks = (
+            getattr(prepared, UNDIVIDED, None),
+            dist.get_rank(group),
+            dist.get_world_size(group),
+        )
+        if loader is None:
+            return chain(prepared)
+        if isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
+            return islice(chain(loader), rank, None, ranks)  # With chain, the loader starts only when used.
+        sampler = loader.batch_sampler
+        if self._trainer.accelerator.split_batches and loader.batch_size:
+            sampler = BatchSampler(loader.sampler, max(1, loader.batch_size // ranks), loader.drop_last)
+        with fixed_seed():
+            indices = list(islice(sampler, rank, None, ranks))
+        kept = "collate_fn", "num_workers", "pin_memory", "worker_init_fn", "multiprocessing_context"
+        return DataLoader(
+            loader.dataset, batch_sampler=indices, **{one: getattr(loader, one) for one in kept}
+        )
+
+
+def _prepare(prepare: Callable[..., Any], data_loader: Any, *args: Any, **kwargs: Any) -> Any:
+    prepared = prepare(data_loader, *args, **kwargs)
+    if prepared is not data_loader:
+        setattr(prepared, UNDIVIDED, data_loader)
+    return prepared
+
+
+class _Lockstep:
+    """Stands in for a prepared loader, and gives every rank as many steps, because each step is collective.
+
+    A rank that has run out of batches repeats one, whose results :meth:`gather` drops.
+    """
+
+    remainder = 0
+    """Tells Accelerate to drop no rows of the last step."""
+
+    def __init__(
+        self, accelerator: Any, loader: Any, batches: Iterable[Any], receivers: dist.ProcessGroup | None
+    ) -> None:
+        self._accelerator, self._loader, self._batches, self._receivers = (
+            accelerator,
+            loader,
+            batches,
+            receivers,
+        )
+        self._rows: int | None = None
+        """The rows of this step that count. None means all."""
+        self.end_of_dataloader = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def __len__(self) -> int:
+        return len(self._batches if isinstance(self._batches, Sized) else self._loader)
+
+    def _anywhere(self, condition: bool) -> bool:
+        count = torch.tensor(int(condition), device=self._accelerator.device)
+        dist.all_reduce(count)
+        return bool(count)
+
+    def __iter__(self) -> Iterator[Any]:
+        batches = iter(self._batches)
+        spare = batch = next(batches, None)
+        if batch is None:
+            with fixed_seed():
+                spare = next(iter(getattr(self._loader, UNDIVIDED, ())), None)
+        self.end_of_dataloader = not self._anywhere(batch is not None)
+        if not self.end_of_dataloader and self._anywhere(spare is None):
+            raise ConfigError("A party has no batch to evaluate. Give each party at least one.")
+        self._accelerator.gradient_state._add_dataloader(self)
+        try:
+            while not self.end_of_dataloader:
+                following = next(batches, None)
+                self.end_of_dataloader = not self._anywhere(following is not None)
+                self._rows = 0 if batch is None else _TRANSFORMERS.trainer_pt_utils.find_batch_size(batch)
+                yield _ACCELERATE.utils.send_to_device(
+                    spare if batch is None else batch, self._accelerator.device
+                )
+                batch = following
+        finally:
+            self._rows = None
+            self._accelerator.gradient_state._remove_dataloader(self)
+
+    def gather(self, tensor: Any, repeats: int | None = None) -> Any:
+        """Concatenate the ranks' nested tensors. Trainer ``repeats`` even a short batch's loss that often."""
+        return _ACCELERATE.utils.recursively_apply(self._gather_rows, tensor, repeats)
+
+    def _gather_rows(self, values: Tensor, repeats: int | None) -> Tensor:
+        values = values if values.ndim else values[None]
+        if self._rows == 0 or values.shape == (repeats,):
+            values = values[: self._rows]
+        counts = torch.cat(self._all_gather(torch.tensor([len(values)], device=values.device))).tolist()
+        padded = values.new_zeros((max(1, *counts), *values.shape[1:]))
+        padded[: len(values)] = values
+        return torch.cat([one[:count] for one, count in zip(self._all_gather(padded), counts, strict=True)])
+
+    def _all_gather(self, values: Tensor) -> list[Tensor]:
+        parts = [torch.empty_like(values) for _ in range(dist.get_world_size(self._receivers))]
+        dist.all_gather(parts, values, self._receivers)
+        return parts

@@ -1,0 +1,145 @@
+"""The callback under which a Trainer's nodes are the parties of FedAvg, or the islands of DiLoCo."""
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch import distributed as dist
+
+from hpc_fl.errors import ConfigError
+from hpc_fl.integrations.packages import import_framework
+from hpc_fl.integrations.parties import PartyTraining
+from hpc_fl.integrations.trainer_evaluation import UNDIVIDED, PartyEvaluation, replaced
+from hpc_fl.integrations.trainer_launch import unprepare
+
+_TRANSFORMERS: Final = import_framework("transformers")
+_PARTIES: Final = "parties"
+"""The folder inside a checkpoint with the states of all parties."""
+
+
+class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-defined]
+    """Confines one trainer's DDP and data to a party, and passes its events on to ``training``."""
+
+    def __init__(self, trainer: Any, training: PartyTraining) -> None:
+        self._trainer, self._training = trainer, training
+        self._checkpoint: str | None = None
+        self._inside = inside = training.connect(trainer.args.device)
+        self._averages_tokens = False
+        accelerator = trainer.accelerator
+        if (handler := accelerator.ddp_handler) is not None:
+
+            class InsideParty(type(handler)):  # type: ignore[misc]
+                def to_kwargs(self) -> dict[str, Any]:
+                    return {**handler.to_kwargs(), "process_group": inside}
+
+            accelerator.ddp_handler = InsideParty(**vars(handler))
+        if training.has_own_data and trainer.args.world_size > 1:
+            trainer.get_train_dataloader = partial(self._party_loader, trainer.get_train_dataloader)
+        if trainer.args.world_size > 1:
+            PartyEvaluation(trainer, training, inside)
+        trainer.get_batch_samples = partial(self._batches_of_step, trainer.get_batch_samples)
+        trainer._maybe_log_save_evaluate = partial(self._report, trainer._maybe_log_save_evaluate)
+        trainer._save_checkpoint = partial(self._save_checkpoint, trainer._save_checkpoint)
+        trainer._load_best_model = partial(self._load_best_model, trainer._load_best_model)
+        if hasattr(trainer, "_run_epoch"):  # The first releases of transformers 5 lack it.
+            trainer._run_epoch = partial(self._run_epoch, trainer._run_epoch)
+
+    def _party_loader(self, get_loader: Callable[[], Any]) -> Any:
+        """Return the training loader, which divides the party's data among the party's ranks alone."""
+        loader = get_loader()
+        shard: Any = getattr(loader, "batch_sampler", None)
+        if getattr(shard, "num_processes", None) != self._trainer.args.world_size:
+            if self._inside.size() == 1:
+                return getattr(loader, UNDIVIDED, loader)
+            raise ConfigError(
+                "federate cannot divide this data set inside a party. Use one with a length and the usual "
+                "sampler, without dispatch_batches, or use FedAvg in your own loop."
+            )
+        shard.num_processes, shard.process_index = self._inside.size(), self._inside.rank()
+        loader.rng_types = None  # All ranks would meet at the start of each epoch. The seed does the same.
+        return loader
+
+    def train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Train with a model that DDP wraps, also after an evaluation."""
+        unprepare(self._trainer)
+        self._averages_tokens = self._trainer.args.average_tokens_across_devices
+        # Trainer would count the tokens of all parties.
+        with replaced(self._trainer.args, "average_tokens_across_devices", False):
+            return train(*args, **kwargs)
+
+    def _batches_of_step(self, get_batches: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Return a step's batches, and the mean token count of the party's ranks, as DDP takes a mean too."""
+        batches, tokens = get_batches(*args, **kwargs)
+        if self._averages_tokens and tokens is not None and self._inside.size() > 1:
+            tokens = torch.as_tensor(tokens, device=self._trainer.args.device).clone()
+            dist.all_reduce(tokens, group=self._inside)
+            tokens = tokens / self._inside.size()
+        return batches, tokens
+
+    def _has_steps_left(self) -> bool:
+        return bool(self._trainer.state.global_step < self._trainer.state.max_steps)
+
+    def _run_epoch(self, run_epoch: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Skip the step beyond ``max_steps`` that Trainer takes in each party that resumes in mid-epoch."""
+        if self._has_steps_left():
+            run_epoch(*args, **kwargs)
+
+    def _report(self, log_save_evaluate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Merge the models before the last step's evaluation and checkpoint."""
+        if not self._has_steps_left():
+            saves = self._trainer.control.should_save or self._trainer.args.save_strategy != "no"
+            self._training.finish(before_checkpoint=saves)
+        log_save_evaluate(*args, **kwargs)
+
+    def _save_checkpoint(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Merge the models if a callback stops the training. A best checkpoint keeps what was scored."""
+        state, control = self._trainer.state, self._trainer.control
+        is_best = self._trainer.args.load_best_model_at_end and state.best_global_step == state.global_step
+        # The checkpoint after a SIGTERM comes without should_save, and has no time for a round.
+        if control.should_training_stop and control.should_save and not is_best:
+            self._training.finish(before_checkpoint=True)
+        save(*args, **kwargs)
+
+    def _load_best_model(self, load: Callable[[], None]) -> None:
+        """End the rounds first, which would take the best model for an update."""
+        self._training.finish()
+        load()
+
+    def save(self, save_optimizer: Callable[[str], None], output_dir: str) -> None:
+        """Save the first party's optimiser, as Trainer does, and then the states of all parties."""
+        save_optimizer(output_dir)
+        if self._training.outer is not None:
+            self._training.save(Path(output_dir, _PARTIES), self._trainer.state.global_step)
+
+    def load(self, load_optimizer: Callable[[str | None], None], checkpoint: str | None) -> None:
+        """Load the optimiser, and note the checkpoint for the training that is about to begin."""
+        load_optimizer(checkpoint)
+        self._checkpoint = checkpoint
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, train_dataloader: Any, **_: Any) -> None:
+        """Start the rounds, from the checkpoint if there is one."""
+        trainer, training = self._trainer, self._training
+        batches = len(train_dataloader) if _TRANSFORMERS.trainer_utils.has_length(train_dataloader) else None
+        by_epoch = "epoch" in (args.eval_strategy, args.save_strategy, args.logging_strategy)
+        follows_epochs = by_epoch or (training.has_own_data and training.every is None)
+        if training.differ(state.max_steps, follows_epochs and batches):
+            raise ConfigError(
+                "The parties' epochs differ in length, but Trainer needs all ranks at the same step. Set "
+                'max_steps, pass every= to federate, and evaluate, log and save by "steps".'
+            )
+        checkpoint, self._checkpoint = self._checkpoint, None
+        folder = Path(checkpoint, _PARTIES) if checkpoint and state.global_step else None
+        own = filter(None, (trainer.optimizer, trainer.lr_scheduler, trainer.accelerator.scaler))
+        training.begin(trainer.model_wrapped, trainer.train_dataset, list(own), folder, state.global_step)
+        if not self._has_steps_left():
+            training.finish()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """End a round if one is due."""
+        self._training.after_step(ends_epoch=float(state.epoch).is_integer())
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Give all parties the same model."""
+        self._training.finish()
