@@ -1,20 +1,28 @@
 """The Lightning strategy under which nodes are the parties of FedAvg, or the islands of DiLoCo."""
 
+import os
 import shutil
 from importlib import import_module
 from inspect import signature
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final
 
+from torch import Tensor
+from torch.utils.data import DistributedSampler
+
+from hpc_fl.comm.launch.mpirun import in_step_of_srun
+from hpc_fl.comm.launchers import launched
 from hpc_fl.errors import ConfigError
 from hpc_fl.integrations.packages import import_framework
 from hpc_fl.integrations.parties import PartyTraining
+from hpc_fl.integrations.shared_data import party_digest
 from hpc_fl.optimizers import DiLoCo, FedAvg
 
 _LIGHTNING: Final = import_framework("lightning", "pytorch_lightning")
-_DDP: Final[Any] = import_module(
-    _LIGHTNING.Trainer.__module__.partition(".trainer")[0]
-).strategies.DDPStrategy
+_PACKAGE: Final[Any] = import_module(_LIGHTNING.Trainer.__module__.partition(".trainer")[0])
+_DDP: Final[Any] = _PACKAGE.strategies.DDPStrategy
+_SLURM: Final[Any] = import_module(f"{_PACKAGE.__name__}.plugins.environments").SLURMEnvironment
 
 
 class Federated(_DDP):  # type: ignore[misc]
@@ -32,16 +40,38 @@ class Federated(_DDP):  # type: ignore[misc]
         training: Its ``outer`` is the FedAvg or DiLoCo of a ``fit()``.
     """
 
+    cluster_environment: Any
+
     def __init__(self, method: type[FedAvg | DiLoCo] = FedAvg, **options: Any) -> None:
         ours = {*signature(PartyTraining).parameters, *signature(method).parameters}
         self.training = PartyTraining(method, **{name: options.pop(name) for name in ours & {*options}})
         super().__init__(**options)
         self.loaded: Path | None = None
         """The parties' folder of the checkpoint from which a ``fit()`` resumes."""
+        self.has_ended = False
+        """Whether the ``fit()`` has taken the last step of ``max_steps`` or ``max_epochs``."""
+        self._evaluates_unevenly = False
+        self._tasks = int(os.environ["SLURM_STEP_NUM_TASKS"]) if in_step_of_srun() else 1
+        if self._tasks > 1:  # Lightning refuses a plain srun -n.
+            nodes = int(os.environ.get("SLURM_STEP_NUM_NODES", "1"))
+            os.environ.setdefault("SLURM_NTASKS_PER_NODE", str(self._tasks // nodes))
+
+    def set_world_ranks(self) -> None:
+        """Take the tasks of srun for the ranks also under salloc, where Lightning would start its own."""
+        is_task = self.num_nodes * self.num_processes == self._tasks > 1
+        if is_task and not self.cluster_environment.creates_processes_externally:
+            self.cluster_environment = _SLURM(auto_requeue=False)
+        super().set_world_ranks()
 
     def setup_environment(self) -> None:
         """Start the process groups, of which DDP gets the party's."""
+        if (launch := launched()) and self.world_size < launch.size:
+            raise ConfigError(
+                f"Lightning sees {self.world_size} of the {launch.size} ranks of {launch.by}. Set the "
+                "Trainer's num_nodes, and its devices to the ranks on each node."
+            )
         super().setup_environment()
+        self.has_ended = self._evaluates_unevenly = False
         self.loaded, self._ddp_kwargs["process_group"] = None, self.training.connect(self.root_device)
 
     def setup(self, trainer: Any) -> None:
@@ -55,8 +85,61 @@ class Federated(_DDP):  # type: ignore[misc]
         """The ranks among which a data set is divided. Under FedAvg, they are those of the party."""
         inside = self._ddp_kwargs.get("process_group")
         if inside is None or not self.training.has_own_data:
-            return dict(super().distributed_sampler_kwargs)
+            return {"num_replicas": self.world_size, "rank": self.global_rank}
         return {"num_replicas": inside.size(), "rank": inside.rank()}
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        """Have each row of the parties' own validation and test sets scored once (collective)."""
+        trainer, sampler = self.lightning_module.trainer, getattr(dataloader, "sampler", None)
+        if trainer.evaluating or trainer.sanity_checking:
+            if isinstance(sampler, DistributedSampler):
+                limit = trainer.limit_test_batches if trainer.testing else trainer.limit_val_batches
+                self._divide_own_set(dataloader, sampler, limit if isinstance(limit, int) else None)
+            self._evaluates_unevenly |= self.training.differ(_PACKAGE.utilities.data.sized_len(dataloader))
+        return dataloader
+
+    def _divide_own_set(self, loader: Any, sampler: Any, batches: int | None) -> None:
+        """Divide a set inside the party without repeating rows, unless all parties have that set."""
+        inside, rows, before = self._ddp_kwargs["process_group"], len(sampler.dataset), dict(vars(sampler))
+        sampler.num_replicas, sampler.rank = inside.size(), inside.rank()
+        sampler.total_size = max(rows, inside.size()) if rows else 0  # Lightning needs a row on each rank.
+        sampler.num_samples = len(range(inside.rank(), sampler.total_size, inside.size()))
+        differ = self.training.differ
+        if not differ(rows) and not differ(party_digest(islice(chain(loader), batches), inside)):
+            vars(sampler).update(before)
+
+    def _is_in_uneven_step(self) -> bool:
+        steps = "validation_step", "test_step"
+        return self._evaluates_unevenly and self.lightning_module._current_fx_name in steps
+
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        """Reduce a logged value over all ranks, except that of a batch which other ranks may not have."""
+        if self._is_in_uneven_step():
+            return tensor
+        if isinstance(tensor, Tensor) and reduce_op == "mean" and not tensor.is_floating_point():
+            tensor = tensor.float()  # Lightning would round down the mean row count, and divide by that.
+        return super().reduce(tensor, group, reduce_op)
+
+    def all_gather(self, *args: Any, **kwargs: Any) -> Any:
+        """Gather a tensor from all ranks, unless some of them may never join."""
+        if self._is_in_uneven_step():
+            raise ConfigError(
+                "all_gather: the ranks evaluate different numbers of batches. Gather at the end of the epoch."
+            )
+        return super().all_gather(*args, **kwargs)
+
+    def merge_if_ended(self) -> None:
+        """Merge the models before the last validation and checkpoint (collective)."""
+        if self.has_ended:
+            self.training.finish(before_checkpoint=bool(self.lightning_module.trainer.checkpoint_callbacks))
+
+    def lightning_module_state_dict(self) -> Any:
+        """Return the model for a checkpoint, which is the merged one if the training ends or stops here."""
+        trainer = self.lightning_module.trainer
+        stops = self.has_ended or (trainer.should_stop and trainer.fit_loop._can_stop_early)
+        if stops and not trainer.interrupted:
+            self.training.finish(before_checkpoint=True)
+        return super().lightning_module_state_dict()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, *args: Any, **kwargs: Any) -> None:
         """Write the first party's checkpoint, as Lightning does, and then the states of all parties."""
@@ -101,6 +184,7 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
         schedulers = (config.scheduler for config in trainer.lr_scheduler_configs)
         own = [*trainer.optimizers, *schedulers, trainer.precision_plugin]
         dataset, self._step = getattr(trainer.train_dataloader, "dataset", None), trainer.global_step
+        strategy.has_ended = False
         strategy.training.begin(strategy.model, dataset, own, strategy.loaded, self._step)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
@@ -108,6 +192,14 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
             self._step = trainer.global_step
             ends_epoch = trainer.is_last_batch or index + 1 == trainer.num_training_batches
             trainer.strategy.training.after_step(ends_epoch=ends_epoch)
+            ends_last_epoch = ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs
+            trainer.strategy.has_ended = ends_last_epoch or 0 <= trainer.max_steps <= trainer.global_step
+
+    def on_validation_start(self, trainer: Any, module: Any) -> None:
+        trainer.strategy.merge_if_ended()
+
+    def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
+        trainer.strategy.merge_if_ended()
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         trainer.strategy.training.finish()
