@@ -1,26 +1,30 @@
 """The checks of islands_job.py for the one line of Lightning and of Hugging Face Trainer."""
 
+import os
 import shutil
 import sys
+from functools import partial
 from pathlib import Path
 
 import lightning
 import pytest
 import torch
 import transformers
+from jobs import free_ports
 from laws.diloco_laws import SerialDiLoCo
 from laws.island_cases import HALVES, RANKS, make, whole
-from lightning.fabric.plugins.environments import TorchElasticEnvironment
+from lightning.fabric.plugins.environments import MPIEnvironment, TorchElasticEnvironment
+from safetensors.torch import load_file
 from torch import distributed as dist
 from torch import nn
 
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.integrations.lightning import Federated
-from hpc_fl.integrations.transformers import federate
-from hpc_fl.optimizers import DiLoCo, FedAvg
+from hpc_fl.integrations.transformers import compress, federate
+from hpc_fl.optimizers import DiLoCo, FedAvg, party_mesh
 
 RESUMED = [
-    (DiLoCo, {"every": 4}),
+    (DiLoCo, {"every": 4, "delay": 2}),
     (FedAvg, {"strategy": "fedavgm", "codec": "onebit"}),
     (FedAvg, {"every": 4, "topology": "ring"}),
 ]
@@ -39,6 +43,9 @@ class Regression(lightning.LightningModule):
         self.batches.append(x)
         return self.net(x).square().mean()
 
+    def validation_step(self, x):
+        self.log("loss", self.net(x).square().mean(), on_step=True, on_epoch=True, sync_dist=True)
+
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.1, self.momentum)
 
@@ -48,9 +55,14 @@ class TrainerRegression(nn.Module):
         super().__init__()
         self.net, self.batches = make(), []
 
-    def forward(self, x):
+    def forward(self, x, labels=None):
         self.batches.append(x)
-        return {"loss": self.net(x).square().mean()}
+        return {"loss": self.net(x).square().mean(), "logits": x}
+
+
+class TokenRegression(TrainerRegression):
+    def forward(self, x, labels, **counts):
+        return {"loss": self.net(x).square().sum() / counts["num_items_in_batch"]}
 
 
 def assert_trained_like_serial(module):
@@ -69,12 +81,13 @@ def assert_trained_like_serial(module):
     torch.testing.assert_close(whole(module), whole(references[0]))
 
 
-def fit(module, x, method, options, *, resume=None, **settings):
+def fit(module, x, method, options, *, resume=None, validation=None, **settings):
     quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary"), False)
     settings = {"max_epochs": 1, "enable_checkpointing": "callbacks" in settings} | settings | quiet
     strategy = Federated(method, cluster_environment=Launched(), **{"ranks_per_party": 3} | options)
     trainer = lightning.Trainer(strategy=strategy, accelerator="cpu", devices=RANKS, **settings)
-    trainer.fit(module, torch.utils.data.DataLoader(x, batch_size=2), ckpt_path=resume)
+    loaders = [torch.utils.data.DataLoader(one, batch_size=2) for one in (x, validation) if one is not None]
+    trainer.fit(module, *loaders, ckpt_path=resume)
     return module
 
 
@@ -85,17 +98,48 @@ class Launched(TorchElasticEnvironment):
         pass
 
 
-def train(x, method, options, *, resume=None, **settings):
+def samples(x):
+    """Rows with a label for each positive value, as answers of unequal length have."""
+    return [{"x": one, "labels": torch.where(one > 0, 1, -100)} for one in x]
+
+
+def make_trainer(x, *, model=TrainerRegression, validation=None, callbacks=None, **settings):
     defaults = {"optim": "sgd", "num_train_epochs": 1, "save_strategy": "no", "output_dir": sys.argv[1]}
     arguments = transformers.TrainingArguments(
-        use_cpu=True, ddp_backend="gloo", per_device_train_batch_size=2, learning_rate=0.1, max_grad_norm=0,
-        lr_scheduler_type="constant", disable_tqdm=True, **defaults | settings,
+        use_cpu=True, per_device_train_batch_size=2, per_device_eval_batch_size=2, learning_rate=0.1,
+        max_grad_norm=0, lr_scheduler_type="constant", disable_tqdm=True, **defaults | settings,
     )  # fmt: skip
-    trainer = transformers.Trainer(TrainerRegression(), arguments, train_dataset=[{"x": one} for one in x])
-    training = federate(trainer, method, ranks_per_party=3, **options)
+    return transformers.Trainer(
+        model(), arguments, train_dataset=samples(x), eval_dataset=validation, callbacks=callbacks
+    )
+
+
+def train(x, method, options, *, resume=None, **settings):
+    trainer = make_trainer(x, **settings)
+    training = federate(trainer, method, **{"ranks_per_party": 3} | options)
     trainer.train(resume)
     training.close()
+    dist.barrier()
+    trainer.model.state = trainer.state
     return trainer.model
+
+
+def assert_holds(saved, module):
+    torch.testing.assert_close(dict(saved), dict(module.state_dict()), rtol=0, atol=0)
+
+
+def loss_on(x, module):
+    return pytest.approx(module.net(x).square().mean().item(), rel=1e-5)
+
+
+class TrainerStop(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_training_stop = state.global_step == 5
+
+
+class LightningStop(lightning.Callback):
+    def on_train_epoch_end(self, trainer, module):
+        trainer.should_stop = trainer.current_epoch == 1
 
 
 def lightning_runs_diloco():
@@ -141,7 +185,12 @@ def trainer_resumes_exactly():
         x = rows(36) if method is DiLoCo else rows(18 + 12 * party * ("every" in options), party)
         settings = {"optim": "adamw_torch", "max_steps": 9, "save_strategy": "steps", "save_steps": 5}
         settings["output_dir"] = str(folder)
-        expected = whole(train(x, method, options, **settings))
+        model = train(x, method, options, **settings)
+        assert_holds(load_file(folder / "checkpoint-9" / "model.safetensors"), model)
+        expected = whole(model)
+        if stop := [{"max_steps": 5}, {"callbacks": [TrainerStop]}, None][number]:
+            model = train(x, method, options, **settings | stop)
+            assert_holds(load_file(folder / "checkpoint-5" / "model.safetensors"), model)
         found = whole(train(x, method, options, resume=str(folder / "checkpoint-5"), **settings))
         torch.testing.assert_close(found, expected, rtol=0, atol=0)
     dist.barrier()
@@ -160,7 +209,128 @@ def lightning_resumes_exactly():
         # DDP's first step has other buckets, which would change the rounding of a sum over three ranks.
         folder, options = Path(sys.argv[1], f"lightning {number}"), given | {"ranks_per_party": 2}
         x = rows(36) if method is DiLoCo else rows(12, dist.get_rank() // 2)
-        saving = lightning.pytorch.callbacks.ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
-        expected = whole(fit(Regression(0.9), x, method, options, max_epochs=3, callbacks=[saving]))
+        saving = partial(
+            lightning.pytorch.callbacks.ModelCheckpoint,
+            folder,
+            "{epoch}",
+            save_top_k=-1,
+            enable_version_counter=False,
+        )
+        module = fit(Regression(0.9), x, method, options, max_epochs=3, callbacks=[saving()])
+        assert_holds(torch.load(folder / "epoch=2.ckpt")["state_dict"], module)
+        expected = whole(module)
+        if method is DiLoCo:
+            module = fit(
+                Regression(0.9), x, method, options, max_epochs=3, callbacks=[saving(), LightningStop()]
+            )
+            assert_holds(torch.load(folder / "epoch=1.ckpt")["state_dict"], module)
         found = whole(fit(Regression(0.9), x, method, options, max_epochs=3, resume=folder / "epoch=1.ckpt"))
         torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+
+def trainer_loads_the_best_model_with_no_step_left():
+    party = dist.get_rank() // 3
+    x, options = rows(18 + 12 * party, party), {"every": 2, "strategy": "fedavgm"}  # One ends in mid-epoch.
+    settings = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
+    settings |= {"load_best_model_at_end": True, "greater_is_better": True, "max_steps": 3}
+    settings |= {"output_dir": f"{sys.argv[1]}/best", "validation": samples(rows(4))}
+    for resume in (None, True):
+        model = train(x, FedAvg, options, resume=resume, **settings)
+        assert_holds(load_file(f"{sys.argv[1]}/best/checkpoint-2/model.safetensors"), model)
+        assert model.state.global_step == 3
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, x):
+        self.x = x
+
+    def __iter__(self):
+        return iter(samples(self.x))
+
+
+def trainer_scores_each_row_once():
+    party, unequal, equal = dist.get_rank() // 3, (rows(3, 1), rows(13, 2)), (rows(5, 1), rows(5, 2))
+    sets = {"unequal": samples(unequal[party]), "equal": samples(equal[party]), "shared": samples(rows(15))}
+    sets["stream"] = Stream(unequal[party])
+    trainer = make_trainer(rows(12), validation=sets, eval_strategy="epoch")
+    trainer.compute_metrics = lambda found: {"sum": found.predictions.sum()}
+    federate(trainer, DiLoCo, ranks_per_party=3, every=4)
+    trainer.train()
+    logged = {name: value for entry in trainer.state.log_history for name, value in entry.items()}
+    for name, x in zip(sets, map(torch.cat, (unequal, equal, [rows(15)], unequal)), strict=True):
+        assert logged[f"eval_{name}_loss"] == loss_on(x, trainer.model), name
+        assert logged[f"eval_{name}_sum"] == pytest.approx(x.sum().item(), abs=1e-4), name
+    for x in (unequal[party], rows(15)):
+        assert trainer.predict(samples(x)).predictions.tolist() == x.tolist()
+    with pytest.raises(ConfigError, match="same names"):
+        trainer.evaluate({str(party): sets["shared"]})
+    with pytest.raises(ConfigError, match="no batch"):
+        trainer.evaluate(samples(rows(party)))
+
+
+def lightning_scores_each_row_once():
+    for method, sizes in ((FedAvg, (4, 13)), (DiLoCo, (7, 7))):
+        sets = [rows(size, party) for party, size in enumerate(sizes)]
+        module = fit(Regression(), rows(12), method, {"every": 4}, validation=sets[dist.get_rank() // 3])
+        assert module.trainer.callback_metrics["loss_epoch"].item() == loss_on(torch.cat(sets), module)
+
+
+def trainer_counts_the_tokens_of_a_party():
+    sets, expected = [rows(12, party) for party in range(2)], make()
+    model = train(
+        sets[dist.get_rank() // 3], FedAvg, {}, model=TokenRegression, gradient_accumulation_steps=2
+    )
+    sum(expected(x).square().sum() / (x > 0).sum() / 2 for x in sets).backward()
+    torch.optim.SGD(expected.parameters(), 0.1).step()
+    torch.testing.assert_close(whole(model), whole(expected))
+
+
+def start_with(first):
+    """Train on two ranks that nothing has connected before the call `first`."""
+    if first == "Federated":
+        strategy, module = Federated(ranks_per_party=2), Regression()
+        trainer = lightning.Trainer(
+            strategy=strategy, accelerator="cpu", devices=2, max_epochs=1, barebones=True
+        )
+        trainer.fit(module, torch.utils.data.DataLoader(rows(8), batch_size=2))
+        writes = trainer.is_global_zero
+    else:
+        if first == "party_mesh":
+            party_mesh(2)
+        trainer = make_trainer(rows(8))
+        assert first != "party_mesh" or trainer.args.world_size == 2
+        compress(trainer) if first == "compress" else federate(trainer, ranks_per_party=2)
+        trainer.train()
+        module, writes = trainer.model, trainer.args.should_save
+        assert isinstance(trainer.model_wrapped, nn.parallel.DistributedDataParallel)
+    seen = torch.empty(8, 6)
+    dist.all_gather_single(seen, torch.cat(module.batches))
+    assert sorted(seen.tolist()) == sorted(rows(8).tolist())
+    assert writes == (dist.get_rank() == 0)
+    if first == "federate":  # A party of one rank has nothing to divide, so it may stream.
+        trainer, own = make_trainer([], max_steps=2), rows(4, dist.get_rank())
+        trainer.train_dataset = Stream(own)
+        federate(trainer, ranks_per_party=1, every=2, weight=1)
+        trainer.train()
+        assert torch.equal(torch.cat(trainer.model.batches), own)
+
+
+def task_of_srun(rank, port, first):
+    slurm = {
+        "JOB_ID": 1,
+        "JOB_NAME": "interactive",
+        "STEP_ID": 0,
+        "PROCID": rank,
+        "LOCALID": rank,
+        "NODEID": 0,
+    }
+    slurm |= {"NTASKS": 2, "STEP_NUM_TASKS": 2, "STEP_NUM_NODES": 1, "STEP_NODELIST": "127.0.0.1"}
+    os.environ.update({f"SLURM_{name}": str(value) for name, value in slurm.items()})
+    os.environ.update(MASTER_PORT=str(port), GLOO_SOCKET_IFNAME="lo")
+    MPIEnvironment.detect = staticmethod(lambda: False)  # MPI would look for this made-up Slurm.
+    start_with(first)
+
+
+def tasks_of_srun_divide_the_data_and_one_writes():
+    for first in ("party_mesh", "federate", "compress", "Federated"):
+        torch.multiprocessing.start_processes(task_of_srun, (*free_ports(1), first), 2, start_method="fork")
