@@ -20,7 +20,8 @@ readonly KILLED_BY_USR1=138
 # The seconds before the time limit at which a round that is still running is given up. Past the limit, Slurm
 # would end the job as TIMEOUT, and not requeue it.
 readonly LAST_MOMENT=10
-# The seconds that a cancelled script gets outside of train. This is Slurm's default KillWait.
+# The seconds that ranks get to end after another's crash, or after a cancellation outside of train. This is
+# Slurm's default KillWait.
 readonly CANCEL_WAIT=30
 
 [[ -v python ]] || python=("$PWD/.venv/bin/python")
@@ -80,6 +81,7 @@ relay_errors() {
     trap '' TERM USR1
     local LC_ALL=C line rule='' held='' inside=''
     local report='^(prterun|mpirun|srun returned|Primary job|[OP]RTE has lost|An? .*daemon has)'
+    local crash='^srun: error: .* tasks? [-,0-9]+: (Exited with|Killed|Out Of Memory|Segmentation|Abort|Bus error)'
     while true; do
         IFS= read -r -t 20 line || {
             (($? > 128)) || break
@@ -87,6 +89,7 @@ relay_errors() {
             held='' rule='' inside=''
             continue
         }
+        [[ ! "$line" =~ $crash || "$line" == *"code $EXIT_RESUME" ]] || kill -URG $$ # See rank_crashed.
         if [[ "$line" == *"$LAST_LINE "* ]]; then
             if [[ -z "$held" || "$line" == *" $EXIT_RESUME" ]] || preempted || ended_by_slurm; then held=''; fi
             break
@@ -123,7 +126,7 @@ launch() {
     wait "$ranks" || code=$?
     # SIGUSR1 kills ranks that do not handle it yet, or no longer.
     if [[ -v asked_to_stop ]] && ((code == KILLED_BY_USR1)); then code=$EXIT_RESUME; fi
-    if [[ -v out_of_time ]] && ((code != EXIT_CONFIG)); then code=$EXIT_RESUME; fi
+    if [[ -v out_of_time && ! -v crashed ]] && ((code != EXIT_CONFIG)); then code=$EXIT_RESUME; fi
     if [[ -v killed ]] && ((code == 0)); then code=$EXIT_RESUME; fi
     ranks=''
     # Closing the pipe would not end the relay, because the srun of a lost node may still hold it.
@@ -131,9 +134,6 @@ launch() {
     exec {errors}>&-
     wait_for "$relay"
 }
-
-# mpirun can exit with 0 after Slurm has killed its ranks.
-may_be_killed() { preempted || ended_by_slurm; }
 
 previous=''
 for argument in "$@"; do
@@ -235,12 +235,21 @@ cancel() {
         [[ -z "$is_script" ]] || kill_script
     elif [[ -n "$(phase)" && "$(phase)" != training ]]; then
         say "the script has $CANCEL_WAIT s to end"
-        trap kill_script ALRM
         start_watch after "$CANCEL_WAIT" kill -ALRM $$
     fi
 }
 kill_script() { killed=yes && signal_ranks TERM; }
+trap kill_script ALRM
 trap cancel TERM
+
+# Under srun, ranks would wait for one that has crashed before they met. --kill-on-bad-exit would also act on
+# $EXIT_RESUME, and hide that code.
+rank_crashed() {
+    [[ "${launcher[0]##*/}" == srun && ! -v crashed && ! -v out_of_time ]] || return 0
+    crashed=yes
+    start_watch after "$CANCEL_WAIT" kill -ALRM $$
+}
+trap rank_crashed URG
 
 # Run the ranks and set $code to their exit code. Start nothing if a stop was already requested.
 run() {
@@ -257,7 +266,7 @@ run() {
         say "the ranks are gone, but the run is not finished"
         if [[ -v asked_to_stop ]]; then code=$EXIT_RESUME; else code=1; fi
     elif [[ -n "$is_script" ]]; then # A complete run does not show that the rest of the script has finished.
-        if ((code == 0)) && [[ ! "${launcher[0]##*/}" =~ ^(srun|env)$ ]] && may_be_killed; then code=1; fi
+        if ((code == 0)) && may_be_killed; then code=1; fi
     elif ((code == EXIT_RESUME)) && [[ "$last_event" == *'"reason": "completed'* ]] && has_written; then
         say "the run was complete before the signal"
         code=0

@@ -15,6 +15,8 @@ say() { echo "hpc-fl job $job_id: $*"; }
 show_job() { SLURM_TIME_FORMAT=%s scontrol show job "$job_id"; }
 preempted() { [[ "$(show_job)" == *PreemptTime=[0-9]* ]]; }
 ended_by_slurm() { [[ "$(show_job)" =~ JobState=([A-Z]+) && "${BASH_REMATCH[1]}" != RUNNING ]]; }
+# After Slurm's SIGTERM, the exit code can be 0: that of mpirun, or of a script's own handler.
+may_be_killed() { preempted || ended_by_slurm; }
 # Print the job's end as Unix time, or nothing if it has no limit.
 end_time() { show_job | sed -n 's/.* EndTime=\([0-9][0-9]*\) .*/\1/p' || true; }
 
@@ -75,5 +77,6 @@ run_script() {
     trap 'note_term; preempted || ended_by_slurm || kill "$step" 2>/dev/null || true' TERM
     wait_for "$step"
     wait "$step" || code=$?
+    if ((code == 0)) && may_be_killed; then code=1; fi
     end_job "$code" has_requeues_left
 }

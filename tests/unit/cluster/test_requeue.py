@@ -18,7 +18,7 @@ PROGRAMS = {
     """,
     "scancel": "",
     "sleep": "exec /bin/sleep 0.3",
-    "srun": 'exec env --default-signal=USR1 python "${@: -1}"',
+    "srun": "exec env --default-signal=USR1 python mine.py",
     "torchrun": "",
     "mpirun": '"$@"; exit 0',  # as after Slurm has killed its ranks
 }
@@ -100,7 +100,7 @@ def run_job(tmp_path: Path):
         ("handle(sys.exit); warn()", [REQUEUED, 1], "stopped twice"),
         ("handle(sys.exit); warn(86400)", [REQUEUED, REQUEUED], "by hand"),
         ("preempt(); warn(5); hang()", [REQUEUED], "preempted"),
-        ("train(); preempt(); warn()", [0], ""),
+        ("train(); preempt(); sys.exit()", [REQUEUED], "preempted"),
         ("train(); warn(); sys.exit(3)", [3], ""),
         ("send('SIGTERM'); hang()", [143], "before the ranks were ready"),
         ("train(); send('SIGTERM'); hang()", [143], "30 s to end"),
@@ -117,6 +117,11 @@ def test_a_script_that_is_killed_after_train_is_requeued_although_mpirun_succeed
     assert run_job("train(); preempt(); die()", launcher="mpirun")[0] == REQUEUED
 
 
+def test_a_crash_before_the_ranks_have_met_ends_the_job_under_srun(run_job):
+    report = "print('srun: error: n1: task 1: Exited with exit code 1', file=sys.stderr)"
+    assert run_job(f"{report}; hang()", launcher="srun")[0] == 143
+
+
 def test_a_script_survives_the_warning_in_a_container_that_resets_signals(run_job):
     assert run_job("train(); warn()", python="env --default-signal=USR1 python")[0] == 0
 
@@ -126,6 +131,7 @@ def test_a_script_survives_the_warning_in_a_container_that_resets_signals(run_jo
     ("steps", "restarts", "expected"),
     [
         ("preempt(); die()", 20, REQUEUED),
+        ("preempt(); sys.exit()", 0, REQUEUED),
         ("send('SIGUSR1'); hang()", 0, REQUEUED),
         ("send('SIGUSR1', 86400); hang()", 20, REQUEUED),
         ("sys.exit(75)", 20, 1),
