@@ -65,3 +65,10 @@ def test_a_rank_may_save_for_long_after_the_others_have_ended():
     program = script("pass", "time.sleep(1.5); print('saved')", before="atexit.register(dist.barrier)")
     code, output = mpirun(2, "-c", program, seconds=120)
     assert (code, output) == (0, "saved\n")
+
+
+def test_an_exit_with_an_error_after_the_training_lets_the_others_save():
+    saving = "outer.finish(); time.sleep(1.5); print('saved', flush=True)"
+    code, output = mpirun(2, "-c", script("outer.finish(); sys.exit(3)", saving), seconds=120)
+    assert code == 3, output
+    assert "saved" in output

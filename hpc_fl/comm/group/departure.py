@@ -7,6 +7,7 @@ exit (:mod:`hpc_fl.comm.exits`) shows neither, and torch's collectives are not a
 
 import dis
 import sys
+import threading
 import traceback
 from contextlib import suppress
 from datetime import timedelta
@@ -27,20 +28,23 @@ from hpc_fl.errors import EXIT_OK, EXIT_RESUME
 _UNUSED_TAG: Final = 2**31 - 1
 PARTY_GROUPS: Final[WeakSet[dist.ProcessGroup]] = WeakSet()
 """The groups of the parties' meshes. Their connections outlive ``destroy_process_group``."""
+HAS_FINISHED: Final = threading.Event()
+"""Set while the latest training has its final model, which other ranks may be saving."""
 
 
 def announce_departure(transport: Transport) -> None:
     """Keep the other ranks of ``transport`` from waiting for this one, should it exit alone.
 
-    A ``sys.exit`` with an error ends the job. After any other exit, the rank closes its gloo connections, so
-    that only ranks that still need it fail.
+    A ``sys.exit`` with an error ends an unfinished job. After any other exit, the rank closes its gloo
+    connections, so that only ranks that still need it fail.
     """
     codes: set[int] = set()
     *_, (outermost_frame, _) = traceback.walk_stack(sys._getframe())
 
     def announce() -> None:
         for code in codes - {EXIT_OK, EXIT_RESUME}:
-            end_job(transport, f"exited with code {code} while other ranks kept running", code)
+            if not HAS_FINISHED.is_set():
+                end_job(transport, f"exited with code {code} while other ranks kept running", code)
         groups = set(PARTY_GROUPS)
         # A script that has succeeded may still have an exit handler that meets all ranks in a barrier.
         if EXIT_OK not in codes and not _has_returned(outermost_frame):
