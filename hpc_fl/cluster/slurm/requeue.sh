@@ -12,7 +12,8 @@ job_id="$SLURM_JOB_ID"
 
 say() { echo "hpc-fl job $job_id: $*"; }
 
-show_job() { SLURM_TIME_FORMAT=%s scontrol show job "$job_id"; }
+# A running job shows as SIGNALING while Slurm delivers a signal to it.
+show_job() { SLURM_TIME_FORMAT=%s scontrol show job "$job_id" | sed 's/JobState=SIGNALING/JobState=RUNNING/'; }
 preempted() { [[ "$(show_job)" == *PreemptTime=[0-9]* ]]; }
 ended_by_slurm() { [[ "$(show_job)" =~ JobState=([A-Z]+) && "${BASH_REMATCH[1]}" != RUNNING ]]; }
 # After Slurm's SIGTERM, the exit code can be 0: that of mpirun, or of a script's own handler.

@@ -14,7 +14,7 @@ PROGRAMS = {
         [[ $1 != requeue ]] || exec touch "requeued-$2"
         format="+${SLURM_TIME_FORMAT:-%FT%T}" preempted=None
         [[ ! -e preempted ]] || preempted=$(date "$format")
-        echo "JobState=RUNNING EndTime=$(date -d "$(<left) sec" "$format") PreemptTime=$preempted"
+        echo "JobState=${STATE:-RUNNING} EndTime=$(date -d "$(<left) sec" "$format") PreemptTime=$preempted"
     """,
     "scancel": "",
     "sleep": "exec /bin/sleep 0.3",
@@ -115,6 +115,10 @@ def test_a_job_completes_only_with_its_whole_script(run_job, steps, endings, mes
 
 def test_a_script_that_is_killed_after_train_is_requeued_although_mpirun_succeeds(run_job):
     assert run_job("train(); preempt(); die()", launcher="mpirun")[0] == REQUEUED
+
+
+def test_a_script_that_finishes_while_slurm_delivers_the_warning_completes(run_job):
+    assert run_job("train()", STATE="SIGNALING")[0] == 0
 
 
 def test_a_crash_before_the_ranks_have_met_ends_the_job_under_srun(run_job):
