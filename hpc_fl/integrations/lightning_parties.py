@@ -2,20 +2,23 @@
 
 import os
 import shutil
+import warnings
 from importlib import import_module
 from inspect import signature
 from itertools import chain, islice
+from math import ceil
 from pathlib import Path
 from typing import Any, Final
 
 from torch import Tensor
+from torch import distributed as dist
 from torch.utils.data import DistributedSampler
 
 from hpc_fl.comm.launch.mpirun import in_step_of_srun
 from hpc_fl.comm.launchers import launched
 from hpc_fl.errors import ConfigError
 from hpc_fl.integrations.packages import import_framework
-from hpc_fl.integrations.parties import PartyTraining
+from hpc_fl.integrations.parties import PartyTraining, of_all_ranks
 from hpc_fl.integrations.shared_data import party_digest
 from hpc_fl.optimizers import DiLoCo, FedAvg
 
@@ -50,7 +53,8 @@ class Federated(_DDP):  # type: ignore[misc]
         """The parties' folder of the checkpoint from which a ``fit()`` resumes."""
         self.has_ended = False
         """Whether the ``fit()`` has taken the last step of ``max_steps`` or ``max_epochs``."""
-        self._evaluates_unevenly = False
+        self.evaluated_batches: list[list[float]] = []
+        """For each rank, the number of batches of each loader in the latest evaluation."""
         self._tasks = int(os.environ["SLURM_STEP_NUM_TASKS"]) if in_step_of_srun() else 1
         if self._tasks > 1:  # Lightning refuses a plain srun -n.
             nodes = int(os.environ.get("SLURM_STEP_NUM_NODES", "1"))
@@ -71,7 +75,7 @@ class Federated(_DDP):  # type: ignore[misc]
                 "Trainer's num_nodes, and its devices to the ranks on each node."
             )
         super().setup_environment()
-        self.has_ended = self._evaluates_unevenly = False
+        self.has_ended = False
         self.loaded, self._ddp_kwargs["process_group"] = None, self.training.connect(self.root_device)
 
     def setup(self, trainer: Any) -> None:
@@ -89,44 +93,65 @@ class Federated(_DDP):  # type: ignore[misc]
         return {"num_replicas": inside.size(), "rank": inside.rank()}
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        """Have each row of the parties' own validation and test sets scored once (collective)."""
+        """Divide the parties' own validation and test sets inside each party (collective)."""
         trainer, sampler = self.lightning_module.trainer, getattr(dataloader, "sampler", None)
-        if trainer.evaluating or trainer.sanity_checking:
-            if isinstance(sampler, DistributedSampler):
-                limit = trainer.limit_test_batches if trainer.testing else trainer.limit_val_batches
-                self._divide_own_set(dataloader, sampler, limit if isinstance(limit, int) else None)
-            self._evaluates_unevenly |= self.training.differ(_PACKAGE.utilities.data.sized_len(dataloader))
+        if (trainer.evaluating or trainer.sanity_checking) and isinstance(sampler, DistributedSampler):
+            limit = trainer.limit_test_batches if trainer.testing else trainer.limit_val_batches
+            self._divide_own_set(dataloader, sampler, limit if isinstance(limit, int) else None)
         return dataloader
 
     def _divide_own_set(self, loader: Any, sampler: Any, batches: int | None) -> None:
-        """Divide a set inside the party without repeating rows, unless all parties have that set."""
+        """Divide a set inside the party, unless all parties have that set.
+
+        Lightning's repeated rows stay only where they give all ranks equally many rows or batches, as a
+        module's own collectives rely on that.
+        """
         inside, rows, before = self._ddp_kwargs["process_group"], len(sampler.dataset), dict(vars(sampler))
-        sampler.num_replicas, sampler.rank = inside.size(), inside.rank()
-        sampler.total_size = max(rows, inside.size()) if rows else 0  # Lightning needs a row on each rank.
-        sampler.num_samples = len(range(inside.rank(), sampler.total_size, inside.size()))
-        differ = self.training.differ
+        differ, ranks = self.training.differ, inside.size()
+
+        def divide(total: int) -> bool:
+            """Deal out ``total`` rows, and return whether all ranks get equally many batches."""
+            sampler.num_replicas, sampler.rank, sampler.total_size = ranks, inside.rank(), total
+            sampler.num_samples = len(range(inside.rank(), total, ranks))
+            return not differ(min(len(loader), batches or len(loader)))
+
+        padded = (rows // ranks if sampler.drop_last else ceil(rows / ranks)) * ranks
+        exact = min(max(rows, ranks), padded)  # Lightning needs a row on each rank.
+        keeps_repeats = not differ(padded) or (divide(padded) and not divide(exact))
+        divide(padded if keeps_repeats else exact)
         if not differ(rows) and not differ(party_digest(islice(chain(loader), batches), inside)):
             vars(sampler).update(before)
+        elif sampler.total_size > rows:
+            message = f"Lightning repeats rows to score this party's {rows} rows on {ranks} ranks."
+            warnings.warn(f"{message} Exact metrics need a multiple of {ranks}.", RuntimeWarning, 2)
 
-    def _is_in_uneven_step(self) -> bool:
-        steps = "validation_step", "test_step"
-        return self._evaluates_unevenly and self.lightning_module._current_fx_name in steps
+    def _is_in_uneven_step(self, group: Any) -> bool:
+        """Return whether this is a step of a loader whose length differs among the ranks of ``group``."""
+        module = self.lightning_module
+        if module is None or module._current_fx_name not in ("validation_step", "test_step"):
+            return False
+        loader = module.trainer._results.dataloader_idx or 0
+        ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
+        return len({tuple(self.evaluated_batches[rank][loader : loader + 1]) for rank in ranks}) > 1
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a logged value over all ranks, except that of a batch which other ranks may not have."""
-        if self._is_in_uneven_step():
+        if self._is_in_uneven_step(group):
             return tensor
         if isinstance(tensor, Tensor) and reduce_op == "mean" and not tensor.is_floating_point():
             tensor = tensor.float()  # Lightning would round down the mean row count, and divide by that.
         return super().reduce(tensor, group, reduce_op)
 
-    def all_gather(self, *args: Any, **kwargs: Any) -> Any:
-        """Gather a tensor from all ranks, unless some of them may never join."""
-        if self._is_in_uneven_step():
+    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Any:
+        """Gather a tensor from all ranks, unless an evaluation would hang or abort in the attempt."""
+        trainer = self.lightning_module and self.lightning_module.trainer
+        evaluates = trainer and (trainer.evaluating or trainer.sanity_checking)
+        if evaluates and (self._is_in_uneven_step(group) or len({*of_all_ranks(tensor.numel(), group)}) > 1):
             raise ConfigError(
-                "all_gather: the ranks evaluate different numbers of batches. Gather at the end of the epoch."
+                "all_gather: the ranks evaluate different numbers of rows. Use "
+                "torch.distributed.all_gather_object at the end of the epoch."
             )
-        return super().all_gather(*args, **kwargs)
+        return super().all_gather(tensor, group, sync_grads)
 
     def merge_if_ended(self) -> None:
         """Merge the models before the last validation and checkpoint (collective)."""
@@ -145,7 +170,8 @@ class Federated(_DDP):  # type: ignore[misc]
         """Write the first party's checkpoint, as Lightning does, and then the states of all parties."""
         super().save_checkpoint(checkpoint, filepath, *args, **kwargs)
         if self.training.outer is not None:  # A name with a metric in it may differ between the parties.
-            self.training.save(_folder_of(self.broadcast(str(filepath))), checkpoint["global_step"])
+            folder = _folder_of(self.broadcast(str(filepath)))
+            self.training.save(folder, checkpoint["global_step"], together=True)
         elif self.is_global_zero:
             shutil.rmtree(_folder_of(filepath), ignore_errors=True)
 
@@ -181,6 +207,14 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
                 "The parties' epochs differ in length, but Lightning needs all ranks in the same batch. Set "
                 "limit_train_batches to at most the shortest epoch, or use samplers of one length."
             )
+        is_alone = strategy._ddp_kwargs["process_group"].size() == trainer.world_size
+        if not is_alone and any(hasattr(one, "_average_model") for one in trainer.callbacks):
+            warnings.warn(
+                "A weight-averaging callback ends each party with its own average, and checkpoints hold the "
+                "first party's. For one model, keep the average in frozen parameters of the module.",
+                RuntimeWarning,
+                stacklevel=2,
+            )
         schedulers = (config.scheduler for config in trainer.lr_scheduler_configs)
         own = [*trainer.optimizers, *schedulers, trainer.precision_plugin]
         dataset, self._step = getattr(trainer.train_dataloader, "dataset", None), trainer.global_step
@@ -196,7 +230,12 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
             trainer.strategy.has_ended = ends_last_epoch or 0 <= trainer.max_steps <= trainer.global_step
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:
+        counts = trainer.num_sanity_val_batches if trainer.sanity_checking else trainer.num_val_batches
+        trainer.strategy.evaluated_batches = of_all_ranks(counts)
         trainer.strategy.merge_if_ended()
+
+    def on_test_start(self, trainer: Any, module: Any) -> None:
+        trainer.strategy.evaluated_batches = of_all_ranks(trainer.num_test_batches)
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         trainer.strategy.merge_if_ended()

@@ -1,10 +1,11 @@
 """FedAvg or DiLoCo inside a framework's training loop: the part that Trainer and Lightning share."""
 
+import re
 import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import distributed as dist
@@ -15,6 +16,15 @@ from torch.utils._pytree import tree_map_only
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.optimizers import DiLoCo, FedAvg, party_mesh
 from hpc_fl.optimizers.diloco.words import describe_layout
+
+_WRAPPERS: Final = re.compile(r"^(module\.|_orig_mod\.)+")
+
+
+def of_all_ranks(value: object, group: dist.ProcessGroup | None = None) -> list[Any]:
+    """Return each rank's ``value`` (collective)."""
+    everyone: list[Any] = [None] * dist.get_world_size(group)
+    dist.all_gather_object(everyone, value, group)
+    return everyone
 
 
 class PartyTraining:
@@ -59,9 +69,7 @@ class PartyTraining:
 
     def differ(self, *values: object) -> bool:
         """Return whether the ranks have different ``values`` (collective)."""
-        everyone: list[object] = [None] * dist.get_world_size()
-        dist.all_gather_object(everyone, values)
-        return any(one != values for one in everyone)
+        return any(one != values for one in of_all_ranks(values))
 
     def begin(
         self, model: nn.Module, dataset: Any, own: Sequence[Any], folder: Path | None, step: int
@@ -111,7 +119,8 @@ class PartyTraining:
         if self.outer is None or self._is_merged:
             return
         if before_checkpoint:
-            self._unmerged = tree_map_only(torch.Tensor, lambda one: one.to("cpu", copy=True), self._state())
+            state = self._state(together=True)
+            self._unmerged = tree_map_only(torch.Tensor, lambda one: one.to("cpu", copy=True), state)
         self.outer.finish()
         self._is_merged = True
 
@@ -126,20 +135,23 @@ class PartyTraining:
         assert self._mesh is not None
         return dist.get_global_rank(self._mesh.get_group("inside"), 0)
 
-    def _state(self) -> dict[str, Any]:
+    def _state(self, *, together: bool) -> dict[str, Any]:
         """Return the part of this rank's file that a round changes."""
         assert self.outer is not None
         saved: dict[str, Any] = {"steps": self._steps, "outer": self.outer.state_dict()}
         saved["buffers"] = dict(self._model.named_buffers())
-        if dist.get_rank() == self._leader():
+        if leads := dist.get_rank() == self._leader():
             self._trained.update(self.outer.changed_frozen())
+        if together:  # The framework's one model may hold values that only another party has changed.
+            self._trained.update(*of_all_ranks(self._trained))
+        if leads:
             parameters = self._model.named_parameters()
             saved["trained"] = {name: one.detach() for name, one in parameters if name in self._trained}
         return saved
 
-    def save(self, folder: Path, step: int) -> None:
-        """Write this rank's file, without communication. Only a party's first rank writes its optimiser."""
-        saved = (self._unmerged or self._state()) | {"step": step}
+    def save(self, folder: Path, step: int, *, together: bool = False) -> None:
+        """Write this rank's file, collectively if ``together``. A party's first rank adds the optimiser."""
+        saved = (self._unmerged or self._state(together=together)) | {"step": step}
         if dist.get_rank() == self._leader():
             saved["own"] = [one.state_dict() for one in self._own]
         folder.mkdir(parents=True, exist_ok=True)
@@ -154,9 +166,7 @@ class PartyTraining:
         own = [_saved_as_leader(folder, rank, step)]
         while rank == world - 1 and own[-1] is not None:
             own.append(_saved_as_leader(folder, rank + len(own), step))
-        everyone: list[Any] = [None] * world
-        dist.all_gather_object(everyone, own)
-        found = [leads for part in everyone for leads in part]
+        found = [leads for part in of_all_ranks(own) for leads in part]
         ranks, leaders = len(found) - found.count(None), found.count(True)
         is_damaged = not leaders or ranks % leaders or None in found[:ranks]  # The load reports that.
         if is_damaged or (leaders, ranks) == (parties, world):
@@ -165,7 +175,8 @@ class PartyTraining:
             f"{folder} holds the states of {describe_layout([ranks // leaders] * leaders)}, but this run has "
             f"{describe_layout([size] * parties)}."
         )
-        if self.method is not DiLoCo or ranks != leaders * size or leaders < parties:
+        has_states = ranks >= world and all(found[leader] for leader in self._mesh.mesh[:, 0].tolist())
+        if self.method is not DiLoCo or not has_states:
             raise CheckpointError(
                 f"{message} The folder cannot be loaded. Use the saved layout, or move the folder away to "
                 "continue from the checkpoint's model alone."
@@ -205,14 +216,25 @@ class PartyTraining:
                 RuntimeWarning,
                 stacklevel=2,
             )
+        return self._restore(mine, leaders)
+
+    def _restore(self, mine: dict[str, Any], leaders: dict[str, Any]) -> Any:
+        """Apply the files of this rank and of its party's first rank, and return the state of ``outer``."""
+        assert self._mesh is not None
         tensors = dict(self._model.named_parameters()) | dict(self._model.named_buffers())
-        for name, values in (leaders["trained"] | mine["buffers"]).items():
-            # Under srun, earlier releases saved a model without the DDP wrapper.
-            tensors[name if name in tensors else f"module.{name}"].copy_(values)
-        self._steps, self._trained = mine["steps"], self._trained | set(leaders["trained"])
+        values, outer = leaders["trained"] | mine["buffers"], mine["outer"]
+        if values.keys() - tensors.keys():
+            # Under srun, earlier releases had no DDP wrapper, and each rank saved as the first of its party.
+            names = {_WRAPPERS.sub("", name): name for name in tensors}
+            values = {names[_WRAPPERS.sub("", name)]: one for name, one in values.items()}
+            rank = self._mesh.get_local_rank("inside")
+            outer = {re.sub("_rank_0$", f"_rank_{rank}", key): one for key, one in outer.items()}
+        for name, one in values.items():
+            tensors[name].copy_(one)
+        self._steps, self._trained = mine["steps"], self._trained | set(values)
         for one, state in zip(self._own, leaders["own"], strict=True):
             one.load_state_dict(state)
-        return mine["outer"]
+        return outer
 
 
 def _saved_as_leader(folder: Path, rank: int, step: int) -> bool | None:

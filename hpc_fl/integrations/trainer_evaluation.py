@@ -13,7 +13,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from hpc_fl.errors import ConfigError
 from hpc_fl.integrations.packages import import_framework
-from hpc_fl.integrations.parties import PartyTraining
+from hpc_fl.integrations.parties import PartyTraining, of_all_ranks
 from hpc_fl.integrations.shared_data import fixed_seed, party_digest
 
 _TRANSFORMERS: Final = import_framework("transformers")
@@ -43,35 +43,46 @@ class PartyEvaluation:
         self._trainer, self._differ, self._inside = trainer, training.differ, inside
         self._digests: dict[str, tuple[Any, bytes]] = {}
         """The latest data set of each metric prefix, and its hash."""
+        self._lacks_set = False
+        """Whether only other parties have the set that is being evaluated."""
         trainer.accelerator.prepare_data_loader = partial(_prepare, trainer.accelerator.prepare_data_loader)
         trainer.evaluate = partial(self._evaluate, trainer.evaluate)
         trainer.evaluation_loop = partial(self._loop, trainer.evaluation_loop)
 
     def _evaluate(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        given = args[0] if args else kwargs.get("eval_dataset")
+        """Evaluate each named set over the parties that have it, so that all ranks get all metrics."""
+        options = dict(zip(("eval_dataset", "ignore_keys", "metric_key_prefix"), args, strict=False)) | kwargs
+        given = options.pop("eval_dataset", None)
         sets = self._trainer.eval_dataset if given is None else given
-        if self._differ(names := list(sets) if isinstance(sets, dict) else None):
-            raise ConfigError(
-                f"eval_dataset: this party names its sets {names}, and another party does not. Use the same "
-                "names in the same order."
-            )
-        return evaluate(*args, **kwargs)
+        own = {"": given}
+        if isinstance(sets, dict):
+            own = {f"_{name}": name if given is None else one for name, one in sets.items()}
+        everyone = of_all_ranks(list(own))
+        if all(suffixes == list(own) for suffixes in everyone):
+            return evaluate(*args, **kwargs)
+        metrics, prefix = {}, options.pop("metric_key_prefix", "eval")
+        for suffix in dict.fromkeys(chain(*everyone)):
+            with replaced(self, "_lacks_set", suffix not in own):
+                dataset = own.get(suffix, next(iter(own.values())))
+                metrics.update(evaluate(dataset, metric_key_prefix=prefix + suffix, **options))
+        return metrics
 
     def _loop(
         self, loop: Callable[..., Any], dataloader: Any, description: str, *args: Any, **kwargs: Any
     ) -> Any:
         trainer = self._trainer
-        is_own = self._is_own(dataloader, kwargs.get("metric_key_prefix", ""))
-        if trainer.args.eval_use_gather_object:
-            if is_own:
-                raise ConfigError("eval_use_gather_object needs one data set for all parties. Turn it off.")
+        name, as_objects = kwargs.get("metric_key_prefix", ""), trainer.args.eval_use_gather_object
+        is_own = self._differ(self._lacks_set) or self._is_own(dataloader, name)
+        if as_objects and not is_own:
             return loop(dataloader, description, *args, **kwargs)
         group = self._inside if is_own else None
         receivers = group if description == "Prediction" else None
-        steps = _Lockstep(trainer.accelerator, dataloader, self._batches(dataloader, group), receivers)
+        batches = [] if self._lacks_set else self._batches(dataloader, group)
+        steps = _Lockstep(trainer.accelerator, dataloader, batches, receivers)
+        gather = partial(steps.gather, repeats=trainer.args.eval_batch_size, as_objects=as_objects)
         with (
             replaced(trainer.accelerator, "gather", steps.gather),
-            replaced(trainer, "gather_function", partial(steps.gather, repeats=trainer.args.eval_batch_size)),
+            replaced(trainer, "gather_function", gather),
             replaced(trainer.args, "average_tokens_across_devices", False),
         ):
             return loop(steps, description, *args, **kwargs)
@@ -98,11 +109,8 @@ class PartyEvaluation:
 
     def _batches(self, prepared: Any, group: dist.ProcessGroup | None) -> Iterable[Any]:
         """Return this rank's batches, without the repeated rows by which Accelerate would bias the loss."""
-        loader, rank, ranks = (
-            getattr(prepared, UNDIVIDED, None),
-            dist.get_rank(group),
-            dist.get_world_size(group),
-        )
+        loader = getattr(prepared, UNDIVIDED, None)
+        rank, ranks = dist.get_rank(group), dist.get_world_size(group)
         if loader is None:
             return chain(prepared)
         if isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
@@ -137,12 +145,8 @@ class _Lockstep:
     def __init__(
         self, accelerator: Any, loader: Any, batches: Iterable[Any], receivers: dist.ProcessGroup | None
     ) -> None:
-        self._accelerator, self._loader, self._batches, self._receivers = (
-            accelerator,
-            loader,
-            batches,
-            receivers,
-        )
+        self._accelerator, self._loader = accelerator, loader
+        self._batches, self._receivers = batches, receivers
         self._rows: int | None = None
         """The rows of this step that count. None means all."""
         self.end_of_dataloader = False
@@ -163,10 +167,14 @@ class _Lockstep:
         spare = batch = next(batches, None)
         if batch is None:
             with fixed_seed():
-                spare = next(iter(getattr(self._loader, UNDIVIDED, ())), None)
+                spare = next(iter(getattr(self._loader, UNDIVIDED, self._loader)), None)
         self.end_of_dataloader = not self._anywhere(batch is not None)
         if not self.end_of_dataloader and self._anywhere(spare is None):
-            raise ConfigError("A party has no batch to evaluate. Give each party at least one.")
+            ranks = [rank for rank, lacks in enumerate(of_all_ranks(spare is None)) if lacks]
+            raise ConfigError(
+                f"The ranks {ranks} have no batch to evaluate. Give each party a row, or with "
+                "dataloader_drop_last a full batch."
+            )
         self._accelerator.gradient_state._add_dataloader(self)
         try:
             while not self.end_of_dataloader:
@@ -181,8 +189,10 @@ class _Lockstep:
             self._rows = None
             self._accelerator.gradient_state._remove_dataloader(self)
 
-    def gather(self, tensor: Any, repeats: int | None = None) -> Any:
+    def gather(self, tensor: Any, repeats: int | None = None, *, as_objects: bool = False) -> Any:
         """Concatenate the ranks' nested tensors. Trainer ``repeats`` even a short batch's loss that often."""
+        if as_objects and isinstance(tensor, list):
+            return list(chain(*of_all_ranks([] if self._rows == 0 else tensor, self._receivers)))
         return _ACCELERATE.utils.recursively_apply(self._gather_rows, tensor, repeats)
 
     def _gather_rows(self, values: Tensor, repeats: int | None) -> Tensor:

@@ -111,7 +111,15 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
         """Save the first party's optimiser, as Trainer does, and then the states of all parties."""
         save_optimizer(output_dir)
         if self._training.outer is not None:
-            self._training.save(Path(output_dir, _PARTIES), self._trainer.state.global_step)
+            step = self._trainer.state.global_step
+            self._training.save(Path(output_dir, _PARTIES), step, together=self._is_scheduled_save())
+
+    def _is_scheduled_save(self) -> bool:
+        """Return whether all ranks are sure to save now. A signal or a callback may reach only some."""
+        state, strategy = self._trainer.state, self._trainer.args.save_strategy
+        by_steps = strategy == "steps" and state.save_steps and state.global_step % state.save_steps == 0
+        by_epoch = strategy == "epoch" and float(state.epoch).is_integer()
+        return bool(self._trainer.control.should_save and (by_steps or by_epoch))
 
     def load(self, load_optimizer: Callable[[str | None], None], checkpoint: str | None) -> None:
         """Load the optimiser, and note the checkpoint for the training that is about to begin."""

@@ -179,29 +179,47 @@ def frameworks_weight_the_parties_own_data():
             run()
 
 
+class Drifting(TrainerRegression):
+    """Its frozen bias changes in the first party only."""
+
+    def forward(self, x, labels=None):
+        self.net[2].bias.data += 0.1 * (dist.get_rank() < 3)
+        return super().forward(x)
+
+
+def rewrite_as_without_ddp(file):
+    """Give a file of FedAvg the names that earlier releases wrote under srun."""
+    saved = torch.load(file)
+    saved["outer"] = {f"party_{dist.get_rank() // 3}_rank_0": saved["outer"].popitem()[1]}
+    saved["trained"] = {name.removeprefix("module."): one for name, one in saved.get("trained", {}).items()}
+    torch.save(saved, file)
+
+
 def trainer_resumes_exactly():
     for number, (method, options) in enumerate(RESUMED):
         folder, party = Path(sys.argv[1], f"trainer {number}"), dist.get_rank() // 3
         x = rows(36) if method is DiLoCo else rows(18 + 12 * party * ("every" in options), party)
-        settings = {"optim": "adamw_torch", "max_steps": 9, "save_strategy": "steps", "save_steps": 5}
-        settings["output_dir"] = str(folder)
+        settings = {"optim": "adamw_torch", "max_steps": 7, "save_strategy": "steps", "save_steps": 5}
+        settings |= {"output_dir": str(folder), "model": Drifting}
         model = train(x, method, options, **settings)
-        assert_holds(load_file(folder / "checkpoint-9" / "model.safetensors"), model)
+        assert_holds(load_file(folder / "checkpoint-7" / "model.safetensors"), model)
         expected = whole(model)
         if stop := [{"max_steps": 5}, {"callbacks": [TrainerStop]}, None][number]:
             model = train(x, method, options, **settings | stop)
             assert_holds(load_file(folder / "checkpoint-5" / "model.safetensors"), model)
+        if "codec" in options:
+            rewrite_as_without_ddp(folder / "checkpoint-5" / "parties" / f"rank_{dist.get_rank()}.pt")
         found = whole(train(x, method, options, resume=str(folder / "checkpoint-5"), **settings))
         torch.testing.assert_close(found, expected, rtol=0, atol=0)
     dist.barrier()
     if dist.get_rank() == 0:
         (folder / "checkpoint-5" / "parties" / "rank_4.pt").unlink()
-        shutil.rmtree(folder / "checkpoint-9" / "parties")
+        shutil.rmtree(folder / "checkpoint-7" / "parties")
     dist.barrier()
     with pytest.raises(CheckpointError, match="cannot be loaded"):
         train(x, method, options, resume=str(folder / "checkpoint-5"), **settings)
     with pytest.warns(RuntimeWarning, match="all parties continue from its one model"):
-        train(x, method, options, resume=str(folder / "checkpoint-9"), **settings | {"max_steps": 10})
+        train(x, method, options, resume=str(folder / "checkpoint-7"), **settings | {"max_steps": 8})
 
 
 def lightning_resumes_exactly():
@@ -224,6 +242,9 @@ def lightning_resumes_exactly():
                 Regression(0.9), x, method, options, max_epochs=3, callbacks=[saving(), LightningStop()]
             )
             assert_holds(torch.load(folder / "epoch=1.ckpt")["state_dict"], module)
+            joined = options | {"ranks_per_party": RANKS}
+            with pytest.warns(RuntimeWarning, match="unsent work is dropped"):
+                fit(Regression(0.9), x, method, joined, max_epochs=3, resume=folder / "epoch=1.ckpt")
         found = whole(fit(Regression(0.9), x, method, options, max_epochs=3, resume=folder / "epoch=1.ckpt"))
         torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
@@ -262,17 +283,29 @@ def trainer_scores_each_row_once():
         assert logged[f"eval_{name}_sum"] == pytest.approx(x.sum().item(), abs=1e-4), name
     for x in (unequal[party], rows(15)):
         assert trainer.predict(samples(x)).predictions.tolist() == x.tolist()
-    with pytest.raises(ConfigError, match="same names"):
-        trainer.evaluate({str(party): sets["shared"]})
-    with pytest.raises(ConfigError, match="no batch"):
+    trainer.args.eval_use_gather_object = True
+    named = trainer.evaluate({str(party): sets["equal"]})
+    assert [named[f"eval_{one}_loss"] for one in (0, 1)] == [loss_on(x, trainer.model) for x in equal]
+    with pytest.raises(ConfigError, match=r"\[0, 1, 2\] have no batch"):
         trainer.evaluate(samples(rows(party)))
 
 
+class Gathering(Regression):
+    gathered = ()
+
+    def validation_step(self, x):
+        self.gathered = [*self.gathered, *self.all_gather(x).view(-1, 6).tolist()]
+
+
 def lightning_scores_each_row_once():
-    for method, sizes in ((FedAvg, (4, 13)), (DiLoCo, (7, 7))):
-        sets = [rows(size, party) for party, size in enumerate(sizes)]
-        module = fit(Regression(), rows(12), method, {"every": 4}, validation=sets[dist.get_rank() // 3])
-        assert module.trainer.callback_metrics["loss_epoch"].item() == loss_on(torch.cat(sets), module)
+    party, sets = dist.get_rank() // 3, (rows(4, 0), rows(13, 1))
+    module = fit(Regression(), rows(12), FedAvg, {"every": 4}, validation=sets[party])
+    assert module.trainer.callback_metrics["loss_epoch"].item() == loss_on(torch.cat(sets), module)
+    sets, averaging = (rows(7, 0), rows(7, 1)), lightning.pytorch.callbacks.EMAWeightAveraging()
+    settings = {"callbacks": [averaging], "enable_checkpointing": False, "num_sanity_val_steps": 0}
+    with pytest.warns(RuntimeWarning, match="own average"), pytest.warns(RuntimeWarning, match="repeats"):
+        module = fit(Gathering(), rows(12), DiLoCo, {"every": 4}, validation=sets[party], **settings)
+    assert torch.equal(torch.tensor(module.gathered).unique(dim=0), torch.cat(sets).unique(dim=0))
 
 
 def trainer_counts_the_tokens_of_a_party():
