@@ -67,6 +67,7 @@ _MESSAGES: Final = {
     _Problem.WEIGHTS: (
         "{who} begins with other parameters than {reference}; seed torch alike before the model is made, or "
         "broadcast rank 0's. To resume with a model that is already loaded, pass the saved state as `state`."
+        " Running statistics, which a forward pass changes, must be equal too."
     ),
     _Problem.OTHER_ISLANDS: (
         "comm: the ranks of one {island} are connected to different {islands}. " + _LEAVE_OUT

@@ -33,6 +33,7 @@ class FrozenWatch:
 
     def names(self) -> list[str]:
         """Return the parameters that are not synchronised."""
+        self._shard.follow_replaced_modules()
         synchronised = set(self._shard.parameters)
         return [name for name in self._shard.all_parameters() if name not in synchronised]
 

@@ -105,12 +105,24 @@ class LocalShard:
     def require_no_new_parameters(self) -> None:
         """Raise ModelError if the module has gained a trainable parameter."""
         held = set(map(id, self._present(self._slots).values()))
-        for name, parameter in self.module.named_parameters():
-            if parameter.requires_grad and id(parameter) not in held:
+        new = {name: one for name, one in self.module.named_parameters() if id(one) not in held}
+        if new:
+            self.follow_replaced_modules()
+        for name, parameter in new.items():
+            if parameter.requires_grad:
                 raise ModelError(
                     f"{self.words.name}: {name} was added to the model later, and would not be synchronised. "
                     f"Add it earlier, frozen if need be, or call finish() and create a new {self.words.name}."
                 )
+
+    def follow_replaced_modules(self) -> None:
+        """Look up the frozen tensors in any submodule that has replaced another, such as a new teacher."""
+        self._reshard()
+        for name in self._slots.keys() - self.parameters:
+            with suppress(AttributeError, KeyError):
+                slot = Slot(self.module, name)
+                if not slot.tensor.requires_grad and slot.tensor.shape == self._slots[name].tensor.shape:
+                    self._slots[name] = slot
 
     def can_average(self, name: str) -> bool:
         """Return whether a parameter holds ordinary floating-point values, unlike a quantised one."""

@@ -12,8 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.comm.group import GroupTransport
+from hpc_fl.comm.group.departure import HAS_FINISHED
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.slots import as_bytes
 from hpc_fl.core.state import substate
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange import Exchange
@@ -42,6 +44,7 @@ from hpc_fl.optimizers.diloco.step_watch import StepWatch
 from hpc_fl.optimizers.diloco.streams import IslandStreams
 from hpc_fl.optimizers.diloco.trained_parameters import TrainingWatch, Use
 from hpc_fl.optimizers.diloco.votes import Roll, call_roll, vote_on_parameters
+from hpc_fl.optimizers.dtensors import is_dtensor, local_part
 from hpc_fl.optimizers.local import warn_of_lost_layout
 from hpc_fl.strategies.streams import Fragment
 
@@ -80,6 +83,8 @@ class OuterLoop(ABC):
         self._shard, self._island = shard, island_of(shard.module, set(shard.parameters), shard.words)
         self._initial, self._correction = shard.parameters, correction
         self._step_watch, self._saves_work = StepWatch(shard), saves_work
+        self._statistics = shard.read(shard.statistics)
+        """The running statistics at the last meeting, which replace a NaN that has reached all islands."""
         self._began_at = 0
         """The number of inner steps at the start, or at the last resume."""
         self._watch = TrainingWatch(shard, self.every)
@@ -165,6 +170,7 @@ class OuterLoop(ABC):
         return applied
 
     def _take_step(self) -> bool:
+        HAS_FINISHED.clear()
         applied = self._advance()
         # Not earlier, because ElasticDiLoCo repeats the comparison after a fault.
         if (start := self._step_watch.start) and start.is_compared:
@@ -196,8 +202,7 @@ class OuterLoop(ABC):
             start.is_compared = True
         if roll.loaded:
             self._adopt_loaded()
-        if roll.spoilt:
-            self._repair()
+        self._repair(roll)
         averaged = self._follow(uses, idle=self._ended_at is not None) if roll.changes else []
         self._watch.known.update(averaged)
         if self._streams.sends(step):
@@ -212,11 +217,19 @@ class OuterLoop(ABC):
     def _adopt_loaded(self) -> bool:
         return adopt_loaded(self._step_watch.start, self._streams)
 
-    def _repair(self) -> None:
+    def _repair(self, roll: Roll) -> None:
         """Replace the buffers and the frozen parameters that a NaN has reached (collective)."""
         shard, frozen, buffers = self._shard, self._watch.frozen, self._streams.local_buffers()
-        names = [*buffers, *filter(shard.can_average, frozen.names())]
-        replace_non_finite(names, {*buffers, *frozen.changed()}, shard, self._across)
+        if roll.spoilt:
+            names = [*buffers, *filter(shard.can_average, frozen.names())]
+            changed = {*shard.statistics, *filter(shard.changed_buffers().get, buffers), *frozen.changed()}
+            is_stuck = self.excluded or bool(roll.step and self._ended_at is not None)
+            replace_non_finite(names, changed, shard, self._across, is_stuck=is_stuck)
+        if {*shard.statistics} & {*buffers}:  # FedAvg's streams restore their own.
+            now = shard.read(shard.statistics)
+            self._statistics = now.where(now.isfinite(), self._statistics)
+            if roll.spoilt:
+                shard.write(shard.statistics, self._statistics)
 
     def _differing(self, names: Sequence[str]) -> list[str]:
         """Return the named parameters in which the islands differ, by sending hashes (collective)."""
@@ -244,7 +257,7 @@ class OuterLoop(ABC):
             island_of(shard.module, {*self._initial, *trained}, shard.words)  # It raises if they do not fit.
             self._streams.idle = idle
             self._streams.apply_in_flight()
-        frozen = [name for name in averaged if name not in shard.parameters and shard.can_average(name)]
+        frozen = [name for name in averaged if name not in shard.parameters]
         equal = {*frozen} - {*self._differing(frozen)}  # such as a base model that all have loaded
         for name, counts in averaged.items():
             if name not in equal:
@@ -258,11 +271,16 @@ class OuterLoop(ABC):
     def _average(self, name: str, *, counts: bool) -> None:
         """Write the islands' mean to a parameter, or its global values if no island's are finite."""
         shard = self._shard
-        mean = self._across.shard_mean(shard.read([name]), counts=counts)
-        if name in shard.parameters and not self._island.all_finite(mean):
-            mean = shard.split(shard.parameters, self._streams.global_params())[name]
-        if not torch.equal(mean, shard.read([name])):  # A write would round a float64 parameter.
-            shard.write([name], mean)
+        if name in shard.parameters or shard.can_average(name):
+            mean = self._across.shard_mean(shard.read([name]), counts=counts)
+            if name in shard.parameters and not self._island.all_finite(mean):
+                mean = shard.split(shard.parameters, self._streams.global_params())[name]
+            if not torch.equal(mean, shard.read([name])):  # A write would round a float64 parameter.
+                shard.write([name], mean)
+        elif type(own := shard.all_parameters()[name]) is nn.Parameter or is_dtensor(own):
+            own = local_part(own)  # Integers take the first island's values. A subclass may need its scales.
+            self._transport.broadcast(data := as_bytes(own).to(shard.device, copy=True))
+            own.copy_(self._island.from_leader(data).view(own.dtype).view_as(own))
 
     def _select(self, names: Sequence[str]) -> None:
         """Replace the streams by new ones over the named parameters. Every rank must call this."""
@@ -301,6 +319,7 @@ class OuterLoop(ABC):
     def finish(self) -> None:
         """Wait for the other islands, and load the global model. ``steps`` is then the most of any."""
         self._finish()
+        HAS_FINISHED.set()
         self._ended_at = None
         self._watch.mark_synchronised()
         self._watch.forget_values()
@@ -332,7 +351,7 @@ class OuterLoop(ABC):
         self._wait_for_fragments()
         uses = self._watch.uses(final=True)
         own = Roll(finishing=True, last=steps, own_model=own_model, changes=self._differ(uses))
-        own = own._replace(loaded=self._has_loaded())
+        own = own._replace(loaded=self._has_loaded(), spoilt=self._streams.may_be_spoilt())
         while (roll := self._call_roll(own)).consensus:
             self._mean_statistics()
         if roll.step:
@@ -343,6 +362,7 @@ class OuterLoop(ABC):
             self._streams.restart_from(shard.read(shard.parameters))
         elif roll.loaded:
             self._adopt_loaded()
+        self._repair(roll)
         if roll.changes:
             self._follow(uses, idle=idle)
         if not loaded:

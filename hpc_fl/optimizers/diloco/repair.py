@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
@@ -9,10 +10,13 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from hpc_fl.errors import ModelError, few
 from hpc_fl.optimizers.diloco.across_islands import AcrossIslands, digest
 from hpc_fl.optimizers.diloco.island import Island
 from hpc_fl.optimizers.diloco.local_shard import LocalShard
 from hpc_fl.optimizers.dtensors import local_part
+
+logger = logging.getLogger(__name__)
 
 _ZERO_AT_FIRST: Final = {"step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum"}
 """The state of Adam, SGD and Adagrad. It is reset in place, as CUDA graphs and checkpoints rely on it."""
@@ -33,18 +37,34 @@ def reset_optimizers(optimizers: Collection[Optimizer], shard: LocalShard, islan
 
 
 def replace_non_finite(
-    names: Sequence[str], changed: Collection[str], shard: LocalShard, across: AcrossIslands
+    names: Sequence[str],
+    changed: Collection[str],
+    shard: LocalShard,
+    across: AcrossIslands,
+    *,
+    is_stuck: bool,
 ) -> None:
     """Give each ``changed`` tensor of ``names`` that is not finite the other islands' mean (collective)."""
     if not across.agree(digest(shard.whole_shapes(names))) or not names:
         return
     own = (name in changed and not _are_finite(shard.blocks([name])) for name in names)
     here = across.island.max(*map(int, own))
+    lost = []
     for name, is_spoilt, anywhere in zip(names, here, across.vote(*here), strict=True):
         if anywhere:
             mean = across.shard_mean(shard.read([name]), counts=True)
             if is_spoilt and _are_finite([mean]):
                 shard.write([name], mean)
+            if name not in shard.statistics and across.island.max(int(mean.isnan().any()))[0]:
+                lost.append(name)
+    message = (
+        f"{shard.words.name}: a NaN has reached {few(lost)} in all {shard.words.islands}, so none can "
+        "restore the values. Resume from a checkpoint, and update these tensors only after a finite loss."
+    )
+    if lost and not across.vote(int(not is_stuck))[0]:  # The training may not depend on these tensors.
+        raise ModelError(message)
+    if lost and across.island.first and across.transport.rank == 0:
+        logger.warning(message)
 
 
 def _are_finite(values: Iterable[object]) -> bool:

@@ -7,6 +7,7 @@ from weakref import ref
 
 import torch
 from torch import Tensor
+from torch.utils.hooks import unserializable_hook
 
 from hpc_fl.optimizers.diloco.local_shard import checksum
 from hpc_fl.optimizers.diloco.streams import IslandStreams
@@ -41,7 +42,7 @@ class Start:
                 start.look()
 
         self._hooks = [
-            one.register_post_accumulate_grad_hook(on_gradient)  # type: ignore[no-untyped-call]
+            one.register_hook(unserializable_hook(on_gradient))  # type: ignore[no-untyped-call]
             for one in streams.shard.all_parameters().values()
             if one.requires_grad and one.is_leaf and not is_dtensor(one)
         ]

@@ -81,11 +81,12 @@ def check_state(
     if misfit or names is None:
         whole = sum(map(prod, shard.whole_shapes(names or shard.parameters)))
         [largest] = across.max(state["params"].numel())
+        saved, shards = -(-whole // (largest or whole or 1)), prod(one.size() for one in island.shard_groups)
         raise CheckpointError(
             f"{words.name}: this is the state of another model, or of other fragments, or of another rank of "
-            f"the {words.island}. It was saved in shards of up to {largest} elements, and the model trains "
-            f"{whole}. Load on each rank the state that it saved, with the same model, options and ranks per "
-            f"{words.island}. {MODEL_ALONE}"
+            f"the {words.island}. Its size suggests that the number of ranks that shard the model was "
+            f"{saved}, and in this run it is {shards}. Load on each rank the state that it saved, with the "
+            f"same model, options and ranks per {words.island}. {MODEL_ALONE}"
         )
     if last != -negated_first:
         raise CheckpointError(

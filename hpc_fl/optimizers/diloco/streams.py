@@ -213,11 +213,12 @@ class IslandStreams(Streams):
         """Return the buffers that an exclusion does not restore."""
         return self.shard.buffers
 
-    def may_be_spoilt(self, step: int) -> bool:
-        """Return whether ``step`` sends a NaN that may also be in a local buffer or a frozen parameter."""
+    def may_be_spoilt(self, step: int | None = None) -> bool:
+        """Return whether ``step``, or any step, sends a NaN that may be in a buffer or a frozen parameter."""
         if len(self.shard.names) == len(self.shard.parameters) and not self.local_buffers():
             return False
-        sent = [name for fragment in self._due_to_send(step) for name in self.names[fragment]]
+        fragments = self.fragments if step is None else self._due_to_send(step)
+        sent = [name for fragment in fragments for name in self.names[fragment]]
         return not self.shard.extremes(sent).isfinite().all()
 
     def _is_finite(self, change: Tensor) -> bool:

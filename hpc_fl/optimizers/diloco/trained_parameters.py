@@ -17,9 +17,11 @@ class Use(IntEnum):
     """An island's use of a parameter. Of several islands' uses, the highest counts."""
 
     FROZEN = 0
-    CHANGED = 1
+    WRITTEN = 1
+    """It has changed without being trained, like an EMA copy."""
+    CHANGED = 2
     """It is frozen, but may have changed since the islands last synchronised."""
-    TRAINED = 2
+    TRAINED = 3
 
 
 class TrainingWatch:
@@ -87,13 +89,10 @@ class TrainingWatch:
     def uses(self, *, final: bool = False) -> dict[str, Use]:
         """Return the use of every parameter. With ``final``, the values of the frozen ones are checked."""
         self._tensors = self._shard.all_parameters()
-        changed = set(self._changed)
-        if final:
-            changed.update(filter(self._shard.can_average, self.frozen.changed()))
-        return {
-            name: Use.TRAINED if name in self._trained_for else Use.CHANGED if name in changed else Use.FROZEN
-            for name in self._shard.names
-        }
+        uses = dict.fromkeys(self._shard.names, Use.FROZEN)
+        uses |= dict.fromkeys(self.frozen.changed() if final else (), Use.WRITTEN)
+        uses |= dict.fromkeys(self._changed, Use.CHANGED)
+        return uses | dict.fromkeys(self._trained_for, Use.TRAINED)
 
     def mark_synchronised(self) -> None:
         """Record that the islands have merged the changes so far."""

@@ -72,7 +72,7 @@ def vote_on_parameters(
     before, trained = set(synchronised), [name for name in own if anywhere[name] == Use.TRAINED]
     staying = before.intersection(trained)
     averaged = {
-        name: name in before or use != Use.FROZEN
+        name: name in before or use != Use.FROZEN or anywhere[name] == Use.WRITTEN
         for name, use in zip(own, here, strict=True)
         if name not in staying and (name in before or anywhere[name] != Use.FROZEN)
     }

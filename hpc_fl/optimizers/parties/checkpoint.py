@@ -1,11 +1,13 @@
 """A party's whole training state, as one entry of a ``torch.distributed.checkpoint``."""
 
+import logging
 import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from inspect import currentframe
+from itertools import compress
 from typing import Any, Final, Protocol
 
 from torch import distributed as dist
@@ -18,7 +20,7 @@ from torch.distributed.checkpoint.state_dict import (
 )
 from torch.optim import Optimizer
 
-from hpc_fl.errors import CheckpointError
+from hpc_fl.errors import CheckpointError, few
 from hpc_fl.optimizers.diloco.exchange import default_group_is_the_job
 from hpc_fl.optimizers.diloco.words import describe_layout
 from hpc_fl.optimizers.parties.rounds import PartyRounds
@@ -27,6 +29,8 @@ _WRAPPERS: Final = re.compile(r"\b(module|_orig_mod|_checkpoint_wrapped_module)\
 """torch leaves these out of the names in a distributed state dict."""
 _RANK_KEY: Final = re.compile(r"(.*)federation\.party_(\d+)_rank_\d+")
 _OWN_FROZEN: Final = "frozen parameters"
+_HASHES: Final = "frozen hashes"
+_UNUSED: Final = "unused optimizers"
 
 
 class _Federation(Protocol):
@@ -72,17 +76,25 @@ class PartyCheckpoint:
         federation, call = self.federation, _dcp_arguments()
         # A tuple is saved whole, so its entries may differ from those of a new object.
         others = tuple((name, one.state_dict()) for name, one in self.others.items())
+        unused = [not one.state for one in self.optimizers]
         if "storage_reader" in call:
             self._check_layout(call)
         else:
             others += ((_OWN_FROZEN, self.rounds.own_frozen(compares=_is_on_all_ranks(call))),)
+            others += ((_HASHES, self.rounds.frozen_hashes()), (_UNUSED, unused))
         model, optimizers = get_state_dict(self.model, self.optimizers)
+        self._clear_optimizers(unused)
         return {
             "frozen": self._pop_frozen(model),
             f"party_{federation.party}": {"model": model, "optimizers": optimizers},
             "federation": federation.state_dict(),
             "others": {federation.key: others},
         }
+
+    def _clear_optimizers(self, unused: Sequence[bool]) -> None:
+        """Undo the step by which torch creates a missing state, as Adam's bias correction would count it."""
+        for optimizer in compress(self.optimizers, unused):
+            optimizer.state.clear()
 
     def _pop_frozen(self, model: dict[str, Any]) -> dict[str, Any]:
         still_frozen = (name for name, one in self.model.named_parameters() if not one.requires_grad)
@@ -119,6 +131,7 @@ class PartyCheckpoint:
             self.model, self.optimizers, model_state_dict=model, optim_state_dict=own["optimizers"]
         )
         saved = dict(state["others"][federation.key])
+        self._clear_optimizers(saved.get(_UNUSED, ()))
         for name, one in self.others.items():
             one.load_state_dict(saved[name])
         self.rounds.load_frozen(saved.get(_OWN_FROZEN, {}))
@@ -126,6 +139,12 @@ class PartyCheckpoint:
             federation.load_state_dict(state["federation"])
         except CheckpointError as error:
             raise CheckpointError(self._other_layout or str(error)) from None
+        before, now = saved.get(_HASHES, {}), self.rounds.frozen_hashes()
+        if wrong := few([key[0] for key in now if key in before and before[key] != now[key]]):
+            logging.getLogger(__name__).warning(
+                f"FedAvg: {federation.key} has got another party's values of the frozen {wrong}. Restore "
+                "their initial values now. In future, pass dcp.save the entry itself, on all ranks."
+            )
 
 
 @dataclass

@@ -127,6 +127,12 @@ class PartyRounds(OuterLoop):
             number(one): local_part(tensors[one]).to("cpu", copy=True) for one in own if self._island.leads
         }
 
+    def frozen_hashes(self) -> dict[tuple[str, str], int]:
+        """Return a hash of each frozen shard by its name and its dtype, which a load may convert."""
+        names, tensors = self._watch.frozen.names(), self._shard.all_parameters()
+        keys = ((name, str(tensors[name].dtype)) for name in names)
+        return dict(zip(keys, self._watch.frozen.fingerprints(names), strict=True))
+
     def load_frozen(self, saved: Mapping[int, Tensor]) -> None:
         """Load a result of :meth:`own_frozen`. Every rank of the party must call this."""
         names, tensors = self._shard.names, self._shard.all_parameters()

@@ -9,7 +9,7 @@ from dying_ranks import Death, on_dying_ranks
 from torch import nn
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.errors import CheckpointError
+from hpc_fl.errors import CheckpointError, ModelError
 from hpc_fl.optimizers import DiLoCo, ElasticDiLoCo, FedAvg
 from hpc_fl.optimizers.diloco.local_shard import LocalShard
 
@@ -152,6 +152,89 @@ def test_a_frozen_tensor_of_any_alignment_counts_as_changed_by_its_values(change
     outer = FedAvg(model, solo())
     model.base.data = change(model.base.data)
     assert outer.changed_frozen() == ["base"] * (change is not torch.clone)
+
+
+@pytest.mark.parametrize("way", ["autograd", "no gradient", "before a step"])
+def test_a_change_by_hand_is_told_from_a_load(way):
+    model = Student()
+    outer = DiLoCo(model, solo(), every=1, lr=0.5, momentum=0)
+    model.bias.data.fill_(4)
+    if way == "autograd":
+        torch.autograd.grad(model(torch.ones(8)), model.bias)
+    else:
+        torch.optim.SGD(model.parameters()).step()
+    model.bias.data += 2
+    if way == "before a step":
+        torch.optim.SGD(model.parameters()).step()
+    outer.step()
+    assert model.bias.tolist() == [5] * 8
+
+
+@pytest.mark.parametrize("method", ["diloco", "streaming", "elastic"])
+@pytest.mark.parametrize("steps", [3, 4])
+def test_running_statistics_outlive_a_nan_in_all_islands(method, steps):
+    def island(transport):
+        model = nn.BatchNorm1d(1, momentum=1)
+        outer, optimizer = METHODS[method](model, transport), torch.optim.SGD(model.parameters())
+        for value in [7.0] * (steps - 1) + [torch.nan]:
+            model(torch.full((2, 1), value)).square().sum().backward()
+            optimizer.step()
+            outer.step()
+        return end(model, outer)["running_mean"].item()
+
+    assert run_ranks(2, island) == [7, 7]
+
+
+@each_method
+def test_an_ema_copy_that_all_parties_have_lost_is_an_error(method, caplog):
+    def party(transport):
+        model = Student()
+        outer, optimizer = method(model, transport), torch.optim.SGD(model.parameters())
+        with pytest.raises(ModelError, match=r"a NaN has reached .*ema in all"):
+            train(model, optimizer, outer, transport.rank, range(4), nan_at=0)
+        outer.close()
+
+    run_ranks(2, party)
+    assert caplog.text.count("a NaN has reached") == 1
+
+
+@each_method
+def test_finish_merges_a_replaced_teacher_a_counter_and_one_partys_change(method):
+    def party(transport):
+        model = Student()
+        model.teacher = Student().requires_grad_(False)
+        model.count = nn.Parameter(torch.tensor(0), requires_grad=False)
+        outer = method(model, transport)
+        model.count += 2**40 + transport.rank
+        if transport.rank:
+            model.teacher = Student(1).requires_grad_(False)
+        return end(model, outer)
+
+    first, second = run_ranks(2, party)
+    assert_equal(first, second)
+    assert_equal(first["teacher.bias"], (Student().bias + Student(1).bias) / 2)
+    assert first["count"] == 2**40
+
+
+def test_a_checkpoint_before_the_first_step_leaves_adam_unused():
+    model = Student()
+    optimizer = torch.optim.Adam(model.parameters())
+    entry = FedAvg(model, solo()).checkpoint(optimizer)
+    state = entry.state_dict()
+    assert not optimizer.state
+    entry.load_state_dict(state)
+    assert not optimizer.state
+
+
+def test_a_load_names_the_frozen_values_of_another_party(caplog):
+    model = Student()
+    entry = FedAvg(model, solo()).checkpoint(torch.optim.Adam(model.parameters()))
+    state = entry.state_dict()
+    entry.load_state_dict(state)
+    assert not caplog.text
+    state["frozen"]["ema"] = Student(1).ema  # torch keeps any one party's.
+    entry.load_state_dict(state)
+    assert "another party's values of the frozen ema." in caplog.text
 
 
 def test_a_state_of_fewer_parties_names_them_on_all_ranks():
