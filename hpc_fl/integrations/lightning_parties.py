@@ -1,10 +1,11 @@
 """The Lightning strategy under which nodes are the parties of FedAvg, or the islands of DiLoCo."""
 
 import os
+import re
 import shutil
 import warnings
 from importlib import import_module
-from inspect import signature
+from inspect import getsource, signature
 from itertools import chain, islice
 from math import ceil
 from pathlib import Path
@@ -26,6 +27,7 @@ _LIGHTNING: Final = import_framework("lightning", "pytorch_lightning")
 _PACKAGE: Final[Any] = import_module(_LIGHTNING.Trainer.__module__.partition(".trainer")[0])
 _DDP: Final[Any] = _PACKAGE.strategies.DDPStrategy
 _SLURM: Final[Any] = import_module(f"{_PACKAGE.__name__}.plugins.environments").SLURMEnvironment
+_COLLECTIVE: Final = re.compile(r"all_gather(?!_object)|dist\w*\.gather\(|all_reduce|barrier")
 
 
 class Federated(_DDP):  # type: ignore[misc]
@@ -103,8 +105,8 @@ class Federated(_DDP):  # type: ignore[misc]
     def _divide_own_set(self, loader: Any, sampler: Any, batches: int | None) -> None:
         """Divide a set inside the party, unless all parties have that set.
 
-        Lightning's repeated rows stay only where they give all ranks equally many rows or batches, as a
-        module's own collectives rely on that.
+        Lightning's repeated rows stay only for a module's own collectives, and only where they give all ranks
+        equally many rows or batches.
         """
         inside, rows, before = self._ddp_kwargs["process_group"], len(sampler.dataset), dict(vars(sampler))
         differ, ranks = self.training.differ, inside.size()
@@ -117,7 +119,9 @@ class Federated(_DDP):  # type: ignore[misc]
 
         padded = (rows // ranks if sampler.drop_last else ceil(rows / ranks)) * ranks
         exact = min(max(rows, ranks), padded)  # Lightning needs a row on each rank.
-        keeps_repeats = not differ(padded) or (divide(padded) and not divide(exact))
+        module = self.lightning_module
+        communicates = any(of_all_ranks(any(map(_has_collectives, (module, *module.trainer.callbacks)))))
+        keeps_repeats = communicates and (not differ(padded) or (divide(padded) and not divide(exact)))
         divide(padded if keeps_repeats else exact)
         if not differ(rows) and not differ(party_digest(islice(chain(loader), batches), inside)):
             vars(sampler).update(before)
@@ -158,12 +162,27 @@ class Federated(_DDP):  # type: ignore[misc]
         if self.has_ended:
             self.training.finish(before_checkpoint=bool(self.lightning_module.trainer.checkpoint_callbacks))
 
+    def merge_averages(self) -> None:
+        """Give each weight-averaging callback the mean of the parties' averages (collective).
+
+        Averaging is linear and does not affect the training, so earlier calls do not change the final mean.
+        """
+        if self.training.outer is None or self._ddp_kwargs["process_group"].size() == self.world_size:
+            return
+        for callback in self.lightning_module.trainer.callbacks:
+            if (average := getattr(callback, "_average_model", None)) is not None:
+                trained = (one for one in average.parameters() if one.requires_grad)
+                for one in filter(Tensor.is_floating_point, chain(trained, average.buffers())):
+                    one.data.copy_(super().reduce(one.data.to(self.root_device).double()))
+
     def lightning_module_state_dict(self) -> Any:
         """Return the model for a checkpoint, which is the merged one if the training ends or stops here."""
         trainer = self.lightning_module.trainer
         stops = self.has_ended or (trainer.should_stop and trainer.fit_loop._can_stop_early)
         if stops and not trainer.interrupted:
             self.training.finish(before_checkpoint=True)
+        if not trainer.interrupted:
+            self.merge_averages()
         return super().lightning_module_state_dict()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, *args: Any, **kwargs: Any) -> None:
@@ -193,6 +212,16 @@ class Federated(_DDP):  # type: ignore[misc]
         super().teardown()
 
 
+def _has_collectives(owner: object) -> bool:
+    """Return whether the script's part of an object's class may call a collective, judging by its source."""
+    libraries = "builtins", "abc", "typing", "torch", "hpc_fl", "lightning_fabric", _LIGHTNING.__name__
+    own = (one for one in type(owner).__mro__ if one.__module__.partition(".")[0] not in libraries)
+    try:
+        return any(_COLLECTIVE.search(getsource(one)) for one in own)
+    except (OSError, TypeError):  # There is no source.
+        return True
+
+
 def _folder_of(checkpoint: str | Path) -> Path:
     return Path(f"{checkpoint}.parties")
 
@@ -206,14 +235,6 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
             raise ConfigError(
                 "The parties' epochs differ in length, but Lightning needs all ranks in the same batch. Set "
                 "limit_train_batches to at most the shortest epoch, or use samplers of one length."
-            )
-        is_alone = strategy._ddp_kwargs["process_group"].size() == trainer.world_size
-        if not is_alone and any(hasattr(one, "_average_model") for one in trainer.callbacks):
-            warnings.warn(
-                "A weight-averaging callback ends each party with its own average, and checkpoints hold the "
-                "first party's. For one model, keep the average in frozen parameters of the module.",
-                RuntimeWarning,
-                stacklevel=2,
             )
         schedulers = (config.scheduler for config in trainer.lr_scheduler_configs)
         own = [*trainer.optimizers, *schedulers, trainer.precision_plugin]
@@ -233,6 +254,7 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
         counts = trainer.num_sanity_val_batches if trainer.sanity_checking else trainer.num_val_batches
         trainer.strategy.evaluated_batches = of_all_ranks(counts)
         trainer.strategy.merge_if_ended()
+        trainer.strategy.merge_averages()
 
     def on_test_start(self, trainer: Any, module: Any) -> None:
         trainer.strategy.evaluated_batches = of_all_ranks(trainer.num_test_batches)
@@ -242,3 +264,4 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         trainer.strategy.training.finish()
+        trainer.strategy.merge_averages()

@@ -298,13 +298,17 @@ class Gathering(Regression):
 
 
 def lightning_scores_each_row_once():
-    party, sets = dist.get_rank() // 3, (rows(4, 0), rows(13, 1))
-    module = fit(Regression(), rows(12), FedAvg, {"every": 4}, validation=sets[party])
-    assert module.trainer.callback_metrics["loss_epoch"].item() == loss_on(torch.cat(sets), module)
-    sets, averaging = (rows(7, 0), rows(7, 1)), lightning.pytorch.callbacks.EMAWeightAveraging()
-    settings = {"callbacks": [averaging], "enable_checkpointing": False, "num_sanity_val_steps": 0}
-    with pytest.warns(RuntimeWarning, match="own average"), pytest.warns(RuntimeWarning, match="repeats"):
-        module = fit(Gathering(), rows(12), DiLoCo, {"every": 4}, validation=sets[party], **settings)
+    party, averaging = dist.get_rank() // 3, lightning.pytorch.callbacks.EMAWeightAveraging(decay=0.5)
+    for sizes, callbacks in (((4, 13), []), ((7, 7), [averaging])):
+        sets = [rows(size, seed) for seed, size in enumerate(sizes)]
+        settings = {"validation": sets[party], "callbacks": callbacks, "enable_checkpointing": False}
+        module = fit(Regression(), rows(12, party), FedAvg, {"every": 4}, **settings)
+        # Every rank's own final model has this loss, so the parties' averages are one model.
+        assert module.trainer.callback_metrics["loss_epoch"].item() == loss_on(torch.cat(sets), module)
+    with pytest.warns(RuntimeWarning, match="repeats"):
+        module = fit(
+            Gathering(), rows(12), DiLoCo, {"every": 4}, validation=sets[party], num_sanity_val_steps=0
+        )
     assert torch.equal(torch.tensor(module.gathered).unique(dim=0), torch.cat(sets).unique(dim=0))
 
 
