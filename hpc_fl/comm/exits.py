@@ -1,4 +1,4 @@
-"""How a rank's script has ended, and what the rank does if the others keep running.
+"""A rank's exit code, and the hooks that run if the other ranks keep running.
 
 A rank stays alive at its exit until all ranks exit, as MPI requires. Its launcher therefore sees no exit
 code, and Python does not tell exit handlers the code either. Only the standard library is imported.

@@ -22,6 +22,7 @@ def check_mixing(config: RunSchema) -> Iterator[str]:
         )
         return
     method = exchange.method
+    name = method if gossip.method == "auto" else gossip.method
     methods += ("lookahead",) if "choco" in methods else ()
     if method not in methods:
         yield (
@@ -30,24 +31,24 @@ def check_mixing(config: RunSchema) -> Iterator[str]:
         )
     if gossip.radius is not None and method not in ("dense", "direct"):
         yield (
-            f"exchange.gossip.radius: got {gossip.radius} with exchange.gossip.method: {method}, whose "
+            f"exchange.gossip.radius: got {gossip.radius} with exchange.gossip.method: {name}, whose "
             "compressed differences cannot be clipped. Use a codec without error feedback, such as bf16."
         )
     if isinstance(gossip.step, float) and method in ("dense", "direct"):
         yield (
-            f"exchange.gossip.step: got {gossip.step} with exchange.gossip.method: {method}, which always "
+            f"exchange.gossip.step: got {gossip.step} with exchange.gossip.method: {name}, which always "
             "takes a full step. Remove exchange.gossip.step."
         )
     has_copies = method in ("choco", "lookahead")
     if has_copies and topology.name == "random_matching":
         yield (
             f"exchange.topology: got {topology.name!r} with exchange.codec: {codec.name}, whose compressed "
-            f"differences (exchange.gossip.method: {method}) need neighbours that recur in order. Use "
+            f"differences (exchange.gossip.method: {name}) need neighbours that recur in order. Use "
             "one_peer_exponential or ring, or a codec such as bf16."
         )
     if has_copies and (config.cohort.name != "all" or config.strategy.name == "sgp"):
         yield (
-            f"exchange.codec: got {codec.name!r} (exchange.gossip.method: {method}) with cohort: "
+            f"exchange.codec: got {codec.name!r} (exchange.gossip.method: {name}) with cohort: "
             f"{config.cohort.name} and strategy: {config.strategy.name}, but compressed differences need all "
             "parties and doubly stochastic weights. Use cohort: all and a strategy other than sgp, or "
             "exchange.gossip.method: squeeze, or a codec such as bf16."

@@ -46,6 +46,16 @@ def test_non_finite_party_is_reported_and_does_not_affect_its_neighbours(tmp_pat
         ({"strategy": {"name": "fedavg", "lr": 0.5}, "exchange": {"topology": "ring"}}, "no server step"),
         ({"exchange": {"topology": "nonsense"}}, "exchange.topology"),
         ({"exchange": {"topology": "random_matching", "codec": "topk"}}, "neighbours that recur"),
+        (
+            {
+                "exchange": {
+                    "topology": "random_matching",
+                    "codec": "topk",
+                    "gossip": {"method": "leaky_signs"},
+                }
+            },
+            "method: leaky_signs",
+        ),
         ({"exchange": {"topology": "ring", "codec": "signsgd"}}, "no mixing method supports"),
         ({"exchange": {"topology": "ring", "codec": "auto"}}, "no mixing method supports"),
         ({"exchange": {"topology": "ring", "codec": "topk", "gossip": {"method": "dense"}}}, "gossip.method"),
