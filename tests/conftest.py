@@ -181,6 +181,15 @@ def _no_earlier_stop():
 
 
 @pytest.fixture(autouse=True)
+def _no_active_ddp():
+    """DDP's forward saves and restores a global, which thread ranks leave set for a later `torch.compile`."""
+    from torch.nn.parallel import DistributedDataParallel
+
+    yield
+    DistributedDataParallel._active_ddp_module = None
+
+
+@pytest.fixture(autouse=True)
 def _horovod(request, need):
     """Honour the `horovod` marker."""
     if request.node.get_closest_marker("horovod"):

@@ -26,8 +26,7 @@ def serving(host_group, device_types):
 
 @pytest.mark.parametrize("device_types", [("cpu", "cuda"), ("cuda",)], ids=["gloo", "cuda:gloo"])
 @pytest.mark.parametrize("codec", [None, "bf16", "onebit", {"name": "topk", "ratio": 1.0}], ids=str)
-def test_gradients_that_a_codec_can_represent_are_the_exact_mean(codec, device_types, monkeypatch):
-    monkeypatch.setattr(DistributedDataParallel, "_active_ddp_module", None)  # Threads leave it set.
+def test_gradients_that_a_codec_can_represent_are_the_exact_mean(codec, device_types):
     model = nn.Linear(8, 4, bias=False)
 
     def work(group):

@@ -23,11 +23,6 @@ pytestmark = [pytest.mark.standin, pytest.mark.gpus(2), pytest.mark.filterwarnin
 
 
 @pytest.fixture(autouse=True)
-def _ddp_in_threads(monkeypatch):
-    monkeypatch.setattr(DistributedDataParallel, "_active_ddp_module", None)  # Threads leave it set.
-
-
-@pytest.fixture(autouse=True)
 def _without_races(request):
     if "sync_batch_norm" not in request.node.name:
         request.getfixturevalue("sanitized")

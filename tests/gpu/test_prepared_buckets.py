@@ -26,11 +26,6 @@ from hpc_fl.errors import CodecError, ModelError
 pytestmark = [pytest.mark.standin, pytest.mark.gpus(2)]
 
 
-@pytest.fixture(autouse=True)
-def _ddp_in_threads(monkeypatch):
-    monkeypatch.setattr(DistributedDataParallel, "_active_ddp_module", None)  # Threads leave it set.
-
-
 def on_hosts(hosts, work, dtype=torch.float32, **options):
     """Return ``work(ddp)`` of each rank. Only one of the buckets divides evenly among 2 x 2 ranks."""
     torch.manual_seed(0)

@@ -261,11 +261,6 @@ FAULTS = {
 }
 
 
-@pytest.fixture(autouse=True)
-def _ddp_in_threads(monkeypatch):
-    monkeypatch.setattr(DistributedDataParallel, "_active_ddp_module", None)  # Threads leave it set.
-
-
 @pytest.mark.parametrize("repaired", [False, True], ids=["planted", "repaired"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_is_found_until_it_is_repaired(fault, repaired):
