@@ -1,11 +1,10 @@
 """The Lightning strategy under which nodes are the parties of FedAvg, or the islands of DiLoCo."""
 
 import os
-import re
 import shutil
 import warnings
 from importlib import import_module
-from inspect import getsource, signature
+from inspect import signature
 from itertools import chain, islice
 from math import ceil
 from pathlib import Path
@@ -18,6 +17,7 @@ from torch.utils.data import DistributedSampler
 from hpc_fl.comm.launch.mpirun import in_step_of_srun
 from hpc_fl.comm.launchers import launched
 from hpc_fl.errors import ConfigError
+from hpc_fl.integrations.own_collectives import has_collectives
 from hpc_fl.integrations.packages import import_framework
 from hpc_fl.integrations.parties import PartyTraining, of_all_ranks
 from hpc_fl.integrations.shared_data import party_digest
@@ -27,7 +27,6 @@ _LIGHTNING: Final = import_framework("lightning", "pytorch_lightning")
 _PACKAGE: Final[Any] = import_module(_LIGHTNING.Trainer.__module__.partition(".trainer")[0])
 _DDP: Final[Any] = _PACKAGE.strategies.DDPStrategy
 _SLURM: Final[Any] = import_module(f"{_PACKAGE.__name__}.plugins.environments").SLURMEnvironment
-_COLLECTIVE: Final = re.compile(r"all_gather(?!_object)|dist\w*\.gather\(|all_reduce|barrier")
 
 
 class Federated(_DDP):  # type: ignore[misc]
@@ -120,7 +119,7 @@ class Federated(_DDP):  # type: ignore[misc]
         padded = (rows // ranks if sampler.drop_last else ceil(rows / ranks)) * ranks
         exact = min(max(rows, ranks), padded)  # Lightning needs a row on each rank.
         module = self.lightning_module
-        communicates = any(of_all_ranks(any(map(_has_collectives, (module, *module.trainer.callbacks)))))
+        communicates = any(of_all_ranks(any(map(has_collectives, (module, *module.trainer.callbacks)))))
         keeps_repeats = communicates and (not differ(padded) or (divide(padded) and not divide(exact)))
         divide(padded if keeps_repeats else exact)
         if not differ(rows) and not differ(party_digest(islice(chain(loader), batches), inside)):
@@ -210,16 +209,6 @@ class Federated(_DDP):  # type: ignore[misc]
         if not self.lightning_module.trainer.interrupted:  # Closing needs all ranks.
             self.training.close()
         super().teardown()
-
-
-def _has_collectives(owner: object) -> bool:
-    """Return whether the script's part of an object's class may call a collective, judging by its source."""
-    libraries = "builtins", "abc", "typing", "torch", "hpc_fl", "lightning_fabric", _LIGHTNING.__name__
-    own = (one for one in type(owner).__mro__ if one.__module__.partition(".")[0] not in libraries)
-    try:
-        return any(_COLLECTIVE.search(getsource(one)) for one in own)
-    except (OSError, TypeError):  # There is no source.
-        return True
 
 
 def _folder_of(checkpoint: str | Path) -> Path:

@@ -9,6 +9,8 @@ import numpy as np
 import torch
 from torch import distributed as dist
 
+from hpc_fl.integrations.parties import of_all_ranks
+
 
 @contextmanager
 def fixed_seed() -> Iterator[None]:
@@ -20,13 +22,12 @@ def fixed_seed() -> Iterator[None]:
 
 def party_digest(batches: Iterable[Any], inside: dist.ProcessGroup) -> bytes:
     """Return one hash of the batches of a party's ranks (collective in the party)."""
-    own, digests = blake2b(), [b""] * inside.size()
+    own = blake2b()
     with fixed_seed():  # A collator may mask tokens at random.
         for batch in batches:
             for part in _contents(batch):
                 own.update(part)
-    dist.all_gather_object(digests, own.digest(), inside)
-    return blake2b(b"".join(digests)).digest()
+    return blake2b(b"".join(of_all_ranks(own.digest(), inside))).digest()
 
 
 def _contents(value: Any) -> Iterator[bytes]:

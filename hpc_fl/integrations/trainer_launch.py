@@ -10,6 +10,7 @@ from torch import distributed as dist
 
 from hpc_fl.comm.launchers import SRUN, claim_launch, launched
 from hpc_fl.errors import ConfigError
+from hpc_fl.integrations.parties import of_all_ranks
 from hpc_fl.optimizers import party_mesh
 
 
@@ -17,8 +18,7 @@ def _connect_like_torchrun(ranks: int, *, on_cpu: bool) -> None:
     """Start torch.distributed, and set the environment variables that Accelerate reads (collective)."""
     if not dist.is_initialized():
         party_mesh(ranks, device="cpu" if on_cpu else None)
-    rank, hosts = dist.get_rank(), [""] * dist.get_world_size()
-    dist.all_gather_object(hosts, os.environ.get("SLURMD_NODENAME") or socket.gethostname())
+    rank, hosts = dist.get_rank(), of_all_ranks(os.environ.get("SLURMD_NODENAME") or socket.gethostname())
     variables = {"RANK": rank, "WORLD_SIZE": len(hosts), "MASTER_ADDR": hosts[0]}
     variables |= {"LOCAL_RANK": hosts[:rank].count(hosts[rank]), "LOCAL_WORLD_SIZE": hosts.count(hosts[rank])}
     for name, value in variables.items():

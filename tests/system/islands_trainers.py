@@ -290,11 +290,15 @@ def trainer_scores_each_row_once():
         trainer.evaluate(samples(rows(party)))
 
 
+def rows_of_all(module, x):
+    return module.all_gather(x).view(-1, 6).tolist()
+
+
 class Gathering(Regression):
     gathered = ()
 
     def validation_step(self, x):
-        self.gathered = [*self.gathered, *self.all_gather(x).view(-1, 6).tolist()]
+        self.gathered = [*self.gathered, *rows_of_all(self, x)]
 
 
 def lightning_scores_each_row_once():
