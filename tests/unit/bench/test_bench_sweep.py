@@ -152,12 +152,23 @@ def test_a_csv_file_is_drawn_again_elsewhere_with_its_hardware_and_ranges_but_no
     assert "Z80" in caption
     assert "=" not in caption
     assert ranges[0] == [[1, 1.25], [1, 0.5]]
-    caption, lines, _ = drawn("measured.pdf")
-    assert "predict" not in caption
-    assert max(ranks for line in lines for ranks, _ in line) == 2
+    assert "predict" not in figures["measured.pdf"].get_suptitle()
     for words, said in (("csv=none.csv", "no measurements"), ("ranks=4", "no effect with measure=0")):
         with pytest.raises(ConfigError, match=said):
             run(f"measure=0 {words}")
+
+
+@pytest.mark.usefixtures("jobs")
+def test_two_measured_jobs_are_drawn_as_their_round_times_and_three_as_curves(monkeypatch):
+    figures = {}
+    monkeypatch.setattr(canvas, "save_figure", lambda figure, path: figures.update({path.name: figure}))
+    run(f"{DENSE} predict=0 figure=two.png")
+    seconds = [[sum(bar.datavalues) for bar in axis.containers] for axis in figures["two.png"].axes]
+    assert seconds == [[16, 9], [2, 3]]
+    run(f"{DENSE} predict=0 scaling=weak ranks=1,2,4 figure=three.png")
+    speed_up, _, parts = figures["three.png"].axes
+    assert max(ranks for line in speed_up.lines for ranks in line.get_xdata()) == 4
+    assert [text.get_text() for text in parts.texts] == [" 1 rank", " 4 ranks, shared cores"]
 
 
 @pytest.mark.parametrize("option", ["plot", "figure"])

@@ -23,6 +23,7 @@ from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 Style = Mapping[str, Any]
 _PART_COLOURS: Final = ("#3B4A5A", "#8E6BBF", "#E4572E", "#C9CED6")
@@ -31,7 +32,9 @@ _PREDICTED: Final[Style] = {"markersize": 5, "linestyle": "--", "linewidth": 1.2
 _SHARED: Final[Style] = {"marker": "x", "linestyle": ""}
 _IDEAL: Final[Style] = {"color": "black", "linestyle": ":", "linewidth": 1.3}
 _TOLERATED_NOISE: Final = 0.1
-_WIDTH: Final = 14.0
+_WIDTH_OF_CURVES: Final = 14.0
+_WIDTH_OF_BARS: Final = 10.0
+_CHARACTERS_PER_INCH: Final = 12.8
 
 
 def table_of(curves: Sequence[Curve], *, with_accuracy: bool) -> Table:
@@ -61,9 +64,8 @@ def facts(curves: Sequence[Curve]) -> list[str]:
         place = f"one machine, divided into virtual hosts with links of {' or '.join(rates)}"
     hardware = " and ".join(sorted({time.row["hardware"] for time in times if time.row.get("hardware")}))
     found = [f"Measured on the {devices} of {place}{f' ({hardware})' * bool(hardware)}."]
-    found.append(
-        f"A point is the median of {int(largest.row['rounds']) - 1} rounds, and its bar their range."
-    )
+    rounds = int(largest.row["rounds"]) - 1
+    found.append(f"A measurement is the median of {rounds} rounds, and its thin line their range.")
     return [*found, *dict.fromkeys(curve.note for curve in curves if curve.predicted)]
 
 
@@ -109,58 +111,81 @@ def figure_paths(given: str, table: Path) -> list[Path]:
 
 
 def draw(curves: Sequence[Curve], paths: Sequence[Path]) -> None:
-    """Plot speed-up, efficiency and the parts of a round, in one row for each kind of scaling."""
+    """Plot speed-up, efficiency and the parts of a round, in one row for each kind of scaling.
+
+    Two points make no curve. If no series has more, the figure shows only the parts of their rounds.
+    """
     from matplotlib import rc_context
 
     from hpc_fl.engine.report import canvas
 
-    about = curves[0].anchor.row
-    rows: dict[str, list[Curve]] = {}
+    by_scaling: dict[str, list[Curve]] = {}
     for curve in curves:
-        rows.setdefault(curve.scaling, []).append(curve)
-    looks = cycle({"color": colour, "marker": marker} for marker, colour in product("os^D", canvas.STACK))
-    styles = dict(zip(dict.fromkeys(curve.label for curve in curves), looks, strict=False))
+        by_scaling.setdefault(curve.scaling, []).append(curve)
+    groups = list(by_scaling.values())
+    has_curves = any(curve.predicted or len(curve.measured) > 2 for curve in curves)
     with canvas.plotting(), rc_context({"pdf.fonttype": 42}):  # Publishers reject fonts of type 3.
-        height = max(3.6, 0.6 * max(map(len, rows.values())))
-        figure, panels = canvas.grid(len(rows), 3, height=1.4 + height * len(rows), width=_WIDTH)
-        for row, (speed_up, efficiency, parts) in zip(rows.values(), panels, strict=True):
-            _draw_speed_up(speed_up, row, styles, int(about.get("party_ranks") or 1))
-            _draw_efficiency(efficiency, row, styles)
-            _draw_parts(parts, row)
-        grey = {"color": canvas.INK, "marker": "o"}
-        keys: dict[str, Style] = {
-            **styles,
-            MEASURED: grey,
-            "predicted": {**grey, **_PREDICTED},
-            "ideal": _IDEAL,
-        }
-        if not any(curve.predicted for curve in curves):
-            del keys["predicted"], keys[MEASURED]
-        if any(time.source == SHARED_CORES for curve in curves for time in curve.measured):
-            keys[SHARED_CORES] = {**grey, **_SHARED}
-        handles = [panels[0][0].plot([], [], label=label, **style)[0] for label, style in keys.items()]
-        figure.legend(handles=handles, loc="outside lower left", ncols=3)
-        figure.legend(*panels[0][2].get_legend_handles_labels(), loc="outside lower right", ncols=2)
+        height = max(3.6, 0.6 * max(map(len, groups)))
+        figure = (_figure_of_curves if has_curves else _figure_of_bars)(groups, height)
         sizes = " or ".join(f"{n:,}" for n in sorted({int(curve.anchor.row["n"]) for curve in curves}))
-        caption = textwrap.fill(
-            " ".join([f"{about.get('name') or 'Training'}, {sizes} parameters.", *facts(curves)]), 180
-        )
+        model = f"{curves[0].anchor.row.get('name') or 'Training'}, {sizes} parameters."
+        columns = round(_CHARACTERS_PER_INCH * figure.get_figwidth())
+        caption = textwrap.fill(" ".join([model, *facts(curves)]), columns)
         figure.suptitle(caption, x=0.005, horizontalalignment="left", fontsize="medium")
         for path in paths:
             canvas.save_figure(figure, path)
 
 
-def _draw_speed_up(
-    axis: Axes, curves: Sequence[Curve], styles: Mapping[str, Style], party_ranks: int
-) -> None:
-    holder = "rank" if party_ranks == 1 else ranks_in_words(party_ranks)
+def _figure_of_bars(groups: Sequence[Sequence[Curve]], height: float) -> Figure:
+    """Return a figure with one panel for each kind of scaling, side by side."""
+    from hpc_fl.engine.report import canvas
+
+    figure, (panels,) = canvas.grid(1, len(groups), height=1.4 + height, width=_WIDTH_OF_BARS)
+    for group, panel in zip(groups, panels, strict=True):
+        _draw_parts(panel, group, _workload_title(group))
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=len(PARTS))
+    return figure
+
+
+def _figure_of_curves(groups: Sequence[Sequence[Curve]], height: float) -> Figure:
+    """Return a figure with a row of three panels for each kind of scaling."""
+    from hpc_fl.engine.report import canvas
+
+    curves = [curve for group in groups for curve in group]
+    looks = cycle({"color": colour, "marker": marker} for marker, colour in product("os^D", canvas.STACK))
+    styles = dict(zip(dict.fromkeys(curve.label for curve in curves), looks, strict=False))
+    figure, panels = canvas.grid(len(groups), 3, height=1.4 + height * len(groups), width=_WIDTH_OF_CURVES)
+    for group, (speed_up, efficiency, parts) in zip(groups, panels, strict=True):
+        _draw_speed_up(speed_up, group, styles)
+        _draw_efficiency(efficiency, group, styles)
+        _draw_parts(parts, group, "Time of a round")
+    grey = {"color": canvas.INK, "marker": "o"}
+    keys: dict[str, Style] = {**styles, MEASURED: grey, "predicted": {**grey, **_PREDICTED}, "ideal": _IDEAL}
+    if not any(curve.predicted for curve in curves):
+        del keys["predicted"], keys[MEASURED]
+    if any(time.source == SHARED_CORES for curve in curves for time in curve.measured):
+        keys[SHARED_CORES] = {**grey, **_SHARED}
+    handles = [panels[0][0].plot([], [], label=label, **style)[0] for label, style in keys.items()]
+    figure.legend(handles=handles, loc="outside lower left", ncols=3)
+    figure.legend(*panels[0][2].get_legend_handles_labels(), loc="outside lower right", ncols=2)
+    return figure
+
+
+def _workload_title(curves: Sequence[Curve]) -> str:
+    counts = sorted({curve.anchor.point.parties for curve in curves})
+    parties = f"{' or '.join(map(str, counts))} {'party' if counts == [1] else 'parties'}"
+    if curves[0].scaling != "weak":
+        return f"Strong scaling: {parties}"
+    party_ranks = int(curves[0].anchor.row.get("party_ranks") or 1)
+    return f"Weak scaling: {parties} per {'rank' if party_ranks == 1 else ranks_in_words(party_ranks)}"
+
+
+def _draw_speed_up(axis: Axes, curves: Sequence[Curve], styles: Mapping[str, Style]) -> None:
     ranks, is_weak = _draw_curves(axis, curves, styles, Curve.speed_up), curves[0].scaling == "weak"
     for first in {curve.measured[0].point.ranks for curve in curves}:
         axis.plot([first, ranks[-1]], [1, ranks[-1] / first], **_IDEAL)
-    counts = sorted({curve.anchor.point.parties for curve in curves})
-    parties = f"{' or '.join(map(str, counts))} {'party' if counts == [1] else 'parties'}"
     axis.set(
-        title=f"Weak scaling: {parties} per {holder}" if is_weak else f"Strong scaling: {parties}",
+        title=_workload_title(curves),
         ylabel=f"{'scaled ' * is_weak}speed-up over {' or '.join(sorted({one.baseline for one in curves}))}",
     )
     axis.set_yscale("log", base=2)
@@ -202,12 +227,18 @@ def _draw_curves(
     return ranks
 
 
-def _draw_parts(axis: Axes, curves: Sequence[Curve]) -> None:
-    """Draw stacked bars for each series: its largest measured job, and its largest predicted one, hatched."""
+def _jobs_with_bars(curve: Curve) -> list[RoundTime]:
+    """Return the largest measured and predicted jobs, or without a prediction the smallest and largest."""
+    first, *larger = curve.measured
+    return [curve.measured[-1], curve.predicted[-1]] if curve.predicted else [first, *larger[-1:]]
+
+
+def _draw_parts(axis: Axes, curves: Sequence[Curve], title: str) -> None:
+    """Draw stacked bars for two jobs of each series. A predicted job's bar is hatched."""
     bars = [
         (place + offset, time)
         for place, curve in enumerate(curves)
-        for offset, time in zip((-0.2, 0.2), (curve.measured[-1], *curve.predicted[-1:]), strict=False)
+        for offset, time in zip((-0.2, 0.2), _jobs_with_bars(curve), strict=False)
     ]
     longest = max(max(time.seconds, time.extremes[1]) for _, time in bars)
     scale, unit = (1e3, "ms") if longest < 2 else (1.0, "s")
@@ -220,11 +251,12 @@ def _draw_parts(axis: Axes, curves: Sequence[Curve]) -> None:
         look: Style = {"hatch": "////", "edgecolor": "white", "linewidth": 0} if is_predicted else {}
         labels = list(PARTS) if index == 0 else None
         axis.barh([height] * len(PARTS), widths, 0.36, starts, color=_PART_COLOURS, label=labels, **look)
-        text = f" {ranks_in_words(time.point.ranks)}{', predicted' * is_predicted}"
+        remark = ", predicted" if is_predicted else ", shared cores" * (time.source == SHARED_CORES)
+        text = f" {ranks_in_words(time.point.ranks)}{remark}"
         least, most = (time.seconds,) * 2 if is_predicted else time.extremes
         axis.hlines(height, scale * least, scale * most, color="black", linewidth=1)
         axis.text(scale * most, height, text, va="center", fontsize="x-small")
     axis.set_yticks(range(len(curves)), [textwrap.fill(curve.label, 26) for curve in curves])
-    axis.set(title="Time of a round", xlabel=unit, xlim=(0, 1.45 * scale * longest))
+    axis.set(title=title, xlabel=f"{unit} per round", xlim=(0, 1.45 * scale * longest))
     axis.invert_yaxis()
     axis.grid(visible=False, axis="y")
