@@ -60,7 +60,7 @@ def _numbers(opts: BenchmarkOptions) -> list[int]:
 
 
 def _against_unsplit(opts: BenchmarkOptions) -> list[Record]:
-    """Time a step of each pipeline schedule against the unsplit model on one core."""
+    """Time a step of each pipeline schedule against the unsplit model on one core, and on two."""
     stages, microbatches, depth, batch, times = _numbers(opts)
     torch.manual_seed(0)
     module, (x, y) = nn.Sequential(*make_layers(depth)), make_batch(batch)
@@ -101,6 +101,7 @@ def _against_unsplit(opts: BenchmarkOptions) -> list[Record]:
         Record.of(
             "half of the batch on each of two cores", data_parallel, "unsplit", unsplit, None, **fields
         ),
+        Record.of("1f1b", seconds["1f1b"], "unsplit on two cores", data_parallel, None, **fields),
         Record.of("zero_bubble", seconds["zero_bubble"], "1f1b", seconds["1f1b"], 1.0, **fields),
         Record.of("devices wait, 1f1b", median(waits["1f1b"]), "formula", formula, 1.15, unit="", **fields),
     ]
