@@ -1,4 +1,4 @@
-"""Shared by all tests. Being here puts this folder on sys.path, so that tests import `laws.*`."""
+"""Shared by all tests. Being here puts this folder on sys.path, so tests import `laws` and `support`."""
 
 import gc
 import logging
@@ -10,19 +10,17 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
-import cpu_times
-import fork_server
-import grids
 import hypothesis
 import pytest
-from device_selection import hide_gpus, only_device_tests
+from support import cpu_times, fork_server, grids
+from support.device_selection import hide_gpus, only_device_tests
 
 from hpc_fl.comm.launch.mpirun import find_mpirun
 from hpc_fl.comm.launchers import launched
 from hpc_fl.errors import ConfigError
 
 # Without this, a failed assert in tests/laws would not show its values.
-pytest.register_assert_rewrite("laws", "jobs")
+pytest.register_assert_rewrite("laws", "support.jobs")
 
 # Under nohup, or in the background of a script, these are ignored, and so they would be by every program that
 # a test starts and then ends by them. Children do not inherit a handler; the tests themselves still go on.
@@ -32,7 +30,7 @@ for _signum in (signal.SIGHUP, signal.SIGINT):
 
 
 # See the sitecustomize.py in that folder.
-_STARTUP = str(Path(__file__).with_name("startup"))
+_STARTUP = str(Path(__file__).parent / "support" / "startup")
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), _STARTUP]))
 
 # A message that the package sends from a site without declaring its kind fails the test.

@@ -16,9 +16,9 @@ from functools import cache
 import null_cuda
 import pytest
 import standin
-from device_selection import environment_with_gpus, only_device_tests
 from standin.build import torch_has_gpu_backend
 from standin.runtime import library
+from support.device_selection import environment_with_gpus, only_device_tests
 
 MARKERS = (
     "standin: needs the stand-in's counters or memory limits, so it is deselected on real GPUs",

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import standin
 import torch
 import torch.distributed as dist
-from gloo_ranks import in_threads
 from standin.nccl import UserProcessGroup
+from support.gloo_ranks import in_threads
 from torch import nn
 from torch.amp import GradScaler
 from torch.nn.parallel import DistributedDataParallel

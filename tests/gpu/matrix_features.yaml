@@ -11,7 +11,7 @@ mode-streaming:
   training: {steps: 2, optimizer: {name: AdamW, lr: 0.01}}
   exchange: {codec: {name: topk, ratio: 0.1}}
 mode-own-function:
-  training: {local: 'local_functions:keeping', optimizer: {name: Adam, lr: 0.01}}
+  training: {local: 'support.local_functions:keeping', optimizer: {name: Adam, lr: 0.01}}
   exchange: {codec: {name: topk, ratio: 0.1}}
 mode-servers: {ranks: 3, comm: {servers: 1}, exchange: {codec: onebit}}
 mode-dp-sgd: {ranks: 1, training: {dp: {norm: 1, multiplier: 1}}, deterministic: false}

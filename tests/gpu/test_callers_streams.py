@@ -7,10 +7,10 @@ from importlib import import_module
 import pytest
 import standin
 import torch
-from gloo_ranks import run_gloo_ranks
 from horovod_job import CASES, make_module
-from jobs import wait_until
 from laws import gossip_laws
+from support.gloo_ranks import run_gloo_ranks
+from support.jobs import wait_until
 from torch import nn
 
 import hpc_fl.horovod as hvd

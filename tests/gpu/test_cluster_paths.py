@@ -4,12 +4,12 @@ import json
 import sys
 from contextlib import closing
 
-import jobs
 import pytest
 import standin
 import torch
-from gloo_ranks import run_gloo_ranks
 from standin import mpi
+from support import jobs
+from support.gloo_ranks import run_gloo_ranks
 from system.small_run import SMALL
 
 from hpc_fl.cluster.checks.kernels import check_kernel, kernel_names

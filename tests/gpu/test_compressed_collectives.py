@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 import standin
 import torch
-from gloo_ranks import run_gloo_ranks
+from support.gloo_ranks import run_gloo_ranks
 
 from hpc_fl.collectives import ownership, reduction
 from hpc_fl.collectives.cluster_model import ClusterModel, Kernel

@@ -5,7 +5,7 @@ from copy import deepcopy
 import pytest
 import torch
 import torch.distributed as dist
-from gloo_ranks import run_process_groups
+from support.gloo_ranks import run_process_groups
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

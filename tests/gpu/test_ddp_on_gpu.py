@@ -8,10 +8,10 @@ import standin
 import torch
 import torch.distributed as dist
 from ddp_costs import BUCKETS, costs_of
-from gloo_ranks import in_threads
-from grids import full_only
 from laws.ddp_ranks import MAIN, WITH_FEEDBACK, Net, Rank, assert_conserved, sgd, with_optimizer
 from standin.nccl import UserProcessGroup
+from support.gloo_ranks import in_threads
+from support.grids import full_only
 from torch import nn
 from torch.amp import GradScaler
 from torch.nn.parallel import DistributedDataParallel

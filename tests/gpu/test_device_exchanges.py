@@ -5,11 +5,11 @@ from contextlib import closing, nullcontext
 import pytest
 import standin
 import torch
-from gloo_ranks import run_gloo_ranks
 from laws import gossip_laws
 from laws.node_laws import CASES, LAWS, ONE_LEVEL_LAWS
 from laws.sparse_laws import buffer
 from standin import mpi
+from support.gloo_ranks import run_gloo_ranks
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.call import Checks, CollectiveCall, Placement

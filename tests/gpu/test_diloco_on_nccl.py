@@ -7,9 +7,9 @@ import pytest
 import standin
 import torch
 import torch.distributed as dist
-from gloo_ranks import in_threads
 from laws.diloco_laws import noise, trainable
 from standin.nccl import UserProcessGroup
+from support.gloo_ranks import in_threads
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 import torch
-from dying_ranks import DEAD, Death, train_with_deaths
 from laws.training_laws import config
+from support.dying_ranks import DEAD, Death, train_with_deaths
 from test_split_training import MOMENTUM, assert_same_result
 
 import hpc_fl

@@ -14,11 +14,11 @@ from types import ModuleType
 
 import pytest
 import torch
-from gloo_ranks import run_process_groups
 from matrix_cases import SMALL, make_case
 from matrix_models import OddSized, Recurrent
 from safetensors.torch import load_model, save_model
 from standin import inductor
+from support.gloo_ranks import run_process_groups
 from torch import nn
 from torch.nn.utils.parametrizations import weight_norm
 

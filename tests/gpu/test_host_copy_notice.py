@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 import standin
 import torch.distributed as dist
-from gloo_ranks import run_gloo_ranks
 from matrix_cases import BASE
+from support.gloo_ranks import run_gloo_ranks
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from jobs import run
 from sharded_job import CASES, LAYERS, RANKS
 from standin.sanitizer import cycle_in
+from support.jobs import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.standin, pytest.mark.gpus(2)]
 OVERLAPPING = [

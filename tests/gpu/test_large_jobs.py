@@ -4,10 +4,10 @@ import copy
 import runpy
 import sys
 
-import instruction_example
 import pytest
-import ragged_batches as ragged
 import torch
+from support import instruction_example
+from support import ragged_batches as ragged
 from torch import nn
 
 import hpc_fl

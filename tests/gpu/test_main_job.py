@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from grids import FULL
-from jobs import mpirun
+from support.grids import FULL
+from support.jobs import mpirun
 
 JOB = Path(__file__).with_name("main_job.py")
 EXCHANGES = ["topk-allreduce", "onebit-gossip", *(["onebit-allreduce", "topk-gossip"] if FULL else [])]

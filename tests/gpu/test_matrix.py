@@ -5,10 +5,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from grids import FULL
 from matrix_cases import CASES, QUICK, SMALL, as_parameters, make_case, strategy_cases
 from matrix_runner import check_case
 from standin.tf32 import tensor_cores
+from support.grids import FULL
 from torch import nn
 
 import hpc_fl

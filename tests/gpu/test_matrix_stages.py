@@ -15,10 +15,10 @@ import pytest
 import standin
 import torch
 import yaml
-from grids import FULL
 from matrix_cases import BASE, CASES, SMALL, as_parameters, make_case, merge
 from matrix_runner import CPU, GPU, changed, run_leg
 from split_components import hourglass
+from support.grids import FULL
 
 import hpc_fl
 from hpc_fl.errors import ConfigError

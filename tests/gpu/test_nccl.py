@@ -15,13 +15,13 @@ import pytest
 import standin
 import torch
 import torch.distributed as dist
-from gloo_ranks import in_threads, run_gloo_ranks
-from jobs import wait_until
 from laws import gossip_laws, neighbor_laws
 from laws.gossip_cases import CASES as MIXERS
 from laws.split_models import gradients, make_case, plain_gradients
 from laws.transport_laws import LAWS, split_in_two, staged_tensors
 from standin import nccl
+from support.gloo_ranks import in_threads, run_gloo_ranks
+from support.jobs import wait_until
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.dense.algorithm import dense_bytes

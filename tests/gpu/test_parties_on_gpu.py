@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from jobs import run
 from parties_job import CASES, RANKS
+from support.jobs import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.standin, pytest.mark.gpus(2)]
 

@@ -8,10 +8,10 @@ import pytest
 import torch
 from horovod_job import CASES as HOROVOD_CASES
 from horovod_job import DEVICES, STEPS, backward, make_module, through_file
-from jobs import mpirun
 from laws.diloco_laws import noise
 from laws.per_step_cases import CASES, build, take_step
 from standin import nccl
+from support.jobs import mpirun
 from torch.nn.parallel import DistributedDataParallel
 
 from hpc_fl import optimizers

@@ -9,8 +9,8 @@ import standin
 import torch
 import torch.distributed as dist
 from ddp_costs import BUCKETS, costs_of
-from gloo_ranks import in_threads
 from standin.nccl import UserProcessGroup
+from support.gloo_ranks import in_threads
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

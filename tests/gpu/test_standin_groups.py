@@ -8,8 +8,8 @@ import pytest
 import standin
 import torch
 import torch.distributed as dist
-from gloo_ranks import in_threads
 from standin.nccl import GROUP_TIMEOUT, UserProcessGroup
+from support.gloo_ranks import in_threads
 from torch import nn
 from torch.nn.modules._functions import SyncBatchNorm
 

@@ -8,8 +8,8 @@ import pytest
 import standin
 import torch
 import torch.distributed as dist
-from gloo_ranks import in_threads
 from standin.nccl import UserProcessGroup
+from support.gloo_ranks import in_threads
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.modules._functions import SyncBatchNorm

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 import torch
-import tutorial
+from support import tutorial
 
 import hpc_fl
 from hpc_fl.cli.app import load

@@ -8,7 +8,7 @@ from math import prod
 import pytest
 import torch
 import torch.distributed as dist
-from gloo_ranks import gloo_group, in_threads
+from support.gloo_ranks import gloo_group, in_threads
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from grids import FULL
 from laws import gossip_training_laws, stage_laws, training_laws, vertical_laws
+from support.grids import FULL
 
 from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.runtime import launched

@@ -20,9 +20,9 @@ import islands_trainers as trainers
 import pytest
 import torch
 import transformers
-from jobs import ROOT
 from laws.diloco_laws import SerialDiLoCo, noise, trainable
 from laws.island_cases import HALVES, HSDP, PAIRS, RANKS, UNEQUAL, ddp, find, fsdp, make, meshes, whole
+from support.jobs import ROOT
 from torch import distributed as dist
 from torch import multiprocessing, nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard

@@ -10,11 +10,11 @@ import lightning
 import pytest
 import torch
 import transformers
-from jobs import free_ports
 from laws.diloco_laws import SerialDiLoCo
 from laws.island_cases import HALVES, RANKS, make, whole
 from lightning.fabric.plugins.environments import MPIEnvironment, TorchElasticEnvironment
 from safetensors.torch import load_file
+from support.jobs import free_ports
 from torch import distributed as dist
 from torch import nn
 

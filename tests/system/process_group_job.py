@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from jobs import wait_until
+from support.jobs import wait_until
 from torch import distributed as dist
 from torch import nn
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from jobs import free_ports
+from support.jobs import free_ports
 
 _PROGRAMS: Final = {"munged": "munge", "slurmctld": "slurmctld", "slurmd": "slurmd", "sbatch": "slurm-client"}
 _UP_WITHIN: Final = 120.0

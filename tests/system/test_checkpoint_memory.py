@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from jobs import mpirun
+from support.jobs import mpirun
 
 
 @pytest.mark.slow

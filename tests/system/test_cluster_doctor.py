@@ -3,8 +3,8 @@
 import json
 import sys
 
-import jobs
 import pytest
+from support import jobs
 from system.small_run import SMALL
 
 from hpc_fl.cluster.netlab import namespaces as netns

@@ -5,8 +5,8 @@ import runpy
 import sys
 from pathlib import Path
 
-import jobs
 import pytest
+from support import jobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
 HERE = Path(__file__).parent

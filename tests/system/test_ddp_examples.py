@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from jobs import ROOT, run, torchrun
 from safetensors.torch import load_file
+from support.jobs import ROOT, run, torchrun
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
 OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}

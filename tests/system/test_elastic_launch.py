@@ -7,9 +7,9 @@ import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-import jobs
 import pytest
-from grids import full_only
+from support import jobs
+from support.grids import full_only
 from system.small_run import SMALL
 
 from hpc_fl.checkpoint.layout import rounds

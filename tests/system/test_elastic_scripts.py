@@ -9,10 +9,10 @@ from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
 
-import jobs
 import pytest
 import torch
 from laws.elastic_islands import Life, recompute
+from support import jobs
 from torch import nn
 
 from hpc_fl.comm.membership_protocol import Rules

@@ -5,7 +5,7 @@ import math
 from pathlib import Path
 
 import pytest
-from jobs import mpirun
+from support.jobs import mpirun
 from system.every_codec import CODECS
 
 TIME_LIMIT = 600.0

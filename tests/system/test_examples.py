@@ -6,11 +6,11 @@ import re
 from math import log2
 from pathlib import Path
 
-import instruction_example
 import pytest
 import torch
-from jobs import ROOT, mpirun
 from safetensors.torch import load_file
+from support import instruction_example
+from support.jobs import ROOT, mpirun
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import (
     BertConfig,

@@ -12,7 +12,7 @@ from pathlib import Path
 from textwrap import dedent, indent
 
 import pytest
-from jobs import ROOT, finish, start
+from support.jobs import ROOT, finish, start
 
 from hpc_fl.comm.launch.mpirun import environment, mpirun_command
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from jobs import PYTHONPATH, ROOT
+from support.jobs import PYTHONPATH, ROOT
 from system.gossip_hosts import CASES
 
 from hpc_fl.cluster.netlab import namespaces as netns

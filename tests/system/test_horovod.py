@@ -7,8 +7,8 @@ from pathlib import Path
 from textwrap import dedent
 
 import pytest
-from grids import full_only
-from jobs import ROOT, assert_tests_pass, mpirun, run
+from support.grids import full_only
+from support.jobs import ROOT, assert_tests_pass, mpirun, run
 from system.small_run import SMALL
 
 from hpc_fl.core.telemetry import read_jsonl

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from jobs import ROOT, mpirun, run, torchrun
+from support.jobs import ROOT, mpirun, run, torchrun
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
 LOSS_LINE = r"round (\d+), party (\d) with \d+ rows: loss (\d+\.\d{6})"

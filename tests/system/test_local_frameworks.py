@@ -4,7 +4,7 @@ import json
 import re
 
 import pytest
-from jobs import ROOT, mpirun, torchrun
+from support.jobs import ROOT, mpirun, torchrun
 
 PROGRAM, TESTS = ("-m", "laws.framework_clients"), str(ROOT / "tests")
 SRUN = {"SLURM_NTASKS": "2", "SLURM_JOB_NAME": "job", "SLURM_PROCID": "1", "PMI_SIZE": "2"}

@@ -1,7 +1,7 @@
 """A rank that never comes to a collective is named by those who wait for it, over MPI."""
 
 import pytest
-from jobs import mpirun
+from support.jobs import mpirun
 
 PROGRAM = """
 import time, torch

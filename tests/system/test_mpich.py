@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from jobs import PYTEST, ROOT, run
+from support.jobs import PYTEST, ROOT, run
 from system.small_run import SMALL
 from system.test_mpirun import files_of
 

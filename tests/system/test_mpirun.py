@@ -1,9 +1,9 @@
 """The tests of tests/parallel under mpirun. scripts/test.sh also runs them without it, as a single rank."""
 
-import fork_server
 import pytest
-from grids import FULL
-from jobs import assert_tests_pass
+from support import fork_server
+from support.grids import FULL
+from support.jobs import assert_tests_pass
 
 pytestmark = pytest.mark.usefixtures("mpi", "forked")
 

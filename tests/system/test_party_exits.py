@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from jobs import finish, free_ports, mpirun, start
+from support.jobs import finish, free_ports, mpirun, start
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("mpi", "forked")]
 

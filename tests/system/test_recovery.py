@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from jobs import ROOT, run
+from support.jobs import ROOT, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
 

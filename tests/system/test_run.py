@@ -9,7 +9,7 @@ from pathlib import Path
 from textwrap import dedent
 
 import pytest
-from jobs import ROOT, TIME_LIMIT, finish, mpirun, run, start
+from support.jobs import ROOT, TIME_LIMIT, finish, mpirun, run, start
 
 EXAMPLES = ROOT / "docs" / "examples" / "horovod"
 CLI = [sys.executable, "-m", "hpc_fl", "run"]

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from jobs import ROOT, mpirun
+from support.jobs import ROOT, mpirun
 
 
 @pytest.mark.slow

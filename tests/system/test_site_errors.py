@@ -1,7 +1,7 @@
 """Under mpirun on one machine, sites declare all that they send, and a site's error is shown once."""
 
 import pytest
-from jobs import mpirun
+from support.jobs import mpirun
 
 from hpc_fl.core.telemetry import read_jsonl
 

@@ -12,10 +12,9 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import instruction_example
 import pytest
-import tutorial
-from jobs import finish, free_ports, start
+from support import instruction_example, tutorial
+from support.jobs import finish, free_ports, start
 from system.slurm_cluster import SlurmCluster, has_pmix, why_not
 from system.small_run import SMALL
 
@@ -75,7 +74,7 @@ if os.environ["SLURM_PROCID"] == "0":
         master_listen_fd=socket.create_server(address).detach(),
     )
 """
-"""Keeps torch's store from listening on every address, as tests/loopback_torchrun.py explains."""
+"""Keeps torch's store from listening on every address, as tests/support/loopback_torchrun.py explains."""
 EXAMPLES = ROOT / "docs" / "examples"
 
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("mpi")]

@@ -1,7 +1,7 @@
 """A subprocess of a rank inherits the launcher's variables, but must not try to join the job."""
 
 import pytest
-from jobs import mpirun, torchrun
+from support.jobs import mpirun, torchrun
 
 SCRIPT = """
 import os, subprocess, sys

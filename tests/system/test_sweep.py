@@ -2,8 +2,8 @@
 
 import sys
 
-import jobs
 import pytest
+from support import jobs
 from system.small_run import SMALL
 
 from hpc_fl.core.telemetry import read_jsonl

@@ -4,7 +4,7 @@ import json
 import sys
 
 import pytest
-from jobs import ROOT, free_ports, run
+from support.jobs import ROOT, free_ports, run
 
 pytestmark = pytest.mark.slow
 

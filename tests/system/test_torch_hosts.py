@@ -7,7 +7,7 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-from jobs import PYTHONPATH
+from support.jobs import PYTHONPATH
 from system.slurm_cluster import SlurmCluster, why_not
 from system.small_run import SMALL
 from system.test_slurm import Desk

@@ -8,7 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from jobs import ROOT, TIME_LIMIT, finish, mpirun, start, torchrun, torchrun_command
+from support.jobs import ROOT, TIME_LIMIT, finish, mpirun, start, torchrun, torchrun_command
 from system.small_run import SMALL
 from system.torch_runs import FEATURES, REAL_TIME, config
 

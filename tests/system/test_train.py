@@ -8,9 +8,9 @@ import sys
 import threading
 from pathlib import Path
 
-import jobs
 import pytest
-from jobs import finish
+from support import jobs
+from support.jobs import finish
 from system.small_run import SMALL
 
 from hpc_fl.core.telemetry import read_jsonl

@@ -6,8 +6,8 @@ import sys
 from itertools import product
 
 import pytest
-import tutorial
-from jobs import ROOT, mpirun, run
+from support import tutorial
+from support.jobs import ROOT, mpirun, run
 
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.core.telemetry.units import format_bytes

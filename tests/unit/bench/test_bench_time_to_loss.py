@@ -5,9 +5,9 @@ import math
 from dataclasses import asdict, fields, replace
 from pathlib import Path
 
-import jobs
 import pytest
 import torch
+from support import jobs
 
 from hpc_fl.bench import time_to_loss
 from hpc_fl.bench.time_to_loss import model

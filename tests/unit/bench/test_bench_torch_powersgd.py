@@ -2,9 +2,9 @@
 
 from math import prod
 
-import jobs
 import pytest
 import torch
+from support import jobs
 
 from hpc_fl.bench.collectives.cases import gloo_group, transformer_shapes
 from hpc_fl.bench.collectives.torch_powersgd import open_torch_powersgd, torch_powersgd

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
-from grids import full_only
+from support.grids import full_only
 
 from hpc_fl.bench.convergence import CASES
 from hpc_fl.bench.convergence import run as run_convergence

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from jobs import ROOT, finish, start
+from support.jobs import ROOT, finish, start
 
 from hpc_fl.cluster.slurm.script import BODY
 

@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 import torch
-from gloo_ranks import run_process_groups
 from laws.link_bytes import count_leaving
+from support.gloo_ranks import run_process_groups
 
 from hpc_fl.collectives import dense_bytes, nodes, reduction
 from hpc_fl.collectives.cluster_model import ClusterModel, Kernel

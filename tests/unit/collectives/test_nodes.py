@@ -6,10 +6,10 @@ from contextlib import closing
 
 import pytest
 import torch
-from gloo_ranks import run_process_groups
 from laws import node_laws
 from laws.node_laws import CASES, LAWS, ONE_LEVEL_LAWS, N
 from laws.sparse_laws import buffer, everybodys
+from support.gloo_ranks import run_process_groups
 
 from hpc_fl.bench.scaling.peers import simulated_peers
 from hpc_fl.bench.scaling.trace import Trace, recording

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from gloo_ranks import run_process_groups
+from support.gloo_ranks import run_process_groups
 
 from hpc_fl.collectives import Summed, reduction
 from hpc_fl.comm.control import allgather_bytes, broadcast_bytes

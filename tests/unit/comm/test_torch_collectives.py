@@ -1,7 +1,6 @@
 """The laws of the collectives, mixers and exchanges over the torch.distributed transport."""
 
 import pytest
-from gloo_ranks import run_gloo_ranks
 from laws import (
     dense_laws,
     exchange_laws,
@@ -14,6 +13,7 @@ from laws import (
     sparse_laws,
 )
 from laws.gossip_cases import CASES as MIXERS
+from support.gloo_ranks import run_gloo_ranks
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from gloo_ranks import gloo_group, in_threads, run_gloo_ranks
+from support.gloo_ranks import gloo_group, in_threads, run_gloo_ranks
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.reduction import transport_of

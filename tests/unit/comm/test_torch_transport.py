@@ -8,14 +8,14 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import jobs
 import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from gloo_ranks import gloo_group, in_threads, run_gloo_ranks, run_process_groups
 from laws import membership_laws
 from laws.transport_laws import LAWS, ranks_agree, split_in_two, staged_tensors
+from support import jobs
+from support.gloo_ranks import gloo_group, in_threads, run_gloo_ranks, run_process_groups
 
 from hpc_fl.collectives import AutoDense, allreduce, reduction
 from hpc_fl.collectives.dense.algorithm import dense_bytes

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from memory_cap import outcomes_under_memory_cap
+from support.memory_cap import outcomes_under_memory_cap
 
 import hpc_fl
 from hpc_fl.cluster.slurm.sweep import read_sweep

@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 import torch
-from gloo_ranks import run_process_groups
 from laws import ddp_ranks
 from laws.ddp_ranks import MAIN, Net, Rank, assert_conserved, on_ranks, owed, with_optimizer
+from support.gloo_ranks import run_process_groups
 from torch import nn
 from torch.amp import GradScaler
 from torch.nn.parallel import DistributedDataParallel

@@ -11,8 +11,8 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from dying_ranks import DEAD, Death, train_with_deaths
-from grids import thinned
+from support.dying_ranks import DEAD, Death, train_with_deaths
+from support.grids import thinned
 from torch import nn
 
 import hpc_fl

@@ -11,7 +11,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from jobs import wait_until
+from support.jobs import wait_until
 from torch import nn
 
 import hpc_fl

@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 import torch
-from dying_ranks import Death, train_with_deaths
 from laws.training_laws import QUIET
+from support.dying_ranks import Death, train_with_deaths
 from torch import nn
 
 import hpc_fl

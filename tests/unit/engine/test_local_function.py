@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from local_functions import Gan, adversarial, keeping, plain
+from support.local_functions import Gan, adversarial, keeping, plain
 from torch import nn
 from torch.utils.data import default_collate
 
@@ -67,7 +67,7 @@ def test_dropout_batch_norm_and_a_torch_data_set_also_equal_the_loop(tmp_path):
         "model": lambda: mlp(nn.BatchNorm1d(5), nn.Dropout()),
         "dataset": hpc_fl.from_torch(samples, samples),
     }
-    found, records = train(tmp_path / "own", None, "training.local=local_functions:plain", **task)
+    found, records = train(tmp_path / "own", None, "training.local=support.local_functions:plain", **task)
     torch.testing.assert_close(found, train(tmp_path / "loop", None, **task)[0])
     assert records[0]["train_metrics"] == {"party": pytest.approx((28 + 2 * 27) / 83)}
 

@@ -1,9 +1,9 @@
 """Crops, graphs and packed sequences train as in plain PyTorch, and parties take the weights asked for."""
 
 import pytest
-import ragged_batches as ragged
 import torch
 from laws.training_laws import QUIET, run
+from support import ragged_batches as ragged
 from torch import nn
 
 import hpc_fl

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 import torch
-from grids import FULL, full_only
+from support.grids import FULL, full_only
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import BF16, Identity, OneBit, RandomK, TopK

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from dying_ranks import DEAD, Death, Killed, on_dying_ranks
-from grids import thinned
 from laws.horovod_ranks import on_ranks
+from support.dying_ranks import DEAD, Death, Killed, on_dying_ranks
+from support.grids import thinned
 from torch import nn
 
 from hpc_fl import horovod as hvd

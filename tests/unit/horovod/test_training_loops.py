@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 import torch
-from gloo_ranks import run_process_groups
-from grids import full_only
 from laws.horovod_ranks import on_ranks
+from support.gloo_ranks import run_process_groups
+from support.grids import full_only
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

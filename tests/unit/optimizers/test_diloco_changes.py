@@ -5,9 +5,9 @@ from copy import deepcopy
 
 import pytest
 import torch
-from dying_ranks import Death, on_dying_ranks
-from gloo_ranks import run_process_groups
-from grids import full_only
+from support.dying_ranks import Death, on_dying_ranks
+from support.gloo_ranks import run_process_groups
+from support.grids import full_only
 from torch import nn
 
 from hpc_fl.comm.group import transport_on

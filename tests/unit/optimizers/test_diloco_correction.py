@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 import torch
-from dying_ranks import Death, on_dying_ranks
-from gloo_ranks import run_process_groups
+from support.dying_ranks import Death, on_dying_ranks
+from support.gloo_ranks import run_process_groups
 from torch import nn
 
 from hpc_fl import FlatModel

@@ -6,8 +6,8 @@ from copy import deepcopy
 
 import pytest
 import torch
-from gloo_ranks import gloo_group, run_process_groups
 from laws.diloco_laws import noise
+from support.gloo_ranks import gloo_group, run_process_groups
 from torch import distributed as dist
 from torch import nn
 

@@ -2,9 +2,9 @@
 
 import pytest
 import torch
-from dying_ranks import Death, on_dying_ranks
-from grids import thinned
 from laws.elastic_islands import Life, inner_step, island_model, recompute
+from support.dying_ranks import Death, on_dying_ranks
+from support.grids import thinned
 from torch import nn
 
 from hpc_fl import FlatModel

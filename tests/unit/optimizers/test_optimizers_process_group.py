@@ -2,8 +2,8 @@
 
 import pytest
 import torch
-from gloo_ranks import run_process_groups
 from laws.per_step_cases import CASES, build, end, take_step
+from support.gloo_ranks import run_process_groups
 from torch import nn
 
 from hpc_fl.comm.threads.transport import run_ranks, solo

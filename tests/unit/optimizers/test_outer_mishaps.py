@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 import torch
-from dying_ranks import Death, on_dying_ranks
+from support.dying_ranks import Death, on_dying_ranks
 from torch import nn
 
 from hpc_fl.comm.threads.transport import run_ranks, solo

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 import torch
-from grids import full_only
+from support.grids import full_only
 from torch import nn
 from torch.nn import functional
 from torch.nn.utils import parametrizations

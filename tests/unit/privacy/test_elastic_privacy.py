@@ -8,9 +8,9 @@ from unittest import mock
 
 import pytest
 import torch
-from dying_ranks import Death, train_with_deaths
 from elastic_sites import MASKED, Fault, Sites
 from site_runs import SECURE, flat
+from support.dying_ranks import Death, train_with_deaths
 
 import hpc_fl
 from hpc_fl.checkpoint.agreement import on_every

@@ -14,7 +14,7 @@ from typing import Any, Final
 import pytest
 import typer
 import yaml
-from jobs import torchrun
+from support.jobs import torchrun
 
 import hpc_fl
 from hpc_fl.cli import app

@@ -3,8 +3,8 @@
 from itertools import combinations, product
 from types import SimpleNamespace
 
-import grids
 import pytest
+from support import grids
 
 
 class Case:

@@ -5,8 +5,8 @@ import subprocess
 import tomllib
 
 import pytest
-from jobs import ROOT
 from laws import dense_laws
+from support.jobs import ROOT
 
 INSTALLERS = ("install_test_tools.sh", "install_horovod.sh")
 RECORDER = """#!/bin/sh

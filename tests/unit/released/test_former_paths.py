@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from jobs import ROOT
 from laws.training_laws import params_of, run
+from support.jobs import ROOT
 
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.core.flat import FlatModel

@@ -8,7 +8,7 @@ from collections import deque
 from itertools import count
 
 import pytest
-from jobs import wait_until
+from support.jobs import wait_until
 
 from hpc_fl.comm.membership_protocol import Contact
 from hpc_fl.elastic.membership.pings import Pings

@@ -7,8 +7,8 @@ from collections import Counter
 import numpy as np
 import pytest
 import torch
-from gloo_ranks import in_threads, run_gloo_ranks, run_process_groups
 from laws.transport_laws import LAWS
+from support.gloo_ranks import in_threads, run_gloo_ranks, run_process_groups
 
 from hpc_fl.collectives.reduction import transport_of
 from hpc_fl.comm.open_files import reserve_open_files

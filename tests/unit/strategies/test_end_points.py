@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from grids import full_only
 from laws.training_laws import QUIET
+from support.grids import full_only
 from torch import Tensor, nn
 
 from hpc_fl.checkpoint.model_file import find_checkpoint, read_party

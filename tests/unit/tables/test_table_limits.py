@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 import pytest
-from memory_cap import outcomes_under_memory_cap
 from pyarrow import parquet
+from support.memory_cap import outcomes_under_memory_cap
 
 from hpc_fl import data
 from hpc_fl.bench.tables_writers import sheet_xml, write_table, write_workbook

@@ -5,8 +5,8 @@ import signal
 import sys
 from pathlib import Path
 
-import jobs
 import pytest
+from support import jobs
 
 from hpc_fl.comm.launch import hosts
 from hpc_fl.comm.launch.hosts import Host, Place, this_host

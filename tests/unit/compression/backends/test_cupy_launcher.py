@@ -5,8 +5,8 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-import jobs
 import pytest
+from support import jobs
 
 from hpc_fl.compression.backends.cupy_launcher import CupyLauncher
 from hpc_fl.errors import ConfigError

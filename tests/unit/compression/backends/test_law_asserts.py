@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from jobs import ROOT, run
+from support.jobs import ROOT, run
 
 
 @pytest.mark.slow

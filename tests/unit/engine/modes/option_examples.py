@@ -47,7 +47,7 @@ _VALUES = {
     "training.drop_last": True,
     "training.epochs": 2,
     "training.keep_optimizer": True,
-    "training.local": "local_functions:tripled",
+    "training.local": "support.local_functions:tripled",
     "training.loss": "hinge",
     "training.optimizer": "Adam",
     "training.optimizer_groups": {"*weight": {"weight_decay": 0.5}},

@@ -7,10 +7,10 @@ from typing import Literal, get_args, get_origin
 
 import pytest
 import yaml
-from jobs import ROOT
 from mode_probe import BASE, mode_settings, nested
 from option_examples import ALL_OPTIONS, CLIP, TOP_K, example
 from pydantic import create_model
+from support.jobs import ROOT
 
 from hpc_fl import load_config, make_config
 from hpc_fl.config.compatibility import check_config, check_party_counts

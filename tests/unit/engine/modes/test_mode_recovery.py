@@ -7,7 +7,6 @@ resumes on two from the checkpoint of the last round that had three.
 import shutil
 
 import pytest
-from dying_ranks import DEAD, Death, train_with_deaths
 from mode_probe import BASE, PARTIES, SSP_MODES, cheap_run_folders, mode_settings, nested
 from stateful_options import (
     PRIVATE,
@@ -18,6 +17,7 @@ from stateful_options import (
     checkpoint_tensors,
     task,
 )
+from support.dying_ranks import DEAD, Death, train_with_deaths
 
 import hpc_fl
 from hpc_fl.checkpoint import layout

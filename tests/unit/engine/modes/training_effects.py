@@ -65,7 +65,7 @@ def schedule_halves_the_step_in_each_round(probe):
 
 @checks("training.local")
 def the_function_takes_the_steps(probe):
-    assert_updates(probe.run({"training.local": "local_functions:tripled"}).updates, 3 * UPDATE)
+    assert_updates(probe.run({"training.local": "support.local_functions:tripled"}).updates, 3 * UPDATE)
 
 
 @checks("training.optimizer_groups")

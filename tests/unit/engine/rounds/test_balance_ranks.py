@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 from laws.training_laws import QUIET, config, params_of
+from support.virtual_time import VirtualTime
 from torch.nn.functional import cross_entropy
-from virtual_time import VirtualTime
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport

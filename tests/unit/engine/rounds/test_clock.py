@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from laws import clock_laws
-from virtual_time import VirtualTime
+from support.virtual_time import VirtualTime
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport

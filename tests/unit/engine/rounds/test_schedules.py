@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from grids import full_only
 from laws.training_laws import params_of, run
+from support.grids import full_only
 from torch import nn
 
 from hpc_fl.comm.threads.transport import run_ranks, solo

@@ -2,7 +2,7 @@
 
 Importing torch creates half a million objects. By default, the garbage collector scans them many times during
 the import and again at exit, which is a third of the processor time of a short process. Under the fixture
-`forked`, a process does not import torch at all: see tests/fork_server.py.
+`forked`, a process does not import torch at all: see tests/support/fork_server.py.
 """
 
 import atexit

@@ -14,9 +14,9 @@ import pytest
 
 from hpc_fl.comm.launch.mpirun import environment, mpirun_command
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 TIME_LIMIT = 300.0
-PYTHONPATH = os.pathsep.join(map(str, (ROOT, ROOT / "tests", ROOT / "tests" / "startup")))
+PYTHONPATH = os.pathsep.join(map(str, (ROOT, ROOT / "tests", Path(__file__).with_name("startup"))))
 """For programs on the hosts of a virtual cluster."""
 PYTEST = ("-m", "pytest", "-p", "no:cacheprovider", "-q", "-x", "--color=no")
 """Python's arguments for a pytest session of which every rank runs a copy."""
@@ -83,7 +83,7 @@ def mpirun(ranks, *arguments, folder=ROOT, seconds=TIME_LIMIT, **variables):
 
 def torchrun_command(ranks, *arguments):
     """Return the command of a torchrun whose store listens on loopback only. `arguments` are torchrun's."""
-    wrapper = ROOT / "tests" / "loopback_torchrun.py"
+    wrapper = Path(__file__).with_name("loopback_torchrun.py")
     return [sys.executable, str(wrapper), f"--nproc-per-node={ranks}", *map(str, arguments)]
 
 

@@ -1,4 +1,4 @@
-"""Hand this process's program to tests/fork_server.py, and stand in for the copy that runs it."""
+"""Hand this process's program to tests/support/fork_server.py, and stand in for the copy that runs it."""
 
 import json
 import os

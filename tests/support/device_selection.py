@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-DEVICE_TESTS = Path(__file__).resolve().parent / "gpu"
+DEVICE_TESTS = Path(__file__).resolve().parents[1] / "gpu"
 _VARIABLE = "CUDA_VISIBLE_DEVICES"
 _VISIBLE_AT_START = os.environ.get(_VARIABLE)
 

@@ -3,7 +3,7 @@
 import re
 import shlex
 
-from jobs import ROOT
+from support.jobs import ROOT
 
 QUIET = "telemetry: {report: false, tensorboard: false}\n"
 """Saves the seconds that a report takes."""

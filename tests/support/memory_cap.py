@@ -20,13 +20,13 @@ def outcomes_under_memory_cap(script, folder, headroom=1 << 30, seconds=120):
         For each case's name, {"value": what it returned (JSON)} or {"error": the exception's class name,
         "message": its text}, and in both cases "cpu_seconds".
     """
-    import jobs
+    from support import jobs
 
     command = [sys.executable, __file__, str(script), str(folder), str(headroom)]
     # Each of malloc's arenas reserves address space, and their number depends on the machine's cores.
     # Arrow's own allocator reserves it in large blocks too.
     allocators = {"MALLOC_ARENA_MAX": "1", "ARROW_DEFAULT_MEMORY_POOL": "system"}
-    code, output = jobs.run(command, seconds=seconds, **allocators)
+    code, output = jobs.run(command, seconds=seconds, PYTHONPATH=jobs.PYTHONPATH, **allocators)
     assert code == 0, output
     return json.loads(output.rpartition(_RESULT)[2].partition("\n")[0])
 

@@ -7,7 +7,7 @@ import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
-SCRIPT = Path(__file__).parents[1] / "docs" / "examples" / "language.py"
+SCRIPT = Path(__file__).parents[2] / "docs" / "examples" / "language.py"
 WORDS = ["<unk>", "<end>", "<user>", "<assistant>", "say", "yes", "no", "red", "green"]
 TEMPLATE = "<user> {{ messages[0].content }}{% if add_generation_prompt %} <assistant>{% endif %}"
 
