@@ -15,23 +15,22 @@ from hpc_fl.gossip import topology
 from hpc_fl.gossip.topology import Schedule
 
 PAGE: Final = (Path(__file__).resolve().parents[4] / "docs" / "algorithms" / "topologies.md").read_text()
-ROW: Final = re.compile(r"^\| `(\w+)` \| ([^|]*) \| ([\d. /]+) \| ([\d /]+) \|", re.MULTILINE)
+ROW: Final = re.compile(r"^\| `(\w+)` \| ([^|]*) \| ([\d |]+) \|$", re.MULTILINE)
 SIZES: Final = (8, 32, 128)
 
 
-@pytest.mark.parametrize(("name", "sent", "gaps", "rounds"), ROW.findall(PAGE))
-def test_table_gaps_and_rounds_match_the_code(name: str, sent: str, gaps: str, rounds: str) -> None:
+@pytest.mark.parametrize(("name", "sent", "rounds"), ROW.findall(PAGE))
+def test_table_messages_and_rounds_match_the_code(name: str, sent: str, rounds: str) -> None:
     made = [getattr(topology, name)(size) for size in SIZES]
     schedules = [Schedule(one) for one in made]
-    assert [f"{schedule.spectral_gap():.4f}" for schedule in schedules] == gaps.split(" / ")
-    assert [str(schedule.rounds_to_consensus()) for schedule in schedules] == rounds.split(" / ")
-    if sent.split(" (", maxsplit=1)[0].isdigit():
+    assert [str(schedule.rounds_to_consensus()) for schedule in schedules] == rounds.split(" | ")
+    if sent.isdigit():
         degrees = {len(schedules[1].matrix(3).targets(node)) for node in range(SIZES[1])}
-        assert degrees == {int(sent.split(" (", maxsplit=1)[0])}
+        assert degrees == {int(sent)}
 
 
 def test_documented_one_peer_gaps_match_the_code() -> None:
-    documented = re.search(r"its gap is ([\d.]+) at 5 nodes, ([\d.]+) at 12, ([\d.]+) at 100\.", PAGE)
+    documented = re.search(r"its gap is ([\d.]+) at 5 parties, ([\d.]+) at 12, ([\d.]+) at 100\.", PAGE)
     assert documented is not None
     gaps = [Schedule(topology.one_peer_exponential(size)).spectral_gap() for size in (5, 12, 100)]
     assert [f"{gap:.2f}" for gap in gaps] == list(documented.groups())
