@@ -17,7 +17,7 @@ from typing import Final
 
 from hpc_fl.config.compatibility.protections import PROTECTIONS
 from hpc_fl.config.modes import DECLARATIONS, Mode
-from hpc_fl.config.options import UNRESTRICTED, Options
+from hpc_fl.config.options import Options
 
 PAGE: Final = Path(__file__).parents[1] / "reference" / "compatibility.md"
 _BLOCK: Final = re.compile(r"(<!-- compatibility: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -39,9 +39,12 @@ def _names(options: Iterable[str]) -> str:
 
 
 def _support_rows(columns: Sequence[Options]) -> list[list[str]]:
-    """Return one row for the options of a top-level section that have the same marks."""
+    """Return one row for the options of a top-level section that have the same marks.
+
+    Options that every column supports have no row.
+    """
     groups: dict[tuple[str, tuple[str, ...]], list[str]] = defaultdict(list)
-    for option in sorted(_DECLARED):
+    for option in sorted(_DECLARED - _DECLARED.intersection(*columns)):
         section = re.split(r"[.=]", option)[0]
         groups[section, tuple(_YES if option in column else "" for column in columns)].append(option)
     ordered = sorted(groups, key=lambda group: (group[0], -group[1].count(_YES)))
@@ -77,7 +80,6 @@ _TABLES: Final[dict[str, Callable[[], str]]] = {
     "options": _options,
     "privacy": _privacy,
     "reasons": _reasons,
-    "unrestricted": lambda: f"{_names(UNRESTRICTED)}.\n",
 }
 
 

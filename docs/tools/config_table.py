@@ -25,6 +25,7 @@ from pydantic_core import PydanticUndefined
 
 from hpc_fl.compression.specs import SPECS, Spec
 from hpc_fl.config import Config
+from hpc_fl.config.options import keys
 from hpc_fl.config.section import Custom, FunctionName, Named
 
 DOCS: Final = Path(__file__).parents[1]
@@ -47,6 +48,15 @@ _NAMES: Final[dict[Any, str]] = {
     Path: "path",
 }
 _BOUNDS: Final = (("ge", ">="), ("gt", ">"), ("lt", "<"), ("le", "<="))
+_ONE_MEANING: Final = (
+    keys("data", "verify")
+    | keys("strategy", "weighting staleness tau beta2")
+    | keys("exchange.aggregator", "bucket attackers")
+    | keys("exchange.codec", "k schedule personal")
+    | keys("exchange.topology", "rows")
+    | keys("pace", "push pull")
+)
+"""Keys that mean the same in every component, and so need one row. Equal types do not prove that."""
 
 
 def sections() -> Iterator[tuple[str, str, type[BaseModel]]]:
@@ -147,7 +157,7 @@ def _default_of(field: FieldInfo) -> str:
     if field.default_factory is not None:
         return "`{}`"
     if field.default is PydanticUndefined:
-        return "needed"
+        return "required"
     default = field.default
     if isinstance(default, Named):
         return f"`{default.name}`"
@@ -194,17 +204,24 @@ def _rows(options: Rows, meanings: Mapping[str, str]) -> list[str]:
 
 def _table(title: str, members: Mapping[str, Rows], old: Meanings) -> str:
     """The table of a section. Where the section is a choice, keys that all members have come first; then each
-    member has a row of its own, and its other keys below it.
+    member has a row of its own, and its other keys below it. A key of ``_ONE_MEANING`` is only named in the
+    member's row, if its last row above has the same type and default.
     """
     chosen = {member: options for member, options in members.items() if member}
     first = next(iter(members.values()))
     shared = {key for key in first if all(first[key] == options.get(key) for options in members.values())}
     shared = shared if len(chosen) != 1 else set()
     lines = _rows({key: value for key, value in first.items() if key in shared}, old.get("", {}))
+    above: Rows = {}
     for member, options in chosen.items():
         meanings = old.get(member, {})
-        lines.append(f"| **{member}** | | | {meanings.get('', '')} |")
-        lines += _rows({key: value for key, value in options.items() if key not in shared}, meanings)
+        own = {key: value for key, value in options.items() if key not in shared}
+        repeated = [key for key in own if key in _ONE_MEANING and above.get(key) == own[key]]
+        names = ", ".join(f"`{key.rpartition('.')[2]}`" for key in repeated)
+        takes = f" also takes {names}" if repeated else ""
+        lines.append(f"| **{member}** |{takes} | | {meanings.get('', '')} |")
+        lines += _rows({key: value for key, value in own.items() if key not in repeated}, meanings)
+        above |= own
     return "\n".join(
         (
             f"<!-- keys: {title} -->",
