@@ -73,7 +73,7 @@ def train(
     Without a configuration, trains the built-in example: 10 parties on scikit-learn's digits.
 
     Exit codes: 0 done, 1 failed, 2 invalid input (nothing was started), 75 stopped after a checkpoint, by a
-    signal or for lack of workers (run again with --resume).
+    signal or for lack of workers (run again with --resume), 128 + N ended by signal N.
     """
     layout, words = Layout(ranks, hosts, hostfile, spares, backend, export(exports or ())), settings or []
     if join is not None:

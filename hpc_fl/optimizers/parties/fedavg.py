@@ -32,6 +32,13 @@ class FedAvg:
     exchanges with its counterparts in the other parties. Frozen parameters are neither sent nor copied,
     unless they change. Weights that all parties load before their first step become the global model.
 
+    An edit by hand before the first step looks like such a load, and a loop without backward passes has no
+    first step. In both cases, mark the start with an empty step on all ranks, after any load and before any
+    gradient: ``torch.optim.SGD(model.parameters()).step()``. Every later change is then an update.
+
+    Under mpirun and srun, end a failed rank with ``sys.exit(1)``, which ends the job. The other ranks notice
+    ``raise SystemExit`` only when they next need that rank, and not while they wait inside NCCL.
+
     Args:
         model: The model. Pass the DDP wrapper if there is one.
         comm: The ranks across the parties, such as ``party_mesh()["across"]``. None means all ranks.
@@ -124,6 +131,10 @@ class FedAvg:
         A party whose update or statistics are not finite is :attr:`excluded`, with a warning. Any state of
         its optimisers that is not finite is reset, so the party counts again in the next round.
 
+        Buffers and frozen parameters that are not finite get the mean of the parties that have finite ones.
+        If no party has, running statistics return to those of the last round. Any other such tensor is named
+        in a warning, and in a ``ModelError`` if the next round fails too.
+
         Args:
             weight: The party's weight from this round on. None keeps it.
         """
@@ -135,7 +146,8 @@ class FedAvg:
         """Wait for the parties that take more rounds, and give all parties the same model.
 
         Steps since the last round count in one more. Under a topology, the result is the mean of the models.
-        Frozen parameters that have changed are averaged.
+        Frozen parameters that have changed are averaged. Integer ones get the first party's values, and
+        quantised tensor subclasses stay as they are.
         """
         self._rounds.finish()
 
@@ -144,6 +156,9 @@ class FedAvg:
 
         torch.distributed.checkpoint takes equal names for equal values, so by itself it would keep the model
         and the optimiser of only one party. This entry gives each party's state a name of its own.
+
+        Pass the entry itself, and not its ``state_dict()``, or a party may get another's frozen parameters.
+        After a load of ``model_alone()``, frozen parameters that had changed may be those of any party.
 
         Args:
             *optimizers: The local optimisers.

@@ -43,6 +43,7 @@ from hpc_fl.training.objectives.losses import batch_loss
 from hpc_fl.training.seeding import Stream
 
 MAX_PARTIES: Final = 128
+"""The largest group, which bounds the activations of models whose parameters are far below ``MAX_BYTES``."""
 MAX_BYTES: Final = 32 << 20
 """The limit on a group's parameters on a CPU. Beyond it arithmetic dominates, and batching gains nothing."""
 

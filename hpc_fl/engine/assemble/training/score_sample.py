@@ -23,6 +23,7 @@ evaluation. A training pass costs two to three of them, so that is at most a qua
 """
 _LEAST_SAMPLES: Final = 8
 _LEAST_PARTIES: Final = 10
+"""A spread over fewer samples or parties would be mostly noise. These limits override the share above."""
 _LEAST_AT_SITES: Final = 128
 """A site's score goes to other sites, and says more about single samples the fewer there are."""
 _SMALL_ELEMENTS: Final = 1 << 22
