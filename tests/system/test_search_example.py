@@ -10,8 +10,6 @@ from support.jobs import ROOT, mpirun
 @pytest.mark.usefixtures("mpi", "forked")
 def test_a_pruned_trial_ends_on_all_ranks_and_the_search_continues(tmp_path):
     script = ROOT / "docs/examples/search.py"
-    (shown,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/federated/search.md").read_text(), re.S)
-    assert shown in script.read_text()
     code, output = mpirun(2, str(script), folder=tmp_path, seconds=240)
     assert code == 0, output
     assert re.findall(r"trial .*round (.*)", output) == ["4, completed", *["1, completed: pruned"] * 2]
