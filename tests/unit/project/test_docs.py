@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import importlib.util
+import inspect
 import re
 import shlex
 import tomllib
@@ -14,7 +16,6 @@ from typing import Any, Final
 import pytest
 import typer
 import yaml
-from support.jobs import torchrun
 
 import hpc_fl
 from hpc_fl.cli import app
@@ -53,6 +54,18 @@ def anchors(page: Path) -> set[str]:
     prose = _FENCE.sub("", page.read_text())
     headings = re.findall(r"^#+ (.+)$", prose, re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def table_rows(text: str) -> list[list[str]]:
+    """The cells of each row of the tables in a text, without the headers."""
+    rows = re.findall(r"^\|(?!-)(.+)\|$(?!\n\|-)", _FENCE.sub("", text), re.MULTILINE)
+    return [[cell.strip() for cell in row.split("|")] for row in rows]
+
+
+def readme_table(heading: str) -> list[list[str]]:
+    rows = table_rows((ROOT / "README.md").read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0])
+    assert rows, heading
+    return rows
 
 
 def config_table() -> ModuleType:
@@ -136,6 +149,36 @@ def test_yaml_blocks_are_configurations(page: Path) -> None:
         assert make_config(yaml.safe_load(block)).rounds >= 1
 
 
+def test_no_table_cell_holds_two_figures():
+    two_figures = re.compile(
+        r"\d[%*]*( ?[a-zA-Z]{1,3})?(; | / | \()[-+*]*\d[\d.,]*(%|\*| to |;|\)|$| \w{1,3}$)"
+    )
+    assert all(map(two_figures.search, ["3.37; 2.08 ms", "51.1 / 32.5", "41 (36 to 49)", "0.6 s; 0.1 s"]))
+    cells = [(page, cell) for page in PAGES for row in table_rows(page.read_text()) for cell in row]
+    assert [(page.name, cell) for page, cell in cells if two_figures.search(cell)] == []
+
+
+def test_each_figure_of_the_readme_is_on_a_page_that_its_row_links_to():
+    figure = re.compile(r"\d+(?:\.\d+)?%?(?: ± \d+\.\d+| m?s\b)?")
+    for comparison, result, cost in readme_table("Performance"):
+        pages = [(ROOT / link.partition("#")[0]).read_text() for link in _LINK.findall(comparison + cost)]
+        text = " ".join(pages).replace("*", "")
+        for one in figure.findall(f"{result} {cost}"):
+            assert re.search(rf"(?<![\d.]){re.escape(one)}(?!\d)", text), (comparison, one)
+
+
+def test_the_readmes_line_for_each_interface_fits_its_signature():
+    names = run_block("import hpc_fl\nfrom hpc_fl.optimizers import DiLoCo, FedAvg", "readme")
+    for *_, cell in readme_table("Choose an interface"):
+        (statement,) = ast.parse(cell.strip("`")).body
+        if isinstance(statement, ast.Import):
+            assert run_block(cell.strip("`"), "readme")["hvd"].DistributedOptimizer
+        else:
+            call = statement.value
+            signature = inspect.signature(eval(ast.unparse(call.func), names))
+            signature.bind(*call.args, **{keyword.arg: None for keyword in call.keywords})
+
+
 def test_documented_commands_are_found() -> None:
     found = [words for page in PAGES for words in commands(page)]
     assert {words[0] for words in found} >= {"train", "data", "report", "config", "doctor", "bench"}
@@ -145,26 +188,13 @@ def test_the_library_example_learns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    example, _ddp = blocks(ROOT / "README.md", "python")
+    (example,) = blocks(ROOT / "README.md", "python")
     collective = blocks(ROOT / "docs" / "scripts" / "collectives.md", "python")[0]
     run_block(example, "__main__")
     assert run_block(collective, "collective")["handle"].done()
     accuracy = re.search(r"accuracy (0\.\d+), files in", capsys.readouterr().out)
     assert accuracy is not None
     assert float(accuracy[1]) > 0.8
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("forked")
-def test_the_ddp_example_learns_and_sends_fewer_bytes(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(blocks(ROOT / "README.md", "python")[1])
-    code, output = torchrun(2, "train.py", folder=tmp_path)  # a single rank would send nothing
-    assert code == 0, output
-    results = re.findall(r"loss (\d\.\d+), sent (\d+) of (\d+) bytes", output)
-    assert len(results) == 2, output
-    for loss, sent, dense in results:
-        assert float(loss) < 0.35  # half the loss of guessing, which is ln 2
-        assert 0 < int(sent) < int(dense) / 7
 
 
 def test_the_package_its_metadata_and_the_changelog_state_one_version() -> None:

@@ -83,5 +83,9 @@ def test_only_the_full_tier_asks_for_the_full_grids(run_script, flag, code):
     assert run_script("scripts/test.sh", flag, FAIL="tests/gpu full grids")[0].returncode == code
 
 
+def test_the_top_of_the_tests_has_no_helper_modules():
+    assert [file.name for file in ROOT.glob("tests/*.py")] == ["conftest.py"]
+
+
 def test_asserts_in_shared_checks_show_their_values():
     assert type(dense_laws.__spec__.loader).__name__ == "AssertionRewritingHook"
