@@ -14,6 +14,7 @@ from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.division import divide, round_costs
 
 _MOST_ROUNDS: Final = 32
+"""The loads are averaged over the first cohorts only, so that a long run is predicted quickly."""
 _MOST_DRAWS: Final = 1 << 16
 
 
