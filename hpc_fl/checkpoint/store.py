@@ -55,8 +55,7 @@ class Snapshot:
     """The state from which a run can resume on any number of ranks.
 
     ``tensors``, ``model`` and ``meta`` are equal on every rank, and rank 0's are written. Tensors may have
-    any
-    shape (also 0-d or empty), be on any device, and be views of one buffer.
+    any shape (also 0-d or empty), be on any device, and be views of one buffer.
 
     Attributes:
         round: The number of completed rounds.

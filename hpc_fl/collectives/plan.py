@@ -3,12 +3,11 @@
 These choices are made only here, from facts that all ranks share. The reductions follow the plan, and the
 warning about a node's link and ``hpc-fl predict`` count its bytes.
 
-=========
-==================================================================================================== levels
-With two, the ranks of a node sum exactly, and each compresses one slice between the nodes. rows
-Payloads of one size, which a single collective moves. They need no host, and few Python calls. messages   A
-payload for each peer, of any size. On a few CPUs, sending then overlaps with encoding. =========
-====================================================================================================
+- With two *levels*, the ranks of a node sum exactly, and each compresses one slice between the nodes.
+- *Rows* are payloads of one size, which a single collective moves. They can stay on the GPU, and need few
+  Python calls.
+- *Messages* are a payload for each peer, of any size. On a few CPUs, sending then overlaps with encoding.
+- The *scheme* says how sparse payloads are summed (:mod:`hpc_fl.collectives.sparse`).
 """
 
 from dataclasses import dataclass, replace

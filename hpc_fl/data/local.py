@@ -121,7 +121,7 @@ class LocalData:
         test: A test set that is identical on all ranks.
         notes: What was assumed to read the data. The run displays each line at its start.
         unprepared: Reads the same files as raw tables, for a preprocessing that all sites fit together (see
-            :class:`Unprepared`).
+            :class:`~hpc_fl.tables.preprocessing.prepare.RawSiteTables`).
         waits: Whether that preprocessing is required, so that ``parties`` is empty until it has run.
         recipe: The declared preprocessing that produced the samples, if any.
         provenance: The data-dependent steps that produced the samples.

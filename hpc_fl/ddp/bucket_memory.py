@@ -5,7 +5,7 @@ the bucket  if                                                      its cost
 ==========  ======================================================  ==========================================
 borrows     DDP's bucket has the same parameters, in float32        none
 is staged   they have 16 bits, and the result needs no rollback     two copies; three buckets share the memory
-has its own otherwise, as in the first step                         two copies, and 4 bytes for each element
+owns        otherwise, as in the first step                         two copies, and 4 bytes for each element
 ==========  ======================================================  ==========================================
 """
 

@@ -4,8 +4,7 @@
 
     runs/digits-20261120-093000/
         config.yaml  versions.json  metrics.jsonl  events.jsonl  report.html  curves.png  trace.json
-        model.safetensors
-        topology.json  checkpoints/round-00000010/...   tensorboard/
+        model.safetensors  topology.json  checkpoints/round-00000010/...  tensorboard/
 """
 
 import json

@@ -17,7 +17,8 @@ l_i, so a lossless codec gives plain gossip. An element that starts to oscillate
 which lowers l_i and damps it. On a periodic graph, part of d_i - q_i stays in x_i (see :class:`Damping`).
 
 Because the residual decays, a sparsifier would never send an element whose updates are small, and the
-element would never train. It may therefore select in a new random basis in every third round.
+element would never train. It may therefore select in a new random basis in every third round. On a
+periodic graph, each link does so in every third period.
 
 1-bit with its default blocks takes two fused passes over a node's buffers, one before the payloads are sent
 and one after they have arrived. All other cases take the general steps of :class:`EncodedMixer`.

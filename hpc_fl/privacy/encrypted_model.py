@@ -28,8 +28,7 @@ class EncryptedModel:
     """A model that one rank stores and updates without being able to read it.
 
     Every rank must construct it with equal arguments. The server then calls :meth:`serve`. The other ranks
-    call
-    :meth:`pull` and :meth:`push` as often as they like, and :meth:`close` at the end.
+    call :meth:`pull` and :meth:`push` as often as they like, and :meth:`close` at the end.
 
     Args:
         transport: The ranks that take part.

@@ -12,13 +12,19 @@ from hpc_fl.privacy.accounting import Release
 
 @dataclass
 class PrivacyBudget:
-    """Counts ``released`` noisy rounds, those that were repeated after a failure too, each of which tells so
-    many ``times`` something ``of`` a party, or of a sample. ``keep``: writes the number where the next
-    session finds it.
+    """Counts the privacy loss of noisy rounds.
 
-    ``outside``: what a round tells those who get the model and do not know who took part. ``inside``: what
-    it tells the other parties, who do; None: the updates themselves. ``epsilon``: what may be told, at
-    ``delta``; None: it is only counted. Raises :class:`ConfigError` where one round tells more.
+    Attributes:
+        outside: What a round reveals to those who get the model and do not know who took part.
+        inside: What a round reveals to the other parties, who do know. None means that they see the updates.
+        epsilon: The budget at ``delta``. With None, the loss is only counted.
+        released: The number of noisy rounds, including those that were repeated after a failure.
+        times: The number of releases in a round.
+        of: What is protected: a party or a sample.
+        keep: Saves ``released`` where a resumed run finds it.
+
+    Raises:
+        ConfigError: If a single round exceeds the budget.
     """
 
     outside: Release

@@ -29,7 +29,7 @@ class Make(Protocol):
 
 
 SCHEMES: Final = ("auto", "gather", "doubling", "split", "regions")
-"""The schemes of variable messages. tests/laws/two_level_laws.py covers those of a fixed size."""
+"""The schemes of variable messages. tests/laws/node_laws.py covers those of a fixed size."""
 EXACT: Final[dict[str, Make]] = {
     name: partial(SparseSum, scheme=name, feedback=False) for name in SCHEMES if name != "regions"
 }

@@ -2,6 +2,7 @@
 
 ``digits``, ``defaults``, ``table``, ``strategies`` and ``adam`` measure accuracy, and ``step`` the processor
 time of a round.
+
 ``lab`` times exchanges on the virtual cluster against Horovod's allreduce and the link limit, and needs
 root and iproute2. ``small`` times 4 KB exchanges against ``MPI.Sendrecv``. ``stragglers`` times the way to an
 accuracy, ``kernels`` the 1-bit passes, and ``placement`` a ring on the virtual cluster.

@@ -136,8 +136,8 @@ def mpirun_command(
         ranks: The number of ranks. None uses all slots that mpirun finds.
         program: The program and its arguments.
         ulfm: Whether a rank's death raises DeadRanksError on the others instead of killing them. None enables
-            ULFM if it is available and costs no support for CUDA.
-            Such a job needs :func:`launch` to monitor it.
+            ULFM if it is available and costs no support for CUDA. Such a job needs :func:`launch` to
+            monitor it.
         options: Further mpirun options.
 
     Returns:

@@ -90,8 +90,8 @@ def split_people(
     row, unless ``independent`` is set.
 
     Args:
-        people: Each table's codes from :func:`hpc_fl.data.people.person_codes`. A row whose person is unknown
-            is on neither side.
+        people: Each table's codes from :func:`hpc_fl.tables.person_codes.person_codes`. A row whose person
+            is unknown is in neither set.
         labels: Each table's classes, to stratify by. A person counts for their rarest class.
         share: The fraction of each table's people to hold out. A person counts for their first table.
         independent: Each person's own code decides, so that adding or removing rows moves nobody. ``share``

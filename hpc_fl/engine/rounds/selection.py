@@ -106,8 +106,10 @@ class _NormBased(Selection):
     def _update_norms(
         self, held: Sequence[Updates], cohort: tuple[int, ...]
     ) -> tuple[dict[int, int], Numbers, NDArray[np.bool_]]:
-        """Return each party's position in ``cohort`` and, by position, the norm of its weighted update and
-        whether its update or loss is not finite. The norm is 0 in that case.
+        """Return each party's position in ``cohort``, and two arrays by position.
+
+        The first holds the norm of the party's weighted update. The second says whether its update or loss
+        is not finite, in which case the norm is 0.
         """
         places, found = {party: place for place, party in enumerate(cohort)}, np.zeros((2, len(cohort)))
         for one in held:

@@ -98,7 +98,7 @@ def test_a_run_without_further_rounds_leaves_its_model(tmp_path: Path) -> None:
 
 
 def test_every_format_has_a_folder() -> None:
-    """A step in hpc_fl/migrations.py needs one in tests/released."""
+    """A step in hpc_fl/checkpoint/migrations.py needs one in tests/released."""
     assert {kept(folder).format for folder in FOLDERS} >= set(range(1, migrations.FORMAT))
 
 
@@ -113,7 +113,7 @@ def keys(kind: type[BaseModel], section: str = "") -> Iterator[str]:
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 def test_runs_of_a_release_get_every_key_that_came_later(release: Path) -> None:
-    """A key without a value here needs one in hpc_fl/migrations.py."""
+    """A key without a value here needs one in hpc_fl/checkpoint/migrations.py."""
     before = set((release / "keys.txt").read_text().split())
     format_ = kept(next(release.glob("*/config.yaml")).parent).format
     missing = []

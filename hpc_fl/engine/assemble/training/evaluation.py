@@ -38,7 +38,6 @@ E = TypeVar("E", bound=Evaluator)
 _log = logging.getLogger(__name__)
 _FULL_BATCH_PART: Final = 256
 """The size of an evaluation batch that is read on demand, if training has no batch size."""
-"""Parties are not scored on more training data than this if a round reads less than half of them."""
 
 
 def make_metrics(context: RunContext, given: Mapping[str, Metric] | None) -> UserMetrics | None:
