@@ -70,7 +70,7 @@ class Corrections:
         observe_steps(self)
 
     def exchanged(self, halvings: int) -> None:
-        """Have the next step of each optimiser corrected, with so many halvings of the lookahead."""
+        """Have the next step of each optimiser corrected, with so many halvings of the extrapolation."""
         for hook in self._hooks.values():
             hook.due, hook.halvings = True, halvings
 
@@ -119,7 +119,7 @@ class CodecCorrections:
         self.status, self._has_exchanged = status, False
 
     def exchanged(self, halvings: int) -> None:
-        """Have the next step of each optimiser corrected, with so many halvings of the lookahead."""
+        """Have the next step of each optimiser corrected, with so many halvings of the extrapolation."""
         self._has_exchanged = True
         for hook, _ in self._hooks.values():
             hook.due, hook.halvings = True, halvings

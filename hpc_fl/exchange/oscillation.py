@@ -1,8 +1,8 @@
 """Detects that error feedback and momentum drive each other into an oscillation, and damps it.
 
 Under top-k, an element waits in the residual for many rounds. So does one under 1-bit, if its updates are far
-larger than those of its block. No fixed lookahead covers such a delay. Shrinking the residuals in each round
-bounds the delay, but costs a healthy run accuracy. Damping is therefore a trial:
+larger than those of its block. No fixed extrapolation covers such a delay. Shrinking the residuals in each
+round bounds the delay, but costs a healthy run accuracy. Damping is therefore a trial:
 
 1. It starts when the aggregates are too long, compared with the calmest rounds or with the run's progress, or
    when their sum keeps swinging. :mod:`hpc_fl.exchange.swing` defines the progress and the swing.

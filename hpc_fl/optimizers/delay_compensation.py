@@ -117,7 +117,7 @@ class DelayCompensation:
     def __init__(
         self, lookahead: float, parameters: Container[Tensor] | None = None, *, nesterov: bool = True
     ) -> None:
-        self._lookahead, self._parameters, self._nesterov = lookahead, parameters, nesterov
+        self._extrapolation, self._parameters, self._nesterov = lookahead, parameters, nesterov
         self.due, self.halvings = False, 0
         self._counted: dict[int, tuple[list[Tensor], list[float]]] = {}
         """For each parameter group, Adam's step counters and their values when the host last read them."""
@@ -157,7 +157,7 @@ class DelayCompensation:
                 continue
             compressed = filter(self._is_compressed, group["params"])
             if states := [(one, optimizer.state[one]) for one in compressed]:
-                share = min(self._lookahead * (1 - momentum), room) / 2**self.halvings
+                share = min(self._extrapolation * (1 - momentum), room) / 2**self.halvings
                 if is_adam:
                     for alike in self._by_step_count(number, states):
                         _correct_adam(defaults | group, alike, share, skipped)

@@ -17,7 +17,7 @@ from hpc_fl.errors import CheckpointError, CodecError
 DEFAULT_RATIO: Final = 1 / 7.5
 LEAST_RATIO: Final = 1 / 100
 SIGN_LOOKAHEAD: Final = 3.0
-"""About the steps by which 1-bit's two encodings together delay a gradient."""
+"""The extrapolation under 1-bit: about the steps by which its two encodings together delay a gradient."""
 _QUANTISER_HEADROOM: Final = 1.003
 _HEADROOM: Final = 1.01
 """Reserves bytes for the messages' headers, which weigh more in shorter messages."""

@@ -2,11 +2,12 @@
 
 Such a run can diverge in three ways, and each has its remedy:
 
-- Elements that wait longer than the lookahead swing slowly. The oscillation guard damps their residuals.
+- Elements that wait longer than the extrapolation swing slowly. The oscillation guard damps their residuals.
 - Under 1-bit, a few large residuals inflate a block's scale, and the block's other signs flip in each step.
   Successive gradients then reverse each other long before they have grown much, and damping starts at once.
-- Elements that do not wait overshoot, because a lookahead of 3 leaves SGD with momentum 0.9 only a sixth of
-  its highest stable rate. Gradients then reverse and grow despite any damping, so the lookahead is shortened.
+- Elements that do not wait overshoot, because extrapolating by 3 steps leaves SGD with momentum 0.9 only a
+  sixth of its highest stable rate. Gradients then reverse and grow despite any damping, so the extrapolation
+  is shortened.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -41,7 +42,7 @@ _FORGETTING: Final = 1.01
 _QUIET_STEPS: Final = 100
 """After so many steps without an alarm the damping ends, since the learning rate may have fallen."""
 _QUIET_STEPS_PER_HALVING: Final = 2000
-"""A short lookahead costs little, and trying a longer one too early makes the loss jump."""
+"""A short extrapolation costs little, and trying a longer one too early makes the loss jump."""
 _MOST_ALARMS: Final = 6
 _SIGN_DAMPING: Final = 0.5
 _SPARSE_DAMPING: Final = 0.7
@@ -118,7 +119,7 @@ class StepGuard:
 
     @property
     def halvings(self) -> int:
-        """The halvings of the lookahead. Use the largest of all ranks, whose devices may round apart."""
+        """The extrapolation's halvings. Use the largest of all ranks, whose devices may round apart."""
         return max(0, self._alarms - self._has_signs)
 
     def observe(self, mean: Tensor) -> None:
@@ -144,8 +145,8 @@ class StepGuard:
             if self._alarms == 1:
                 self._warn(
                     "the gradients grow and reverse each other, as when momentum and error feedback "
-                    "oscillate. While that lasts, the residuals are damped and the lookahead may be "
-                    f"shortened, which can cost accuracy. Lower the learning rate, or use {self._remedy}."
+                    "oscillate. While that lasts, the residuals are damped and delay compensation may be "
+                    f"reduced, which can cost accuracy. Lower the learning rate, or use {self._remedy}."
                 )
         elif self._quiet >= (_QUIET_STEPS_PER_HALVING if self.halvings else _QUIET_STEPS):
             self._alarms, self._quiet = max(0, self._alarms - 1), 0

@@ -39,7 +39,7 @@ from hpc_fl.optimizers.step_guard import StepGuard, can_diverge, guard_faults
 from hpc_fl.strategies.delay import PER_STEP, FeedbackDelay
 
 _HALVED: Final = b"/"
-"""Follows the kinds of a rank's gradients in its note, once for each halving of the lookahead."""
+"""Follows the kinds of a rank's gradients in its note, once for each halving of the extrapolation."""
 
 
 @dataclass(eq=False)
@@ -83,8 +83,8 @@ class SynchronousOptimizer(LocalOptimizer):
         is_guarded = self.lookahead or (delay.is_long and correctable_momentum(self.optimizer))
         reversals = self.lookahead is None and can_diverge(self.optimizer)
         self._guard = StepGuard(self.codec, advice, self._warn, reversals=reversals) if is_guarded else None
-        self._lookahead = SIGN_LOOKAHEAD * bool(self._guard) if self.lookahead is None else self.lookahead
-        if not 0 <= self._lookahead < inf or (self._lookahead and not is_supported(self.optimizer)):
+        self._extrapolation = SIGN_LOOKAHEAD * bool(self._guard) if self.lookahead is None else self.lookahead
+        if not 0 <= self._extrapolation < inf or (self._extrapolation and not is_supported(self.optimizer)):
             raise ConfigError(
                 f"lookahead: got {self.lookahead} with {type(self.optimizer).__name__}; expected 0, or with "
                 "torch's SGD, Adam or AdamW a number of steps"
@@ -95,16 +95,16 @@ class SynchronousOptimizer(LocalOptimizer):
             warnings.warn(f"SynchronousOptimizer: {text}", RuntimeWarning, stacklevel=2)
 
     def _damp_oscillation(self, mean: Tensor, *, has_counted: bool) -> None:
-        if self._guard and self._lookahead:
+        if self._guard and self._extrapolation:
             self._guard.observe(mean)
             if self._guard.damping < 1 and has_counted:
                 self._reduction.scale_residuals(self._guard.damping)
 
     def _step_optimizer(self, halvings: int) -> None:
-        if not self._lookahead:
+        if not self._extrapolation:
             self.optimizer.step()
             return
-        compensation = DelayCompensation(self._lookahead)
+        compensation = DelayCompensation(self._extrapolation)
         compensation.due, compensation.halvings = True, halvings
         with compensation.attach(require_supported(self.optimizer)):
             self.optimizer.step()
@@ -150,7 +150,7 @@ class SynchronousOptimizer(LocalOptimizer):
         Every rank saves its own, together with the state of the model and of the wrapped optimiser.
         """
         state = flatten_state({"reduction": self._reduction.state(), "carry": self._bucket.state()})
-        state |= self._guard.state() if self._guard and self._lookahead else {}
+        state |= self._guard.state() if self._guard and self._extrapolation else {}
         return {"steps": torch.tensor(self.steps)} | {name: tensor.clone() for name, tensor in state.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -170,7 +170,7 @@ class SynchronousOptimizer(LocalOptimizer):
             self._guard.restore(state)
             if self.lookahead is None:  # The state continues with the method that it began with.
                 is_corrected = not self.steps or not state.keys().isdisjoint(self._guard.state())
-                self._lookahead = SIGN_LOOKAHEAD if is_corrected else 0.0
+                self._extrapolation = SIGN_LOOKAHEAD if is_corrected else 0.0
         self._reduction.restore(substate(state, "reduction"))
         self._bucket.restore(substate(state, "carry"))
 

@@ -78,7 +78,8 @@ class Decentralised(DecentralisedNames):
         pairwise: Whether it averages with one neighbour at a time, instead of applying the mixing matrix.
         needs_exact_mean: Whether mixing must preserve the mean of the models. If not, compressed gossip uses
             lookahead by default, which keeps the models much closer.
-        follows_mixing: Whether its momentum follows the moves of the mixing. That amplifies a lookahead.
+        follows_mixing: Whether its momentum follows the moves of the mixing. That amplifies the trend
+            which lookahead gossip adds.
         repeats_mixing: Whether that momentum takes in each move whole, and not as one term of a slow average.
         sums_mixing: Whether it adds up all moves of the mixing, and with them a codec's errors.
         tracks_gradients: Whether a second mixed buffer steers its local steps.

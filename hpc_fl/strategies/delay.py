@@ -17,7 +17,7 @@ from hpc_fl.strategies.fedavgm import FedAvgM
 from hpc_fl.strategies.momentum import stable_lookahead
 from hpc_fl.strategies.strategy import Strategy
 
-_LOOKAHEAD: Final = 2.0
+_EXTRAPOLATION: Final = 2.0
 """In rounds. Less leaves DiLoCo with local Adam oscillating, and more cost FedAvgM accuracy."""
 _UPDATE_GROWTH: Final = 2.0
 _GRADIENT_GROWTH: Final = 3.0
@@ -94,15 +94,15 @@ class FeedbackDelay:
     def _codec_name(self) -> str:
         return getattr(self.codec, "name", "")
 
-    def lookahead(self, strategy: Strategy, *, local_is_adaptive: bool) -> float:
+    def extrapolation(self, strategy: Strategy, *, local_is_adaptive: bool) -> float:
         """Return the rounds by which the server step of ``strategy`` should extrapolate."""
         if not self.is_long:
             return 0.0
         # 1-bit delays nearly every element, and an adaptive optimiser bounds its steps, so none overshoots.
         if (self._codec_name == "onebit" and local_is_adaptive) or not isinstance(strategy, FedAvgM):
-            return _LOOKAHEAD
+            return _EXTRAPOLATION
         nesterov = isinstance(strategy, DiLoCo) and strategy.nesterov
-        return min(_LOOKAHEAD, stable_lookahead(strategy.lr, strategy.momentum, nesterov=nesterov))
+        return min(_EXTRAPOLATION, stable_lookahead(strategy.lr, strategy.momentum, nesterov=nesterov))
 
     def guard(
         self, momentum: float, warn: Callable[[str], object], *, always: bool = False

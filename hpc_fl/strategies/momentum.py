@@ -23,7 +23,7 @@ by more than the error was, and so diverges.
 
 
 def newest_share(lookahead: float, beta: float, *, nesterov: bool = False) -> float:
-    """Return the share of a step that follows the newest update, so as to look ``lookahead`` rounds ahead."""
+    """Return the share of a step that follows the newest update, to extrapolate ``lookahead`` rounds."""
     own = 1 - beta if nesterov else 0.0
     return max(own, min(own + lookahead * (1 - beta), _MOST_SHARE)) if beta else 0.0
 
@@ -38,7 +38,10 @@ def momentum_step(
     lookahead: float,
     nesterov: bool = False,
 ) -> None:
-    """Set ``momentum`` to beta * momentum + update, and move ``params`` along it. Both change in place."""
+    """Set ``momentum`` to beta * momentum + update, and move ``params`` along it. Both change in place.
+
+    ``lookahead`` is the number of rounds by which the step extrapolates.
+    """
     momentum.mul_(beta).add_(update)
     if lookahead and (share := newest_share(lookahead, beta, nesterov=nesterov)):
         params.add_(update, alpha=lr * share / (1 - beta)).add_(momentum, alpha=lr * (1 - share))
@@ -49,7 +52,7 @@ def momentum_step(
 
 
 def stable_lookahead(lr: float, beta: float, *, nesterov: bool = False) -> float:
-    """Return the most lookahead that is stable on elements which arrive without any delay.
+    """Return the longest extrapolation, in rounds, that is stable on elements which arrive without any delay.
 
     Such are a bias under a low-rank codec, or an element that top-k selects in every round.
     """

@@ -38,7 +38,7 @@ class SerialDiLoCo:
         self.codec, self.local, self.delay, self.blend = codec, local, delay, blend
         self.steps, self.in_flight, self.residuals = 0, {}, {}
         feedback = FeedbackDelay(codec, len(models) > 1 and not local, SCRIPT)
-        self.lookahead = feedback.lookahead(DiLoCo(lr, momentum, nesterov), local_is_adaptive=False)
+        self.extrapolation = feedback.extrapolation(DiLoCo(lr, momentum, nesterov), local_is_adaptive=False)
 
     def is_due(self, number):
         return self.steps % self.every == (number + 1) * self.every // len(self.parts) % self.every
@@ -114,8 +114,8 @@ class SerialDiLoCo:
         for i, change in zip(part, update or (), strict=bool(update)):
             self.velocity[i] = self.momentum * self.velocity[i] + change
             direction = change + self.momentum * self.velocity[i] if self.nesterov else self.velocity[i]
-            if self.lookahead:
-                share = newest_share(self.lookahead, self.momentum, nesterov=self.nesterov)
+            if self.extrapolation:
+                share = newest_share(self.extrapolation, self.momentum, nesterov=self.nesterov)
                 direction = (1 - share) * self.velocity[i] + share * change / (1 - self.momentum)
             self.params[i] += self.lr * direction
         for island in self.islands:

@@ -24,7 +24,7 @@ class BucketGuard:
     Attributes:
         is_wanted: Whether a corrected optimiser can diverge.
         is_active: Whether the ranks have agreed to watch this step.
-        halvings: The halvings of the lookahead that the ranks have agreed on for this step.
+        halvings: The halvings of the extrapolation that the ranks have agreed on for this step.
         sketch: The sketch of the last mean gradient, until :meth:`settle` counts it.
     """
 

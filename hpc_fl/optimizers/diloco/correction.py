@@ -26,7 +26,7 @@ _STATE: Final = "correction"
 
 
 class Correction:
-    """The lookahead of an outer optimiser, and the guard of each fragment. Both are equal on all islands.
+    """An outer optimiser's delay compensation and each fragment's oscillation guard, equal on all islands.
 
     Args:
         server: The outer optimiser.
@@ -91,9 +91,9 @@ class Correction:
 
     @property
     def round(self) -> Round:
-        """The round of an outer step, with its lookahead."""
-        lookahead = self._delay.lookahead(self._server, local_is_adaptive=self._is_adaptive)
-        return Round(lookahead=lookahead if self._is_on else 0.0)
+        """The round of an outer step, with its extrapolation."""
+        rounds = self._delay.extrapolation(self._server, local_is_adaptive=self._is_adaptive)
+        return Round(lookahead=rounds if self._is_on else 0.0)
 
     def guard_state(self, number: int) -> dict[str, Tensor]:
         """Return the entries of :meth:`state` for a fragment's guard. The first one's have no prefix."""

@@ -130,7 +130,7 @@ class DiLoCo(OuterLoop):
         """Check the options and the model, without communication."""
         self._codec = named_codec(self.codec)
         self._check_options()
-        # With ``local`` no residual waits, and the lookahead divides by lr and by 1 - momentum.
+        # With ``local`` no residual waits, and delay compensation divides by lr and by 1 - momentum.
         is_correctable = not self.local and self.lr > 0 and self.momentum < 1
         correction = Correction(
             self._strategy, self._codec if is_correctable else None, self.delay_compensation

@@ -52,7 +52,7 @@ class IslandStreams(Streams):
         shard: This rank's part of the model.
         across: The connection to the other islands.
         names: The names of the parameters in each fragment.
-        correction: Gives the outer step its lookahead.
+        correction: Gives the outer step its delay compensation.
         optimizers: The inner optimisers.
         excluded: Whether the island's latest update was not finite.
         idle: Whether the island has ended its inner steps before the others. It then contributes only the

@@ -34,8 +34,8 @@ def set_gradients(optimizer, step):
         one.grad = torch.empty_like(one).normal_(generator=generator)
 
 
-def compensated(optimizer, lookahead=3.0, only=None):
-    hook = DelayCompensation(lookahead, only)
+def compensated(optimizer, extrapolation=3.0, only=None):
+    hook = DelayCompensation(extrapolation, only)
     hook.attach(optimizer)
     return hook
 
@@ -85,7 +85,7 @@ def test_sgd_is_extrapolated_by_its_last_step(options):
     torch.testing.assert_close(train(ours, compensated(ours)), expected)
 
 
-def test_nesterovs_momentum_looks_ahead_by_one_step_more():
+def test_nesterovs_momentum_extrapolates_by_one_step_more():
     nesterov, heavy = (SGD(parameters(), LR, momentum=0.9, nesterov=flag) for flag in (True, False))
     torch.testing.assert_close(train(nesterov, compensated(nesterov)), train(heavy, compensated(heavy, 4.0)))
 

@@ -90,7 +90,7 @@ def test_a_saved_state_continues_with_the_method_that_it_began_with(lookahead):
     assert final_loss(make, interrupt=reload) == final_loss(make)
 
 
-def test_a_lookahead_needs_an_optimiser_that_it_can_correct():
+def test_delay_compensation_needs_an_optimiser_that_it_can_correct():
     def rank(transport):
         model = FlatModel(nn.Linear(2, 1))
         SynchronousOptimizer(model, torch.optim.RMSprop(model.parameters), transport, lookahead=3)

@@ -53,7 +53,7 @@ def test_a_shortened_state_is_a_fault():
     assert all(list(guard_faults(state | {name: one[:-1]})) for name, one in state.items())
 
 
-def test_ranks_take_the_shortest_lookahead_of_any():
+def test_ranks_take_the_shortest_extrapolation_of_any():
     guard = BucketGuard("test", "4 bits")
     guard.agree([b"3", b"guard0", b"guard2"])
     assert (guard.is_active, guard.halvings) == (True, 2)

@@ -1,4 +1,4 @@
-"""Server momentum under error feedback: the lookahead, the guard against oscillation, and the warnings."""
+"""Server momentum under error feedback: delay compensation, the oscillation guard, and the warnings."""
 
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,7 @@ from hpc_fl.strategies.momentum import momentum_step
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
-def test_the_lookahead_keeps_the_step_of_a_steady_update(nesterov):
+def test_the_extrapolation_keeps_the_step_of_a_steady_update(nesterov):
     steps = []
     for lookahead in (0.0, 2.0):
         params, momentum = torch.zeros(1), torch.tensor([10.0])
@@ -122,7 +122,7 @@ def test_the_warning_is_among_the_first_events(tmp_path):
 
 
 @pytest.mark.parametrize("strategy", ["fedavgm", "diloco"])
-def test_the_lookahead_is_stable_after_many_local_steps_on_elements_without_delay(strategy, tmp_path):
+def test_the_extrapolation_is_stable_after_many_local_steps_on_elements_without_delay(strategy, tmp_path):
     """Rank 1 loses nothing of a matrix with one row."""
     task, losses = TASKS["regression"], {}
     for codec in ("identity", "lowrank"):

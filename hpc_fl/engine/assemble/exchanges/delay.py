@@ -43,7 +43,7 @@ def compensation_options(context: ExchangeContext, strategy: Strategy, *, tracke
 
     delay = _delay_of(config, transport.size)
     return {
-        "lookahead": delay.lookahead(strategy, local_is_adaptive=_is_adaptive(config)),
+        "lookahead": delay.extrapolation(strategy, local_is_adaptive=_is_adaptive(config)),
         "guard": None if tracked else delay.guard(momentum_of(strategy), warn),
     }
 
