@@ -318,7 +318,7 @@ def warnings_of(run: GossipRun, choice: Choice, *, measures_mixing: bool = False
     if drops_unsent and run.codec.name == "topk" and (is_fragile(schedule) or not mixers.rotates):
         yield (
             f"this top-k gossip on {schedule.name} may never send small updates, and stall. Use 1-bit, or "
-            "start a run with top-k 5% and the default method on a ring or the exponential topology."
+            f"start a new run with {' and '.join(_stall_remedies(run, choice))}."
         )
     # CHOCO's default step is about half the energy share, and DeepSqueeze's a fifth of it.
     is_slow = (is_sparse and not looks_ahead) or mixers.period is None or mixers.method == "squeeze"
@@ -327,6 +327,17 @@ def warnings_of(run: GossipRun, choice: Choice, *, measures_mixing: bool = False
             f"with {run.codec.name} on {schedule.name}, the consensus step is so small that models hardly "
             "mix on non-IID data. Use 1-bit with its default step on a static topology, or 16-bit floats."
         )
+
+
+def _stall_remedies(run: GossipRun, choice: Choice) -> Iterator[str]:
+    """Yield the settings that a top-k run lacks for sending its small updates."""
+    if not rotation_helps(run.codec, run.n):
+        yield "top-k 5%"
+    if choice != choose(replace(run, is_earlier=False)):
+        yield "the default method"
+    # On a periodic graph, the default method leaves what is unsent in the model, so the graph can stay.
+    if run.period == 1 and is_fragile(run.schedule):
+        yield "an undirected topology such as ring"
 
 
 def momentum_lasts(steps: float | None, *, has_state: bool) -> bool:

@@ -105,6 +105,31 @@ def test_only_risky_runs_warn(strategy, graph, codec, text):
     assert text in found if text else not found
 
 
+@pytest.mark.parametrize(
+    ("graph", "ratio", "method", "advice"),
+    [
+        (ring, 0.01, "auto", "top-k 5%"),
+        (exponential, 0.01, "auto", "top-k 5%"),
+        (ring, 0.1, "lookahead", "the default method"),
+        (ring, 0.01, "lookahead", "top-k 5% and the default method"),
+        (one_peer_exponential, 0.05, "lookahead_periodic", "the default method"),
+        (directed_ring, 0.05, "auto", "an undirected topology such as ring"),
+    ],
+)
+def test_the_stall_warning_advises_only_the_changes_that_end_it(graph, ratio, method, advice):
+    def warnings(graph, ratio, method):
+        run = GossipRun(TopK(ratio=ratio), 10_001, Schedule(graph(16)), DPSGD())
+        return list(warnings_of(run, choose(run, method)))
+
+    (warning,) = warnings(graph, ratio, method)
+    assert warning.endswith(f"start a new run with {advice}.")
+    assert not warnings(
+        ring if "ring" in advice else graph,
+        0.05 if "5%" in advice else ratio,
+        "auto" if "default method" in advice else method,
+    )
+
+
 def test_the_sparsest_leaky_payload_reaches_consensus():
     schedule = Schedule(one_peer_exponential(4))
     choice = choose(GossipRun(TopK(ratio=0.031), 2000, schedule, DPSGD()))
