@@ -2,7 +2,7 @@
 
 Each law of ``LAWS`` takes a :class:`Subject` and a size, and runs through data that tend to expose bugs.
 ``HOSTILE`` holds malformed payloads and other cases that need no size.
-:mod:`tests.laws.kernel_checks` does the comparison.
+:mod:`laws.kernel_checks` does the comparison.
 """
 
 from __future__ import annotations
