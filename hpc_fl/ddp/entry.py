@@ -63,14 +63,16 @@ def compress(
         codec: A codec or its specification, a name such as ``"onebit"``, or the keys of ``exchange.codec``
             such as ``{"name": "lowrank", "rank": 2}``. The codec is applied to each bucket: ``shapes`` and
             ``segments`` are replaced by the bucket's, and ``k`` is shared out in proportion to size. None
-            without ``optimizer`` or ``ratio`` sends uncompressed gradients, with DDP's own result.
+            without ``optimizer`` or ``ratio`` sends uncompressed gradients, with DDP's own result. Only
+            ``gradient_as_bucket_view`` with ``zero_grad(set_to_none=False)`` changes its rounding.
         optimizer: The optimiser that trains the module, or a list of them. From a ratio of 1/15, it is left
             alone and may be of any kind, although those that estimate curvature, such as LBFGS, lose
             accuracy. Below that ratio, it must be torch's SGD, Adam or AdamW, and gets a hook that corrects
             the weights after each step. Its settings and state are never changed.
         ratio: The largest share of the bytes of float32 gradients to send, from 0.01 to 1. It selects the
             most accurate method that fits: 8 bits from 0.26, 4 bits from 1/7.5, 2 bits from 1/15, and below
-            that 1 bit or a sparse codec. With ``optimizer``, the default is 1/7.5.
+            that 1 bit or a sparse codec. With ``optimizer``, the default is 1/7.5. Headers and padding can
+            push a tiny model above its ratio.
         loss_scale: Returns the current loss scale, if the script scales its loss without a ``GradScaler``.
         levels: With 2, only each node's sum is compressed. That is the default with a ratio, 1-bit and
             top-k. With 1, each rank compresses its own gradients.

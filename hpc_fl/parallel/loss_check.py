@@ -8,7 +8,10 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 _JOINT_BYTES: Final = 1 << 26
-"""The most bytes of outputs that are compared together, which bounds the memory that the check needs."""
+"""Bounds the outputs that are compared together, and so the check's memory.
+
+Two micro-batches are joined even if they are larger.
+"""
 _TOLERANCE: Final = 3e-5
 _NOISE_MARGIN: Final = 4
 _NOT_LINEAR: Final = 0.01

@@ -23,6 +23,9 @@ network's speed. It takes the outer step on that fragment, and sets the island's
 ``blend * own + (1 - blend) * global``. With ``blend=0``, the fragment thus loses what it has learnt during
 the delay. With ``local``, only the elements whose mean update is not zero are set.
 
+**Temporary memory.** An outer step copies any parameter that is not contiguous. It copies the whole fragment
+in :class:`ElasticDiLoCo`, or if an island's replicas differ, as under ``no_sync``.
+
 **Roll call.** Before each send, all islands wait for each other in a small vote, even with a delay. They
 learn from it whether an island is in ``finish()``, and whether parameters were frozen or unfrozen.
 
