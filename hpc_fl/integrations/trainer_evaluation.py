@@ -1,9 +1,9 @@
 """Trainer's evaluation over the rows of all parties, whose validation sets may differ."""
 
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, cycle, islice
 from typing import Any, Final
 
 import torch
@@ -78,11 +78,14 @@ class PartyEvaluation:
         group = self._inside if is_own else None
         receivers = group if description == "Prediction" else None
         batches = [] if self._lacks_set else self._batches(dataloader, group)
-        steps = _Lockstep(trainer.accelerator, dataloader, batches, receivers)
+        steps = _Lockstep(trainer, dataloader, batches, receivers)
+        whole = getattr(dataloader, UNDIVIDED, None)
+        gets_no_rows = receivers is not None and _TRANSFORMERS.trainer_utils.has_length(whole) and not whole
         gather = partial(steps.gather, repeats=trainer.args.eval_batch_size, as_objects=as_objects)
         with (
             replaced(trainer.accelerator, "gather", steps.gather),
             replaced(trainer, "gather_function", gather),
+            replaced(trainer, "compute_metrics", None if gets_no_rows else trainer.compute_metrics),
             replaced(trainer.args, "average_tokens_across_devices", False),
         ):
             return loop(steps, description, *args, **kwargs)
@@ -133,19 +136,30 @@ def _prepare(prepare: Callable[..., Any], data_loader: Any, *args: Any, **kwargs
     return prepared
 
 
+def _any_batch(prepared: Any) -> Any:
+    """Return a loader's first batch, with repeated rows if ``drop_last`` leaves none. None means no rows."""
+    loader = getattr(prepared, UNDIVIDED, prepared)
+    with fixed_seed():
+        batch = next(iter(loader), None)
+        if batch is None and getattr(loader, "batch_size", None):
+            rows = next(iter(DataLoader(loader.dataset, loader.batch_size, collate_fn=list)), None)
+            return loader.collate_fn(list(islice(cycle(rows), loader.batch_size))) if rows else None
+    return batch
+
+
 class _Lockstep:
     """Stands in for a prepared loader, and gives every rank as many steps, because each step is collective.
 
-    A rank that has run out of batches repeats one, whose results :meth:`gather` drops.
+    A rank that has run out of batches evaluates a spare one, whose results :meth:`gather` drops.
     """
 
     remainder = 0
     """Tells Accelerate to drop no rows of the last step."""
 
     def __init__(
-        self, accelerator: Any, loader: Any, batches: Iterable[Any], receivers: dist.ProcessGroup | None
+        self, trainer: Any, loader: Any, batches: Iterable[Any], receivers: dist.ProcessGroup | None
     ) -> None:
-        self._accelerator, self._loader = accelerator, loader
+        self._trainer, self._accelerator, self._loader = trainer, trainer.accelerator, loader
         self._batches, self._receivers = batches, receivers
         self._rows: int | None = None
         """The rows of this step that count. None means all."""
@@ -162,19 +176,29 @@ class _Lockstep:
         dist.all_reduce(count)
         return bool(count)
 
+    def _or_training_batch(self, spare: Any) -> Any:
+        """Return ``spare``, or else own training rows with the other ranks' columns (collective)."""
+        columns = next(filter(None, of_all_ranks(isinstance(spare, Mapping) and list(spare))), None)
+        rows = self._trainer.train_dataset
+        # Reading from a stream could take rows away from the training.
+        if spare is None and columns and rows is not None and not isinstance(rows, IterableDataset):
+            batch = _any_batch(self._trainer.get_test_dataloader(rows))
+            if isinstance(batch, Mapping) and set(columns) <= set(batch):
+                spare = {name: batch[name] for name in columns}
+        if ranks := [rank for rank, lacks in enumerate(of_all_ranks(spare is None)) if lacks]:
+            raise ConfigError(
+                f"The ranks {ranks} have no row to evaluate, and no indexable training set with the same "
+                "columns to keep them in step with the others. Give each party a row."
+            )
+        return spare
+
     def __iter__(self) -> Iterator[Any]:
         batches = iter(self._batches)
-        spare = batch = next(batches, None)
-        if batch is None:
-            with fixed_seed():
-                spare = next(iter(getattr(self._loader, UNDIVIDED, self._loader)), None)
+        batch = next(batches, None)
+        spare = _any_batch(self._loader) if batch is None else batch
         self.end_of_dataloader = not self._anywhere(batch is not None)
         if not self.end_of_dataloader and self._anywhere(spare is None):
-            ranks = [rank for rank, lacks in enumerate(of_all_ranks(spare is None)) if lacks]
-            raise ConfigError(
-                f"The ranks {ranks} have no batch to evaluate. Give each party a row, or with "
-                "dataloader_drop_last a full batch."
-            )
+            spare = self._or_training_batch(spare)
         self._accelerator.gradient_state._add_dataloader(self)
         try:
             while not self.end_of_dataloader:
