@@ -17,7 +17,7 @@ from torch.utils.data import DistributedSampler
 from hpc_fl.comm.launch.mpirun import in_step_of_srun
 from hpc_fl.comm.launchers import launched
 from hpc_fl.errors import ConfigError
-from hpc_fl.integrations.own_collectives import has_collectives
+from hpc_fl.integrations.own_collectives import Evenness, needs_of
 from hpc_fl.integrations.packages import import_framework
 from hpc_fl.integrations.parties import PartyTraining, of_all_ranks
 from hpc_fl.integrations.shared_data import party_digest
@@ -104,29 +104,37 @@ class Federated(_DDP):  # type: ignore[misc]
     def _divide_own_set(self, loader: Any, sampler: Any, batches: int | None) -> None:
         """Divide a set inside the party, unless all parties have that set.
 
-        Lightning's repeated rows stay only for a module's own collectives, and only where they give all ranks
-        equally many rows or batches.
+        Rows are repeated only for a module's own collectives, to keep the ranks as even as Lightning's own
+        division makes them.
         """
         inside, rows, before = self._ddp_kwargs["process_group"], len(sampler.dataset), dict(vars(sampler))
         differ, ranks = self.training.differ, inside.size()
 
-        def divide(total: int) -> bool:
-            """Deal out ``total`` rows, and return whether all ranks get equally many batches."""
+        def evenness() -> Evenness:
+            steps = min(len(loader), batches or len(loader))
+            if differ(steps):
+                return Evenness.NOTHING
+            scored = min(len(sampler), steps * (loader.batch_size or len(sampler)))
+            return Evenness.BATCHES if differ(scored) else Evenness.ROWS
+
+        per_rank = rows // ranks if sampler.drop_last else ceil(rows / ranks)
+        exact = min(max(rows, ranks), per_rank * ranks)  # Lightning needs a row on each rank.
+        common = (min if sampler.drop_last else max)(of_all_ranks(per_rank))
+        needed, has_group = max(of_all_ranks(needs_of(self.lightning_module.trainer)))
+        # A collective inside a party needs even ranks there, however much the parties differ.
+        totals = [] if needed and has_group else [exact]
+        needed = min(needed, evenness())
+        for total in (*totals, per_rank * ranks, common * ranks):
             sampler.num_replicas, sampler.rank, sampler.total_size = ranks, inside.rank(), total
             sampler.num_samples = len(range(inside.rank(), total, ranks))
-            return not differ(min(len(loader), batches or len(loader)))
-
-        padded = (rows // ranks if sampler.drop_last else ceil(rows / ranks)) * ranks
-        exact = min(max(rows, ranks), padded)  # Lightning needs a row on each rank.
-        module = self.lightning_module
-        communicates = any(of_all_ranks(any(map(has_collectives, (module, *module.trainer.callbacks)))))
-        keeps_repeats = communicates and (not differ(padded) or (divide(padded) and not divide(exact)))
-        divide(padded if keeps_repeats else exact)
+            if evenness() >= needed:
+                break
         if not differ(rows) and not differ(party_digest(islice(chain(loader), batches), inside)):
             vars(sampler).update(before)
         elif sampler.total_size > rows:
             message = f"Lightning repeats rows to score this party's {rows} rows on {ranks} ranks."
-            warnings.warn(f"{message} Exact metrics need a multiple of {ranks}.", RuntimeWarning, 2)
+            size = f"a multiple of {ranks}" if total <= per_rank * ranks else "sets of one size"
+            warnings.warn(f"{message} Exact metrics need {size}.", RuntimeWarning, 2)
 
     def _is_in_uneven_step(self, group: Any) -> bool:
         """Return whether this is a step of a loader whose length differs among the ranks of ``group``."""

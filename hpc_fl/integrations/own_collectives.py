@@ -1,41 +1,109 @@
-"""Finds collectives in a script's classes, which need all ranks to evaluate equally many rows."""
+"""Finds the collectives in a script's objects, which need all ranks to evaluate in step.
 
+A missed collective hangs the job, whereas a false match only repeats rows, with a warning. So code that
+cannot be followed counts as a gather.
+"""
+
+import gc
 import re
 import sys
-from collections.abc import Iterator
-from inspect import getsource, isfunction, ismodule
+from collections.abc import Iterator, Mapping
+from dis import get_instructions
+from enum import IntEnum
+from inspect import iscode
+from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
-_COLLECTIVE: Final = re.compile(r"all_gather(?!_object)|dist\w*\.gather\(|all_reduce|barrier")
-_CALL: Final = re.compile(r"([\w.]+)\(")
-_FRAMEWORKS: Final = {"hpc_fl", "lightning", "lightning_fabric", "pytorch_lightning", "torch", "torchmetrics"}
+from torch.utils.data import Dataset
 
 
-def has_collectives(owner: object) -> bool:
-    """Return whether the source of an object's class, or of the functions it calls, names a collective."""
-    pending: list[Any] = [*type(owner).__mro__]
-    seen: set[Any] = set()
-    while pending:
-        code = pending.pop()
-        package = str(code.__module__).partition(".")[0]
-        if code in seen or package in _FRAMEWORKS or package in sys.stdlib_module_names:
+class Evenness(IntEnum):
+    """What all ranks have equally many of. Each level implies those before it."""
+
+    NOTHING = 0
+    BATCHES = 1
+    ROWS = 2
+
+
+_UNREAD: Final = "<unread>"
+_NEEDS: Final = {
+    Evenness.ROWS: rf"all_gather(?!_object)|all_reduce|all_to_all|distributed\S*(gather|scatter)\b|{_UNREAD}",
+    # A metric of torchmetrics communicates in compute(). A qualified name is only held, not called.
+    Evenness.BATCHES: r"gather_object|gather_all|barrier|broadcast|\breduce\b|(?<!\S)compute\b|sync_on_step",
+}
+_GROUP: Final = r"ProcessGroup|DeviceMesh|process_group|new_group|party_mesh"
+_LIBRARIES: Final = {
+    *sys.stdlib_module_names,
+    *("hpc_fl", "lightning", "lightning_fabric", "lightning_utilities", "pytorch_lightning", "torch"),
+    *("matplotlib", "numpy", "pandas", "peft", "rich", "scipy", "sklearn", "tokenizers", "torchmetrics"),
+    *("fsspec", "huggingface_hub", "omegaconf", "torchvision", "tqdm", "transformers"),
+}
+"""The packages whose code is not searched, because a script calls their collectives by the names above."""
+_HOLDERS: Final = Mapping, list, tuple, set, SimpleNamespace, CellType, property, classmethod
+_MAX_OBJECTS: Final = 200_000
+"""Bounds the time of a search that runs into a script's data."""
+
+
+def needs_of(trainer: Any) -> tuple[Evenness, bool]:
+    """Return what a Lightning trainer's module and callbacks need, and whether they use a process group."""
+    names = " ".join(set(_reachable_names(trainer)))
+    needed = next((level for level, calls in _NEEDS.items() if re.search(calls, names)), Evenness.NOTHING)
+    return needed, bool(re.search(_GROUP, names))
+
+
+def _is_library(module: object) -> bool:
+    return str(module).partition(".")[0] in _LIBRARIES
+
+
+def _reachable_names(trainer: Any) -> Iterator[str]:
+    """Yield the names in all code that the module and the callbacks hold or refer to."""
+    pending: list[Any] = [trainer.lightning_module, *trainer.callbacks, *map(vars, trainer.callbacks)]
+    seen: dict[int, object] = {id(trainer): trainer}
+    while pending and len(seen) < _MAX_OBJECTS:
+        one = pending.pop()
+        if id(one) in seen:
             continue
-        seen.add(code)
-        try:
-            source = getsource(code)
-        except (OSError, TypeError):  # Without a source, a collective cannot be ruled out.
-            return True
-        if _COLLECTIVE.search(source):
-            return True
-        pending += _called_functions(source, code.__module__)
-    return False
+        seen[id(one)], kind = one, type(one)  # isinstance would run the code of a proxy.
+        if kind is FunctionType:
+            pending += one.__closure__, one.__defaults__, one.__kwdefaults__
+            if _is_library(one.__globals__.get("__name__")):
+                yield f"{one.__module__}.{one.__name__}"
+            else:
+                yield from (names := set(_names_in(one.__code__)))
+                pending += _values_of(names, [one.__globals__, vars(trainer)])
+        elif issubclass(kind, type):
+            yield one.__name__
+            pending += () if _is_library(one.__module__) else (*one.__bases__, *vars(one).values())
+        elif issubclass(kind, ModuleType):
+            pending += () if _is_library(one.__name__) else vars(one).values()
+        elif not issubclass(kind, Dataset):
+            pending.append(kind)
+            if callable(one) or issubclass(kind, _HOLDERS) or not _is_library(kind.__module__):
+                pending += (held for held in gc.get_referents(one) if type(held) not in (str, int, float))
+            if hasattr(kind, "sync_context") and getattr(one, "dist_sync_on_step", False):
+                yield "dist_sync_on_step"
+    if pending:
+        yield _UNREAD
 
 
-def _called_functions(source: str, module: str) -> Iterator[Any]:
-    """Yield the functions that ``source`` calls by a global name, such as ``utils.collect``."""
-    for call in _CALL.findall(source):
-        found: Any = sys.modules.get(module)
-        for name in call.split("."):
-            found = vars(found).get(name) if ismodule(found) else None
-        if isfunction(found):
-            yield found
+def _names_in(code: CodeType) -> Iterator[str]:
+    """Yield the globals and attributes that ``code`` uses, also as strings for ``getattr``."""
+    yield from code.co_names
+    for step in get_instructions(code):
+        if iscode(value := step.argval):
+            yield from _names_in(value)
+        elif step.opname == "LOAD_CONST" and isinstance(value, str) and value.isidentifier():
+            yield value
+        elif (step.opname == "IMPORT_NAME" and not _is_library(value)) or "import_module" in step.argrepr:
+            yield _UNREAD
+
+
+def _values_of(names: set[str], scopes: list[dict[str, Any]]) -> Iterator[Any]:
+    """Yield what ``names`` mean in the scopes, and in the modules that they name, as in ``utils.collect``."""
+    scopes = [*scopes, {name: sys.modules.get(name) for name in names if _is_library(name)}]
+    for scope in scopes:
+        for found in map(scope.get, names):
+            if not issubclass(type(found), ModuleType):
+                yield found
+            elif all(vars(found) is not known for known in scopes):
+                scopes.append(vars(found))

@@ -286,33 +286,46 @@ def trainer_scores_each_row_once():
     trainer.args.eval_use_gather_object = True
     named = trainer.evaluate({str(party): sets["equal"]})
     assert [named[f"eval_{one}_loss"] for one in (0, 1)] == [loss_on(x, trainer.model) for x in equal]
-    with pytest.raises(ConfigError, match=r"\[0, 1, 2\] have no batch"):
-        trainer.evaluate(samples(rows(party)))
+    for count, drops in ((0, False), (1, True)):  # The first party has no batch.
+        trainer.args.eval_use_gather_object, trainer.args.dataloader_drop_last = False, drops
+        found = trainer.evaluate(samples(rows(4 if party else count, party)))
+        assert found["eval_loss"] == loss_on(rows(4, 1), trainer.model)
+        assert found["eval_sum"] == pytest.approx(rows(4, 1).sum().item(), abs=1e-4)
+    found = trainer.predict([{"x": one} for one in rows(2 * party)])
+    assert found.predictions[1].tolist() == rows(2 * party).tolist()
+    assert ("test_sum" in trainer.predict(samples(rows(2 * party))).metrics) == bool(party)
+    trainer.train_dataset = None
+    with pytest.raises(ConfigError, match=r"\[0, 1, 2\] have no row"):
+        trainer.evaluate(samples(rows(2 * party)))
 
 
-def rows_of_all(module, x):
-    return module.all_gather(x).view(-1, 6).tolist()
+class Collector(list):
+    def add(self, module, x):
+        self.extend(module.all_gather(x).view(-1, 6).tolist())
 
 
 class Gathering(Regression):
-    gathered = ()
+    def __init__(self, gathered):
+        super().__init__()
+        self.gathered = gathered
 
     def validation_step(self, x):
-        self.gathered = [*self.gathered, *rows_of_all(self, x)]
+        self.gathered.add(self, x)
 
 
 def lightning_scores_each_row_once():
     party, averaging = dist.get_rank() // 3, lightning.pytorch.callbacks.EMAWeightAveraging(decay=0.5)
+    saving = lightning.pytorch.callbacks.ModelCheckpoint(f"{sys.argv[1]}/scores", save_top_k=0)
     for sizes, callbacks in (((4, 13), []), ((7, 7), [averaging])):
         sets = [rows(size, seed) for seed, size in enumerate(sizes)]
-        settings = {"validation": sets[party], "callbacks": callbacks, "enable_checkpointing": False}
+        settings = {"validation": sets[party], "callbacks": [*callbacks, saving]}
         module = fit(Regression(), rows(12, party), FedAvg, {"every": 4}, **settings)
         # Every rank's own final model has this loss, so the parties' averages are one model.
         assert module.trainer.callback_metrics["loss_epoch"].item() == loss_on(torch.cat(sets), module)
+    sets = rows(7), rows(11, 1)  # Lightning's own division gives each of the six ranks two rows.
+    settings = {"validation": sets[party], "num_sanity_val_steps": 0}
     with pytest.warns(RuntimeWarning, match="repeats"):
-        module = fit(
-            Gathering(), rows(12), DiLoCo, {"every": 4}, validation=sets[party], num_sanity_val_steps=0
-        )
+        module = fit(Gathering(Collector()), rows(12), DiLoCo, {"every": 4}, **settings)
     assert torch.equal(torch.tensor(module.gathered).unique(dim=0), torch.cat(sets).unique(dim=0))
 
 
