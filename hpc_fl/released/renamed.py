@@ -106,6 +106,7 @@ MOVED: Final[dict[str, dict[str, str]]] = {
 """For each old module: the modules that hold its contents now, each with its renamed names as OLD=NEW."""
 
 RENAMED: Final[dict[str, str]] = {
+    "engine.assemble.exchanges.gossip": "stall_notices=gossip_notices",
     "engine.assemble": "Site=RunContext make_site=make_context",
     "sites.export.apply": "Scores=Predictions scores_of=to_predictions",
     "engine.assemble.parts": (

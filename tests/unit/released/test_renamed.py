@@ -20,3 +20,12 @@ def test_old_module_yields_the_objects_of_its_successor(old, new, names):
         assert getattr(before, name) is getattr(after, renamed.get(name, name))
     with pytest.raises(AttributeError):
         before.no_such_name  # noqa: B018
+
+
+def test_name_that_moved_alone_stays_in_its_old_module():
+    for module, name in (
+        ("comm.launch.mpirun", "portable_variables"),
+        ("optimizers.parties.local_work", "StepWatch"),
+        ("optimizers.parties.streams", "GossipStreams"),
+    ):
+        assert getattr(import_module(f"hpc_fl.{module}"), name).__name__ == name
