@@ -161,7 +161,9 @@ def test_no_table_cell_holds_two_figures():
 def test_each_figure_of_the_readme_is_on_a_page_that_its_row_links_to():
     figure = re.compile(r"\d+(?:\.\d+)?%?(?: ± \d+\.\d+| m?s\b)?")
     for comparison, result, cost in readme_table("Performance"):
-        pages = [(ROOT / link.partition("#")[0]).read_text() for link in _LINK.findall(comparison + cost)]
+        pages = [
+            (ROOT / link.partition("#")[0]).read_text() for link in _LINK.findall(comparison + result + cost)
+        ]
         text = " ".join(pages).replace("*", "")
         for one in figure.findall(f"{result} {cost}"):
             assert re.search(rf"(?<![\d.]){re.escape(one)}(?!\d)", text), (comparison, one)
