@@ -62,10 +62,12 @@ class NoiseSection(Named):
 
 
 class DpSgdSection(Section):
-    """DP-SGD, which protects single samples: every local step clips each sample's gradient to ``norm`` and
-    adds Gaussian noise of ``multiplier`` times ``norm`` to the sum. Without ``multiplier``, the noise is
-    calibrated from ``privacy.epsilon``. ``sampling`` is shuffle (the batches of ordinary training) or poisson
-    (secret random batches, which need much less noise for the same epsilon).
+    """DP-SGD, which protects single samples.
+
+    Every local step clips each sample's gradient to ``norm``, and adds Gaussian noise of ``multiplier`` times
+    ``norm`` to the sum. Without ``multiplier``, the noise is calibrated from ``privacy.epsilon``.
+    ``sampling`` is shuffle (the batches of ordinary training) or poisson (secret random batches, which need
+    much less noise for the same epsilon).
     """
 
     norm: Positive = 1.0
@@ -74,8 +76,9 @@ class DpSgdSection(Section):
 
 
 class Budget(Section):
-    """The (epsilon, delta) budget of a run with noise. The run stops before it would exceed ``epsilon``.
-    Without ``epsilon``, the privacy loss is only reported.
+    """The (epsilon, delta) budget of a run with noise.
+
+    The run stops before it would exceed ``epsilon``. Without ``epsilon``, the privacy loss is only reported.
     """
 
     epsilon: Positive | None = None

@@ -26,7 +26,10 @@ from hpc_fl.gossip.steps import gaussian_energy_share, phase_margin
 from hpc_fl.gossip.topology import Schedule
 
 _MOMENTUM_LASTS: Final = 30
-"""In local steps. With 10, unclipped AdamW and 1-bit lookahead raised a Llama's loss by up to 8%."""
+"""In local steps. With 10, unclipped AdamW and 1-bit lookahead raised a Llama's loss by up to 8%.
+
+No other task has tested this limit.
+"""
 FEW_STEPS: Final = 10
 """That limit in runs that began before the rules had names, and under the method ``lookahead``."""
 LEAST_MIXING: Final = 0.1
