@@ -18,7 +18,7 @@ from torch.utils.data import Dataset
 
 
 class Evenness(IntEnum):
-    """What all ranks have equally many of. Each level implies those before it."""
+    """The unit of which all ranks have equally many. Each level implies those before it."""
 
     NOTHING = 0
     BATCHES = 1
