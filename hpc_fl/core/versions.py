@@ -17,10 +17,13 @@ _PACKAGES: Final = (
 
 def versions() -> dict[str, Any]:
     """Return the versions, commit, host, command line and time as JSON types. Missing packages are None."""
+    import torch
+
     return {
         "python": platform.python_version(),
-        "packages": {name: version_of(name) for name in _PACKAGES},
-        "commit": _commit(),
+        # PyPI's metadata omits torch's build, such as +cu130.
+        "packages": {name: version_of(name) for name in _PACKAGES} | {"torch": str(torch.__version__)},
+        "commit": git_commit(),
         "host": platform.node(),
         "system": platform.platform(),
         "command": sys.argv,
@@ -47,7 +50,7 @@ def release() -> str:
 
 
 @cache
-def _commit() -> str | None:
+def git_commit() -> str | None:
     """Return hpc_fl's git commit, with "+changes" if files are modified, or None outside a checkout."""
     command = ["git", "describe", "--always", "--abbrev=40", "--exclude=*", "--dirty=+changes"]
     try:

@@ -26,7 +26,7 @@ from hpc_fl.compression import BF16, FP16, QSGD, Chunks, Codec, OneBit, RandomK,
 from hpc_fl.compression.chain import Chain
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry.spans import Spans
-from hpc_fl.core.versions import versions
+from hpc_fl.core.versions import git_commit
 from hpc_fl.engine.assemble import make_context
 
 _REPEATS: Final = 7
@@ -88,7 +88,7 @@ def measure_machine(
     about = {
         "measured": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
         "ranks": f"{transport.size} on {len(set(hosts))} nodes, {transport.name}",
-        "commit": str(versions()["commit"] or "unknown"),
+        "commit": git_commit() or "unknown",
     }
     speeds = _speeds(transport, world)
     step = None if config is None else measure_step(transport, config, crowding)

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 
 from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.config import Config
-from hpc_fl.core.versions import versions
+from hpc_fl.core.versions import git_commit
 from hpc_fl.errors import ConfigError
 
 Row: TypeAlias = Mapping[str, Any]
@@ -40,7 +40,7 @@ class SweepResults:
         self._path = path
         job = os.environ.get("SLURM_JOB_ID")  # A requeued job keeps its id, but seldom its nodes.
         machine = f"Slurm job {job}" if job else platform.node()
-        self._here = {"machine": machine, "commit": str(versions()["commit"])}
+        self._here = {"machine": machine, "commit": str(git_commit())}
         self._rows: list[dict[str, str]] = []
         if path.is_dir() or (writes and not os.access(path.parent, os.W_OK)):
             raise ConfigError(f"csv: {path} cannot be written; give a file in a folder that exists")
