@@ -54,13 +54,14 @@ def write_workbook(path: Path, sheets: Mapping[str, str]) -> Path:
         for number, name in enumerate(sheets)
     )
     book = f'<workbook xmlns="{_MAIN}" xmlns:r="{_KINDS}"><sheets>{names}</sheets></workbook>'
+    files = [f"worksheets/sheet{number + 1}.xml" for number in range(len(sheets))]
     parts = {
         "_rels/.rels": relationships(("officeDocument", "xl/workbook.xml")),
         "xl/workbook.xml": book,
-        "xl/_rels/workbook.xml.rels": relationships(*(("worksheet", f"{n}.xml") for n in range(len(sheets)))),
+        "xl/_rels/workbook.xml.rels": relationships(*(("worksheet", file) for file in files)),
     }
-    for number, rows in enumerate(sheets.values()):
-        parts[f"xl/{number}.xml"] = f'<worksheet xmlns="{_MAIN}"><sheetData>{rows}</sheetData></worksheet>'
+    for file, rows in zip(files, sheets.values(), strict=True):
+        parts[f"xl/{file}"] = f'<worksheet xmlns="{_MAIN}"><sheetData>{rows}</sheetData></worksheet>'
     with ZipFile(path, "w", ZIP_DEFLATED, compresslevel=1) as archive:
         for name, text in parts.items():
             archive.writestr(name, text)

@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property, partial, wraps
 from inspect import Parameter, Signature, signature
 from typing import Any, Final
 
@@ -237,6 +237,8 @@ def without_compilation(module: nn.Module) -> Iterator[None]:
     with ExitStack() as stack:
         stack.callback(disable_compilation(module))
         stack.enter_context(EAGER)
+        # torch 2.7 would refuse to trace a compiled function, even though that runs eagerly.
+        stack.enter_context(torch._dynamo.config.patch(error_on_nested_fx_trace=False))
         yield
 
 
@@ -344,7 +346,8 @@ def _named_keywords(module: nn.Module, positional: int, keywords: Collection[str
         yield
         return
     names = [*(f"input_{place}" for place in range(positional)), *keywords]
-    named: Any = partial(forward)
+    # torch 2.6 exports only a function, and no partial.
+    named: Any = wraps(forward)(lambda *args, **kwargs: forward(*args, **kwargs))  # noqa: PLW0108
     named.__signature__ = Signature([Parameter(name, Parameter.POSITIONAL_OR_KEYWORD) for name in names])
     own = {"forward": forward} if "forward" in attributes else {}
     attributes["forward"] = named

@@ -34,13 +34,14 @@ def main() -> int:
     orders = os.fdopen(0, "rb", buffering=0)
     if not (line := orders.readline()):
         return _CANNOT_START
-    job, activity, ordered = json.loads(line), os.memfd_create("activity"), set[int]()
+    job, libc, ordered = json.loads(line), ctypes.CDLL(None), set[int]()
+    activity = libc.memfd_create(b"activity", 0)  # conda-forge's Python has no os.memfd_create.
     job["variables"][job["activity_variable"]] = f"/proc/{os.getpid()}/fd/{activity}"
     try:
         worker = subprocess.Popen(
             job["command"], cwd=job["folder"], env=os.environ | job["variables"], process_group=0,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-            preexec_fn=partial(ctypes.CDLL(None).prctl, PR_SET_PDEATHSIG, signal.SIGKILL),  # noqa: PLW1509
+            preexec_fn=partial(libc.prctl, PR_SET_PDEATHSIG, signal.SIGKILL),  # noqa: PLW1509
         )  # fmt: skip
     except OSError as error:
         problem = f"cannot start {job['command'][0]} in {job['folder']} on {os.uname().nodename}"

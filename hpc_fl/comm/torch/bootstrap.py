@@ -80,7 +80,7 @@ def over_group(group: dist.ProcessGroup, timeout: float | None, interface: str |
     """
     rank, size, store, nccl = group.rank(), group.size(), store_of(group), uses_nccl(group)
     timeout = timeout or timeout_of(group)
-    if size == 1 or group not in dist.distributed_c10d._world.pg_map:
+    if size == 1 or group not in dist.distributed_c10d._world.pg_group_ranks:
         # The ranks of a group that torch does not know may be threads, which no monitor can end.
         with watching(group) as patience:
             return connect(store, rank, size, timeout, interface=interface, nccl=nccl, check=patience.check)

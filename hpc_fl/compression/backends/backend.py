@@ -103,6 +103,7 @@ def host_array(x: Any) -> Array | None:
     if isinstance(x, np.ndarray):
         return x
     try:
-        return np.from_dlpack(x)
+        # With an older torch or NumPy, DLPack gives a read-only view.
+        return x.numpy() if getattr(x, "is_cpu", False) else np.from_dlpack(x)
     except (AttributeError, BufferError, RuntimeError, TypeError, ValueError):
         return None

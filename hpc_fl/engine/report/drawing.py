@@ -116,7 +116,8 @@ def _draw(axis: Axes, graph: DrawnGraph, edges: Sequence[Edge], circle: _Circle)
     (_draw_arrows if arrows else _draw_lines)(axis, edges, widths, circle)
     x, y = zip(*map(circle.at, range(graph.size)), strict=True)
     last = max(graph.ranks)
-    colours = ListedColormap(STACK[: last + 1]) if last < len(STACK) else "viridis"
+    # Matplotlib 3.8.0 takes a tuple of two colours for a colour and its opacity.
+    colours = ListedColormap(list(STACK[: last + 1])) if last < len(STACK) else "viridis"
     scale: dict[str, Any] = {"c": graph.ranks, "cmap": colours, "vmin": 0, "vmax": last}
     nodes = axis.scatter(x, y, s=circle.dot**2, zorder=3, **scale)
     for node in circle.named():

@@ -8,7 +8,15 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple, Self, TypeAlias
 
-from pydantic import BaseModel, Field, NonNegativeInt, TypeAdapter, ValidationError, model_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    NonNegativeInt,
+    TypeAdapter,
+    ValidationError,
+    model_validator,
+)
 
 from hpc_fl.core.telemetry.events import CheckpointWritten, Notice, PartyLeftOut, StagesRan
 from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile
@@ -53,6 +61,9 @@ class _Recovery(BaseModel):
 
 class _Record(ScoreFields):
     """The schema of the metrics.jsonl fields that the report reads."""
+
+    # Before 2.10, pydantic warns of every field whose name starts with "model_".
+    model_config = ConfigDict(protected_namespaces=())
 
     round: int
     elapsed: float

@@ -52,6 +52,19 @@ def _fill_merged(rows: list[list[Any]], ranges: Iterable[Range]) -> None:
                     row[column] = value
 
 
+def _merged_ranges(sheet: Any, path: str) -> list[Range]:
+    """Return the merged ranges of a sheet of the workbook ``path``."""
+    import python_calamine
+
+    # For an OpenDocument sheet, the library returns None before 0.12, and raises this error since.
+    unsupported: Any = getattr(python_calamine, "MergedCellsNotSupported", ())
+    try:
+        ranges = sheet.merged_cell_ranges
+    except unsupported:
+        ranges = None
+    return _ods_ranges(path, sheet.name) if ranges is None else ranges
+
+
 def _ods_ranges(path: str, sheet: str) -> list[Range]:
     """Return the merged ranges of an OpenDocument sheet, which the Excel library does not report."""
     with suppress(BadZipFile, KeyError), ZipFile(path) as archive:
@@ -111,8 +124,7 @@ def main(path: str, nbytes: int, seconds: int, cells: int, fill_merged: int) -> 
                 raise MemoryError
             if rows := sheet.to_python(skip_empty_area=False):
                 if fill_merged:
-                    ranges = sheet.merged_cell_ranges
-                    _fill_merged(rows, _ods_ranges(path, name) if ranges is None else ranges)
+                    _fill_merged(rows, _merged_ranges(sheet, path))
                 sheets.append(_convert(name, rows))
     except (CalamineError, OSError, ElementTree.ParseError) as error:
         print(json.dumps({"error": str(error)}))

@@ -169,7 +169,7 @@ def test_a_damaged_file_gives_a_table_or_a_data_error(path):
             content = write_table(path, written).read_bytes()
         if path.suffix == ".xlsx" and rng.random() < 0.8:  # The archive's checksums would catch most damage.
             with zipfile.ZipFile(io.BytesIO(content)) as whole, zipfile.ZipFile(path, "w") as archive:
-                damaged = rng.choice([*whole.namelist(), *["xl/0.xml"] * 8])
+                damaged = rng.choice([*whole.namelist(), *["xl/worksheets/sheet1.xml"] * 8])
                 for name in whole.namelist():
                     archive.writestr(
                         name, mutated(rng, whole.read(name)) if name == damaged else whole.read(name)
