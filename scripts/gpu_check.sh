@@ -79,7 +79,7 @@ for what in "$@"; do
     case $what in
         tests)
             for file in tests/gpu/test_*.py; do
-                step "$file" "$python" -m pytest -q "$file"
+                step "$file" "$python" -m pytest -q --ignore-costs "$file"
             done
             ;;
         bench)

@@ -1,12 +1,16 @@
 #!/usr/bin/env bash
-# Runs ruff, the format check, mypy and the tests. Creates .venv if necessary.
+# Runs ruff, the format check and the tests. Creates .venv if necessary.
 #
 #   bash scripts/test.sh                 the quick tests, which need no root and install nothing outside .venv
-#   bash scripts/test.sh --all           every test and the docs; builds Horovod and, as root, installs system packages
-#   bash scripts/test.sh --full          like --all, but with every case of each grid instead of a fixed selection
+#   bash scripts/test.sh --all           every test function with its cheaper cases, mypy and the docs; builds Horovod
+#                                        and, as root, installs system packages
+#   bash scripts/test.sh --full          like --all, but with every case instead of a fixed selection
+#   bash scripts/test.sh --record        like --all, but also runs the costly cases, and writes the costs by which the
+#                                        cases are selected into tests/support/costs.json
 #   bash scripts/test.sh --null-cuda     the device tests and a step's cost on CUDA builds of torch and CuPy, without a
 #                                        GPU; installs 4 GB into the user's cache (see tests/null_cuda/README.md)
-#   bash scripts/test.sh [FLAG] ARGS     the tests that these pytest arguments select, e.g. tests/unit/comm -x
+#   bash scripts/test.sh [FLAG] ARGS     only the tests that these pytest arguments select, e.g. tests/unit/comm -x;
+#                                        --ignore-costs among them adds the cases that CI leaves out
 #
 # Paths are relative to the checkout. Every step runs even if an earlier one failed. The exit code is pytest's, or 1
 # if another step failed. With HPC_FL_REQUIRE=all, a test that lacks a program fails instead of being skipped.
@@ -23,16 +27,28 @@ if [[ "${1:-}" == --null-cuda ]]; then
     null="${XDG_CACHE_HOME:-${HOME:-.}/.cache}/hpc_fl/null_cuda"
     bash tests/null_cuda/install.sh "$null"
     (($#)) || NULL_CUDA_VALUES=0 bash tests/null_cuda/run.sh "$null" python -m null_cuda.step_cost || missed=1
-    OMP_NUM_THREADS=1 bash tests/null_cuda/run.sh "$null" python -m pytest -n auto --dist worksteal "${@:-tests/gpu}"
+    OMP_NUM_THREADS=1 bash tests/null_cuda/run.sh "$null" python -m pytest --ignore-costs -n auto --dist worksteal \
+        "${@:-tests/gpu}"
     exit "${missed:-0}"
 fi
 
-all=false
-if [[ "${1:-}" == --all || "${1:-}" == --full ]]; then
-    all=true
-    [[ "$1" == --all ]] || export HPC_FL_FULL_GRIDS=1
-    shift
-fi
+all=true
+pytest=(.venv/bin/python -m pytest --durations=8)
+case "${1:-}" in
+--all) ;;
+--full) export HPC_FL_FULL_GRIDS=1 ;;
+--record)
+    pytest+=(--ignore-costs --record-costs)
+    # A run of all tests starts afresh, so that the costs of deleted tests go.
+    (($# > 1)) || printf '{}\n' >tests/support/costs.json
+    ;;
+*) all=false ;;
+esac
+! $all || shift
+
+# tests/gpu/conftest.py writes into this file why it has skipped its tests.
+HPC_FL_NO_DEVICES_NOTE="$(mktemp)"
+export HPC_FL_NO_DEVICES_NOTE
 
 failed=()
 code=0
@@ -44,7 +60,7 @@ check() {
 
 run_tests() {
     printf '== pytest %s\n' "$*"
-    .venv/bin/python -m pytest --durations=8 "$@" || code=$?
+    "${pytest[@]}" "$@" || code=$?
 }
 
 background_jobs=()
@@ -56,7 +72,7 @@ start_tests() {
     shift
     log="$(mktemp)"
     printf '== pytest %s\n' "$*" >"$log"
-    nice -n "$niceness" .venv/bin/python -m pytest --durations=8 "$@" >>"$log" 2>&1 &
+    nice -n "$niceness" "${pytest[@]}" "$@" >>"$log" 2>&1 &
     background_jobs+=("$!")
     background_logs+=("$log")
 }
@@ -68,38 +84,47 @@ finish_tests() {
     unset 'background_jobs[-1]' 'background_logs[-1]'
 }
 
-run_suite() {
+# Collecting takes as long as many quick tests, and every worker of xdist would repeat it. So three sessions of
+# one process each share the cores, and the longest has priority.
+run_quick_tests() {
+    local -x OMP_NUM_THREADS=1
+    local quick=(-m 'not (slow or root or horovod or mpich)')
+    start_tests 10 "${quick[@]}" tests/gpu
+    start_tests 10 "${quick[@]}" tests/simt tests/system
+    run_tests "${quick[@]}" tests/parallel tests/unit
+    finish_tests
+    finish_tests
+}
+
+run_all_tests() {
     local waiting=(tests/system/test_{elastic_launch,elastic_scripts,failures,lead,netlab,run,train}.py)
     local slurm=tests/system/test_slurm.py
     # The tests of the CUDA kernels have no time limits, so they use the processor time that the others leave idle.
-    OMP_NUM_THREADS=1 start_tests 19 "$@" -o faulthandler_timeout=0 tests/simt
+    OMP_NUM_THREADS=1 start_tests 19 -o faulthandler_timeout=0 tests/simt
     # Tests that mostly wait for timeouts run beside the single-process tests.
-    start_tests 0 "$@" "${waiting[@]}"
+    start_tests 0 "${waiting[@]}"
     # Single-process tests run on all cores, with one thread each. The longest files come first.
-    OMP_NUM_THREADS=1 run_tests "$@" -n auto --dist loadfile --no-loadscope-reorder tests/parallel tests/unit
-    if $all; then
-        start_tests 0 "$slurm"
-    fi
-    # The stand-in GPUs change torch for the whole process, so the device tests get their own.
-    OMP_NUM_THREADS=1 run_tests "$@" -n auto --dist worksteal tests/gpu
-    if $all; then
-        finish_tests
-    fi
+    OMP_NUM_THREADS=1 run_tests -n auto --dist loadfile --no-loadscope-reorder tests/parallel tests/unit
     finish_tests
+    # Slurm's tests mostly wait for its daemons.
+    start_tests 0 "$slurm"
+    # The stand-in GPUs change torch for the whole process, so the device tests get their own.
+    OMP_NUM_THREADS=1 run_tests -n auto --dist worksteal tests/gpu
     # The ranks of the other tests exchange many short messages, which is slow on busy cores.
-    run_tests "$@" tests/system "${waiting[@]/#/--ignore=}" --ignore="$slurm"
+    run_tests tests/system "${waiting[@]/#/--ignore=}" --ignore="$slurm"
+    finish_tests
     finish_tests
 }
 
 bash scripts/setup.sh dev
 check ruff check .
 check ruff format --check .
-# mypy and the docs take minutes of one core, so they use the processor time that the tests leave idle. Most of
-# mypy's time goes to torch. It checks its cache against each file's hash, so all checkouts can share one.
-types="$(mktemp)"
-nice -n 19 .venv/bin/python -m mypy --cache-dir "${XDG_CACHE_HOME:-${HOME:-.}/.cache}/hpc_fl/mypy" >"$types" 2>&1 &
-mypy=$!
 if $all; then
+    # mypy and the docs take minutes of one core, so they use the processor time that the tests leave idle. Most of
+    # mypy's time goes to torch. It checks its cache against each file's hash, so all checkouts can share one.
+    types="$(mktemp)"
+    nice -n 19 .venv/bin/python -m mypy --cache-dir "${XDG_CACHE_HOME:-${HOME:-.}/.cache}/hpc_fl/mypy" >"$types" 2>&1 &
+    mypy=$!
     manual="$(mktemp)"
     nice -n 19 bash scripts/docs.sh build >"$manual" 2>&1 &
     docs=$!
@@ -113,24 +138,32 @@ fi
 if (($#)); then
     run_tests "$@"
 elif $all; then
-    run_suite
+    run_all_tests
 else
-    run_suite -m 'not (slow or root or horovod or mpich)'
+    run_quick_tests
     printf '%s\n' '== left out (bash scripts/test.sh --all runs them):' \
-        '   slow      more ranks, sanitizers, convergence, most examples, most cases of wide grids' \
+        '   slow      the costlier tests of each file: more ranks, sanitizers, convergence, most examples' \
         '   root      the virtual cluster and Slurm' \
         '   horovod   comparisons with Horovod, and Horovod as the transport' \
         '   mpich     runs under MPICH' \
-        '   docs      the strict build of the manual'
+        '   docs      the strict build of the manual' \
+        '   mypy      the check of the types'
 fi
 if $all; then
     printf '== docs\n'
     wait "$docs" || failed+=(docs)
     cat -- "$manual" && rm -f -- "$manual"
+    printf '== mypy\n'
+    wait "$mypy" || failed+=(mypy)
+    cat -- "$types" && rm -f -- "$types"
 fi
-printf '== mypy\n'
-wait "$mypy" || failed+=(mypy)
-cat -- "$types" && rm -f -- "$types"
+if [[ -s "$HPC_FL_NO_DEVICES_NOTE" ]]; then
+    printf '%s\n' "== skipped: all device tests (tests/gpu). Each $(<"$HPC_FL_NO_DEVICES_NOTE")" \
+        '   Without a GPU, run them in one of these ways:' \
+        '   - on a CUDA build of torch over a null driver (4 GB): bash scripts/test.sh --null-cuda' \
+        '   - on the stand-in GPUs: install a CPU-only torch as tests/standin/README.md says, and repeat this command'
+fi
+rm -f -- "$HPC_FL_NO_DEVICES_NOTE"
 if ((${#failed[@]})); then
     printf '== failed: %s\n' "${failed[@]}"
     code=$((code ? code : 1))

@@ -3,6 +3,7 @@
 import gc
 import logging
 import os
+import shutil
 import signal
 import sys
 from collections.abc import Callable
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import hypothesis
 import pytest
-from support import cpu_times, fork_server, grids
+from support import costs, fork_server, grids
 from support.device_selection import hide_gpus, only_device_tests
 
 from hpc_fl.comm.launch.mpirun import find_mpirun
@@ -51,8 +52,21 @@ hypothesis.settings.register_profile("hpc_fl", deadline=None, max_examples=100 i
 hypothesis.settings.load_profile("hpc_fl")
 
 
+def pytest_addoption(parser):
+    parser.addoption(
+        "--ignore-costs", action="store_true", help="also run the cases that CI finds too costly"
+    )
+    parser.addoption("--record-costs", action="store_true", help="update tests/support/costs.json")
+
+
+def pytest_report_header(config):
+    by_cost = not (grids.FULL or config.getoption("ignore_costs"))
+    return ["cases: the costly ones are deselected; --ignore-costs runs them"] * by_cost
+
+
 def pytest_configure(config):
-    config.pluginmanager.register(cpu_times.CpuTimes())
+    if config.getoption("record_costs"):
+        config.pluginmanager.register(costs.Recorder())
     for marker in grids.MARKERS:
         config.addinivalue_line("markers", marker)
     # A waking thread would otherwise preempt the holder of the interpreter lock, only to wait for that lock.
@@ -65,7 +79,7 @@ def pytest_configure(config):
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     """Reduce the grids before `-m` and `-k` select, so that neither changes which cases a test has."""
-    selected = grids.select(items)
+    selected = grids.select(items, by_cost=not config.getoption("ignore_costs"))
     config.hook.pytest_deselected(items=list(set(items) - set(selected)))
     items[:] = selected
 
@@ -93,6 +107,19 @@ def pytest_runtest_protocol():
         gc.collect()
         gc.freeze()
     return result
+
+
+@pytest.fixture
+def tmp_path(tmp_path, request):
+    """Empty a passed test's folder at once. Thousands take minutes to delete once they have reached the disk.
+
+    With pytest's `tmp_path_retention_policy`, the sessions of a job's ranks would race to remove one link.
+    """
+    failures, is_rank = request.session.testsfailed, launched() is not None
+    yield tmp_path
+    if request.session.testsfailed == failures and not is_rank:  # Other ranks may still read a rank's folder.
+        shutil.rmtree(tmp_path, ignore_errors=True)
+        tmp_path.mkdir(exist_ok=True)  # The next test must not get the same name.
 
 
 @pytest.fixture(scope="session")

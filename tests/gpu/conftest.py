@@ -12,6 +12,7 @@ import sys
 import threading
 from contextlib import nullcontext
 from functools import cache
+from pathlib import Path
 
 import null_cuda
 import pytest
@@ -57,6 +58,8 @@ class WholeFileItem(pytest.Item):
         if only_device_tests(self.config):
             if os.environ.get("HPC_FL_REQUIRE") == "all":
                 pytest.fail(f"{_set_up_devices()}, and HPC_FL_REQUIRE=all is set", pytrace=False)
+            # scripts/test.sh repeats the reason in its last lines.
+            Path(os.environ.get("HPC_FL_NO_DEVICES_NOTE", os.devnull)).write_text(_set_up_devices())
             pytest.skip(_set_up_devices())
         command = [sys.executable, "-m", "pytest", "-q", "--color=no", self.path]
         done = subprocess.run(

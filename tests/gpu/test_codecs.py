@@ -21,7 +21,6 @@ SUMMED = ("onebit", "onebit-segments", "onebit-block", "ternary", "chain-segment
 """The codecs that compute a sum, whose order of additions differs on a GPU."""
 
 
-@pytest.mark.sampled
 @ALL
 def test_payloads_are_those_of_the_cpu_and_decode_on_both(case: str) -> None:
     for n in (0, 1, 33) if standin.installed() else SIZES:
@@ -41,7 +40,6 @@ def test_payloads_are_those_of_the_cpu_and_decode_on_both(case: str) -> None:
             np.testing.assert_allclose(on_host, out.cpu().numpy(), rtol=1e-6)
 
 
-@pytest.mark.sampled
 @ALL
 def test_error_feedback_on_the_gpu_conserves_the_input(case: str) -> None:
     n = 1000

@@ -108,7 +108,6 @@ def assert_matches_cpu(options, places, n=N):
             assert nbytes == cpu_nbytes
 
 
-@pytest.mark.sampled
 @pytest.mark.gpus(2)
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.usefixtures("short_pieces")
@@ -116,7 +115,6 @@ def test_split_gpu_and_cpu_ranks_give_the_results_state_and_bytes_of_cpu_ranks(c
     assert_matches_cpu(CASES[case], ["split", "cuda:1", "cpu"])
 
 
-@pytest.mark.sampled
 @pytest.mark.gpus(2)
 @pytest.mark.parametrize("n", [3, N])
 @pytest.mark.parametrize("case", ["onebit", "onebit-server", "vote", "global-k", "4-bits", "2-bits-decay"])
@@ -214,7 +212,6 @@ def test_sign_exchange_takes_at_most_8_synchronisations_and_32_launches(codec, m
     assert_few_waits_and_launches(lambda transport: reduction(transport, codec), 32)
 
 
-@pytest.mark.sampled
 @pytest.mark.standin
 @pytest.mark.parametrize("name", ["gather", "doubling", "split", "regions"])
 def test_topk_exchange_takes_at_most_8_synchronisations_and_24_launches(name, monkeypatch):

@@ -12,7 +12,6 @@ from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.session import Session
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("executor", ["loop", "vmap"])
 def test_gpu_run_matches_the_cpu_run(tmp_path: Path, executor: str) -> None:
     training: dict[str, Any] = {"epochs": 2, "batch_size": 8, "executor": executor}

@@ -7,7 +7,6 @@ from laws.torch_data import Points, Stream, fit
 from hpc_fl import from_torch
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("workers", "pin_memory"), [(0, True), (0, False), (1, True)])
 def test_augmented_batches_train_on_a_gpu_as_on_the_cpu(workers, pin_memory, tmp_path):
     data = from_torch(Points(23, noise=1.0), Points(7, 50), workers=workers, pin_memory=pin_memory)

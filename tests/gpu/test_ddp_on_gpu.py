@@ -58,7 +58,6 @@ def test_dense_equals_ddp():
     on_gpus(work)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", MAIN)
 def test_gradients_are_conserved_and_a_scaled_resume_is_exact(name):
     def work(group, module):
@@ -171,7 +170,6 @@ def test_a_bucket_in_two_levels_stays_within_its_budget_of_calls_operations_wait
 
 
 @pytest.mark.wide
-@pytest.mark.sampled
 @pytest.mark.usefixtures("gpus_of_their_own")
 @pytest.mark.parametrize("hosts", ["aa", "aabb"])
 @pytest.mark.parametrize("case", ["default", "1/50", *full_only("bounded", "bf16", "1/20")])
@@ -182,7 +180,6 @@ def test_a_scaled_step_waits_twice_and_reads_no_payload(case, hosts):
     assert all(torch.equal(other.weights, costs.weights) for other in others)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", sorted(WITH_FEEDBACK.keys() - MAIN.keys()))
 def test_every_other_codec_needs_only_nccl_and_conserves_gradients(name):
     def work(group, module):

@@ -48,7 +48,6 @@ def placed(x, rank):
     ).distribute(x)
 
 
-@pytest.mark.sampled
 @pytest.mark.gpus(2)
 @pytest.mark.parametrize("name", COLLECTIVES)
 def test_ranks_with_different_placements_get_the_exact_sum(name):

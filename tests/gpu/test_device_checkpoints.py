@@ -18,7 +18,6 @@ pytestmark = [
 SETTINGS = {"rounds": 1, "parties": 2, "partition": "shuffle", "training": {"steps": 1, "batch_size": 8}}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("parallel", [{"stages": 2, "balance": "parameters"}, {"shards": 2}])
 def test_saving_and_restoring_allocate_at_most_a_chunk_on_a_device(parallel, tmp_path, monkeypatch):
     monkeypatch.setattr(lazy, "CHUNK", 1000)

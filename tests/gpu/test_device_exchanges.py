@@ -53,7 +53,6 @@ def assert_no_payload_reaches_the_host(activity, most=FLAGS):
 
 
 @pytest.mark.wide
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", ["onebit-blocks", "chunks", "topk-segments", "bounded", "4-bits"])
 @pytest.mark.parametrize("law", LAWS)
 def test_property_of_two_levels_on_gpus(law, case):
@@ -61,7 +60,6 @@ def test_property_of_two_levels_on_gpus(law, case):
 
 
 @pytest.mark.wide
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", ["onebit", "chunks", "topk", "bounded", "split", "2-bits"])
 @pytest.mark.parametrize("law", ONE_LEVEL_LAWS)
 def test_property_of_one_level_on_gpus(law, case):
@@ -118,7 +116,6 @@ def assert_close_to_the_cpu(found, options, hosts):
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", ["aaa", "aabb"])
 @pytest.mark.parametrize("case", REDUCTIONS)
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -145,7 +142,6 @@ def mixed(x, rank):
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", ["aaa", "aabb"])
 @pytest.mark.parametrize("case", ["onebit", "chunks", "bounded", "bf16", "qsgd"])
 @pytest.mark.parametrize("run", [over_nccl, over_host_memory])
@@ -256,7 +252,6 @@ GOSSIP = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", GOSSIP)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_compressed_gossip_copies_no_payload_to_the_host(backend, case):

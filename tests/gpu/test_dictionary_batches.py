@@ -13,7 +13,6 @@ def errors(outputs, targets):
     return (outputs.numpy().argmax(-1) != targets.numpy()).sum()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options",
     [

@@ -69,7 +69,6 @@ def train(comm, rank, device, options, wrap=lambda model: model):
     return torch.cat([*model]).detach().cpu()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("name", "hosts"), [*((name, "aa") for name in OPTIONS), ("onebit", "aabb")])
 def test_streaming_matches_cpu(name, hosts):
     size, options = len(hosts), OPTIONS[name]
@@ -89,7 +88,6 @@ def test_ddp_islands_match_plain_islands_on_cpu():
     torch.testing.assert_close(on_nccl(4, replica), [expected] * 4)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "hosts"), [*((name, "aa") for name in ("dense", "onebit", "topk", "local")), ("chunks", "aabb")]
 )

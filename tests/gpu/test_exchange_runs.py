@@ -84,7 +84,6 @@ def test_estimated_scores_of_a_split_gossip_run_match_the_cpu(tmp_path):
         assert found[key] == pytest.approx(expected[key], rel=0.01)
 
 
-@pytest.mark.sampled
 @pytest.mark.standin
 @pytest.mark.parametrize(
     "exchange", [{}, {"codec": "fp16"}, {"aggregator": "median"}, {"topology": "ring"}], ids=str
@@ -95,7 +94,6 @@ def test_run_without_kernels_needs_no_cupy(exchange, tmp_path):
 
 
 @pytest.mark.wide
-@pytest.mark.sampled
 @pytest.mark.standin
 @pytest.mark.parametrize("codec", ["topk", "onebit", {"name": "qsgd", "rounding": "nearest"}], ids=str)
 @pytest.mark.parametrize(

@@ -42,7 +42,6 @@ def subject(to_device: Callable[[Host], Any] = from_cupy) -> Subject:
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize("to_device", [from_cupy, from_torch])
 @pytest.mark.parametrize("n", (0, 33) if standin.installed() else SIZES)
 @pytest.mark.parametrize("law", LAWS)

@@ -59,7 +59,6 @@ def test_local_training_never_blocks(executor, training, tmp_path):
     assert 0 < len(activity.h2d.where(blocking=False, pinned=True)) == len(activity.h2d) <= 3
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", STRATEGIES + OPTIONS, ids=lambda case: case.name)
 def test_more_local_steps_add_no_transfer_or_synchronisation_to_a_round(case, tmp_path):
     def second_round(steps):

@@ -19,7 +19,6 @@ VIA_CPU = ("codec-", "sparse-", "mixer-", "exchange-", "training-adam", *QUICK)
 """The cases that also resume on the CPU: compression, whose code differs by device, and a few others."""
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", as_parameters(CASES))
 def test_run_resumed_across_devices_matches_cpu(case, tmp_path):
     check_case(case, tmp_path, via_cpu=FULL or case.name.startswith(VIA_CPU))

@@ -98,7 +98,6 @@ def assert_matches_cpu(case, values, folder):
 SPLIT_CASES = list(generate_cases())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", as_parameters(SPLIT_CASES))
 def test_two_stages_match_cpu_without_gathering_the_model(case, tmp_path):
     if case.ranks == 2 and case.settings["parties"] > 2 and not FULL:
@@ -137,7 +136,6 @@ def test_split_recurrent_model_matches_cpu(model, split, tmp_path):
     assert_matches_cpu(case, train_and_resume(case, split, tmp_path / "split"), tmp_path / "cpu")
 
 
-@pytest.mark.sampled
 @pytest.mark.standin
 @pytest.mark.parametrize(
     "case",

@@ -101,7 +101,6 @@ def test_the_plan_holds_where_activations_outweigh_the_weights(name, split, tmp_
     assert len(peaks) == (2 if split else 1)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("models", "split", "ranks"),
     [(0.5, {}, 1), (2.5, {}, 2), (1.5, STAGES, 1), (1.5, {"parallel": {"party_ranks": 2}}, 2)],

@@ -14,7 +14,6 @@ pytestmark = pytest.mark.gpus(2)
 NOISE = [{"name": "clip", "norm": 1e-3}, {"name": "noise", "multiplier": 0.5, "where": "central"}]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("frozen", [False, True])
 @pytest.mark.parametrize("parallel", [{}, {"stages": 2, "balance": "layers"}, {"shards": 2}], ids=str)
 def test_looked_up_tokens_do_not_show(parallel, frozen, tmp_path):

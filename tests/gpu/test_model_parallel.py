@@ -93,7 +93,6 @@ def test_a_given_module_stays_where_it_is_until_it_is_placed():
         model.place()
 
 
-@pytest.mark.sampled
 @pytest.mark.standin
 @pytest.mark.parametrize(("how", "most"), [("stages", 2), ("shards", 16)])
 def test_only_activations_cross_devices_in_a_step(how, most):

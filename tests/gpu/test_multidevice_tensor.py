@@ -15,7 +15,6 @@ GPUS = ("cuda:0", "cuda:1")
 LAYOUT = DeviceLayout.of([(5000, device) for device in GPUS])
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("devices", [GPUS, ("cuda:1", "cpu"), ("cpu", "cuda:0")], ids="+".join)
 @pytest.mark.not_on_null("torch cannot hand the number in 2 ** x to a kernel that is written in Python")
 def test_operations_match_plain_tensors(devices):
@@ -24,7 +23,6 @@ def test_operations_match_plain_tensors(devices):
             laws.matches_plain(statement, 0, [[4, 6], [3], [4, 6], [7]], devices, table is laws.ON_HOST)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("name", "options"), laws.OPTIMIZERS, ids=str)
 def test_optimizer_steps_parameters_on_two_gpus(name, options):
     laws.optimizer_matches_plain(name, options, GPUS)

@@ -49,7 +49,6 @@ def train(kind, options, devices, transport):
     return saved[0]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "options"), CASES)
 def test_optimizer_resumed_across_devices_matches_cpu(kind, options):
     actual = run_ranks(2, lambda transport: train(kind, options, DEVICES, transport), timeout=300)

@@ -81,7 +81,6 @@ CASES = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", CASES)
 def test_prepared_and_staged_buckets_give_the_bits_and_bytes_of_ordinary_calls(case, monkeypatch):
     monkeypatch.setattr(node_slices, "AT_ONCE", 512)  # Some slices then pass in several parts.

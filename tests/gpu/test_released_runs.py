@@ -10,12 +10,11 @@ from hpc_fl.session import Session
 from hpc_fl.cli.app import load
 from hpc_fl.comm.threads.transport import run_ranks
 
-pytestmark = pytest.mark.gpus(2)
+pytestmark = [pytest.mark.gpus(2), pytest.mark.every_case]
 
 RELEASED = Path(__file__).parents[1] / "released"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "split"),
     [

@@ -31,7 +31,6 @@ def test_cases_cover_the_registry():
     assert {make(N).name for make in CASES.values()} == set(CODECS)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", CASES)
 def test_payloads_and_residuals_match_the_cpu(case):
     codec = CASES[case](N)
@@ -124,7 +123,6 @@ def test_unusable_split_buffers_are_rejected():
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize("split", [False, True])
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("law", section_laws.LAWS)
@@ -134,7 +132,6 @@ def test_a_buffer_of_several_sections(law, case, split, monkeypatch):
     law(CASES[case](section_laws.N), layout.distribute if split else torch.Tensor.cuda)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", ["choco onebit", "diloco"])
 def test_an_exchange_of_several_sections(case, monkeypatch):
     section_laws.lower_the_limit(monkeypatch)

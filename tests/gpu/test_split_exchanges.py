@@ -90,7 +90,6 @@ def assert_matches_cpu(kind, layout, **options):
     torch.testing.assert_close(found, expected, rtol=0, atol=tolerance)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", EXCHANGES)
 def test_aggregate_matches_the_cpu(kind):
     assert_matches_cpu(kind, ODD)
@@ -101,7 +100,6 @@ def test_party_with_a_nan_on_one_gpu_is_excluded_on_all(kind):
     assert_matches_cpu(kind, ODD, placement=((0, 1, 2), (3,), (4,)), broken=(1,))
 
 
-@pytest.mark.sampled
 @pytest.mark.standin
 @pytest.mark.parametrize("layout", [ODD, unsplit("cuda:1")], ids=["split", "second GPU"])
 @pytest.mark.parametrize("kind", WITHOUT_KERNELS)
@@ -110,7 +108,6 @@ def test_exchanges_without_kernels_run_without_cupy(kind, layout):
         assert_matches_cpu(kind, layout)
 
 
-@pytest.mark.sampled
 @pytest.mark.standin
 @pytest.mark.parametrize("kind", EXCHANGES)
 def test_each_gpu_peaks_at_most_at_six_tenths_of_one(kind):

@@ -90,7 +90,6 @@ def test_pairs_cover_the_registry():
     assert {method for method, _ in PAIRS} == {"dense", *MIXERS}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("method", "name"), PAIRS)
 def test_rows_match_the_cpu(method, name):
     assert_matches_cpu(encoded(method, name), ODD)

@@ -225,7 +225,6 @@ def test_a_weight_that_is_not_sharded_stays_on_its_device():
     assert activity.p2p.nbytes < 8 * x.nbytes  # A weight has 128 times the bytes of x.
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("parallel", "layer", "warning"),
     [
@@ -345,7 +344,6 @@ class Stacked(nn.Module):
         return torch.bmm(x.expand(3, -1, -1), self.experts).mean(0)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options", [{"devices": GPUS, "balance": "layers"}, SHARDS], ids=["stages", "shards"]
 )

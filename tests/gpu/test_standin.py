@@ -217,16 +217,19 @@ def test_the_command_configures_child_processes():
     assert "ModuleNotFoundError" in done.stderr
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("require", "outcome"), [("", "1 skipped"), ("all", "1 failed")])
 def test_a_cuda_build_without_a_gpu_skips_unless_required(tmp_path, require, outcome):
     (tmp_path / "torch" / "lib").mkdir(parents=True)
     (tmp_path / "torch" / "lib" / "libc10_cuda.so").touch()
     (tmp_path / "torch" / "__init__.py").write_text("class cuda: is_available = bool")
     arguments = "-m", "pytest", "-p", "no:cacheprovider", __file__
-    done = python(*arguments, PYTHONPATH=str(tmp_path), HPC_FL_REQUIRE=require)
+    note = tmp_path / "note"
+    done = python(
+        *arguments, PYTHONPATH=str(tmp_path), HPC_FL_REQUIRE=require, HPC_FL_NO_DEVICES_NOTE=str(note)
+    )
     assert outcome in done.stdout
     assert "needs a CPU-only torch" in done.stdout
+    assert require or "needs a CPU-only torch" in note.read_text()
 
 
 def test_concurrent_callers_share_one_build_per_input(tmp_path, monkeypatch):

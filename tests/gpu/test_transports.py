@@ -131,7 +131,6 @@ def test_a_single_rank_copies_nothing():
     assert not activity
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("own_transport", [False, True])
 def test_train_without_mpirun_matches_the_cpu(tmp_path, own_transport):
     def trained(device):

@@ -55,7 +55,6 @@ def compile_once(nvrtc, text, architecture):
 
 
 @pytest.mark.wide(times=2)
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "architecture",
     [*(pytest.param(sm, marks=pytest.mark.slow) for sm in ARCHITECTURES[:-1]), ARCHITECTURES[-1]],

@@ -26,7 +26,6 @@ from simt.subject import subject, subject_on
 SAMPLED = 32 * 1024
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("n", [pytest.param(n, marks=pytest.mark.slow) if n >= 1000 else n for n in SIZES])
 @pytest.mark.parametrize("law", LAWS)
 def test_law(built: Path, law: str, n: int) -> None:

@@ -62,6 +62,11 @@ def gloo_group(store, rank, size):
     return group
 
 
+def release(group):
+    """Take a result of `gloo_group` out of torch's table, so that it ends with its last reference."""
+    dist.distributed_c10d._world.pg_map.pop(group, None)
+
+
 def run_process_groups(size, fn, seconds=60.0):
     """Return `fn(group)` of every rank, where `group` is a ProcessGroup that DDP and hpc_fl accept."""
     store = dist.HashStore()

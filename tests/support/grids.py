@@ -1,11 +1,17 @@
 """Select a fixed part of each test's grid of parameters, unless ``HPC_FL_FULL_GRIDS=1`` asks for all of it.
 
+Markers reduce a grid first:
+
 - ``@pytest.mark.pairwise`` keeps enough cases to have each pair of values of three or more parameters.
 - ``@pytest.mark.wide`` keeps enough cases to have each value, for a costly grid of two parameters.
 - ``@pytest.mark.full_grid`` marks a case that only repeats the path of another with other numbers.
-- ``@pytest.mark.sampled`` leaves three quarters of the selected cases to the slow tier.
 
-A test without these markers runs all of its cases.
+The recorded costs (costs.py) decide among the rest. A case without a record always runs.
+
+- Each function keeps its cheapest cases within a budget, and at least one. These are CI's tests.
+  ``@pytest.mark.every_case`` keeps the costly cases too.
+- Of those, each file's cheapest within a budget are the quick tests, and the others are marked slow.
+  ``@pytest.mark.quick`` makes a costly test quick.
 """
 
 import heapq
@@ -16,9 +22,18 @@ from itertools import combinations
 
 import pytest
 
+from support import costs
+
 FULL = os.environ.get("HPC_FL_FULL_GRIDS") == "1"
+# CONTRIBUTING.md has the time limits that these budgets serve.
+FUNCTION_SECONDS = 0.5
+SHORT_LIST, SHORT_LIST_SECONDS = 5, 3.0
+"""So few cases are usually different scenarios, and not one path with other numbers. They get more time."""
+FILE_SECONDS = 0.5
+NEVER_QUICK = ("slow", "root", "horovod", "mpich")
 MARKERS = (
-    "sampled: a fixed quarter of the selected cases is quick, and the rest is slow",
+    "every_case: CI runs each case, whatever it costs",
+    "quick: is among the quick tests, whatever it costs",
     "pairwise: each pair of the parameters' values runs at least once",
     "wide(*names, times=1): each value of the named parameters, by default of all, runs this often",
     "full_grid: runs only with HPC_FL_FULL_GRIDS=1",
@@ -35,8 +50,8 @@ def thinned(values, step):
     return values if FULL else values[::step]
 
 
-def select(items):
-    """Return the collected tests that are to run, in their order, and mark the slow part of sampled ones."""
+def select(items, *, by_cost=True):
+    """Return the collected tests that are to run, in their order, and mark the costly ones as slow."""
     groups = defaultdict(list)
     for item in items:
         if FULL or not item.get_closest_marker("full_grid"):
@@ -45,14 +60,24 @@ def select(items):
     for cases in groups.values():
         reduced = cases[0].get_closest_marker("pairwise") or cases[0].get_closest_marker("wide")
         chosen = _cover(cases) if reduced and not FULL else cases
+        if by_cost and not FULL and not cases[0].get_closest_marker("every_case"):
+            seconds = SHORT_LIST_SECONDS if len(chosen) <= SHORT_LIST else FUNCTION_SECONDS
+            chosen = costs.within(chosen, seconds, at_least=1)
         kept.update(chosen)
-        quick = [
-            one for one in chosen if one.get_closest_marker("sampled") and not one.get_closest_marker("slow")
-        ]
-        # A seeded draw, unlike every fourth case, does not follow one parameter.
-        for case in random.Random(0).sample(quick, len(quick) * 3 // 4):
+    selected = [item for item in items if item in kept]
+    _mark_slow(selected)
+    return selected
+
+
+def _mark_slow(items):
+    """Mark the cases that exceed their file's share of the quick tests."""
+    files = defaultdict(list)
+    for item in items:
+        if not any(map(item.get_closest_marker, (*NEVER_QUICK, "quick"))):
+            files[item.path].append(item)
+    for cases in files.values():
+        for case in set(cases).difference(costs.within(cases, FILE_SECONDS)):
             case.add_marker(pytest.mark.slow)
-    return [item for item in items if item in kept]
 
 
 def _cover(cases):

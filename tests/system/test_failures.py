@@ -132,7 +132,6 @@ PLAIN = ("exception", "error", "interrupt")
 """Also without ULFM, where the rest would be the same code again; errors and exits wait 5 s for agreement."""
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "ulfm"), [*((kind, True) for kind in FAILURES), *((kind, False) for kind in PLAIN)]
 )
@@ -295,7 +294,6 @@ def _early(folder: Path, first: str, *, ulfm: bool, ranks: int = 3) -> "subproce
     return launch(script, ranks, ulfm)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("first", "ulfm", "said"),
     [
@@ -386,7 +384,6 @@ while True:
         time.sleep(0.1)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("signum", "ulfm"),
     [(signal.SIGTERM, False), (signal.SIGTERM, True), (signal.SIGINT, True), (signal.SIGUSR1, True)],

@@ -15,8 +15,9 @@ def files_of(*names):
 COLLECTIVES = files_of("dense", "mixer", "pairwise", "reduction", "sparse", "window")
 
 
+@pytest.mark.quick
 def test_quick_parallel_tests_pass_on_two_ranks():
-    assert_tests_pass(2, "tests/parallel", "-m", "not slow")
+    assert_tests_pass(2, "tests/parallel", "-m", "not slow", seconds=900)
 
 
 @pytest.mark.slow

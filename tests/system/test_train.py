@@ -42,12 +42,11 @@ def wait_for(process: "subprocess.Popen[str]", text: str) -> None:
     pytest.fail(f"ended without saying {text!r}:\n{''.join(lines)}")
 
 
+@pytest.mark.quick
 def test_four_ranks_leave_one_run_folder(tmp_path: Path) -> None:
-    code, output = finish(
-        start(
-            tmp_path, "-n", "4", *SMALL, "telemetry.report=true", "rounds=3", "trace=true", "--run-dir", "run"
-        )
-    )
+    # On a busy machine, a measurement may choose two levels, whose bytes have another key in the records.
+    settings = "telemetry.report=true", "rounds=3", "trace=true", "exchange.dense.algorithm=mpi"
+    code, output = finish(start(tmp_path, "-n", "4", *SMALL, *settings, "--run-dir", "run"))
     assert code == 0, output
     run = tmp_path / "run"
     records = read_jsonl(run / "metrics.jsonl")

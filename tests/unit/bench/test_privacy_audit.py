@@ -15,7 +15,6 @@ def test_every_mode_that_reports_an_epsilon_is_audited(option, prefix):
     assert audited == declared - {Mode.VERTICAL}  # vertical runs report no epsilon
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name",
     [

@@ -40,7 +40,6 @@ def meet(folder: Path, sites: str, rounds: int, *, resume: bool = True, **change
     return run_ranks(len(sites), rank)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "keeps", [{}, {"strategy": "scaffold"}, {"exchange": {"codec": "topk", "collective": "allgather"}}]
 )

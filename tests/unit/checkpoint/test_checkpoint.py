@@ -110,7 +110,6 @@ def remove(folder: Path, name: str) -> str:
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @SIZES
 @pytest.mark.parametrize("damage", [truncate, flip, remove])
 @pytest.mark.parametrize("name", ["server.safetensors", "manifest.json", "last parties"])

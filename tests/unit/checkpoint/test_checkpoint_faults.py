@@ -28,7 +28,6 @@ from hpc_fl.errors import CheckpointError
 SIZES = pytest.mark.parametrize("size", [1, 2, 3, 4])
 
 
-@pytest.mark.sampled
 @SIZES
 @pytest.mark.parametrize("name", ["server.safetensors", "manifest.json", "last parties"])
 def test_a_failed_write_fails_everywhere_and_harms_nothing(
@@ -163,7 +162,6 @@ def write_and_be_killed(root: Path, round: int, keep: int, steps: int) -> bool:
     return False
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("before", "after", "keep"),
     [

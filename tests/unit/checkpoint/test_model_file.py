@@ -70,7 +70,6 @@ def test_result_module_owns_its_tensors_and_can_be_trained_further(tmp_path: Pat
     assert not torch.equal(module.first.weight, before)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("make", [Own, half])
 @pytest.mark.parametrize("changes", [{}, {"exchange": {"topology": "ring"}}], ids=["agreed", "gossip"])
 def test_the_run_folder_has_the_model(make: Any, changes: dict[str, Any], tmp_path: Path) -> None:

@@ -63,7 +63,6 @@ def held(folder: Path) -> set[int]:
     return {int(name.split("/")[0]) for file in newest.glob("parties-*") for name in load_file(file)}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("topology", [None, "ring"])
 def test_each_site_stores_its_parties_and_resuming_matches_an_uninterrupted_run(
     tmp_path: Path, train: Train, topology: str | None

@@ -165,6 +165,7 @@ def test_optimiser_state_of_format_3_never_goes_to_another_layer_of_the_same_sha
     assert "this state is reset: optimizer.0" in caplog.text
 
 
+@pytest.mark.every_case
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "name"),
@@ -299,7 +300,6 @@ def test_a_party_resumes_with_another_split_without_a_shared_file_system(tmp_pat
         torch.testing.assert_close(result.model.state_dict(), expected.model.state_dict())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("failure", ["midway", "no folder on one file system"])
 def test_a_full_disk_is_an_error_on_every_rank(failure, tmp_path, monkeypatch, request):
     begin, write = layout.begin, files.write_durably

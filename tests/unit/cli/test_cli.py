@@ -48,7 +48,6 @@ def test_starting_needs_no_torch() -> None:
     assert done.returncode == 0
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("launch", [[], ["-n", "4"]])
 def test_a_mistake_is_one_line_and_exit_code_2(tmp_path: Path, launch: list[str]) -> None:
     done = hpc_fl("train", *launch, "training.optimzer.lr=0.1", cwd=tmp_path)
@@ -76,7 +75,6 @@ def test_a_dry_run_prints_configuration_and_command(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("choice", ["--no-ulfm", "comm.transport=horovod", "cohort.first=2"])
 def test_ulfm_can_be_disabled(choice: str, tmp_path: Path) -> None:
     without = hpc_fl("train", "-n", "3", "--dry-run", choice, cwd=tmp_path).stdout
@@ -131,7 +129,6 @@ def test_plan_shows_the_stages(tmp_path: Path) -> None:
     assert "in one piece" in done.stdout
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("words", [("report", "nowhere"), ("train", "--resume", "name=never-ran")])
 def test_error_names_the_missing_run(tmp_path: Path, words: tuple[str, ...]) -> None:
     done = hpc_fl(*words, cwd=tmp_path)

@@ -102,7 +102,6 @@ def test_a_submitted_elastic_job_keeps_its_nodes_and_needs_no_launcher(tmp_path)
         dry_run("submit --elastic")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("line", "said"),
     [

@@ -46,7 +46,6 @@ def test_every_command_is_in_one_group_and_train_is_first():
     assert all(f"\n{heading}:\n" in text for heading in GROUPS)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", GROUP.commands)
 def test_summary_is_a_whole_sentence_on_one_line(name):
     summary = GROUP.commands[name].help.partition("\n\n")[0]
@@ -70,7 +69,6 @@ def test_bench_help_lists_every_benchmark_with_its_summary():
     assert all(f"{name} {benchmark.summary}" in text for name, benchmark in BENCHMARKS.items())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", BENCHMARKS)
 def test_benchmark_help_shows_its_options_with_meanings_and_defaults(name):
     benchmark, text = BENCHMARKS[name], "".join(help_of("bench", name).split())

@@ -211,7 +211,6 @@ def test_a_suspended_job_cannot_be_cancelled_gracefully(desk: Desk) -> None:
     assert desk.ended.read_text().splitlines()[-1] == "8_1"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "state", ["REQUEUE_HOLD", "SPECIAL_EXIT", "RESV_DEL_HOLD", "STAGE_OUT", "STOPPED", "NEW"]
 )

@@ -83,7 +83,6 @@ def test_a_configured_topology_comes_first() -> None:
     assert sum(line.split()[1:2] == ["ring"] for line in found) == 1, "and is not compared with itself"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("topology", "parties", "ranks"), [("ring", 6, 3), ("exponential", 6, 4), ("complete", 3, 3)]
 )
@@ -172,7 +171,6 @@ def test_another_file_is_refused(tmp_path: Path, text: str, told: str) -> None:
     assert len(str(caught.value).splitlines()) == 1
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("hosts", "within", "between"), [("aa", True, False), ("ab", False, True), ("aabb", True, True)]
 )
@@ -216,7 +214,6 @@ def test_a_codec_that_the_machine_file_lacks_is_assumed(tmp_path: Path) -> None:
     assert re.search(r"chunks: encode .* assumed", told)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("words", "told"),
     [

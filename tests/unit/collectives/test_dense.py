@@ -28,7 +28,6 @@ SIZES_OF_WORLDS = [1, 2, 5]  # 3 and 4: under mpirun, tests/system/test_mpirun.p
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES_OF_WORLDS)
 @pytest.mark.parametrize("case", dense_laws.CASES.values(), ids=dense_laws.CASES)
 @pytest.mark.parametrize("law", dense_laws.LAWS)
@@ -39,7 +38,6 @@ def test_dense_allreduce_property(
 
 
 @pytest.mark.wide
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 5])
 @pytest.mark.parametrize("law", auto_laws.LAWS)
 @pytest.mark.usefixtures("fastest_allreduce")

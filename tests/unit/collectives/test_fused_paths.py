@@ -55,7 +55,6 @@ def count_calls(monkeypatch, cls, method):
     return calls
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("size", "n"), [(2, 5), (2, 20_011), (3, 1003), (4, 77)])
 @pytest.mark.parametrize(
     ("block", "options"),
@@ -212,7 +211,6 @@ def test_fused_one_bit_names_the_sender_of_an_invalid_payload(monkeypatch, phase
         run_ranks(2, lambda transport: reduction(transport, OneBit()).allreduce(torch.ones(16)))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("size", "n"), [(1, 9), (2, 20_011), (3, 1003), (4, 77)])
 @pytest.mark.parametrize(
     ("codec", "options"),

@@ -76,7 +76,6 @@ def test_number_of_batches_does_not_grow_with_depth():
     assert counts == {len(LAYER)}
 
 
-@pytest.mark.sampled
 @pytest.mark.usefixtures("stripe")
 @pytest.mark.parametrize(("ranks", "feedback"), [(2, True), (3, True), (4, False)])
 def test_results_and_state_match_unbatched_powersgd(ranks, feedback):
@@ -94,7 +93,6 @@ def test_results_and_state_match_unbatched_powersgd(ranks, feedback):
             np.testing.assert_allclose(state["residual"], residual, atol=1e-3)
 
 
-@pytest.mark.sampled
 @pytest.mark.usefixtures("stripe")
 @pytest.mark.parametrize("interruption", ["resume", "rollback", "state inside a rollback"])
 def test_interrupted_run_is_bitwise_identical(interruption):

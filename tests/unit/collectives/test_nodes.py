@@ -40,7 +40,6 @@ def on_hosts(hosts, work):
 
 
 @pytest.mark.wide(times=3)
-@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", ["aabb", "abcabc", "bbbaaa"])
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("law", LAWS)
@@ -49,7 +48,6 @@ def test_property_of_two_levels(law, case, hosts):
 
 
 @pytest.mark.wide
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", ["onebit-blocks", "2-bits", "chunks", "topk", "bounded"])
 @pytest.mark.parametrize("law", ONE_LEVEL_LAWS)
 def test_property_of_rows_between_nine_nodes(law, case):

@@ -24,7 +24,6 @@ Law = Callable[[Transport, Case], None]
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 5])  # 3 and 4: under mpirun, tests/system/test_mpirun.py
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 @pytest.mark.parametrize("law", reduction_laws.LAWS)

@@ -37,7 +37,6 @@ SIZES = [1, 2, 5]  # 3 and 4: under mpirun, tests/system/test_mpirun.py
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
 @pytest.mark.parametrize("law", [*sparse_laws.LAWS, sparse_bytes_laws.law_what_is_counted_is_what_is_sent])
@@ -46,7 +45,6 @@ def test_sparse_reduction_property(law: Law, make: Make, size: int) -> None:
 
 
 @pytest.mark.wide
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("make", EXACT.values(), ids=EXACT)
 def test_exact_scheme_property(make: Make, size: int) -> None:
@@ -54,7 +52,6 @@ def test_exact_scheme_property(make: Make, size: int) -> None:
     run_ranks(size, lambda transport: law(transport, make))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("make", GLOBAL.values(), ids=GLOBAL)
 def test_global_topk_property(make: Make, size: int) -> None:
@@ -62,7 +59,6 @@ def test_global_topk_property(make: Make, size: int) -> None:
 
 
 @pytest.mark.wide
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("law", [*sparse_laws.LAWS_OF_ALL, *sparse_bytes_laws.LAWS_OF_ALL])
 def test_property_across_schemes(law: Callable[[Transport], None], size: int) -> None:

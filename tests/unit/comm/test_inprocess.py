@@ -24,7 +24,6 @@ Law = Callable[[Transport], None]
 
 
 @pytest.mark.wide(times=2)
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
 @pytest.mark.parametrize("law", LAWS)
 def test_law(law: Law, size: int) -> None:

@@ -39,7 +39,6 @@ def squared(x: Floats) -> float:
     return float(np.square(x.astype(np.float64)).sum())
 
 
-@pytest.mark.sampled
 @ALL
 def test_serialised_payload_decodes_without_its_codec(case: str) -> None:
     for n in SIZES:
@@ -72,7 +71,6 @@ def test_accumulate_adds_the_weighted_decoded_buffer(case: str) -> None:
 STOCHASTIC = ("randomk", "randomk-unbiased", "qsgd-2", "qsgd-4", "qsgd-7", "qsgd-8")
 
 
-@pytest.mark.sampled
 @ALL
 def test_the_error_is_within_the_contraction_bound(case: str) -> None:
     rounds, slack = (100, 1.25) if case in STOCHASTIC else (1, 1 + 1e-5)
@@ -126,7 +124,6 @@ def test_lowrank_random_start_meets_its_contraction_on_average() -> None:
     assert np.mean(errors) <= (1 - 0.1) * squared(x)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", [name for name in CASES if CASES[name](9).unbiased])
 def test_unbiased_codecs_are_right_in_expectation(case: str) -> None:
     n, rounds = 33, 1000

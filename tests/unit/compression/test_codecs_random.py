@@ -24,7 +24,6 @@ def test_chosen_elements_are_distinct_and_ascend_below_n(n: int, share: float, n
     assert k == 0 or (indices[0] >= 0 and indices[-1] < n)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("n", "k"), [(9, 3), (33, 5), (64, 64)])
 def test_every_element_is_chosen_as_often_as_any_other(n: int, k: int) -> None:
     rounds = 2000

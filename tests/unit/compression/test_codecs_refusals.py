@@ -91,7 +91,6 @@ WRONG: dict[str, Any] = {
 
 
 @pytest.mark.wide(times=2)
-@pytest.mark.sampled
 @ALL
 @pytest.mark.parametrize("wrong", WRONG)
 def test_invalid_buffers_raise_codec_error(case: str, wrong: str) -> None:

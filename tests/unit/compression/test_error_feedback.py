@@ -50,7 +50,6 @@ def kept_back(feedback: ErrorFeedback, party: int, last: Payload) -> Tensor:
     return kept["residual"] - decoded(last) if "scales" in kept else kept["residual"]
 
 
-@pytest.mark.sampled
 @ALL
 @pytest.mark.parametrize("whole", [False, True])
 def test_payloads_plus_residual_equal_the_updates(case: str, whole: bool) -> None:

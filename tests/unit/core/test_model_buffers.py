@@ -95,7 +95,6 @@ def test_ranks_begin_with_what_rank_0_has(other: str, nbytes: int, monkeypatch: 
     assert sent == [nbytes] * 2 if nbytes else not sent
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("exchange", ENCODED.values(), ids=ENCODED)
 def test_constants_stay_as_they_are(exchange: dict[str, Any], tmp_path: Path) -> None:
     before = Constants().state_dict()

@@ -52,7 +52,6 @@ def test_operation_that_torch_rejects_is_rejected(statement):
             laws.execute(statement, laws.operands(0, cuts))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("name", "options"), laws.OPTIMIZERS, ids=str)
 def test_optimizer_steps_split_parameters(name, options):
     laws.optimizer_matches_plain(name, options)

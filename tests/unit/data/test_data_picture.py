@@ -30,7 +30,6 @@ def test_the_matrix_sums_to_sizes_and_to_labels(parties: int) -> None:
     np.testing.assert_array_equal(matrix.sum(axis=0), np.full(20, 10))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("shape", [(1, 1), (5, 10), (1000, 100)])
 def test_a_picture_is_written_for_any_size(shape: tuple[int, int], tmp_path: Path) -> None:
     draw(np.random.default_rng(0).integers(0, 50, shape), tmp_path / "labels.png")

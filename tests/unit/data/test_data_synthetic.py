@@ -27,7 +27,6 @@ DATA = {task: make(task) for task in TASKS}
 ALL = {task: data.train.rows(np.arange(N)) for task, data in DATA.items()}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("task", TASKS)
 @given(indices=st.lists(st.integers(0, N - 1), max_size=30))
 def test_a_row_is_the_same_whichever_rows_are_asked_for_with_it(task: TaskName, indices: list[int]) -> None:

@@ -221,7 +221,6 @@ def test_parties_count_by_their_tokens_that_have_a_label(tmp_path: Path) -> None
         run(solo(), tmp_path / "none", strategy={"name": "fedavg", "weighting": "tokens"})
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_overlapping_windows_are_cut_on_demand_with_the_same_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ranks: int

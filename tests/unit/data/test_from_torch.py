@@ -40,7 +40,6 @@ def test_one_partys_weights_equal_those_of_a_plain_dataloader_loop(tmp_path):
     assert not torch.allclose(model[0].weight, Net()[0].weight, atol=1e-2)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [

@@ -56,7 +56,6 @@ def test_other_parties_are_refused(tmp_path: Path) -> None:
         run(solo(), tmp_path / "run", data=data, **LOCAL)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("executor", ["loop", "vmap"])
 @pytest.mark.parametrize("cohort", ["all", {"name": "weighted", "size": 2}])
 def test_a_table_may_grow(executor: str, cohort: Any, tmp_path: Path) -> None:

@@ -44,7 +44,6 @@ def cases(draw: st.DrawFn) -> tuple[ArraySource, int, int]:
     return source_of(labels), parties, draw(st.integers(0, 2**32))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", COVERING)
 @given(case=cases())
 def test_every_sample_is_held_exactly_once_and_no_party_is_empty(
@@ -59,7 +58,6 @@ def test_every_sample_is_held_exactly_once_and_no_party_is_empty(
     np.testing.assert_array_equal(np.sort(np.concatenate(made.rows)), np.arange(len(source)))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ALL)
 @given(case=cases())
 def test_the_seed_makes_the_partition_and_rows_ascend(name: str, case: tuple[ArraySource, int, int]) -> None:

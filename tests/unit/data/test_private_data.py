@@ -76,7 +76,6 @@ def test_the_split_does_not_depend_on_labels(tmp_path, noise, options):
     assert 0 < len(one.judged.x) < 25
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("options", [{}, DECLARED, DECLARED | {"online": 1}])
 def test_a_replaced_row_changes_one_sample_at_most(tmp_path, options):
     rows = rows_of(0, 20)

@@ -44,7 +44,6 @@ DAMAGE = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("running", [False, True])
 @pytest.mark.parametrize("codec", ["topk", "onebit"])
 def test_each_fault_is_named_and_training_continues_as_if_nothing_was_loaded(codec, running):

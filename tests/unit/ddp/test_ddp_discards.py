@@ -78,7 +78,6 @@ def test_a_discarded_spike_reaches_no_later_gradient_however_it_is_cleared(fused
         assert torch.equal(*on_ranks(2, work))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("how", [None, 1 / 15, 0.05, 0.02, *MAIN])
 @pytest.mark.parametrize("hosts", [None, "aabb"])
 def test_a_state_saved_after_a_skipped_step_resumes_exactly_without_the_spike(how, hosts):

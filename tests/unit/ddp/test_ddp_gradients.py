@@ -33,7 +33,6 @@ def mixed_dtypes(dtype):
     return module
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("size", "dtype"), [(1, torch.float32), (3, torch.bfloat16), (4, torch.float32)])
 def test_dense_is_bitwise_identical_to_ddp(size, dtype):
     module = mixed_dtypes(dtype)
@@ -72,14 +71,12 @@ def test_topk_equals_error_feedback_written_in_plain_torch():
     torch.testing.assert_close(trained[0], torch.cat([one.detach().flatten() for one in module.parameters()]))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", WITH_FEEDBACK)
 def test_applied_gradients_and_residuals_add_up_to_the_true_mean(name):
     module = Net()
     assert_conserved(on_ranks(3, lambda g: gathered(Rank(g, module, WITH_FEEDBACK[name]).train(range(4)))))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", OPTIONS)
 def test_every_option_of_ddp_conserves_gradients_and_needs_no_copy_of_its_buckets(name):
     module = Net()
@@ -93,7 +90,6 @@ def test_every_option_of_ddp_conserves_gradients_and_needs_no_copy_of_its_bucket
     assert_conserved(on_ranks(2, work))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("codec", [FP16(), BF16(), QSGD(8), Identity(), TopK(ratio=1.0), "identity"], ids=str)
 def test_precise_codecs_stay_close_to_ddp(codec):
     module = Net()
@@ -161,7 +157,6 @@ def test_accumulated_gradients_are_conserved_and_no_sync_sends_nothing(no_sync):
     assert_conserved(on_ranks(2, work))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("set_to_none", [True, False])
 @pytest.mark.parametrize(("name", "view"), [("topk", False), ("onebit", False), ("onebit", True)])
 def test_nothing_is_lost_for_parameters_that_some_or_all_ranks_leave_unused(name, view, set_to_none):

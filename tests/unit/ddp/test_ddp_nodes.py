@@ -31,7 +31,6 @@ def on_nodes(work):
     return on_ranks(4, work, "aabb")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ROUTES)
 def test_gradients_are_conserved_and_a_resume_with_an_overflow_is_exact(name):
     module = Net(branches=True)

@@ -125,7 +125,6 @@ def test_a_sparse_method_sends_the_smallest_tensors_whole_within_its_bytes(size)
     assert [bool(error < 0.02) for error in errors] == [False, True, False, True]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize(("size", "ratio"), [(2, 0.05), (3, 0.02)])
 def test_a_resumed_run_with_a_scaler_and_overflows_is_bitwise_identical(name, size, ratio):

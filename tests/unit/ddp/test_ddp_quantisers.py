@@ -28,7 +28,6 @@ def resume(saved, second, state=None):
     return second
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", RATIOS)
 @pytest.mark.parametrize("hosts", [None, "aabb"])
 def test_gradients_are_conserved_and_a_resume_is_exact_also_after_an_overflow(name, hosts):

@@ -43,7 +43,6 @@ def resumed(size, module, codec, *states, **options):
     return on_ranks(size, work)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "stop"),
     [*product(MAIN, (1, 3)), ("topk", 0), ("topk warm-up", 2), ("qsgd", 2), ("dense", 2)],
@@ -86,7 +85,6 @@ def test_a_running_job_can_go_back_to_an_earlier_state():
     on_ranks(2, work)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("before", "after"), [(3, 2), (2, 3)])
 @pytest.mark.parametrize("name", MAIN)
 def test_another_number_of_ranks_keeps_what_is_owed(name, before, after):
@@ -95,7 +93,6 @@ def test_another_number_of_ranks_keeps_what_is_owed(name, before, after):
     assert_conserved(resumed(after, module, MAIN[name], *states), owed(merged))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("before", "after"), [("onebit", "topk"), ("topk", "lowrank"), ("lowrank", "onebit")]
 )
@@ -111,7 +108,6 @@ def test_a_codec_without_feedback_warns_that_it_drops_the_residuals(codec):
         resumed(2, module, codec, states[0])
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", MAIN)
 def test_a_state_saved_by_rank_0_alone_warns_when_it_is_saved_and_loaded(name):
     module = Net()

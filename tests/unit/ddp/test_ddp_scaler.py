@@ -32,7 +32,6 @@ def train_scaled(rank, steps, overflows=()):
     return scales
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", CODECS)
 def test_a_changing_scale_and_skipped_steps_leave_no_trace(name):
     """The result is bitwise that of an unscaled run without the batches that overflowed."""
@@ -59,7 +58,6 @@ def test_the_delayed_first_exchange_of_a_static_graph_is_unscaled_too():
     on_ranks(2, work)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", MAIN)
 def test_an_overflow_right_after_a_resume_keeps_the_loaded_residuals(name):
     module = Net()
@@ -92,7 +90,6 @@ def test_a_script_can_report_its_own_loss_scale():
     on_ranks(2, work)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("options", [{}, {"static_graph": True}, {"gradient_as_bucket_view": True}], ids=str)
 def test_fp16_autocast_backs_off_as_under_ddp_and_then_trains(options):
     module = Net()

@@ -97,7 +97,6 @@ def test_the_disk_is_the_fallback_when_a_rank_dies_with_its_buddy(tmp_path):
     torch.testing.assert_close(weights(run.survivors[0]), undisturbed(tmp_path, **settings))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "settings", [{}, SCAFFOLD | {"elastic": {"replicas": 3}}], ids=["stateless", "3 replicas"]
 )
@@ -108,7 +107,6 @@ def test_one_survivor_is_enough_if_it_holds_all_state(tmp_path, settings):
     torch.testing.assert_close(weights(run.results[3]), undisturbed(tmp_path, **settings))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("scheme", ["auto", "split"])
 def test_only_the_dead_ranks_residual_is_dropped_and_the_record_says_so(tmp_path, scheme):
     exchange = {"exchange": TOP_K["exchange"] | {"sparse": {"scheme": scheme}}}
@@ -198,7 +196,6 @@ def test_the_byte_counts_include_the_recovery_and_continue_under_a_new_rank_zero
     assert elapsed == sorted(elapsed)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "settings", [SCAFFOLD, {"exchange": {"topology": "ring"}}], ids=["scaffold", "gossip"]
 )
@@ -228,7 +225,6 @@ def test_a_damaged_rescue_file_is_skipped_with_a_warning(tmp_path):
     torch.testing.assert_close(weights(result), undisturbed(tmp_path, **settings))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("module", "name"), [(checkpoint, "write_tensors"), (jsonl, "_write_line")])
 def test_training_pauses_while_the_disk_is_full(tmp_path, monkeypatch, module, name):
     write, calls = getattr(module, name), iter(range(1000))

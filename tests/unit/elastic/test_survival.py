@@ -10,7 +10,6 @@ DEAD = "exit code 9"
 SPARE = "exit code 0"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("size", "party_ranks", "deaths", "ends_with"),
     [

@@ -41,7 +41,6 @@ def train(folder, local, *settings, ranks=1, model=mlp, dataset=ARRAYS, **more):
     return result.model.state_dict(), read_jsonl(folder / "metrics.jsonl")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("ranks", "settings"),
     [
@@ -213,7 +212,6 @@ MEDDLING = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("change", MEDDLING)
 def test_what_a_function_does_to_the_model_object_reaches_no_other_party(tmp_path, change):
     draws = set()

@@ -44,7 +44,6 @@ class Centred(nn.Module):
         return found
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("batch_size", [16, None])
 @pytest.mark.parametrize("executor", ["loop", "vmap"])
 def test_a_model_that_changes_its_input_leaves_the_samples_alone(

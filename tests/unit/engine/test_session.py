@@ -97,7 +97,6 @@ def spoilt(value: float) -> Callable[[], hpc_fl.Dataset]:
     return make
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "exchange",
     [{"codec": "identity"}, {"codec": "onebit"}, {"codec": "onebit", "collective": "allgather"}],
@@ -294,7 +293,6 @@ def test_an_altered_checkpoint_is_refused_and_the_one_before_used(tmp_path: Path
     assert any("round-00000003 is refused" in text for text in notices)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGUSR1, signal.SIGINT])
 def test_a_signal_ends_the_round_and_leaves_a_checkpoint(tmp_path: Path, signum: signal.Signals) -> None:
     session = Session(config(rounds=50), solo(), run_dir=tmp_path / "run")

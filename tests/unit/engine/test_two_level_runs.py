@@ -92,7 +92,6 @@ def topk(ratio):
     return f"exchange.codec={{name: topk, ratio: {ratio}}}"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("hosts", "settings", "remedy"),
     [
@@ -123,7 +122,6 @@ def test_a_small_saving_warns_once_with_a_remedy_that_works(
     assert sum(leaving) - before < 0.6 * before
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("hosts", "settings"),
     [

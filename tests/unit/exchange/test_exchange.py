@@ -19,7 +19,6 @@ from hpc_fl.exchange.outbox import Outbox, finite_rows
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 9])
 @pytest.mark.parametrize("make", exchange_laws.MAKERS.values(), ids=exchange_laws.MAKERS)
 @pytest.mark.parametrize("law", exchange_laws.LAWS)
@@ -30,7 +29,6 @@ def test_law(
 
 
 @pytest.mark.wide
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 9])
 @pytest.mark.parametrize("law", payload_laws.LAWS)
 def test_law_of_payloads(law: Callable[[Transport], None], size: int) -> None:

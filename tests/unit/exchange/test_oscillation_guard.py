@@ -54,8 +54,9 @@ def test_growth_is_an_alarm_only_if_it_is_fast_and_lasts(lengths, rates, detecte
 
 
 @pytest.mark.parametrize(("swings", "factor"), [(True, 0.8), (False, 1.0)])
-def test_aggregates_that_never_shrink_are_damped_only_if_they_undo_each_other(swings, factor):
-    factors, calls = damping([1.0] * 150, swings=swings, sparse=True)
+def test_aggregates_that_hardly_shrink_are_damped_only_if_they_undo_each_other(swings, factor):
+    # With equal lengths, their rounding would decide whether the damped aggregates have grown.
+    factors, calls = damping([0.9999**round_ for round_ in range(150)], swings=swings, sparse=True)
     assert (factors[-1], calls) == (factor, ["start"] * swings)
 
 

@@ -44,7 +44,6 @@ def test_each_element_is_averaged_over_its_senders() -> None:
     torch.testing.assert_close(found, torch.tensor([2.5, 0.0, 2.0]))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("personal", [True, False])
 def test_where_all_elements_are_sent_it_is_federated_averaging(tmp_path: Path, personal: bool) -> None:
     whole = {"codec": {"name": "topk", "ratio": 1.0, "personal": personal}}

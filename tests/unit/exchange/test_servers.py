@@ -32,7 +32,6 @@ def test_servers_give_the_same_mean_as_an_allreduce(tmp_path: Path) -> None:
     assert min(sent[3:]) > max(sent[:3])  # a server sends its part to all
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("codec", ["onebit", {"name": "topk", "ratio": 0.05}])
 def test_server_residuals_are_restored_on_resume(codec: Any, tmp_path: Path) -> None:
     changes: dict[str, Any] = {"comm": {"servers": 1}, "exchange": {"codec": codec}}

@@ -85,7 +85,6 @@ WAYS: Final[dict[str, dict[str, Any]]] = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("exchange", WAYS.values(), ids=WAYS)
 def test_a_run_records_the_number_of_clipped_updates(exchange: dict[str, Any], tmp_path: Path) -> None:
     clip = {"name": "clip", "norm": 1e-3}

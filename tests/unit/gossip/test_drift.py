@@ -50,7 +50,6 @@ def test_each_interface_warns_of_too_high_a_learning_rate(name, recwarn, caplog)
     assert TEXT in caplog.text + "".join(str(one.message) for one in recwarn)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", [name for name in GOSSIP if not name.startswith("train")])
 def test_a_scripts_warm_up_is_no_drift(name, recwarn):
     noise = 100 * torch.randn(TASK.y.shape, generator=torch.Generator().manual_seed(1))
@@ -58,7 +57,6 @@ def test_a_scripts_warm_up_is_no_drift(name, recwarn):
     assert not [one for one in recwarn if TEXT in str(one.message)]
 
 
-@pytest.mark.sampled
 @pytest.mark.filterwarnings(f"ignore:.*{TEXT}")
 @pytest.mark.parametrize(
     ("strategy", "exchange", "lr", "ranks"),

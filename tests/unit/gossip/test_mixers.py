@@ -48,7 +48,6 @@ WHERE = [  # one node a rank, on 2 to 8 ranks: under mpirun, tests/system/test_m
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize(("size", "place"), WHERE)
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 @pytest.mark.parametrize("law", gossip_laws.LAWS)

@@ -10,7 +10,6 @@ from hpc_fl.comm.transport import Transport
 
 
 @pytest.mark.wide(times=2)
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 8])
 @pytest.mark.parametrize("law", neighbor_laws.LAWS)
 def test_law(law: Callable[[Transport], None], size: int) -> None:

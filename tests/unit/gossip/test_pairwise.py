@@ -18,7 +18,6 @@ from hpc_fl.gossip.pairwise_service import DONE, HEADER, VALUES, AveragingServic
 SIZES_OF_WORLDS = [1, 2, 3]  # 2 to 8: under mpirun, tests/system/test_mpirun.py
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES_OF_WORLDS)
 @pytest.mark.parametrize("law", pairwise_laws.LAWS)
 def test_law(law: Callable[[Transport], None], size: int) -> None:

@@ -130,7 +130,6 @@ def test_measured_step_size_survives_a_checkpoint() -> None:
     run_ranks(2, go)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("codec", "share"), SQUEEZE.values(), ids=SQUEEZE)
 def test_deep_squeeze_reaches_approximate_consensus(codec: Codec, share: float) -> None:
     placement = (tuple(range(NODES)),)

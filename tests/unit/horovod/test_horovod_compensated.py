@@ -96,7 +96,6 @@ def test_a_sum_damps_the_residual_of_a_spike_as_a_mean_does():
     assert torch.equal(4 * mean, total)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "before_saving",
     [lambda *_: None, skip, skip_by_module, overflow],

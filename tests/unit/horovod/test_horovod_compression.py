@@ -75,7 +75,6 @@ def overflow(model, optimizer):
     optimizer.zero_grad()
 
 
-@pytest.mark.sampled
 @each_codec
 def test_discarded_gradients_leave_no_trace_in_the_residuals(codec):
     def work():

@@ -85,7 +85,6 @@ def test_a_parameter_without_a_gradient_is_not_updated(name: str, overlap: bool)
     require_same(trained, alone)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "compression",
     [hvd.Compression.fp16, hvd.Compression.topk(0.3), hvd.Compression.onebit(), hvd.Compression.lowrank(1),

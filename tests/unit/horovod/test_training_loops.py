@@ -284,7 +284,6 @@ def check_synchronous(seed):
 CHECKS = [check_horovod, check_ddp, check_synchronous]
 
 
-@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:DistributedOptimizer. gradients were changed")
 @pytest.mark.parametrize("seeds", [range(5), *full_only(range(5, 12))], ids=str)
 @pytest.mark.parametrize("check", CHECKS)

@@ -153,7 +153,6 @@ def build_both(factory, dtype=None):
     return eager, module, reason
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("dtype", [None, torch.bfloat16])
 @pytest.mark.parametrize("name", RECORDED)
 def test_recorded_weights_are_bitwise_identical(name, dtype):
@@ -259,7 +258,6 @@ def test_modified_mapping_is_not_read_from_its_file(tmp_path):
     build_both(lambda: nn.ParameterList([one.clone() for one in state.values()]))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("dtype", "lora"), [(torch.float32, False), (torch.bfloat16, True)])
 def test_hugging_face_checkpoint_is_deferred(tmp_path, dtype, lora):
     transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")

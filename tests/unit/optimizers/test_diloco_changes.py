@@ -108,7 +108,6 @@ SCHEDULES = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", [DiLoCo, ElasticDiLoCo])
 @pytest.mark.parametrize("frozen_at", SCHEDULES.values(), ids=SCHEDULES)
 def test_outer_steps_follow_requires_grad(frozen_at, kind):
@@ -117,7 +116,6 @@ def test_outer_steps_follow_requires_grad(frozen_at, kind):
     torch.testing.assert_close(first, serial(frozen_at, (14, 14), 4))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", [DiLoCo, ElasticDiLoCo])
 @pytest.mark.parametrize("ends", [(9, 11), (8, 11), (14, 5, 0), (3, 12)], ids=str)
 def test_islands_may_end_after_different_numbers_of_steps(ends, kind):
@@ -146,7 +144,6 @@ def random_case(seed):
     return rng, frozen.__getitem__, options
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("seed", [*range(1, 5), *full_only(*range(5, 13))])
 def test_random_runs_agree_keep_frozen_layers_and_resume_exactly(seed):
     rng, frozen_at, options = random_case(seed)
@@ -170,7 +167,6 @@ def test_random_runs_agree_keep_frozen_layers_and_resume_exactly(seed):
     torch.testing.assert_close(on_groups, found)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("seed", [*range(4), *full_only(*range(4, 12))])
 def test_survivors_agree_after_a_death_while_layers_change(seed):
     rng, _, options = random_case(seed)

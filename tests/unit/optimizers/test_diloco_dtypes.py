@@ -31,7 +31,6 @@ def move(model, island, step):
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize("flat", [False, True], ids=["module", "FlatModel"])
 @pytest.mark.parametrize("dtypes", [(BF16,), (FP16,), (BF16, FP32, FP16)], ids=["bf16", "fp16", "mixed"])
 @pytest.mark.parametrize(

@@ -80,7 +80,6 @@ def assert_close(found, expected, tolerance=1e-5):
     torch.testing.assert_close(found, expected, rtol=1e-5, atol=tolerance, equal_nan=True)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", OPTIONS)
 def test_results_and_states_match_another_transport_while_the_script_uses_the_group(name):
     options = OPTIONS[name] | {
@@ -145,7 +144,6 @@ def test_a_state_that_is_loaded_while_a_fragment_is_in_flight_repeats_the_run():
     run_process_groups(2, island)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "hosts"), [*((name, "aaa") for name in OPTIONS), ("onebit", "aabb"), ("regions", "aabb")]
 )

@@ -53,7 +53,6 @@ def last_step_of(victim, result, lives, options):
     return None
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("options", [{"every": 4}, STREAMING | {"top_k": True}], ids=["plain", "streaming"])
 def test_without_faults_the_result_is_that_of_diloco(options):
     [expected, *_] = run_ranks(3, trainer([island_model() for _ in range(3)], DiLoCo, **options))
@@ -92,7 +91,6 @@ def test_a_flat_model_is_taken_back_when_finish_is_interrupted():
         assert last_step_of(1, survivors[0], dict.fromkeys([0, 2], Life()), {"every": 4}) in (8, STEPS + 1)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options", [{"codec": OneBit()}, {"codec": Chunks(), "local": True, "lr": 1, "momentum": 0}]
 )

@@ -84,14 +84,12 @@ def test_no_public_interface_is_missing():
     assert found == INTERFACES.keys()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("codec", "factor"), [("onebit", 2), ("topk", 5.4)])
 @pytest.mark.parametrize("name", GLOBAL)
 def test_momentum_converges_although_error_feedback_delays_the_updates(name, codec, factor):
     assert error(MOMENTUM, name, codec) <= factor * dense_error(MOMENTUM, name) < 0.3
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", INTERFACES)
 def test_the_recommended_four_bits_train_small_gradients_under_adam(name):
     assert error(SMALL_GRADIENTS, name, "4 bits") <= 1.5 * dense_error(SMALL_GRADIENTS, name) < 0.3
@@ -103,7 +101,6 @@ def test_top_k_gossip_sends_small_updates_as_train_does(name):
     assert error(SMALL_UPDATES, name, "topk") <= 1.5 * error(SMALL_UPDATES, "train, ring", "topk") < 0.1
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", INTERFACES)
 def test_a_recurring_nan_does_not_stop_training_in_silence(name, recwarn, caplog):
     has_learnt = error(RECURRING_NAN, name, "4 bits") < 0.7

@@ -29,7 +29,6 @@ makers = pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @ranks
 @makers
 @pytest.mark.parametrize("law", optimizer_laws.LAWS)
@@ -70,7 +69,6 @@ def test_local_steps_send_nothing() -> None:
         assert [step for step in range(STEPS) if not sent[step]] == [8, 10, 12, 13]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("codec", [TopK(ratio=0.1), QSGD(width=4), OneBit(block=16)])
 @makers
 def test_other_codecs_take_the_place_of_one_bit(make: Make, codec: Codec) -> None:
@@ -116,7 +114,6 @@ def test_element_without_gradients_does_not_move(make: Make) -> None:
     run_ranks(3, work)
 
 
-@pytest.mark.sampled
 @makers
 @pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 4), (3, 1)])
 def test_state_resumes_on_another_number_of_ranks(make: Make, before: int, after: int) -> None:

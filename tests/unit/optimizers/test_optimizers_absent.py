@@ -138,7 +138,6 @@ def words(step: int, rank: int) -> Tensor:
     )
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", MOMENTS)
 def test_embedding_rows_first_used_after_warm_up_are_trained(name: str) -> None:
     """They train nearly as well as the others, with one warning. A row that is never used stays at zero."""

@@ -46,7 +46,6 @@ def close(seen: Tensor, expected: Tensor, tolerance: float = 1e-6) -> None:
     torch.testing.assert_close(seen.double(), expected.detach().double(), rtol=tolerance, atol=tolerance)
 
 
-@pytest.mark.sampled
 @ranks
 @pytest.mark.parametrize("decay", [0.0, 0.1])
 @pytest.mark.parametrize("kind", [OneBitAdam, ZeroOneAdam])
@@ -64,7 +63,6 @@ def test_warm_up_is_torchs_adam_on_the_mean_gradient(
         close(params, parameter)
 
 
-@pytest.mark.sampled
 @ranks
 @pytest.mark.parametrize("preconditioned", [True, False])
 def test_uncompressed_onebit_adam_is_adam_with_frozen_variance(preconditioned: bool, size: int) -> None:
@@ -81,7 +79,6 @@ def test_uncompressed_onebit_adam_is_adam_with_frozen_variance(preconditioned: b
         close(params, x)
 
 
-@pytest.mark.sampled
 @ranks
 @pytest.mark.parametrize("preconditioned", [True, False])
 @pytest.mark.parametrize("decay", [0.0, 0.1])
@@ -118,7 +115,6 @@ def test_uncompressed_onebit_lamb_matches_its_formulas(decay: float, preconditio
         close(params, x, 1e-5)
 
 
-@pytest.mark.sampled
 @ranks
 @pytest.mark.parametrize("preconditioned", [True, False])
 def test_uncompressed_zero_one_adam_matches_its_formulas(preconditioned: bool, size: int) -> None:

@@ -29,7 +29,6 @@ def train(kind, options, module, transport, frozen):
     return torch.stack(history)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "options"), [case for case in CASES if case.values[0] not in GOSSIPS])
 def test_a_layer_trains_only_while_it_is_unfrozen(kind, options):
     first, second = run_ranks(2, lambda t: train(kind, options, make(), t, lambda step: not 4 <= step < 8))

@@ -26,7 +26,6 @@ def train(kind, options, comm, rank):
     return optimizer.consensus() if kind is AsynchronousOptimizer else optimizer.model.values
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "options"), CASES)
 def test_process_group_gives_the_result_of_the_in_process_transport(kind, options):
     found = run_process_groups(RANKS, lambda group: train(kind, options, group, group.rank()))

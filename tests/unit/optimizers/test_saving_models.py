@@ -31,7 +31,6 @@ def assert_saves(module, folder, inputs=5):
         assert one[4].weight is one[3].weight
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "options"), CASES)
 def test_module_is_saved_during_training_and_after_close(kind, options, tmp_path):
     torch.manual_seed(0)

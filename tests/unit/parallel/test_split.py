@@ -39,7 +39,6 @@ def _in_stages(name: str, stages: int, microbatches: int, **options: str) -> Spl
 
 
 @pytest.mark.wide
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_loss_and_gradients_are_those_of_the_unsplit_model(name: str, schedule: str) -> None:

@@ -143,7 +143,6 @@ INTERACTING = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", INTERACTING)
 def test_a_model_whose_samples_interact_is_rejected_with_the_remedies(case):
     module = INTERACTING[case]()

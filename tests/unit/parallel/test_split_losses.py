@@ -56,7 +56,6 @@ LOSSES: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("microbatches", [1, 3, 4, 11])
 def test_any_loss_is_that_of_the_whole_batch(microbatches: int) -> None:
     """The first samples are padding only, so that some micro-batches have nothing that counts."""
@@ -260,7 +259,6 @@ class _Attention(nn.Module):
         return found
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("samples", [6, 7])
 def test_only_arguments_with_a_batch_dimension_are_split(samples: int) -> None:
     """A mask of (6, 6) and a scale of (6,) are whole, also where there are six samples."""

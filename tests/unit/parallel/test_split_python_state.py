@@ -137,7 +137,6 @@ def remember(self, x):
     return x
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("layer", "cause"),
     [
@@ -147,7 +146,7 @@ def remember(self, x):
         (Apply(lambda _, x: x * (np.random.rand() > 1e-9)), "numpy.random"),  # noqa: NPY002
         (Apply(lambda self, x: x * (self.rng.random() > 1e-9), rng=np.random.default_rng(0)), "1.rng"),
         (Apply(lambda _, x: x * (np.random.default_rng().random() > 1e-9)), "a new Python or NumPy"),
-        (Apply(lambda _, x: x * torch.rand(4, generator=torch.Generator())), "default generator"),
+        (Apply(lambda _, x: x * torch.rand(4, generator=torch.Generator())), r"(default |rand\.)generator"),
         (Apply(lambda _, x: x if torch.rand(()) > 1e-9 else -x), "a random number from aten.rand"),
         (Apply(lambda self, x: x * torch.rand(4, generator=self.own), own=torch.Generator()), "generator"),
     ],

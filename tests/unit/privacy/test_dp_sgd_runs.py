@@ -70,7 +70,6 @@ def test_poisson_epsilon_is_that_of_opacus_for_the_most_exposed_party(tmp_path):
     assert (last["epsilon_of"], last["epsilon_relation"]) == ("sample", "add_or_remove")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("sampling", "relation"), [("poisson", "added or removed"), ("shuffle", "replaced")])
 def test_the_command_predicts_the_epsilon_of_a_run(tmp_path, sampling, relation):
     last = run(tmp_path, {"multiplier": 8.0, "sampling": sampling}, (95,), training={"steps": 12})[1][-1]
@@ -113,7 +112,6 @@ CALIBRATED = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.slow] * (name == "unequal")) for name in CALIBRATED]
 )
@@ -144,7 +142,6 @@ def test_noise_needs_a_multiplier_or_a_budget(tmp_path):
         run(tmp_path, {"sampling": "poisson"})
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("sampling", ["shuffle", "poisson"])
 @pytest.mark.parametrize(("strategy", "steps"), [("fedsgd", 1), ("fednova", 4), ("scaffold", 4)])
 def test_baseline_strategies_get_their_noise_and_their_epsilon(tmp_path, strategy, steps, sampling):

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from laws.training_laws import config, params_of, run
+from support.features import CKKS, needs_tenseal
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
@@ -25,7 +26,7 @@ def _short_keys(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("_short_keys")
-@pytest.mark.parametrize("name", SCHEMES)
+@pytest.mark.parametrize("name", [CKKS if name == "ckks" else name for name in SCHEMES])
 @pytest.mark.parametrize("n", [1, 255, 5000])
 def test_ciphertexts_add_with_the_public_key_alone(name: str, n: int) -> None:
     whole = SCHEMES[name].make()
@@ -41,7 +42,6 @@ def test_ciphertexts_add_with_the_public_key_alone(name: str, n: int) -> None:
     assert messages[0] != whole.encrypt(rows[0], exponents, integers)
 
 
-@pytest.mark.sampled
 @pytest.mark.usefixtures("_short_keys")
 @pytest.mark.parametrize("by", SCHEMES)
 def test_an_encrypted_run_equals_the_plain_run(by: str, tmp_path: Path) -> None:
@@ -81,6 +81,7 @@ def test_the_encrypted_model_takes_asynchronous_updates() -> None:
         torch.testing.assert_close(one, target, atol=0.05, rtol=0)
 
 
+@needs_tenseal
 def test_the_adding_rank_must_not_contribute() -> None:
     def rank(transport: Transport) -> None:
         EncryptedSum(transport, Ledger(), adder=1, scheme="ckks").among([0, 1], [0, 1])

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 from site_runs import watched
+from support.features import needs_tenseal
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
@@ -99,9 +100,9 @@ def test_a_secure_sum_with_an_infinite_term_is_nan_on_every_rank() -> None:
     assert all(run_ranks(3, rank))
 
 
+@needs_tenseal
 def test_the_rank_without_the_ckks_key_gets_no_ciphertext_noise() -> None:
     """Encryption is random, so a result that shows its noise would differ from the exact masked sum."""
-    pytest.importorskip("tenseal")
 
     def rank(transport: Transport) -> bool:
         values = torch.randn(5000, generator=torch.Generator().manual_seed(transport.rank))

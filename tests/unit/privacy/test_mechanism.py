@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
+from support.features import CKKS
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.multidevice import MultiDeviceTensor
@@ -137,7 +138,7 @@ def test_secret_cohorts_follow_their_distribution_and_their_key():
     assert np.bincount(draws.ravel()) == pytest.approx([150] * 10, abs=40)
 
 
-@pytest.mark.parametrize("by", ["masks", "paillier", "ckks", "floats"])
+@pytest.mark.parametrize("by", ["masks", "paillier", CKKS, "floats"])
 def test_integer_sums_over_ranks_are_exact(by, monkeypatch):
     monkeypatch.setattr(Paillier, "usual_bits", 512)
     parts = np.random.default_rng(0).integers(-(2**30), 2**30, (3, 101), np.int32)

@@ -93,7 +93,6 @@ def largest_saved(folder):
     return max((tensor.abs().max().item() for tensor in tensors), default=0.0)
 
 
-@pytest.mark.sampled
 @both
 @pytest.mark.parametrize("target", ["trained", "frozen", "created", "attribute", "extra"])
 def test_a_first_batch_initialisation_never_sees_private_rows(keys, target, tmp_path, caplog):
@@ -108,7 +107,6 @@ def test_a_first_batch_initialisation_never_sees_private_rows(keys, target, tmp_
     assert "in its first call" in caplog.text
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("when", [in_training, in_evaluation, on_the_outlier])
 @pytest.mark.parametrize("target", ["frozen", "constant", "created", "extra"])
 def test_a_write_outside_the_noise_ends_the_epsilon_or_the_run(target, when, tmp_path):
@@ -227,7 +225,7 @@ def as_begun_without_guard(folder):
     (folder / "versions.json").write_text(json.dumps(facts))
 
 
-@pytest.mark.sampled
+@pytest.mark.every_case
 @both
 @pytest.mark.parametrize(
     ("target", "when", "budget"),

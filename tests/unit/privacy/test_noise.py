@@ -42,7 +42,6 @@ def test_noise_has_its_standard_deviation_and_lies_on_a_grid() -> None:
     assert (gaussian(0.3, 100) != gaussian(0.3, 100)).any()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("release", "rounds", "epsilon"),
     [
@@ -101,7 +100,6 @@ def noisy(
     return tree | {"exchange": exchange | changes.pop("exchange", {})} | changes
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("where", "expected"),
     # In units of 2 x 0.5 over 6 parties: one noise for all, one of each, or shares of which 4 are enough.
@@ -177,7 +175,6 @@ def test_adaptive_clipping_converges_to_the_median_norm() -> None:
     assert clip.norm == pytest.approx(state.item())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("where", ["central", "distributed"])
 def test_the_adapted_norm_is_equal_on_all_ranks(where: str, tmp_path: Path) -> None:
     changes = noisy(where, 0.1, "adaptive_clip")

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 from laws.training_laws import config
+from support.features import CKKS
 from torch import nn
 
 import hpc_fl
@@ -71,7 +72,6 @@ def secure(by, where="distributed", clip="clip"):
     )
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("mode", MODES)
 def test_dp_sgd_clips_adds_noise_and_counts_every_step(mode, tmp_path, monkeypatch):
     updates, train = [], LoopExecutor.train
@@ -97,7 +97,7 @@ def test_dp_sgd_clips_adds_noise_and_counts_every_step(mode, tmp_path, monkeypat
     assert bounds[0] <= records[-1]["epsilon"] <= bounds[1]
 
 
-@pytest.mark.parametrize("by", ["paillier", "ckks"])
+@pytest.mark.parametrize("by", ["paillier", CKKS])
 def test_homomorphic_aggregation_adds_distributed_noise(by, tmp_path, monkeypatch):
     monkeypatch.setattr(Paillier, "usual_bits", 512)
     asked, initial = secure(by), Idle().state_dict()

@@ -52,7 +52,6 @@ def train(folder, changes, ranks=2):
     return results[0].model, read_jsonl(folder / "metrics.jsonl")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("absent", [1, 4])
 @pytest.mark.parametrize(
     ("where", "exchange"),
@@ -97,7 +96,6 @@ def test_the_last_bits_of_the_model_hold_no_signal(where, tmp_path, monkeypatch)
     assert torch.equal(total, total.round())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("where", "changes"),
     [
@@ -129,7 +127,6 @@ POISSON, UNIFORM = {"name": "poisson", "rate": 0.5}, {"name": "uniform", "size":
 KEPT = {"steps": 1, "executor": "loop", "keep_optimizer": True, "optimizer": {"name": "Adam"}}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("where", "changes", "release"),
     [
@@ -173,7 +170,6 @@ def clip_norm(session):
     return norm.item()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [
@@ -195,7 +191,6 @@ def test_adaptive_clip_adapts_and_resumes_exactly(changes, tmp_path):
     assert torch.equal(params_of(resumed), params_of(whole))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("delay", [0, 1])
 def test_adaptive_clip_resumes_exactly_with_fragments_in_flight(delay, tmp_path):
     changes = {
@@ -263,7 +258,6 @@ DP_SGD = {"rounds": 1, "training": {"steps": 1, "dp": {"multiplier": 1.0}}}
 TOO_FEW = {"simulate": {"attack": {"name": "nan", "parties": 4}}}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("changes", "form"),
     [

@@ -69,7 +69,6 @@ def test_the_budget_ends_the_run_and_the_relation_is_stated(tmp_path):
     assert "one party added or removed" in summary(tmp_path)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("damage", ["missing", "empty", "zero"])
 @pytest.mark.parametrize("files", [["releases.txt"], ["privacy.json"], ["releases.txt", "privacy.json"]])
 def test_lost_files_do_not_renew_the_budget(files, damage, tmp_path):
@@ -85,7 +84,6 @@ def test_lost_files_do_not_renew_the_budget(files, damage, tmp_path):
     assert last(tmp_path)["epsilon"] == cost(ALLOWED)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("lost", [[], ["privacy.json"], ["privacy.json", "releases.txt"]])
 def test_rounds_after_the_checkpoint_stay_charged_after_a_crash(lost, tmp_path, monkeypatch):
     crash_in_round(4, tmp_path, monkeypatch, checkpoint={"every": 2})

@@ -64,7 +64,6 @@ def summed(rng: Any, ranks: int, needed: int) -> tuple[Any, Any]:
     return found, want
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("first", range(0, 500, 100))
 def test_the_sum_is_exact_for_dropouts_at_any_step(first: int) -> None:
     for seed in range(first, first + 100):
@@ -143,7 +142,6 @@ def test_masks_are_the_counter_mode_streams_in_any_order_of_parts(first: int) ->
     np.testing.assert_array_equal(found, want)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("ranks", "bits"), [(2, 32), (3, 4), (4, 8), (4, 16), (4, 32)])
 def test_a_sum_over_several_windows_is_that_of_the_rounded_values(
     ranks: int, bits: int, monkeypatch: pytest.MonkeyPatch
@@ -261,7 +259,6 @@ def test_masked_messages_are_uniform_and_never_repeat() -> None:
 SECURE: dict[str, Any] = {"secure": {}}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [
@@ -287,7 +284,6 @@ def test_a_masked_run_equals_the_plain_run(changes: dict[str, Any], tmp_path: Pa
         assert plain["train_loss"] == pytest.approx(secure["train_loss"], rel=1e-4)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("elements", ["random", "norms"])
 def test_shared_indices_resume_exactly(elements: str, tmp_path: Path) -> None:
     exchange = {"codec": {"name": "randomk", "ratio": 0.2}, "secure": {"elements": elements, "bits": 8}}

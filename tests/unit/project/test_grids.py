@@ -1,16 +1,16 @@
-"""The selection from a grid keeps each pair of values, and the full grids stay available."""
+"""The selection from a grid keeps each pair of values or the cheap cases, and full grids stay available."""
 
 from itertools import combinations, product
 from types import SimpleNamespace
 
 import pytest
-from support import grids
+from support import costs, grids
 
 
 class Case:
     """What the selection reads of a collected test."""
 
-    path, name, originalname = "file", "test", "test"
+    path, name, originalname, nodeid = "file", "test", "test", "file::test"
 
     def __init__(self, values, *markers):
         self.values, self.callspec = values, SimpleNamespace(params=dict(zip("abcd", values, strict=False)))
@@ -68,7 +68,40 @@ def test_a_full_run_has_every_case(monkeypatch):
     )
 
 
-@pytest.mark.parametrize(("size", "quick"), [(1, 1), (3, 1), (41, 11)])
-def test_a_quarter_of_a_sampled_tests_cases_is_quick(size, quick):
-    cases = grids.select([Case((number,), pytest.mark.sampled) for number in range(size)])
-    assert (len(cases), sum("slow" not in case.markers for case in cases)) == (size, quick)
+@pytest.fixture
+def timed(monkeypatch):
+    """Return a function that selects among cases, each given as its cost in seconds, or as None."""
+    monkeypatch.setattr(costs, "seconds_of", lambda case: case.values[0])
+    monkeypatch.setattr(grids, "FUNCTION_SECONDS", 5)
+    monkeypatch.setattr(grids, "SHORT_LIST_SECONDS", 10)
+    monkeypatch.setattr(grids, "FILE_SECONDS", 3)
+
+    def tiers(seconds, *markers, **options):
+        cases = grids.select([Case((one,), *markers) for one in seconds], **options)
+        quick = [case for case in cases if "slow" not in case.markers]
+        return [case.values[0] for case in cases], [case.values[0] for case in quick]
+
+    return tiers
+
+
+@pytest.mark.parametrize(
+    ("seconds", "in_ci", "quick"),
+    [
+        ([8, 2, 4, 1], [2, 4, 1], [2, 1]),
+        ([8, 2, 4, 1, 9, 9], [2, 1], [2, 1]),
+        ([90, 70, 80], [70], []),
+        ([90, None, 70, None], [None, 70, None], [None, None]),
+    ],
+    ids=["a short list", "a long list", "one of every function", "all without a record"],
+)
+def test_the_recorded_costs_decide_the_tiers(timed, seconds, in_ci, quick):
+    assert timed(seconds) == (in_ci, quick)
+
+
+def test_markers_and_options_overrule_the_costs(timed, monkeypatch):
+    assert timed([90, 1], pytest.mark.every_case) == ([90, 1], [1])
+    assert timed([90], pytest.mark.quick) == ([90], [90])
+    assert timed([1], pytest.mark.slow) == ([1], [])
+    assert timed([90, 1], by_cost=False) == ([90, 1], [1])
+    monkeypatch.setattr(grids, "FULL", True)
+    assert timed([90, 1]) == ([90, 1], [1])

@@ -25,7 +25,6 @@ print(*(module.__name__ for module in own if "__file__" in vars(module)))
 """
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "package", ["hpc_fl.ddp", "hpc_fl.horovod", "hpc_fl.collectives", "hpc_fl.integrations"]
 )

@@ -11,6 +11,7 @@ from support.jobs import ROOT
 INSTALLERS = ("install_test_tools.sh", "install_horovod.sh")
 RECORDER = """#!/bin/sh
 echo "$(basename "$0") $*" >> "{log}"
+case "$*" in *tests/gpu*) printf %s "${{NO_DEVICES:-}}" > "$HPC_FL_NO_DEVICES_NOTE"; esac
 case "$*${{HPC_FL_FULL_GRIDS:+ full grids}}" in *"${{FAIL:-nothing}}"*) exit 3; esac
 """
 MARKERS = [
@@ -25,7 +26,7 @@ MARKERS = [
 def run_script(tmp_path):
     """Run a script in a copy of the checkout in which Python and the installers only record their calls."""
     log = tmp_path / "calls"
-    for name in ("scripts", ".ci", ".venv/bin"):
+    for name in ("scripts", ".ci", ".venv/bin", "tests/support"):
         (tmp_path / name).mkdir(parents=True)
     for name in ("scripts/test.sh", ".ci/run"):
         shutil.copy(ROOT / name, tmp_path / name)
@@ -54,7 +55,24 @@ def test_quick_tier_installs_nothing_and_names_every_group_that_it_leaves_out(ru
     assert sessions
     assert all(f"-m not ({' or '.join(MARKERS)})" in session for session in sessions)
     left_out = done.stdout.partition("== left out")[2].partition("== ")[0].splitlines()[1:]
-    assert [line.split()[0] for line in left_out] == [*MARKERS, "docs"]
+    assert [line.split()[0] for line in left_out] == [*MARKERS, "docs", "mypy"]
+    assert not [call for call in calls if "mypy" in call]
+    assert "skipped" not in done.stdout
+
+
+def test_the_last_lines_say_why_the_device_tests_were_skipped_and_how_to_run_them(run_script):
+    done, _ = run_script("scripts/test.sh", NO_DEVICES="needs a CPU-only torch")
+    assert done.returncode == 0, done.stderr
+    last = done.stdout.rpartition("== ")[2]
+    assert all(text in last for text in ("skipped", "needs a CPU-only torch", "--null-cuda", "stand-in"))
+
+
+@pytest.mark.parametrize(("selection", "left"), [((), "{}\n"), (("tests/simt",), "earlier")])
+def test_recording_runs_the_costly_cases_and_a_whole_run_starts_afresh(run_script, tmp_path, selection, left):
+    (record := tmp_path / "tests/support/costs.json").write_text("earlier")
+    _, calls = run_script("scripts/test.sh", "--record", *selection)
+    assert {"--ignore-costs --record-costs" in call for call in calls if "-m pytest" in call} == {True}
+    assert record.read_text() == left
 
 
 def test_ci_installs_everything_and_selects_every_test_folder(run_script):

@@ -15,6 +15,8 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.exchange.robust.median import Median
 
+pytestmark = pytest.mark.every_case
+
 RELEASES = sorted(file.parent for file in ROOT.glob("tests/released/*/modules.txt"))
 
 IMPORT_EVERY_MODULE = """

@@ -22,6 +22,8 @@ from hpc_fl.optimizers import DecentralisedOptimizer
 from hpc_fl.strategies import DPSGD, MODEL, SGP, Decentralised, FedAvg, FedProx, Own, QuasiGlobal, legacy
 from hpc_fl.strategies.strategy import Averaging
 
+pytestmark = pytest.mark.every_case
+
 QUIET = {"progress": False, "tensorboard": False, "report": False}
 
 

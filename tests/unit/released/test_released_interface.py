@@ -18,6 +18,8 @@ import yaml
 from hpc_fl.cli import app
 from hpc_fl.config import make_config
 
+pytestmark = pytest.mark.every_case
+
 ROOT: Final = Path(__file__).resolve().parents[3]
 RELEASES: Final = sorted(file.parent for file in ROOT.glob("tests/released/*/interface.pyi"))
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)

@@ -6,11 +6,12 @@ import pytest
 
 from hpc_fl.released.renamed import MOVED, RENAMED
 
+pytestmark = pytest.mark.every_case
+
 SUCCESSORS = [(old, new, names) for old, modules in MOVED.items() for new, names in modules.items()]
 SUCCESSORS += [(module, module, names) for module, names in RENAMED.items()]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("old", "new", "names"), SUCCESSORS, ids=[row[0] for row in SUCCESSORS])
 def test_old_module_yields_the_objects_of_its_successor(old, new, names):
     before, after = import_module(f"hpc_fl.{old}"), import_module(f"hpc_fl.{new}")

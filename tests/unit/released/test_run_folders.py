@@ -29,6 +29,8 @@ from hpc_fl.config.load import sections_in
 from hpc_fl.config.section import name_of
 from hpc_fl.errors import ConfigError, HpcFlError
 
+pytestmark = pytest.mark.every_case
+
 RELEASED = Path(__file__).parents[2] / "released"
 FOLDERS = sorted(path.parent for path in RELEASED.glob("*/*/config.yaml"))
 FIRST = RELEASED / "6520c21"
@@ -79,7 +81,6 @@ def kept(folder: Path) -> Snapshot:
 CASES = [(folder, 2) for folder in FOLDERS] + [(folder, 3) for folder in FOLDERS if folder.parent == FIRST]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("folder", "ranks"), CASES, ids=lambda value: str(value)[-16:].replace("/", "-"))
 def test_a_stored_run_resumes_to_the_values_of_its_own_release(
     folder: Path, ranks: int, tmp_path: Path

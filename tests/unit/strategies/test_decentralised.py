@@ -108,7 +108,6 @@ def schedule(strategy: Decentralised, *, directed: bool = False) -> Schedule:
     return Schedule(topology, push_sum if strategy.directed else None, lazy=strategy.lazy)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("make", METHODS.values(), ids=METHODS)
 def test_every_gossip_strategy_approaches_the_global_optimum(make: Callable[[], Decentralised]) -> None:
     world = World(make(), schedule(make())).run(500)
@@ -116,7 +115,6 @@ def test_every_gossip_strategy_approaches_the_global_optimum(make: Callable[[], 
     assert (world.models.mean(0) - world.optimum).norm() < 0.35
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("make", "steps"), [(D2, 1), (GradientTracking, 1), (GradientTracking, 3)])
 def test_corrected_strategies_reach_the_optimum_where_plain_gossip_is_biased(
     make: Callable[[], Decentralised], steps: int
@@ -176,7 +174,6 @@ def test_corrections_sum_to_zero() -> None:
     assert world.own[0].kept["correction"].norm() > 0.1
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("make", METHODS.values(), ids=METHODS)
 def test_non_finite_local_work_is_discarded(make: Callable[[], Decentralised]) -> None:
     """Its party keeps its model, mixes it, and goes on as before when its work is sound again."""
@@ -228,7 +225,6 @@ def lose(world: World, gone: frozenset[int]) -> Tensor:
     return (world.a[left] * world.b[left]).sum(0) / world.a[left].sum()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("make", [D2, GradientTracking])
 def test_corrected_strategies_reach_the_remaining_parties_optimum(make: Callable[[], Decentralised]) -> None:
     world = World(make(), schedule(make())).run(100)

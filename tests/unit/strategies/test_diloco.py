@@ -69,7 +69,6 @@ def by_hand(ranks: int, steps: int, every: int, bounds: list[int], delay: int, b
     return own
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4])
 @pytest.mark.parametrize(
     ("bounds", "delay", "blend"),
@@ -260,7 +259,6 @@ def test_fragments_of_a_party_on_two_ranks(tmp_path: Path) -> None:
     torch.testing.assert_close(torch.cat(found), whole, rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("cohort", [{"name": "all"}, {"name": "all", "first": 3}], ids=["all", "first"])
 def test_parties_keep_their_optimisers(tmp_path: Path, cohort: dict[str, Any]) -> None:
     """With a rate of 1 and no momentum it is federated averaging with ``keep_optimizer``."""

@@ -250,7 +250,6 @@ def easgd(x: float, cohorts: list[list[int]]) -> float:
     return x
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("formula", "options"),
     [

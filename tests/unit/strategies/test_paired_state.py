@@ -81,7 +81,6 @@ def weighted_sum(parties, name):
 
 
 @pytest.mark.wide
-@pytest.mark.sampled
 @pytest.mark.parametrize("exchange", [CLIP, NORM_BOUND, QSGD], ids=["clip", "norm_bound", "qsgd"])
 @pytest.mark.parametrize("strategy", [SCAFFOLD, FEDDYN, ADMM], ids=lambda strategy: strategy["name"])
 def test_drift_correction_reaches_the_optimum_with_altered_updates(strategy, exchange, tmp_path):
@@ -105,7 +104,6 @@ ALTERED = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", ALTERED)
 def test_server_state_is_the_weighted_sum_of_party_states_minus_residuals(case, tmp_path):
     ranks, exchange = ALTERED[case]

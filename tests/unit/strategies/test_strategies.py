@@ -90,7 +90,6 @@ def test_weighting_uses_samples_or_equal_weights() -> None:
     assert FedAvg(weighting="equal").weights(samples).tolist() == [1, 0, 1]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("executor", ["loop", "vmap"])
 def test_fedprox_with_mu_0_is_fedavg_to_the_bit(executor: str, tmp_path: Path) -> None:
     training = {"epochs": 2, "batch_size": 8, "executor": executor}

@@ -110,7 +110,6 @@ def after_two(folder: Path, strategy: dict[str, Any], transport: Transport) -> t
     return params_of(run(transport, folder, rounds=2, strategy=strategy))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("shared", [False, True])
 def test_distillation_is_the_same_on_any_number_of_ranks(shared: bool, tmp_path: Path) -> None:
     x = np.random.default_rng(0).normal(size=(50, 5)).astype(np.float32)
@@ -169,7 +168,6 @@ def test_incompatible_whole_model_settings_are_rejected(
     assert len(str(error.value).splitlines()) == 1
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [

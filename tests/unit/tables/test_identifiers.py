@@ -33,7 +33,6 @@ def panel(folder: Path, name: str, spell: Spelling, people: int, *, shuffled: bo
     return write(folder / "a.csv", **columns)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("people", [12, 51])
 @pytest.mark.parametrize(
     ("name", "spell", "shuffled", "per_person"),

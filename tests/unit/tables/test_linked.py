@@ -109,7 +109,6 @@ def test_the_weights_equal_those_of_training_on_the_joined_table(tmp_path: Path)
     assert ["top.bias" in kept for *_, kept in parties] == [False, False, True]  # lab, scan, ward
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("optimizer", [{"name": "SGD", "lr": 0.3}, {"name": "Adam", "lr": 0.01}])
 def test_layers_at_each_site_are_those_of_one_module(tmp_path: Path, optimizer: Any) -> None:
     """Led by a rank that has no table, and learns no id."""

@@ -69,7 +69,6 @@ def trained(folder: Path, target: str, lr: float = 1.0, **changes: Any) -> RunDi
     return RunDir(folder / "run")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("gaps", [0.0, 0.1])
 def test_three_table_formats_train_as_well_as_one_clean_table(gaps: float, tmp_path: Path) -> None:
     bunch, rng = load_breast_cancer(), np.random.default_rng(0)
@@ -410,7 +409,6 @@ def test_metrics_from_histograms_match_those_from_exact_probabilities() -> None:
     assert scores(log_odds_histogram(outputs, torch.zeros(2000, dtype=torch.long))) == {}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("task", ["classification", "regression"])
 def test_several_targets_are_trained_and_scored(task: str, tmp_path: Path) -> None:
     """A table with gaps in one of them; two sites that write their classes in other words."""

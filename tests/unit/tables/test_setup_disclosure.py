@@ -32,7 +32,6 @@ def numbers(path: Path, seed: int, labels: Any) -> str:
     return write(path, crp=np.random.default_rng(seed).normal(size=60).round(3), died=np.resize(labels, 60))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "data", [{}, {"subject": "patient"}, {"features": ["*"], "categorical": ["patient"]}]
 )

@@ -202,7 +202,6 @@ def test_a_released_run_resumes_with_its_split_and_features(
     assert any(repr(column) in note and "stays a feature, as when the run began" in note for note in notes)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("subject", [None, "patient"])
 def test_a_new_run_resumes_identically(tmp_path: Path, subject: str | None) -> None:
     tables = [write(tmp_path / f"{n}.csv", **visits(25, n, first=100 * n)) for n in range(2)]

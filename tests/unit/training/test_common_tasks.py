@@ -290,7 +290,6 @@ INTEGERS = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("form", "executor"), WAYS[1:3])
 @pytest.mark.parametrize("case", INTEGERS)
 def test_bce_and_mse_take_integer_targets(tmp_path, case, form, executor):

@@ -10,7 +10,6 @@ from hpc_fl.comm.transport import Transport
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 5])  # 2 to 4: under mpirun, tests/system/test_mpirun.py
 @pytest.mark.parametrize("case", consensus_laws.CASES.values(), ids=consensus_laws.CASES)
 @pytest.mark.parametrize("law", consensus_laws.LAWS)

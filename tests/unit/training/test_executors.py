@@ -108,7 +108,6 @@ CHANGES: dict[str, dict[str, object]] = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("make", "name", "change"),
     [(mlp, "sgd", c) for c in CHANGES]
@@ -154,7 +153,6 @@ class Tied(nn.Module):
         return hidden
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("make", [Factorised, Tied])
 def test_parameters_change_together(make: Callable[[], nn.Module]) -> None:
     """A step that changes parameters in place must not use changed ones for the others' gradients."""
@@ -213,7 +211,6 @@ def test_a_gradient_is_minus_the_update_of_one_batch(kind: str) -> None:
         torch.testing.assert_close(update, -flat.collect_grads(), rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["loop", "vmap"])
 @pytest.mark.parametrize("name", ["sgd", "momentum"])
 def test_fedprox_minimises_the_loss_and_its_proximal_term(kind: str, name: str) -> None:
@@ -410,7 +407,6 @@ class Branches(nn.Module):
         return found
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["sgd", "momentum", "adam"])
 @pytest.mark.parametrize(("kind", "skips"), [("loop", True), ("vmap", False)])
 def test_parameter_without_a_gradient_does_not_change(kind: str, skips: bool, name: str) -> None:
@@ -430,7 +426,6 @@ def test_parameter_without_a_gradient_does_not_change(kind: str, skips: bool, na
         torch.testing.assert_close(found[party][0], expected, rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("exact_widths", [0, 16])
 def test_reused_buffers_carry_nothing_from_group_to_group(
     exact_widths: int, monkeypatch: pytest.MonkeyPatch

@@ -145,7 +145,6 @@ def several(dtype: str = "int64", n: int = 30, seed: int = 0) -> tuple[np.ndarra
     return x, (x[:, :3] + 0.3 * rng.standard_normal((n, 3)) > 0.5).astype(dtype)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["loop", "vmap"])
 @pytest.mark.parametrize("dtype", ["int64", "bool", "float32"])
 def test_multi_label_targets_are_trained_and_scored(kind: str, dtype: str, tmp_path: Path) -> None:

@@ -61,7 +61,6 @@ CONVENTIONS = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", CONVENTIONS)
 def test_every_convention_trains_like_the_plain_model(tmp_path, name):
     form, forward = CONVENTIONS[name]

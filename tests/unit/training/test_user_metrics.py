@@ -49,7 +49,6 @@ def recall(outputs, targets):
     return float((outputs.argmax(-1)[targets == 0] == 0).float().mean())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options",
     [{}, {"ranks": 4}, {"ranks": 2, "exchange": {"topology": "ring"}}, {"ranks": 2, "strategy": "ensemble"}],

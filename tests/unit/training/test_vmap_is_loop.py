@@ -150,7 +150,6 @@ def test_vmap_matches_the_loop_or_rejects_the_model(name: str) -> None:
     check(inner, CrossEntropy(), reason)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", LOSSES)
 def test_vmap_matches_the_loop_or_rejects_the_loss(name: str) -> None:
     function, reason = LOSSES[name]

@@ -39,7 +39,6 @@ def subject(request: pytest.FixtureRequest, isa: str) -> Subject:
 
 
 @pytest.mark.pairwise
-@pytest.mark.sampled
 @pytest.mark.parametrize("law", LAWS)
 def test_equals_the_reference(subject: Subject, law: str) -> None:
     for n in SIZES:

@@ -208,7 +208,6 @@ def test_every_kernel_has_a_case() -> None:
     assert set(calls()) == set(SIGNATURES)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kernel", SIGNATURES)
 def test_compiled_kernels_accept_the_same_calls_as_the_signature(kernel: str) -> None:
     """They also raise the same errors, without writing anything."""

@@ -32,7 +32,6 @@ def buffers() -> float:
     return float(sum(size for size in sizes.values() if size > N)) / (4 * N)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [

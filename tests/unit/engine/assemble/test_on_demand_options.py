@@ -63,7 +63,6 @@ def on_demand(_rank):
     return hpc_fl.from_torch(*(list(zip(*part, strict=True)) for part in (TRAIN, TEST)), labels=TRAIN[1])
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", OPTIONS)
 def test_on_demand_batches_give_the_run_of_arrays(tmp_path, name):
     model = None if "model" in OPTIONS[name] else mlp
@@ -93,7 +92,6 @@ def test_a_resumed_run_on_dictionaries_equals_the_uninterrupted_one(tmp_path):
     )
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options",
     [

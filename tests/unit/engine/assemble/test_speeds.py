@@ -17,7 +17,6 @@ from hpc_fl.training.batching.batches import LocalSteps
 SPEEDS = (1.0, 0.5, 0.25, 1.0, 0.01, 2.0)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("executor", ["loop", "vmap"])
 @pytest.mark.parametrize("strategy", ["fedavg", "fednova", "scaffold"])
 def test_slow_parties_take_fewer_steps(strategy: str, executor: str, tmp_path: Path) -> None:

@@ -72,7 +72,6 @@ def contrast(outputs: Tensor, targets: Tensor) -> Tensor:
     return torch.cdist(outputs, outputs).mean(1) + 0 * targets
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("what", "changes"),
     [
@@ -211,7 +210,6 @@ def test_options_incompatible_with_stages_are_rejected(changes: dict[str, Any], 
         make_config({"parallel": {"stages": 2}, **changes})
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("aggregator", "warns"), [("geometric_median", True), ("median", False)])
 def test_a_rule_that_sees_partial_norms_is_reported(aggregator, warns, tmp_path):
     chosen = config(**SMALL, exchange={"aggregator": aggregator}, parallel={"party_ranks": 2})

@@ -116,7 +116,6 @@ def _same_threads_afterwards():
     torch.set_num_threads(threads)
 
 
-@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_train_ends_with_the_weights_of_a_plain_loop(seed, tmp_path, record_property):

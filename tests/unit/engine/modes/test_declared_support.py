@@ -72,7 +72,6 @@ def test_a_new_key_is_noticed_and_rejected_until_it_is_classified():
     assert error.startswith("training.novelty: got true")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("mode", Mode)
 def test_every_undeclared_option_is_rejected(mode):
     assert make_config(nested(BASE, mode_settings(mode))).mode is mode

@@ -34,7 +34,6 @@ def cases():
 
 
 @pytest.mark.wide("mode", "names")
-@pytest.mark.sampled
 @pytest.mark.parametrize(("mode", "names", "settings", "place"), list(cases()))
 def test_recovery_from_memory_equals_a_resume(mode, names, settings, place, tmp_path):
     assert not PRIVATE.keys() & set(names), "secret noise differs between the two runs"

@@ -44,7 +44,6 @@ def keep_state(tensors):
 
 
 @pytest.mark.wide("mode", "names", times=3)
-@pytest.mark.sampled
 @pytest.mark.parametrize(("mode", "names", "settings", "ranks"), list(cases()))
 def test_run_resumes_exactly(mode, names, settings, ranks, tmp_path):
     probe, settings = Probe(mode, ranks, tmp_path), REGRESSION | settings

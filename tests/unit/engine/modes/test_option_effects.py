@@ -35,7 +35,6 @@ def folder(tmp_path_factory):
         yield tmp_path_factory.mktemp("runs")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("check", "mode", "ranks"), list(cases()))
 def test_option_has_its_effect(check, mode, ranks, folder):
     probe = Probe(mode, ranks, folder)

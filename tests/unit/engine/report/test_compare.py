@@ -139,7 +139,6 @@ def test_a_table_without_room_keeps_its_words_whole(tmp_path: Path) -> None:
         assert {"0.5000", "0.2500"} <= set(words)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "code"),
     [

@@ -20,7 +20,6 @@ def test_deadline_property(law: Callable[[Transport], None], size: int, monkeypa
     run_ranks(size, law)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("executor", "size"), [("loop", 1), ("loop", 2), ("vmap", 1)])
 def test_parties_are_cut_off_at_random_and_not_by_id(executor: str, size: int, tmp_path: Path) -> None:
     run_ranks(size, lambda t: clock_laws.law_chance_says_who_is_cut_off(t, tmp_path / "run", executor))

@@ -27,7 +27,6 @@ OPTIMIZERS: list[dict[str, Any]] = [
 ]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("clip", [None, 0.5], ids=["", "clipped"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=lambda one: one["name"])
 def test_kept_optimizer_continues_across_round_boundaries(
@@ -45,7 +44,6 @@ def test_kept_optimizer_continues_across_round_boundaries(
     assert (anew - at_once).abs().max() > 1e-3
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("topology", [None, "ring"])
 def test_kept_optimizer_state_is_checkpointed(topology: str | None, tmp_path: Path) -> None:
     training = {

@@ -98,7 +98,6 @@ class Remembering(FedAvg):
         return super().report(trained, state, parties)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("executor", ["loop", "vmap"])
 @pytest.mark.parametrize("cohort", [{"name": "all"}, {"name": "all", "first": 2}])
 def test_excluded_partys_strategy_state_is_rolled_back(

@@ -50,7 +50,6 @@ def own_classes(rank: int) -> Any:
     return found
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("codec", ["identity", "topk"])
 @pytest.mark.parametrize("strategy", [{"name": "fedasync"}, {"name": "fedbuff", "buffer": 3}])
 def test_slow_party_does_not_delay_the_others(strategy: dict[str, Any], codec: str, tmp_path: Path) -> None:
@@ -137,7 +136,6 @@ def test_push_and_pull_intervals_work_in_real_time(tmp_path: Path) -> None:
     assert any(record["staleness"] for record in records)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("bound", [0, 2])
 def test_real_time_ssp_respects_the_staleness_bound(bound: int, tmp_path: Path) -> None:
     def rank(transport: Transport) -> None:

@@ -116,7 +116,6 @@ def test_cohort_first_takes_the_earliest_arrivals() -> None:
     assert (late.parties, late.seconds) == ((0, 1), 4.0)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("counts", "share"), [(True, 0.49), (False, 0.58)])
 def test_the_first_eight_of_ten_do_not_wait_long(counts: bool, share: float) -> None:
     """With exponential times. Who is late finishes first; where that is lost, a round takes longer."""
@@ -237,7 +236,6 @@ def versions(strategy: dict[str, Any], buffer: int, rounds: int) -> float:
     return models[-1]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("strategy", "buffer"),
     [
@@ -279,7 +277,6 @@ def test_a_party_in_real_time_is_held_where_the_algorithm_holds_it(mu: float, tm
     assert found == pytest.approx(3.0 + add(3.0, 0, mu) / 3, abs=1e-5)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("mu", [0.0, 2.0])
 def test_overlap_trains_each_round_from_the_previous_version(mu: float, tmp_path: Path) -> None:
     """So each but the first begins with the version before the newest; on three ranks, and resumed."""
@@ -297,7 +294,6 @@ def test_overlap_trains_each_round_from_the_previous_version(mu: float, tmp_path
     assert point(tmp_path / "one", rounds=9, **changes) == pytest.approx(models[-1], abs=1e-5)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("push", "pull"), [(2, 1), (1, 2), (2, 3), (3, 2), (2, 2)])
 def test_parties_push_and_pull_at_their_intervals(push: int, pull: int, tmp_path: Path) -> None:
     """Worked off as it happens; then on three ranks, and resumed."""

@@ -23,7 +23,6 @@ def pruned(folder: Path, name: str, rounds: int = 6, **more: Any) -> Session:
     return run(solo(), folder, rounds=rounds, training=training, **more)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("codec", ["identity", "onebit"])
 @pytest.mark.parametrize("name", ["magnitude", "lottery"])
 def test_magnitude_pruning_reaches_the_target_density(name: str, codec: str, tmp_path: Path) -> None:

@@ -45,7 +45,6 @@ def constant_session(folder, sizes, targets, lr=0.5, training=None, **tree):
     return session_of(folder, x, y, groups, Constant, training=training, **tree)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("cohort", "strategy", "rounds"),
     [
@@ -110,7 +109,6 @@ def test_late_parties_keep_the_weight_of_their_clustered_draw(tmp_path):
     assert session.run().model.value.item() == pytest.approx(1.0, abs=0.05)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("strategy", "rounds", "timing"),
     [
@@ -169,7 +167,6 @@ def test_a_large_buffer_gives_the_fedbuff_update_of_all_its_arrivals(tmp_path):
     assert run_ranks(2, run) == pytest.approx([versions[-1]] * 2, rel=1e-5)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("timing", [{}, {"simulate": {}, "cohort": {"name": "uniform", "size": 2}}])
 @pytest.mark.parametrize("buffer", [3, 7])
 def test_the_buffer_may_exceed_the_parties_in_flight(tmp_path, timing, buffer):
@@ -199,7 +196,6 @@ def test_real_time_ssp_resumes_with_each_partys_update_count(tmp_path):
     assert [sorted(order[start : start + 3]) for start in (0, 3, 6)] == [[0, 1, 2]] * 3
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("training", "tree"),
     [

@@ -143,7 +143,6 @@ def test_skipping_updates_does_not_harm_learning(codec: str, tmp_path: Path) -> 
     assert found["lazy"][-1]["loss"] == pytest.approx(found["all"][-1]["loss"], rel=0.05)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["norm", "ornstein_uhlenbeck"])
 def test_selection_in_which_all_send_equals_fedavg(name: str, tmp_path: Path) -> None:
     everybody = params_of(run(solo(), tmp_path / "all"))
@@ -151,7 +150,6 @@ def test_selection_in_which_all_send_equals_fedavg(name: str, tmp_path: Path) ->
     torch.testing.assert_close(chosen, everybody)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("cohort", [{"name": "ornstein_uhlenbeck", "size": 2}, {"name": "lazy"}])
 def test_predicted_updates_survive_a_resume(cohort: dict[str, Any], tmp_path: Path) -> None:
     changes: dict[str, Any] = {"checkpoint": {"every": 1}, "exchange": {"collective": "allgather"}}

@@ -81,7 +81,6 @@ def test_int8_weights_are_close_to_the_originals() -> None:
             assert small[name].dtype == torch.int8
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["safetensors", "pt"])
 def test_a_small_file_is_exported(kind: str, tmp_path: Path) -> None:
     run(solo(), tmp_path / "run", checkpoint={"every": 1}, **DIGITS)

@@ -80,7 +80,6 @@ def accuracy(folder, **changes):
     return train(folder, **changes)[0]["accuracy"]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("rule", ["median", "multi_krum", "norm_bound", "centred_clipping"])
 def test_rules_cover_batchnorm_statistics(rule, tmp_path):
     record, params = train(tmp_path, model="normalised", exchange={"aggregator": rule})
@@ -100,7 +99,6 @@ def two_layers():
     return nn.Sequential(nn.Linear(6, 6), nn.Linear(6, 3))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("shared", "exchange"), [(True, MEDIAN), (False, MEDIAN), (False, NORM_BOUND)], ids=str
 )
@@ -110,7 +108,6 @@ def test_rules_cover_the_teachers_and_samples_of_distillation(shared, exchange, 
     assert accuracy(tmp_path / "run", ranks=2, rounds=3, strategy=strategy, exchange=exchange) > 0.95
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("strategy", ["scaffold", "feddyn", "admm", "easgd"])
 def test_the_median_covers_control_variates_and_dual_variables(strategy, tmp_path):
     assert accuracy(tmp_path, rounds=10, strategy=strategy, exchange=MEDIAN) > 0.95
@@ -127,7 +124,6 @@ def test_a_party_cannot_inflate_the_step_count_of_fednova(tmp_path):
 ASYNCHRONOUS = {"fedasync": {"strategy": "fedasync"}, "ssp": {"pace": "ssp"}}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("mode", ASYNCHRONOUS)
 @pytest.mark.parametrize(
     "rule", [NORM_BOUND["aggregator"], {"name": "centred_clipping", "radius": 0.3}], ids=str
@@ -173,7 +169,6 @@ def test_clipped_gossip_rejects_weights_that_it_cannot_serve(strategy, topology,
 GATHERED = {"exchange": {"collective": "allgather"}}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("mode", ASYNCHRONOUS)
 def test_forged_updates_act_on_a_single_arrival(mode, tmp_path):
     for name in ("sign_flip", "gaussian", "inner_product"):

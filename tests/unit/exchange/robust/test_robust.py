@@ -94,7 +94,6 @@ def attacked(lie: float, parties: int, wrong: int, seed: int) -> tuple[torch.Ten
     return rows, rows[: parties - wrong].clone()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("lie", LIES.values(), ids=LIES.keys())
 @pytest.mark.parametrize(("parties", "wrong"), [(5, 1), (10, 3), (11, 4)])
 def test_attacks_stay_within_each_rules_proven_bound(lie: float, parties: int, wrong: int) -> None:

@@ -33,7 +33,6 @@ def weights_of(steps: Topology) -> tuple[MixingMatrix, ...]:
     return steps.given
 
 
-@pytest.mark.sampled
 @each
 def test_weights_are_doubly_stochastic_and_connect_all(make: Make, size: int) -> None:
     schedule = Schedule(make(size))
@@ -51,7 +50,6 @@ def test_weights_are_doubly_stochastic_and_connect_all(make: Make, size: int) ->
     assert schedule.components() == (tuple(range(size)),)
 
 
-@pytest.mark.sampled
 @each
 def test_the_consensus_error_shrinks_as_the_spectral_gap_says(make: Make, size: int) -> None:
     schedule = Schedule(make(size))
@@ -64,7 +62,6 @@ def test_the_consensus_error_shrinks_as_the_spectral_gap_says(make: Make, size: 
     assert consensus_error(y, even) <= bound + 1e-12
 
 
-@pytest.mark.sampled
 @each
 def test_consensus_within_the_rounds_predicted(make: Make, size: int) -> None:
     schedule = Schedule(make(size))
@@ -77,7 +74,6 @@ def test_consensus_within_the_rounds_predicted(make: Make, size: int) -> None:
     assert consensus_error(mixed(schedule, x, rounds), even) <= 0.1 * consensus_error(x, even) + 1e-12
 
 
-@pytest.mark.sampled
 @each
 def test_push_sum_weights_have_columns_that_sum_to_one(make: Make, size: int) -> None:
     steps = make(size)
@@ -98,7 +94,6 @@ def test_one_peer_of_a_power_of_two_gives_the_exact_mean_in_one_period(make: Mak
     assert schedule.rounds_to_consensus(1e-9) == log_size
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("degree", [1, 2, 3, 4])
 def test_base_gives_the_mean_in_one_period_whatever_the_size(degree: int) -> None:
     for size in range(1, 71):

@@ -80,7 +80,6 @@ def test_no_section_calls_the_standard_library(section: str) -> None:
     assert refused(at_site(lead)) == refused(at_rank(lead, study())) == [section]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name",
     [
@@ -188,7 +187,6 @@ def test_a_policy_refuses_unlisted_code_before_it_is_imported() -> None:
     assert refused(at_site(lead, policy=Policy(functions=("ward_code:*",)))) == []
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("metadata", "direct_url", "origin"),
     [("", None, "library"), ("Requires-Dist: hpc-fl>=0.1\n", None, "own"), ("", '{"dir_info": {}}', "own")],

@@ -54,7 +54,6 @@ def over_tls(keys: Path, sites: int, fn: Callable[[Transport], Any]) -> list[Any
     return [results[rank] for rank in range(sites + 1)]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("sites", [1, 3])
 def test_laws(sites: int, keys: Path) -> None:
     def all_laws(transport: Transport) -> None:

@@ -129,7 +129,6 @@ MALFORMED = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", FORGED | MALFORMED)
 def test_a_forged_or_malformed_frame_ends_the_run_and_is_not_relayed(case, keys):
     with running(keys) as (lead, mayo, charite):
@@ -180,7 +179,6 @@ def test_a_rank_that_closes_early_ends_the_waits_for_it(leaver, keys):
     assert not any("within" in str(error) for error in errors)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("case", [*MALFORMED, "a collective that skips the lead", "told with a text"])
 def test_a_malformed_frame_from_the_lead_ends_the_site(case, keys):
     with posing_as_lead(keys / "lead.key", keys / "mayo.key") as (stream, joining):
