@@ -4,7 +4,7 @@
 #   bash scripts/setup.sh [all|dev]     all: what runs need (default); dev: also what the tests need
 #   bash scripts/setup.sh cluster       like all, but with the MPI of the loaded module instead of a wheel
 #
-# Needs Python 3.11 or later with its venv module, and a package index that pip knows of. $PYTHON chooses the
+# Needs Python 3.11 to 3.14 with its venv module, and a package index that pip knows of. $PYTHON chooses the
 # interpreter. Once .venv is up to date this returns at once and needs no network: .venv/hpc_fl.stamp holds
 # a sum of everything that decided its contents, and what was installed.
 set -euo pipefail
@@ -33,8 +33,12 @@ up_to_date() {
 }
 
 find_python() {
-    local candidate
-    for candidate in ${PYTHON:+"$PYTHON"} python3 python3.11 python3.12 python3.13; do
+    local candidate candidates=(python3 python3.11 python3.12 python3.13 python3.14)
+    # The pinned torch has no wheels for Python 3.15, so python3 is the last resort if it is that new.
+    if python3 -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; then
+        candidates=("${candidates[@]:1}" python3)
+    fi
+    for candidate in ${PYTHON:+"$PYTHON"} "${candidates[@]}"; do
         if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
             printf '%s\n' "$candidate"
             return
