@@ -155,7 +155,7 @@ class Parallel(Section):
         party_ranks: How many consecutive ranks share one party's stages.
         devices: The devices of each rank. None uses ``device``.
         shards: How many consecutive devices share each layer of a stage.
-        microbatches: The number of parts of a batch. None takes enough for 25% idle time, and at least 4.
+        microbatches: The number of parts of a batch. None aims at 25% idle time, if BatchNorm allows.
     """
 
     stages: Parts | None = None

@@ -3,27 +3,43 @@
 While a pipeline of D devices fills and drains, each device waits for D - 1 micro-batches. With v stages on
 each device, that wait is v times shorter (Narayanan et al.: Efficient Large-Scale Language Model Training on
 GPU Clusters, SC 2021).
+
+BatchNorm normalises each micro-batch by itself. If a layer would see too few values, the default gives up
+busy devices for the accuracy, as far as the memory allows.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from math import ceil, inf
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.transport import Transport
 from hpc_fl.core.forward import Arguments, invoke
-from hpc_fl.parallel.plan import PipelineOptions
+from hpc_fl.core.memory_limit import address_space_left
+from hpc_fl.core.rng import GLOBAL_GENERATORS
+from hpc_fl.models.compiled import eager_trial
+from hpc_fl.models.preserve import preserved_buffers
+from hpc_fl.parallel.plan import PipelineOptions, Plan
 from hpc_fl.parallel.samples import divide, leaf_dims
 
 _MOST_IDLE: Final = 0.25
 _FEWEST: Final = 4
 _BATCHNORM_SAMPLES: Final = 8
 """BatchNorm normalises each micro-batch by itself, and loses accuracy quickly on fewer samples."""
+_BATCHNORM_VALUES: Final = 32
+"""The fewest values of a channel, over a micro-batch's samples and positions, that keep the accuracy."""
+_MEMORY_SHARE: Final = 0.5
+"""Larger micro-batches must fit into this share of the free memory, since a plan only estimates its peak."""
 
 
 def idle_share(samples: int, microbatches: int, stages: int, devices: int) -> float:
@@ -44,9 +60,8 @@ def with_default_microbatches(
         example: The arguments of a whole batch.
     """
     dims = leaf_dims(example, options.batch_dim)
-    leaves = zip(pytree.tree_leaves(example), dims, strict=True)
-    samples = next((leaf.shape[dim] for leaf, dim in leaves if dim is not None), 1)
-    most = max(_FEWEST, samples // (_BATCHNORM_SAMPLES if _has_batchnorm(module) else 1))
+    samples = _samples(example, dims)
+    most = max(_FEWEST, samples // (_BATCHNORM_SAMPLES if _batch_norms(module) else 1))
     idle = partial(idle_share, samples, stages=options.stages, devices=len(options.devices))
     number = next((one for one in range(_FEWEST, most) if idle(one) <= _MOST_IDLE), most)
     if number > max(_FEWEST, samples // 2) and not _takes_one_sample(module, example, dims, samples):
@@ -54,22 +69,105 @@ def with_default_microbatches(
     return replace(options, microbatches=number)
 
 
-@torch.no_grad()
+def microbatches_of(plan: Plan, batch: Arguments) -> int:
+    """Return a batch's number of micro-batches. Enlarged ones are only known to fit at the example's size."""
+    if plan.enlarged is None:
+        return plan.options.microbatches
+    size, usual = plan.enlarged
+    return min(usual, ceil(_samples(batch, plan.capture.input_dims) / size))
+
+
+def with_room_for_batchnorm(
+    plan: Plan, module: nn.Module, example: Arguments, groups: Sequence[Transport]
+) -> Plan:
+    """Return a plan of the default micro-batches with fewer, if BatchNorm needs that and they fit.
+
+    Every rank of ``groups`` must call this, and all get the same number.
+    """
+    if not _batch_norms(module):
+        return plan
+    dims, usual = plan.capture.input_dims, plan.options.microbatches
+    samples = _samples(example, dims)
+    needed = _samples_for_batchnorm(module, plan.capture.divide(example, usual)[1][0], dims)
+    wanted = usual if needed == 1 else min(usual, max(1, samples // needed))
+    number = next((one for one in range(wanted, usual) if _fits(_resized(plan, samples, one))), usual)
+    if number > wanted:
+        logging.getLogger(__name__).warning(
+            "BatchNorm may lose accuracy, because the memory may not hold micro-batches of %d samples. If it "
+            "does, set parallel.microbatches to %d. Otherwise freeze these layers, or use GroupNorm.",
+            min(needed, samples),
+            wanted,
+        )
+    for group in groups:
+        number = max(allgather_json(group, number))
+    return plan if number == usual else _resized(plan, samples, number)
+
+
+def _resized(plan: Plan, samples: int, microbatches: int) -> Plan:
+    """Return the plan for fewer micro-batches. Its costs are scaled, as measuring could exhaust memory."""
+    size = ceil(samples / microbatches)
+    factor = size / ceil(samples / plan.options.microbatches)
+    return replace(
+        plan,
+        options=replace(plan.options, microbatches=microbatches),
+        costs=tuple(cost.times(factor) for cost in plan.costs),
+        enlarged=(size, plan.options.microbatches),
+    )
+
+
+def _fits(plan: Plan) -> bool:
+    peaks = [plan.memory(stage) / _MEMORY_SHARE for stage in range(plan.options.stages)]
+    within_rooms = all(peak <= room for peak, room in zip(peaks, plan.room, strict=True))
+    return within_rooms and sum(peaks) <= (address_space_left() or inf)
+
+
+def _samples_for_batchnorm(module: nn.Module, microbatch: Arguments, dims: Sequence[int | None]) -> int:
+    """Return the fewest samples that give each BatchNorm layer enough values, or 1 if that is unknown."""
+    values: list[int] = []
+
+    def count(_layer: nn.Module, _inputs: Any, normalised: Tensor) -> None:
+        values.append(normalised.numel() // normalised.shape[1])
+
+    try:
+        with GLOBAL_GENERATORS, eager_trial(), preserved_buffers(module), ExitStack() as hooks:
+            for layer in _batch_norms(module):
+                hooks.enter_context(layer.register_forward_hook(count))
+            with _evaluating(module):
+                invoke(module, pytree.tree_map_only(Tensor, torch.clone, microbatch))
+        return ceil(_BATCHNORM_VALUES * _samples(microbatch, dims) / min(values))
+    except Exception:  # The module need not work in evaluation mode, or call these layers in it.
+        return 1
+
+
+def _samples(arguments: Arguments, dims: Sequence[int | None]) -> int:
+    leaves = zip(pytree.tree_leaves(arguments), dims, strict=True)
+    return next((leaf.shape[dim] for leaf, dim in leaves if dim is not None), 1)
+
+
+@contextmanager
+def _evaluating(module: nn.Module) -> Iterator[None]:
+    """Run trial passes in evaluation mode, and restore the layers' modes and the random state."""
+    modes = {layer: layer.training for layer in module.modules()}
+    gpus = list({one.device for one in module.parameters() if one.is_cuda})
+    try:
+        with torch.no_grad(), torch.random.fork_rng(devices=gpus):
+            module.eval()
+            yield
+    finally:
+        for layer, training in modes.items():
+            layer.training = training
+
+
 def _takes_one_sample(
     module: nn.Module, example: Arguments, dims: Sequence[int | None], samples: int
 ) -> bool:
     """Return whether one sample gives outputs with as many dimensions as two, which squeeze() prevents."""
-    modes = {layer: layer.training for layer in module.modules()}
-    gpus = list({one.device for one in module.parameters() if one.is_cuda})
     try:
         parts = pytree.tree_map_only(Tensor, torch.clone, divide(example, dims, [1, 2, samples - 3])[:2])
-        with torch.random.fork_rng(devices=gpus):
-            outputs = [pytree.tree_leaves(invoke(module.eval(), part)) for part in parts]
+        with _evaluating(module):
+            outputs = [pytree.tree_leaves(invoke(module, part)) for part in parts]
     except Exception:  # Planning reports a failure that larger micro-batches have too.
         return False
-    finally:
-        for layer, training in modes.items():
-            layer.training = training
     one, two = ([leaf.dim() for leaf in leaves if isinstance(leaf, Tensor)] for leaves in outputs)
     return one == two
 
@@ -79,7 +177,12 @@ def idle_notice(module: nn.Module, samples: int, microbatches: int, stages: int,
     if (idle := idle_share(samples, microbatches, stages, devices)) <= _MOST_IDLE:
         return None
     needed = -(-3 * (devices - 1) * devices // stages)  # Three times the wait is 75% of the step.
-    least = needed * (_BATCHNORM_SAMPLES if _has_batchnorm(module) else 1)
+    # Under BatchNorm, smaller micro-batches could cost accuracy.
+    least = needed * (
+        max(_BATCHNORM_SAMPLES, min(_BATCHNORM_VALUES, samples // microbatches))
+        if _batch_norms(module)
+        else 1
+    )
     remedy = (
         f"a batch of {least} samples in {needed} micro-batches" if samples < least else "more micro-batches"
     )
@@ -90,5 +193,7 @@ def idle_notice(module: nn.Module, samples: int, microbatches: int, stages: int,
     )
 
 
-def _has_batchnorm(module: nn.Module) -> bool:
-    return any(isinstance(one, nn.modules.batchnorm._BatchNorm) and one.training for one in module.modules())
+def _batch_norms(module: nn.Module) -> list[nn.Module]:
+    return [
+        one for one in module.modules() if isinstance(one, nn.modules.batchnorm._BatchNorm) and one.training
+    ]

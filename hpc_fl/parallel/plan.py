@@ -83,6 +83,7 @@ class Plan:
         sizes: The sizes of the module's tensors by name.
         groups: This rank's devices, one group of shards for each of its places in ``options.devices``.
         room: Each stage's share of the free bytes on its devices.
+        enlarged: If the default micro-batches were enlarged for BatchNorm, their size and their usual number.
     """
 
     options: PipelineOptions
@@ -92,6 +93,7 @@ class Plan:
     sizes: Mapping[str, TensorSize] = field(default_factory=dict)
     groups: tuple[tuple[torch.device, ...], ...] = ()
     room: Sequence[float] = ()
+    enlarged: tuple[int, int] | None = None
 
     @cached_property
     def stages(self) -> list[tuple[Cost, ...]]:

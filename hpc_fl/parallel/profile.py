@@ -51,6 +51,12 @@ class Cost:
     tensors: frozenset[str] = frozenset()
     kept_by_shard: tuple[int, ...] = ()
 
+    def times(self, factor: float) -> "Cost":
+        """Return the expected cost for ``factor`` times as many samples."""
+        kept, given, *by_shard = (round(one * factor) for one in (self.kept, self.given, *self.kept_by_shard))
+        timed = replace(self, forward=self.forward * factor, backward=self.backward * factor)
+        return replace(timed, kept=kept, given=given, kept_by_shard=tuple(by_shard))
+
 
 def planning_device(module: nn.Module, device: torch.device, is_sharded: bool) -> torch.device:
     """Return where to check and trace the unsplit module before it is split over ``device`` and others.

@@ -19,7 +19,7 @@ from hpc_fl.models.deferred import build_deferred
 from hpc_fl.parallel.capture import Capture
 from hpc_fl.parallel.cut import Layer, compile_stages
 from hpc_fl.parallel.loss_weights import BatchLoss
-from hpc_fl.parallel.microbatches import with_default_microbatches
+from hpc_fl.parallel.microbatches import microbatches_of, with_default_microbatches, with_room_for_batchnorm
 from hpc_fl.parallel.operations import DEFERRED_BATCHNORM, DEFERRED_WEIGHT_GRADIENTS
 from hpc_fl.parallel.pipeline import Pipeline
 from hpc_fl.parallel.placement import place_tensors
@@ -131,7 +131,7 @@ class Split:
             self.plan.capture,
             arguments,
             placed=self._placed,
-            divided=self.plan.options.microbatches > 1,
+            divided=self.plan.options.microbatches > 1 or self.plan.enlarged is not None,
         )
         layers = layers_of_stages(trace, [stage.part.named for stage in self._first.stages])
         pipeline = self._compile(trace, layers, range(1, len(layers) + 1), self._first)
@@ -180,7 +180,8 @@ class Split:
         Returns:
             The scalar loss of the batch.
         """
-        sizes, batches = self.plan.capture.divide(_arguments(x), self.plan.options.microbatches)
+        arguments = _arguments(x)
+        sizes, batches = self.plan.capture.divide(arguments, microbatches_of(self.plan, arguments))
         return self.backward_divided(batches, sizes, y, loss)
 
     def backward_divided(
@@ -371,7 +372,8 @@ def split(
             is the GPUs from that one on, and otherwise one CPU thread per stage.
         shards: The number of consecutive devices that share each layer (tensor parallelism).
         microbatches: The number of micro-batches per batch. By default there are at least 4, and enough that
-            the devices wait for at most 25% of a step, as far as the example's size allows.
+            the devices wait for at most 25% of a step, as far as the example's size allows. There are fewer
+            if a BatchNorm layer would see under 32 values of a channel, and the memory allows it.
         schedule: ``fill_drain``, ``1f1b`` or ``zero_bubble``.
         checkpointing: The micro-batches whose activations are recomputed in the backward pass.
         balance: The quantity to divide evenly: ``time``, ``parameters``, ``memory`` or ``layers``.
@@ -423,7 +425,10 @@ def split(
     def planned(built: nn.Module, arguments: Arguments) -> Split:
         _for_training(built)
         chosen = options if microbatches is not None else with_default_microbatches(options, built, arguments)
-        return Split(built, make_plan(built, arguments, chosen, workers, groups), workers, party)
+        plan = make_plan(built, arguments, chosen, workers, groups)
+        if microbatches is None:
+            plan = with_room_for_batchnorm(plan, built, arguments, groups)
+        return Split(built, plan, workers, party)
 
     if isinstance(module, nn.Module):
         if {one.device.type for one in module.parameters()} == {"cpu"}:  # It is traced where it is.

@@ -149,7 +149,7 @@ def _on_model_parallelism(context: RunContext) -> Iterator[str]:
             "result can differ from the unsplit model's. Use parallel.stages for whole-model norms."
         )
     statistics = running_statistics(context.model.module) - context.model.frozen().keys()
-    if config.parallel.total > 1 and statistics:
+    if config.parallel.total > 1 and config.parallel.microbatches != 1 and statistics:
         yield (
             "BatchNorm normalises each micro-batch by itself. Lower parallel.microbatches for results that "
             "are closer to those of the unsplit model."

@@ -7,9 +7,10 @@ import torch
 from laws.training_laws import run
 from torch import nn
 
+import hpc_fl
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.parallel import split
-from hpc_fl.parallel.microbatches import with_default_microbatches
+from hpc_fl.parallel.microbatches import microbatches_of, with_default_microbatches
 from hpc_fl.parallel.plan import PipelineOptions
 from hpc_fl.parallel.schedule import TaskKind, bubble, make_schedule, timeline
 
@@ -62,3 +63,55 @@ def test_a_run_keeps_its_number_and_says_if_its_devices_wait(batch_size, stored,
     resumed = run(solo(), tmp_path, resume=True, rounds=2, parallel={"stages": 4}, **settings)
     assert resumed.site.stages.plan.options.microbatches == expected
     assert ("4 devices wait for about 4" in (tmp_path / "events.jsonl").read_text()) == (expected == 4)
+
+
+def normalised_cnn():
+    return nn.Sequential(
+        nn.Conv2d(1, 4, 2), nn.BatchNorm2d(4), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(4, 3)
+    )
+
+
+@pytest.mark.parametrize(("side", "samples", "expected"), [(2, 32, 1), (2, 65, 2), (3, 32, 4), (8, 3, 4)])
+def test_each_batchnorm_layer_gets_enough_values(side, samples, expected):
+    module, x, y = normalised_cnn(), torch.randn(samples, 1, side, side), torch.randint(3, (samples,))
+    whole, stages = copy.deepcopy(module), split(module, x)
+    assert stages.plan.options.microbatches == expected
+    outputs = torch.cat([whole(part) for part in x.tensor_split(min(samples, expected))])
+    loss = nn.functional.cross_entropy
+    torch.testing.assert_close(stages.backward(x, y, loss), loss(outputs, y))
+
+
+def test_micro_batches_grow_only_as_far_as_they_are_known_to_fit(monkeypatch, caplog):
+    x = torch.randn(32, 1, 2, 2)
+    enlarged, usual = split(normalised_cnn(), x).plan, split(normalised_cnn(), x, microbatches=4).plan
+    assert [microbatches_of(enlarged, (torch.zeros(rows, 1, 2, 2),)) for rows in (5, 32, 64, 999)] == [
+        1,
+        1,
+        2,
+        4,
+    ]
+    assert not caplog.text
+    room = max(map(usual.memory, range(2)))
+    monkeypatch.setattr("hpc_fl.parallel.planner.free_per_group", lambda *_: [room, room])
+    assert split(normalised_cnn(), x).plan.options.microbatches == 4
+    assert "BatchNorm may lose accuracy" in caplog.text
+
+
+@pytest.mark.parametrize("stored", [None, 4])
+def test_a_new_run_with_batchnorm_on_single_values_equals_the_unsplit_one(stored, tmp_path):
+    def train(folder, rounds, **parallel):
+        tree = {
+            "rounds": rounds,
+            "parties": 2,
+            "parallel": parallel,
+            "training": {"steps": 2, "batch_size": 32},
+        }
+        config = hpc_fl.make_config(tree, ["telemetry={progress: false, tensorboard: false, report: false}"])
+        return hpc_fl.train(config, model=model, run_dir=tmp_path / folder, resume=True).loss
+
+    def model():
+        return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.BatchNorm1d(8), nn.Linear(8, 10))
+
+    train("split", 1, stages=2, microbatches=stored)
+    assert (train("split", 2, stages=2) == pytest.approx(train("whole", 2), rel=1e-5)) == (stored is None)
+    assert hpc_fl.load_config(tmp_path / "split/config.yaml").parallel.microbatches == (stored or 1)

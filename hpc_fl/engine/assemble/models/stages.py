@@ -31,7 +31,7 @@ from hpc_fl.engine.assemble.models.own_loss_check import OwnLossCheck, own_class
 from hpc_fl.errors import ConfigError, DataError, MicrobatchError
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.memory import Footprint
-from hpc_fl.parallel.microbatches import idle_notice, with_default_microbatches
+from hpc_fl.parallel.microbatches import idle_notice, with_default_microbatches, with_room_for_batchnorm
 from hpc_fl.parallel.plan import PipelineOptions, Plan
 from hpc_fl.parallel.planner import free_per_group, make_plan
 from hpc_fl.parallel.workers import Workers
@@ -170,9 +170,10 @@ def plan_split(
     free = [min(theirs[place % len(theirs)] for theirs in by_party) for place in range(len(options.devices))]
     with single_layers_fit(workers.devices[0]):
         example = example_batch(config, built, parties)
-        if config.parallel.microbatches is None and options.stages > 1:
+        if by_default := config.parallel.microbatches is None and options.stages > 1:
             options = with_default_microbatches(options, module.train(), example)
-        return make_plan(module.train(), example, options, workers, groups, free=free)
+        plan = make_plan(module.train(), example, options, workers, groups, free=free)
+        return with_room_for_batchnorm(plan, module, example, groups) if by_default else plan
 
 
 def example_batch(config: Config, built: BuiltModule, parties: Parties) -> Arguments:
