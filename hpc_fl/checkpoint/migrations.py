@@ -273,7 +273,11 @@ class From7(Migration):
             schedule["cycle_momentum"] = False
 
 
-STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5, From6, From7)
+class From8(Migration):
+    """Upgrade from format 8, which chose other windows of text. ``ResumeInfo`` lets its runs keep them."""
+
+
+STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5, From6, From7, From8)
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""
 COMMIT_FORMATS: Final = range(4, FORMAT + 1)

@@ -201,7 +201,7 @@ class TextData(DataSection):
 
 
 class Leaf(DataSection):
-    """FEMNIST or Shakespeare from LEAF's folders ``train`` and ``test`` in ``root``. Each user is a party."""
+    """The samples in LEAF's folders ``train`` and ``test`` in ``root``. Each user is a party."""
 
     name: Literal["leaf"] = "leaf"
     root: Path

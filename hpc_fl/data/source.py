@@ -258,6 +258,7 @@ class Dataset:
         provenance: The data-dependent steps that produced the samples.
         loading: How batches are read, if the samples are read on demand.
         group_names: The name of each group by its number, such as a site's, if the groups have names.
+        as_in_format_8: Reads the data as runs of format 8 did, if those had other samples.
 
     Raises:
         DataError: If the two parts differ in sample shape, a part is empty, or a label is not below
@@ -274,6 +275,7 @@ class Dataset:
     provenance: Provenance = AS_GIVEN
     loading: LoaderOptions = DEFAULT_LOADING
     group_names: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    as_in_format_8: "Callable[[], Dataset] | None" = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         collated = isinstance(self.train, BatchSource) or isinstance(self.test, BatchSource)

@@ -129,10 +129,10 @@ def unlabelled(pattern: str, shape: tuple[int, ...], dtype: np.dtype) -> Array:
 
 def _read_x(path: Path, shape: tuple[int, ...]) -> Array:
     try:
-        if path.suffix == ".npz":
+        if is_archive := path.suffix.lower() == ".npz":
             require_arrays_fit(path)
         read = np.load(path, allow_pickle=False)
-        x: Array = read["x"] if path.suffix == ".npz" else read
+        x: Array = read["x"] if is_archive else read
     except (OSError, ValueError, KeyError, EOFError) as error:
         raise DataError(f"{path}: {error}; expected a .npy file, or an .npz file with x") from error
     if x.shape[1:] != shape or not np.isfinite(x).all():

@@ -2,8 +2,10 @@
 
 import logging
 import os
+import weakref
 from collections.abc import Callable, Iterable, Mapping
-from fcntl import LOCK_EX, flock
+from contextlib import suppress
+from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 from hashlib import blake2b
 from io import BytesIO
 from pathlib import Path
@@ -14,10 +16,14 @@ from typing import IO, Any, Final
 import numpy as np
 
 from hpc_fl.data.source import Array
+from hpc_fl.errors import DataError
 
 _FORMAT: Final = 1
 """A part of every key. Raise it when a conversion changes."""
 _OFFSET_BYTES: Final = 8
+
+Origin = tuple[object, ...]
+"""The path of the original data, followed by the options of their conversion."""
 
 logger = logging.getLogger(__name__)
 
@@ -28,36 +34,46 @@ def file_versions(paths: Iterable[Path]) -> list[tuple[str, int, int, int]]:
     return [(name, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) for name, stat in found]
 
 
-def cached_bytes(kind: str, key: object, write: Callable[[IO[bytes]], None]) -> Array:
+def cached_bytes(kind: str, key: object, write: Callable[[IO[bytes]], None], origin: Origin = ()) -> Array:
     """Map the bytes that ``write`` produces, which are stored under ``kind`` and the ``repr`` of ``key``.
 
-    One process writes a missing file while the others wait. If the cache is not writable, each process uses a
-    temporary file.
+    One process writes a missing file while the others wait, and removes what other keys have stored for the
+    same ``origin``. If the cache is not writable, each process uses a temporary file.
+
+    Raises:
+        DataError: If the memory or the disk space does not suffice.
     """
     folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hpc_fl" / kind
-    path = folder / blake2b(repr((_FORMAT, key)).encode(), digest_size=16).hexdigest()
+    path, source = folder / _digest([origin or key]) / _digest(key), origin[0] if origin else kind
     try:
         if not _is_complete(path):
-            folder.mkdir(parents=True, exist_ok=True)
+            path.parent.mkdir(parents=True, exist_ok=True)
             with path.with_suffix(".lock").open("a") as lock:
                 flock(lock, LOCK_EX)
                 if not _is_complete(path):
+                    _remove_outdated(path)
                     _publish(path, write)
-        return np.memmap(path, np.uint8, "r")[:-_OFFSET_BYTES]
+        return _mapped(path)[:-_OFFSET_BYTES]
+    except MemoryError as error:
+        raise DataError(f"there is too little memory to convert {source}. Give the job more.") from error
     except OSError as error:
-        logger.warning(
-            "%s cannot be used (%s), so each rank converts the data. Set XDG_CACHE_HOME to another folder.",
-            folder,
-            error,
-        )
-    with TemporaryFile() as file:
-        write(file)
-        file.flush()
-        return np.memmap(file, np.uint8, "r")
+        problem = f"{folder} cannot be used ({error})"
+    try:
+        with TemporaryFile() as file:
+            write(file)
+            file.flush()
+            mapped = np.memmap(file, np.uint8, "r")
+    except (OSError, MemoryError) as error:
+        raise DataError(
+            f"{source} cannot be converted: {problem}, nor can a temporary file ({error!r}). Set "
+            "XDG_CACHE_HOME to a folder with enough space, or raise the job's limits."
+        ) from error
+    logger.warning("%s, so each rank converts the data. Set XDG_CACHE_HOME to another folder.", problem)
+    return mapped
 
 
 def cached_rows(
-    kind: str, key: object, convert: Callable[[dict[str, Any]], Iterable[Array]]
+    kind: str, key: object, convert: Callable[[dict[str, Any]], Iterable[Array]], origin: Origin = ()
 ) -> tuple[Array, Mapping[str, Array]]:
     """Return a memory map of the rows that ``convert`` yields, and their metadata; see :func:`cached_bytes`.
 
@@ -72,11 +88,40 @@ def cached_rows(
         np.savez(packed := BytesIO(), no_rows=block[:0], **metadata)
         file.write(packed.getvalue() + file.tell().to_bytes(_OFFSET_BYTES))
 
-    mapped = cached_bytes(kind, key, write)
+    mapped = cached_bytes(kind, key, write, origin)
     end = int.from_bytes(mapped[-_OFFSET_BYTES:].tobytes())
     stored = dict(np.load(BytesIO(mapped[end:-_OFFSET_BYTES].tobytes())))
     no_rows = stored.pop("no_rows")
     return mapped[:end].view(no_rows.dtype).reshape(-1, *no_rows.shape[1:]), stored
+
+
+def _digest(key: object) -> str:
+    return blake2b(repr((_FORMAT, key)).encode(), digest_size=16).hexdigest()
+
+
+def _mapped(path: Path) -> Array:
+    """Map a file, and hold this host's ``.reader`` lock on it for as long as the map lives."""
+    mapped = np.memmap(path, np.uint8, "r")
+    with suppress(OSError):  # The cache may be read-only.
+        reader = os.open(path.with_suffix(f".{gethostname()}.reader"), os.O_RDONLY | os.O_CREAT, 0o600)
+        weakref.finalize(mapped.base, os.close, reader)
+        flock(reader, LOCK_SH)
+    return mapped
+
+
+def _remove_outdated(path: Path) -> None:
+    """Remove the other versions in the folder of ``path``, unless a job still needs their files.
+
+    A map outlives the removal of its file, but under NFS only on the host that removes the file.
+    """
+    for version in {file.name.partition(".")[0] for file in path.parent.glob("[!.]*")} - {path.name}:
+        files = [*path.parent.glob(f"{version}*")]
+        with suppress(OSError):  # A lock is held by a writer, or by another host's reader.
+            for file in set(files) - {path.with_name(f"{version}.{gethostname()}.reader")}:
+                with file.open("r+") as lock:
+                    flock(lock, LOCK_EX | LOCK_NB)
+            for file in files:
+                file.unlink()
 
 
 def _publish(path: Path, write: Callable[[IO[bytes]], None]) -> None:

@@ -1,8 +1,10 @@
 """Columns of a Hugging Face data set as inputs, labels and parties."""
 
 from collections.abc import Iterator
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -11,14 +13,25 @@ import numpy as np
 from hpc_fl.data.builtin.cache import cached_rows, file_versions
 from hpc_fl.data.builtin.images import scaled_pixels
 from hpc_fl.data.builtin.leaf import ALPHABET, characters
+from hpc_fl.data.builtin.windows import is_shuffled, shift
 from hpc_fl.data.partition import natural
 from hpc_fl.data.provenance import INFERRED_CLASSES, Provenance
 from hpc_fl.data.source import Array, ArraySource, Dataset, Int64Array
 from hpc_fl.data.splits.party_test import hold_out
+from hpc_fl.data.splits.split import held_out_count
 from hpc_fl.errors import DataError, few
 
 _HOLDOUT: Final = 0.1
 _CHUNK: Final = 256
+_COLUMN_CHUNK: Final = 1 << 16
+_SHUFFLED: Final = (
+    "warning: the rows are shuffled windows of text, so the held-out windows overlap the training text, and "
+    "the scores are too good. Keep the rows in the order of the text, or give the data set a split test."
+)
+
+
+class _HasColourError(Exception):
+    """A colour image has turned up while the images were being converted as grey ones."""
 
 
 def huggingface(
@@ -32,7 +45,7 @@ def huggingface(
 ) -> Dataset:
     """Load a Hugging Face data set whose inputs have one shape.
 
-    The inputs are decoded once into ``~/.cache/hpc_fl/huggingface``, and then memory-mapped. Use
+    The columns are decoded once into ``~/.cache/hpc_fl/huggingface``, and then memory-mapped. Use
     :func:`from_torch` for augmentation, padding or decoding on demand.
 
     Args:
@@ -42,7 +55,8 @@ def huggingface(
         party: The column that names each sample's party.
         subset: The data set's configuration, if it has several.
         holdout: The share of each party's training samples to test on. None tests on the split ``test`` or
-            ``validation``, and holds out 0.1 if there is neither.
+            ``validation``, and holds out 0.1 if there is neither. Of overlapping windows of text, the end of
+            each party's text is held out, less a gap.
 
     Returns:
         A data set with a named group for each party. Images are float32 (channels, height, width) in [0, 1].
@@ -50,39 +64,92 @@ def huggingface(
     Raises:
         DataError: If the data cannot be loaded, or a column is missing or has unusable values.
     """
+    columns = {"input": input, "label": label} | ({"party": party} if party else {})
+    return _load(path, subset, columns, holdout, random_rows=False)
+
+
+def _load(
+    path: str | Path, subset: str | None, columns: dict[str, str], holdout: float | None, *, random_rows: bool
+) -> Dataset:
+    """Do as :func:`huggingface`. With ``random_rows``, windows of text are held out as other rows are."""
     splits = _open(str(path), subset, with_test=holdout is None)
-    table = _joined(splits, {"input": input, "label": label} | ({"party": party} if party else {}))
-    owners = _column(table, party) if party else np.zeros(len(table), np.int64)
-    names, groups = np.unique(owners, return_inverse=True)
-    order, trained, notes, steps = np.arange(len(table)), len(splits["train"]), [], []
-    if len(splits) == 1:
-        order, trained = _held_out_last(groups, holdout or _HOLDOUT)
-        if trained == len(order):
+    table, has_parties = _joined(splits, columns), "party" in columns
+
+    def convert(metadata: dict[str, Any], *, colour: bool) -> Iterator[Array]:
+        order = _arrange(table, columns, len(splits["train"]), holdout or _HOLDOUT, random_rows, metadata)
+        if metadata["trained"] == len(order):
             raise DataError(f"data.holdout: no party of {path} has a sample to spare. Add a split test.")
-        notes.append(f"{len(order) - trained} samples of the split train are held out for testing")
-        steps.append("the test samples are chosen by their positions (give the data set a test split)")
-    y, classes, declared = _targets(table, input, label)
-    if not declared and not np.isin(y, y[order[trained:]]).all():
-        steps.append(f"{INFERRED_CLASSES} (make the column a ClassLabel)")
+        return _inputs(table, columns["input"], order, colour=colour)
+
     files = file_versions(Path(one["filename"]) for one in table.cache_files)
-    key = files, [one._fingerprint for one in splits.values()], input, party, holdout
-    x, _ = cached_rows("huggingface", key, lambda _: _inputs(table, input, order))
+    key, local = (files, [one._fingerprint for one in splits.values()]), Path(path).expanduser()
+    origin = local.resolve() if local.exists() else str(path), subset, columns, holdout, random_rows
+    try:
+        x, found = cached_rows("huggingface", key, partial(convert, colour=False), origin)
+    except _HasColourError:
+        x, found = cached_rows("huggingface", key, partial(convert, colour=True), origin)
+    notes, trained = found["notes"].tolist(), int(found["trained"])
     if x.dtype == np.int64:
-        notes.append(f"the integers in {input!r} are tokens; if they are features, cast them to floats")
+        notes.append(
+            f"the integers in {columns['input']!r} are tokens; if they are features, cast them to floats"
+        )
     scale = scaled_pixels if x.dtype == np.uint8 else None
     train, test = (
-        ArraySource(x[part], y[order[part]], groups[order[part]] if party else None, transform=scale)
+        ArraySource(
+            x[part], found["y"][part], found["groups"][part] if has_parties else None, transform=scale
+        )
         for part in (slice(trained), slice(trained, None))
     )
+    with_random_rows = partial(_load, path, subset, columns, holdout, random_rows=True)
     return Dataset(
         Path(path).name,
         train,
         test,
-        classes,
+        int(found["classes"]) or None,
         tuple(notes),
-        provenance=Provenance(across_parties=tuple(steps)),
-        group_names=tuple(map(str, names)) if party else (),
+        provenance=Provenance(across_parties=tuple(found["steps"].tolist())),
+        group_names=tuple(map(str, found["names"])),
+        as_in_format_8=with_random_rows if found["by_ends"] else None,
     )
+
+
+def _arrange(
+    table: Any,
+    columns: dict[str, str],
+    trained: int,
+    share: float,
+    random_rows: bool,
+    metadata: dict[str, Any],
+) -> Int64Array:
+    """Return the training rows followed by the test rows, and put all but their inputs into ``metadata``.
+
+    ``trained`` is the length of the split train. If that is the whole table, ``share`` of it is held out.
+    """
+    inputs, label, party = columns["input"], columns["label"], columns.get("party")
+    names, groups = _parties(table, party) if party else (np.empty(0), np.zeros(len(table), np.int64))
+    y, classes, declared = _targets(table, inputs, label)
+    order, notes, steps, gap = np.arange(len(table)), [], [], None
+    if trained == len(table):
+        if _is_text(table, inputs) and not random_rows:
+            largest = table[np.flatnonzero(groups == np.bincount(groups).argmax())[:_COLUMN_CHUNK].tolist()]
+            spans = [f"{x}{following}" for x, following in zip(largest[inputs], largest[label], strict=True)]
+            gap = _gap(spans)
+            notes += [_SHUFFLED] if gap is None and is_shuffled(spans) else []
+        order, trained = _held_out_last(groups, share) if gap is None else _held_out_ends(groups, share, gap)
+        where = "" if gap is None else ", from the end of each text"
+        notes.append(f"{len(order) - trained} samples of the split train are held out for testing{where}")
+        steps.append("the test samples are chosen by their positions (give the data set a test split)")
+    if not declared and not np.isin(y, y[order[trained:]]).all():
+        steps.append(f"{INFERRED_CLASSES} (make the column a ClassLabel)")
+    metadata.update(y=y[order], groups=groups[order].astype(np.min_scalar_type(len(names))), names=names)
+    metadata.update(classes=classes or 0, trained=trained, by_ends=gap is not None, notes=notes, steps=steps)
+    return order
+
+
+def _gap(spans: list[str]) -> int | None:
+    """Return how many later windows share text with a window, or None unless most overlap the next one."""
+    shifts = [step for pair in pairwise(spans) if (step := shift(*pair))]
+    return (len(spans[0]) - 2) // int(np.median(shifts)) if 2 * len(shifts) >= len(spans) else None
 
 
 def _open(path: str, subset: str | None, *, with_test: bool) -> dict[str, Any]:
@@ -131,6 +198,32 @@ def _column(table: Any, column: str) -> Array:
     return values
 
 
+def _is_text(table: Any, column: str) -> bool:
+    return getattr(table.features[column], "dtype", None) in ("string", "large_string")
+
+
+def _parties(table: Any, column: str) -> tuple[Array, Int64Array]:
+    """Return the sorted names and each row's number, without holding every row's text at once."""
+    chunks = -(-len(table) // _COLUMN_CHUNK)
+    parts = [
+        np.unique(_column(table.shard(chunks, chunk, contiguous=True), column), return_inverse=True)
+        for chunk in range(chunks)
+    ]
+    names = np.unique(np.concatenate([own for own, _ in parts]))
+    return names, np.concatenate([np.searchsorted(names, own)[numbers] for own, numbers in parts])
+
+
+def _held_out_ends(groups: Int64Array, share: float, gap: int) -> tuple[Int64Array, int]:
+    """Like :func:`_held_out_last` with each group's last rows, of which the first ``gap`` are dropped."""
+    train, test = [], []
+    for rows in np.split(np.argsort(groups, kind="stable"), np.cumsum(np.bincount(groups))[:-1]):
+        kept, held = np.split(rows, [len(rows) - held_out_count(len(rows), share)])
+        train.append(kept)
+        # A short text keeps one test window. Even without a gap, no training input holds its answer.
+        test.append(held[min(gap, len(held) - 1) :])
+    return np.concatenate(train + test), sum(map(len, train))
+
+
 def _held_out_last(groups: Int64Array, share: float) -> tuple[Int64Array, int]:
     """Return the rows with a share of each group at the end, and the number of the others."""
     rows = ArraySource(np.empty((len(groups), 0)), groups, groups)
@@ -141,7 +234,7 @@ def _held_out_last(groups: Int64Array, share: float) -> tuple[Int64Array, int]:
 def _targets(table: Any, inputs: str, label: str) -> tuple[Array, int | None, bool]:
     """Return the targets, the number of classes, and whether the classes are known without the samples."""
     y = _column(table, label)
-    if getattr(table.features[inputs], "dtype", None) in ("string", "large_string"):
+    if _is_text(table, inputs):
         if y.dtype != "U1" or (y == "").any():
             raise DataError(
                 f"data.input: {inputs!r} holds text, but {label!r} is not its next character. Tokenise the "
@@ -161,13 +254,13 @@ def _targets(table: Any, inputs: str, label: str) -> tuple[Array, int | None, bo
     return y, declared or int(y.max()) + 1, bool(declared)
 
 
-def _inputs(table: Any, column: str, order: Int64Array) -> Iterator[Array]:
+def _inputs(table: Any, column: str, order: Int64Array, *, colour: bool) -> Iterator[Array]:
     """Yield the decoded inputs of the rows ``order``, a block at a time."""
     forms = set()
     for start in range(0, len(order), _CHUNK):
         rows = order[start : start + _CHUNK].tolist()
         try:
-            block = _decoded(table[rows][column])
+            block = _decoded(table[rows][column], colour=colour)
             forms.add((block.shape[1:], block.dtype.name))
             if len(forms) > 1:
                 raise ValueError(f"it has {sorted(forms)}")
@@ -179,7 +272,7 @@ def _inputs(table: Any, column: str, order: Int64Array) -> Iterator[Array]:
         yield block
 
 
-def _decoded(values: list[Any]) -> Array:
+def _decoded(values: list[Any], *, colour: bool) -> Array:
     """Stack images as uint8, characters as int16, and numbers as int64 or float32."""
     if any(value is None for value in values):
         raise ValueError("a value is missing")
@@ -188,8 +281,10 @@ def _decoded(values: list[Any]) -> Array:
     if hasattr(values[0], "getbands"):
         if any(image.getbands() in (("I",), ("F",)) for image in values):
             raise ValueError("an image has more than 8 bits")
-        images = [image.convert("L" if image.mode in ("1", "L", "LA") else "RGB") for image in values]
-        if len(forms := {f"{image.mode} {image.width}x{image.height}" for image in images}) > 1:
+        if not colour and any(image.mode not in ("1", "L", "LA") for image in values):
+            raise _HasColourError
+        images = [image.convert("RGB" if colour else "L") for image in values]
+        if len(forms := {f"{image.width}x{image.height}" for image in images}) > 1:
             raise ValueError(f"the images are {few(sorted(forms))}")
         return np.stack([np.atleast_3d(image) for image in images]).transpose(0, 3, 1, 2)
     block = np.array(values)

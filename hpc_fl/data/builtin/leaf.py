@@ -1,11 +1,13 @@
-"""FEMNIST and Shakespeare from LEAF's JSON files.
+"""FEMNIST, Shakespeare and numeric vectors from LEAF's JSON files.
 
 Caldas et al., LEAF: a benchmark for federated settings, 2018. A file has the keys ``users``, ``num_samples``
-and ``user_data``, which holds each user's lists ``x`` and ``y``.
+and ``user_data``, which holds each user's lists ``x`` and ``y``. The lists decide, because ``num_samples``
+also counts the test windows of Shakespeare that LEAF drops.
 """
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from math import prod
 from pathlib import Path
@@ -16,20 +18,23 @@ import numpy as np
 
 from hpc_fl.data.builtin.cache import cached_rows, file_versions
 from hpc_fl.data.builtin.text import IGNORED
-from hpc_fl.data.provenance import AS_GIVEN, Provenance
+from hpc_fl.data.builtin.windows import is_shuffled, passages_in_order, passages_of_shuffled
+from hpc_fl.data.provenance import AS_GIVEN, Provenance, of_inferred_classes
 from hpc_fl.data.source import Array, ArraySource, Dataset
-from hpc_fl.errors import DataError
+from hpc_fl.errors import DataError, few
 
 ALPHABET: Final = f"\n !\"&'(),-.{digits}:;>?{ascii_uppercase}[]{ascii_lowercase}}}"
 """LEAF's 80 characters in the order of their numbers. The last one also stands for all others."""
 _TOKENS: Final = np.array([ALPHABET.find(chr(code)) % len(ALPHABET) for code in range(128)], np.int16)
 _IMAGE: Final = (1, 28, 28)
 _IMAGE_CLASSES: Final = 62
+_SEARCHED_WINDOWS: Final = 64
+"""The number of a shuffled role's test windows that are looked up in its training text."""
 _JOINED: Final = Provenance(within_party=("data.sequences keeps a sample by its neighbours (remove it)",))
 
 
 def leaf(root: str | Path, *, sequences: bool = False) -> Dataset:
-    """Load LEAF's FEMNIST or Shakespeare, with one named group for each user.
+    """Load LEAF's FEMNIST, Shakespeare or numeric vectors, with one named group for each user.
 
     The files are converted once, one at a time, into ``~/.cache/hpc_fl/leaf``, and then memory-mapped.
 
@@ -39,36 +44,75 @@ def leaf(root: str | Path, *, sequences: bool = False) -> Dataset:
             redundant, as Reddi et al., 2021, do. LEAF has a window for every character, with one target.
 
     Returns:
-        Float32 images (n, 1, 28, 28) of 62 classes, or int64 tokens (n, length) of 80 characters.
+        Float32 images (n, 1, 28, 28) of 62 classes, int64 tokens (n, length) of 80 characters, or float32
+        vectors, whose labels are classes if all are integers from 0.
 
     Raises:
-        DataError: If a folder has no samples, or a file is damaged. The message names the file.
+        DataError: If a folder has no samples, or a file cannot be read. The message names the file.
     """
-    root = Path(root).expanduser()
-    splits = [_files(root / split) for split in ("train", "test")]
-    parts = [
-        cached_rows("leaf", (file_versions(files), sequences), partial(_convert, files, sequences))
-        for files in splits
-    ]
-    trained, tested = (metadata["users"] for _, metadata in parts)
-    names = np.union1d(trained, tested)
-    train, test = (
-        ArraySource(x, metadata["y"], np.searchsorted(names, metadata["users"]).repeat(metadata["sizes"]))
-        for x, metadata in parts
-    )
-    is_image, only_tested = train.shape == _IMAGE, len(np.setdiff1d(tested, trained))
-    if sequences and is_image:
-        raise DataError(f"data.sequences is for text, but {root} holds images. Remove it.")
-    note = f"{only_tested} users have only test samples: they count in the test scores, and are not parties"
+    return _load(Path(root).expanduser(), sequences, joins_shuffled=True)
+
+
+def _load(root: Path, sequences: bool, *, joins_shuffled: bool) -> Dataset:
+    files = {split: _files(root / split) for split in ("train", "test")}
+
+    def converted(split: str, trained: Mapping[str, Array]) -> tuple[Array, Mapping[str, Array]]:
+        key = file_versions([*files[split], *(files["train"] if trained else ())])
+        convert = partial(_convert, files[split], _TextReader(sequences, joins_shuffled, trained))
+        return cached_rows("leaf", key, convert, ((root / split).resolve(), sequences, joins_shuffled))
+
+    x, train = converted("train", {})
+    by_user = dict(zip(train["users"], np.split(x, np.cumsum(train["sizes"])[:-1]), strict=True))
+    x_test, test = converted("test", {user: by_user[user] for user in train["shuffled"]})
+    name, classes = _kind(x, np.concatenate([train["y"], test["y"]], axis=None), train["y"].ndim)
+    if sequences and name != "shakespeare":
+        raise DataError(f"data.sequences is for text, but {root} holds images or vectors. Remove it.")
+    names, provenance = np.union1d(train["users"], test["users"]), _JOINED if sequences else AS_GIVEN
+    if name == "leaf" and classes:
+        provenance = of_inferred_classes(classes, int(test["y"].max()) + 1, "test on every class")
+
+    def source(rows: Array, split: Mapping[str, Array]) -> ArraySource:
+        return ArraySource(
+            rows.reshape(-1, *_IMAGE) if name == "femnist" and rows[0].size == prod(_IMAGE) else rows,
+            split["y"].astype(np.int32) if classes else split["y"],
+            np.searchsorted(names, split["users"]).repeat(split["sizes"]),
+        )
+
+    has_joined = sequences and joins_shuffled and len(train["shuffled"]) + len(test["shuffled"]) > 0
     return Dataset(
-        "femnist" if is_image else "shakespeare",
-        train,
-        test,
-        _IMAGE_CLASSES if is_image else len(ALPHABET),
-        (note,) if only_tested else (),
-        provenance=_JOINED if sequences else AS_GIVEN,
+        name,
+        source(x, train),
+        source(x_test, test),
+        classes,
+        tuple(_notes(train, test, classes)),
+        provenance=provenance,
         group_names=tuple(names.tolist()),
+        as_in_format_8=partial(_load, root, sequences, joins_shuffled=False) if has_joined else None,
     )
+
+
+def _kind(x: Array, labels: Array, label_dimensions: int) -> tuple[str, int | None]:
+    """Return the data set's name and its number of classes."""
+    if x.dtype == _TOKENS.dtype:
+        return "shakespeare", len(ALPHABET)
+    if label_dimensions > 1 or labels.min() < 0 or (labels % 1).any():
+        return "leaf", None
+    if x[0].size == prod(_IMAGE) and labels.max() < _IMAGE_CLASSES:
+        return "femnist", _IMAGE_CLASSES
+    return "leaf", int(labels.max()) + 1
+
+
+def _notes(train: Mapping[str, Array], test: Mapping[str, Array], classes: int | None) -> Iterator[str]:
+    if only_tested := len(np.setdiff1d(test["users"], train["users"])):
+        yield f"{only_tested} users have only test samples: they count in the scores, and are not parties"
+    if classes is None:
+        yield "the labels are the targets of a regression, because not each is one integer from 0"
+    if len(test["overlapping"]):
+        yield (
+            f"warning: the windows of {few(test['overlapping'].tolist())} were shuffled before the split, so "
+            "the test windows overlap the training text, and the scores are too good. Delete LEAF's folders "
+            "sampled_data, rem_user_data, train and test, and run its preprocess.sh with -s niid --sf 1.0."
+        )
 
 
 def characters(texts: Sequence[str]) -> Array:
@@ -81,7 +125,8 @@ def characters(texts: Sequence[str]) -> Array:
 
 
 def _files(folder: Path) -> list[Path]:
-    files = sorted(folder.glob("[!.]*.json"))  # Archives from macOS have a hidden twin of each file.
+    # Archives from macOS have a hidden twin of each file.
+    files = sorted(path for path in folder.glob("[!.]*") if path.suffix.lower() == ".json")
     if not files:
         raise DataError(
             f"{folder.absolute()} has no .json files. Set data.root to the folder in which LEAF's "
@@ -92,65 +137,121 @@ def _files(folder: Path) -> list[Path]:
     return files
 
 
-def _convert(files: Sequence[Path], sequences: bool, metadata: dict[str, Any]) -> Iterator[Array]:
+@dataclass
+class _TextReader:
+    """Converts the windows of one split's roles. With ``--sf`` below 1, LEAF shuffles those of the last role.
+
+    Attributes:
+        sequences: See :func:`leaf`.
+        joins_shuffled: Whether the sequences of a shuffled role are cut from its reassembled text.
+        trained: In the test split, the training inputs of the roles that are shuffled there.
+        shuffled: The roles that have turned out to be shuffled.
+        overlapping: The roles of ``trained`` whose test text has been found in their training inputs.
+    """
+
+    sequences: bool
+    joins_shuffled: bool
+    trained: Mapping[str, Array]
+    shuffled: list[str] = field(default_factory=list)
+    overlapping: list[str] = field(default_factory=list)
+
+    def __call__(self, role: str, x: list[str], y: list[str]) -> tuple[Array, Array]:
+        windows, following = characters(x), characters(y)
+        if following.shape[1] != 1:
+            raise ValueError("a label is not one character")
+        spans, length = [window + label for window, label in zip(x, y, strict=True)], len(x[0])
+        text = self.trained[role].tobytes() if role in self.trained else b""
+        if overlaps := any(half.tobytes() in text for half in windows[:_SEARCHED_WINDOWS, length // 2 :]):
+            self.overlapping.append(role)
+        if shuffled := is_shuffled(spans):
+            self.shuffled.append(role)
+        if not self.sequences:
+            return windows, following[:, 0]
+        if overlaps and self.joins_shuffled:
+            # Joined, these windows would be the role's whole text. Each stands for one test character.
+            return _sequences(spans[::length], length)
+        join = passages_of_shuffled if shuffled and self.joins_shuffled else passages_in_order
+        return _sequences(join(spans), length)
+
+
+def _sequences(passages: Sequence[str], length: int) -> tuple[Array, Array]:
+    """Return inputs and targets (n, length) that predict each character after a passage's first one once."""
+    spans, repeated = [], []
+    for passage in passages:
+        for start in range(0, len(passage) - 1, length):
+            # The last sequence starts earlier to be full, and ignores the targets of the one before it.
+            first = min(start, len(passage) - 1 - length)
+            spans.append(passage[first : first + length + 1])
+            repeated.append([start - first])
+    tokens = characters(spans)
+    return tokens[:, :-1], np.where(np.arange(length) < repeated, IGNORED, tokens[:, 1:])
+
+
+def _convert(files: Sequence[Path], text: _TextReader, metadata: dict[str, Any]) -> Iterator[Array]:
     """Yield the inputs user by user, and then fill ``metadata``. A user may be in several files."""
-    users, targets, first_with_shape = [], [], dict[tuple[int, ...], Path]()
+    users, targets, first_with_form = [], [], dict[str, Path]()
     for path in files:
-        for user, x, y in _read(path, sequences):
-            first_with_shape.setdefault(x.shape[1:], path)
-            if len(first_with_shape) > 1:
-                found = " and ".join(f"{shape} in {file}" for shape, file in first_with_shape.items())
-                raise DataError(f"the samples have the shapes {found}. Keep one data set in a folder.")
+        for user, x, y in _read(path, text):
+            first_with_form.setdefault(f"{x.dtype} {x.shape[1:]} with labels {y.shape[1:]}", path)
+            if len(first_with_form) > 1:
+                found = " and ".join(f"{form} in {file}" for form, file in first_with_form.items())
+                raise DataError(f"the samples are {found}. Keep one data set in a folder.")
             users.append(user)
             targets.append(y)
             yield x
     if not users:
         raise DataError(f"the files in {files[0].parent} have no samples. Run LEAF's preprocess.sh again.")
     metadata.update(users=users, sizes=[*map(len, targets)], y=np.concatenate(targets))
+    metadata.update(shuffled=text.shuffled, overlapping=text.overlapping)
 
 
-def _read(path: Path, sequences: bool) -> Iterator[tuple[str, Array, Array]]:
+def _read(path: Path, text: _TextReader) -> Iterator[tuple[str, Array, Array]]:
     """Yield the name, inputs and targets of each of a file's users that has samples."""
-    where = ""
+    where, x, y = "", [], []
     try:
         content = json.loads(path.read_text("utf-8-sig"))
-        users, sizes, samples = [*map(str, content["users"])], content["num_samples"], content["user_data"]
-        if sorted(users) != sorted(samples) or len(sizes) != len(users):
-            raise ValueError("users, num_samples and user_data do not list the same users")
-        for user, size in zip(users, sizes, strict=True):
+        users, samples = [*map(str, content["users"])], content["user_data"]
+        if sorted(users) != sorted(samples):
+            raise ValueError("users and user_data do not list the same users")
+        for user in users:
             where = f"user {user}: "
-            x, y = samples[user]["x"], samples[user]["y"]
-            if not len(x) == len(y) == size:
-                raise ValueError(f"{len(x)} inputs and {len(y)} labels, where num_samples has {size}")
-            if size:
-                yield user, *(_text(x, y, sequences) if isinstance(x[0], str) else _images(x, y))
-    except (OSError, ValueError, TypeError, KeyError, OverflowError) as error:
-        problem = f"the key {error} is missing" if isinstance(error, KeyError) else f"{error!s:.200}"
+            x, y = list(samples[user]["x"]), list(samples[user]["y"])
+            if len(x) != len(y):
+                raise ValueError(f"{len(x)} inputs and {len(y)} labels")
+            if x:
+                yield user, *(text(user, x, y) if isinstance(x[0], str) else _vectors(x, y))
+    except MemoryError as error:
         raise DataError(
-            f"{path} cannot be read as LEAF's FEMNIST or Shakespeare ({where}{problem}). Restore the file, "
-            "or remove it."
+            f"there is too little memory to read {path}, which takes several times its size. Give the job "
+            "more memory, or divide the file's users among several files."
+        ) from error
+    except (OSError, ValueError, TypeError, KeyError, OverflowError, RecursionError) as error:
+        if x and y and (held := _other_kind(x[0], y[0])):
+            raise DataError(
+                f"{path} holds {held}, such as {x[0]!r:.100}. data: leaf reads only numbers, and text whose "
+                "label is its next character. Make a data set for each user, and use hpc_fl.from_torch."
+            ) from None
+        known = {KeyError: f"the key {error} is missing", RecursionError: "its JSON is nested too deeply"}
+        raise DataError(
+            f"{path} cannot be read as a file of LEAF ({where}{known.get(type(error), error)!s:.200}). "
+            "Restore the file, or remove it."
         ) from error
 
 
-def _images(x: list[Any], y: list[Any]) -> tuple[Array, Array]:
-    pixels, labels = np.array(x, np.float32), np.array(y, np.float64)
-    if pixels[0].size != prod(_IMAGE) or not np.isfinite(pixels).all():
-        raise ValueError(f"an image is not {prod(_IMAGE)} finite numbers")
-    if labels.ndim != 1 or not np.isin(labels, range(_IMAGE_CLASSES)).all():
-        raise ValueError(f"a label is not an integer from 0 to {_IMAGE_CLASSES - 1}")
-    return pixels.reshape(-1, *_IMAGE), labels.astype(np.int16)
+def _other_kind(sample: Any, label: Any) -> str:
+    """Describe a sample of one of LEAF's other data sets, or return ""."""
+    match sample, label:
+        case str(), int() | float():
+            return "texts or names of image files with a class each, as LEAF's CelebA does"
+        case [str(), *_], _:
+            return "records of text, as LEAF's Sent140 does"
+        case ([[str(), *_], *_], _) | (_, dict()):
+            return "sequences of words, as LEAF's Reddit does"
+    return ""
 
 
-def _text(x: list[str], y: list[str], sequences: bool) -> tuple[Array, Array]:
-    windows, following = characters(x), characters(y)
-    if following.shape[1] != 1:
-        raise ValueError("a label is not one character")
-    if not sequences:
-        return windows, following[:, 0]
-    targets, length = np.hstack([windows[:, 1:], following]), windows.shape[1]
-    # Within a passage, each window is the previous one moved by a character.
-    rows, starts = np.arange(len(x)), np.append(True, (windows[1:] != targets[:-1]).any(axis=1))
-    overlap = (np.maximum.accumulate(rows * starts) - rows) % length
-    kept = (overlap == 0) | np.append(starts[1:], True)
-    # A passage's last window predicts only the characters that the kept window before it does not.
-    return windows[kept], np.where(np.arange(length) < overlap[kept, None], IGNORED, targets[kept])
+def _vectors(x: list[Any], y: list[Any]) -> tuple[Array, Array]:
+    inputs, labels = np.array(x, np.float32), np.array(y, np.float32)
+    if not (inputs.size and labels.size and np.isfinite(inputs).all() and np.isfinite(labels).all()):
+        raise ValueError("a number is missing or not finite")
+    return inputs[:, None] if inputs.ndim == 1 else inputs, labels

@@ -14,7 +14,7 @@ from typing import IO, Any, Final, Literal
 import numpy as np
 import numpy.typing as npt
 
-from hpc_fl.data.builtin.cache import cached_bytes
+from hpc_fl.data.builtin.cache import Origin, cached_bytes
 from hpc_fl.data.builtin.json_text import text_of
 from hpc_fl.data.encodings import encoding_of
 from hpc_fl.data.paths import matching_files
@@ -128,7 +128,8 @@ def text(
     """
     own, shared, notes = _documents(train, test, partial(_read, field=field, numeric_answers=numeric_answers))
     names, encoder = [*own, *shared], _tokenizer(tokenizer)
-    corpus = _encoded({**own, **shared}, encoder)
+    origin = (Path(train).absolute(), test, tokenizer, field, numeric_answers) if train else ()
+    corpus = _encoded({**own, **shared}, encoder, origin)
     held_out = np.arange(len(names)) >= len(own)
     by_length = not shared and not grows and (train is None or split == "stratified")
     share = _HOLDOUT if holdout is None else holdout
@@ -247,14 +248,16 @@ def _tokenizer(name: str) -> Tokenizer:
     )
 
 
-def _encoded(documents: Documents, tokenizer: Tokenizer) -> Corpus:
+def _encoded(documents: Documents, tokenizer: Tokenizer, origin: Origin) -> Corpus:
     """Tokenise the documents, or map the result from a cache file named by a hash of their content."""
     content, lengths = blake2b(tokenizer.vocabulary.encode(), digest_size=16), []
     for read in documents.values():
         utf8 = read().encode()
         content.update(blake2b(utf8).digest())
         lengths.append(len(utf8))
-    mapped = cached_bytes("text", content.hexdigest(), lambda file: _write(file, documents, tokenizer))
+    mapped = cached_bytes(
+        "text", content.hexdigest(), lambda file: _write(file, documents, tokenizer), origin
+    )
     sizes, tokens = np.split(np.asarray(mapped), [8 * len(documents)])
     return Corpus(tokens.view(_dtype(tokenizer)), sizes.view(np.int64), np.array(lengths))
 

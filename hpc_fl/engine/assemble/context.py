@@ -216,7 +216,7 @@ def make_context(
     reader, local = data_reader(asked, dataset, before), local_function(asked, local)
 
     def read(round_: int) -> _Opened:
-        made = open_data(partial(reader, round_))
+        made = open_data(lambda: _as_begun(reader(round_), before))
         return with_float64_inputs(made) if float64 else made
 
     float64, device = False, main_device(asked, world.local_rank)
@@ -247,6 +247,12 @@ def make_context(
         parties.close()
         raise
     return replace(context, min_sites=min_sites, before=before)
+
+
+def _as_begun(opened: _Opened, before: ResumeInfo) -> _Opened:
+    """Return the data with the samples that the run began with."""
+    earlier = opened.as_in_format_8 if before.earlier_windows and isinstance(opened, data.Dataset) else None
+    return opened if earlier is None else earlier()
 
 
 def data_reader(

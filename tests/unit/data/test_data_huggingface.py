@@ -1,5 +1,7 @@
 """``data: huggingface`` on local Parquet files and saved folders. No test reaches the hub."""
 
+from unittest import mock
+
 import datasets
 import numpy as np
 import pytest
@@ -7,7 +9,9 @@ from PIL import Image
 
 import hpc_fl
 from hpc_fl.data import huggingface
+from hpc_fl.data.builtin.leaf import ALPHABET
 from hpc_fl.errors import DataError
+from tests.unit.data.leaf_files import random_texts, resumed_from_format_8
 
 
 @pytest.fixture(autouse=True)
@@ -82,3 +86,69 @@ def test_an_unusable_column_is_named(tmp_path, columns, options, problem):
     table(range(2), **columns).save_to_disk(tmp_path / "set")
     with pytest.raises(DataError, match=problem):
         huggingface(tmp_path / "set", **options)
+
+
+@pytest.mark.parametrize(("coloured", "channels"), [((), 1), (range(1, 300), 3), ((299,), 3)])
+def test_grey_images_among_colour_ones_become_colour(tmp_path, coloured, channels):
+    images = [Image.new("L", (2, 2), 51).convert("RGB" if row in coloured else "L") for row in range(300)]
+    table(range(300), image=images).save_to_disk(tmp_path / "set")
+    x, _ = huggingface(tmp_path / "set").train.rows(np.arange(270))
+    np.testing.assert_allclose(x, np.full((270, channels, 2, 2), 0.2), rtol=1e-6)
+
+
+def test_a_cached_data_set_opens_without_reading_a_column(tmp_path):
+    table(sorted(range(60), key=lambda row: -row % 3)).to_parquet(tmp_path / "all.parquet")
+    with mock.patch("hpc_fl.data.builtin.huggingface._COLUMN_CHUNK", 7):
+        huggingface(tmp_path / "all.parquet", party="writer")
+    with mock.patch.object(datasets.Dataset, "__getitem__", side_effect=AssertionError):
+        data = huggingface(tmp_path / "all.parquet", party="writer")
+    assert len(checked_rows(data, data.train)) == 54
+
+
+ROLES = random_texts(long=1220, short=60)
+TEXT = {"input": "x", "label": "y", "party": "role"}
+
+
+def text_table(stride=1):
+    """Return windows of 20 characters, with the roles' rows interleaved."""
+    starts = sorted(
+        (start, role) for role, text in ROLES.items() for start in range(0, len(text) - 20, stride)
+    )
+    rows = [{"role": role, "x": ROLES[role][at : at + 20], "y": ROLES[role][at + 20]} for at, role in starts]
+    return datasets.Dataset.from_list(rows)
+
+
+def starts_in(source, role):
+    x, _ = source.rows(np.flatnonzero(source.groups == sorted(ROLES).index(role)))
+    return [ROLES[role].index("".join(ALPHABET[token] for token in row)) for row in x]
+
+
+@pytest.mark.parametrize(("stride", "first_tested"), [(1, 1099), (3, 1098)])
+def test_the_end_of_each_partys_text_is_held_out_after_a_gap(tmp_path, stride, first_tested):
+    text_table(stride).save_to_disk(tmp_path / "set")
+    data = huggingface(tmp_path / "set", **TEXT)
+    assert starts_in(data.train, "long") == [*range(0, 1080, stride)]
+    assert starts_in(data.test, "long") == [*range(first_tested, 1200, stride)]
+    assert starts_in(data.test, "short") == [39]
+
+
+@pytest.mark.parametrize(("stride", "warns"), [(1, True), (21, False)])
+def test_shuffled_windows_get_a_warning_if_they_overlap(tmp_path, stride, warns):
+    text_table(stride).shuffle(seed=0).save_to_disk(tmp_path / "set")
+    assert huggingface(tmp_path / "set", **TEXT).notes[0].startswith("warning") == warns
+
+
+@pytest.mark.parametrize("given", [False, True])
+def test_a_stored_run_keeps_its_random_test_windows(tmp_path, given):
+    text_table().save_to_disk(tmp_path / "set")
+    data = huggingface(tmp_path / "set", **TEXT)
+    quiet = {"progress": False, "tensorboard": False, "report": False}
+    tree = {
+        "data": {"name": "huggingface", "path": tmp_path / "set", **TEXT},
+        "rounds": 1,
+        "telemetry": quiet,
+    }
+    config = hpc_fl.make_config(tree, ["model={name: lstm, width: 2}", "training={steps: 1, executor: loop}"])
+    resumed, whole = resumed_from_format_8(config, data, tmp_path / "run", given=given)
+    assert min(starts_in(data.as_in_format_8().test, "long")) < 100
+    assert resumed.loss == whole.loss

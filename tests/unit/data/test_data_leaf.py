@@ -1,5 +1,6 @@
 """LEAF's files, their cache, and runs that take their parties from them."""
 
+import errno
 import math
 from concurrent.futures import ThreadPoolExecutor
 from socket import gethostname
@@ -14,7 +15,14 @@ from hpc_fl.data import leaf
 from hpc_fl.data.builtin import leaf as module
 from hpc_fl.engine.assemble.parts import read_divided
 from hpc_fl.errors import ConfigError, DataError
-from tests.unit.data.leaf_files import images, windows, write_leaf
+from tests.unit.data.leaf_files import (
+    images,
+    random_texts,
+    resumed_from_format_8,
+    windows,
+    write_leaf,
+    write_shakespeare,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -56,12 +64,12 @@ def test_files_are_converted_once_until_they_change(root):
 
 def test_what_a_crash_leaves_in_the_cache_is_replaced(root, cache):
     leaf(root)
-    whole = {path: path.read_bytes() for path in cache.iterdir()}
+    whole = {path: path.read_bytes() for path in cache.glob("*/*")}
     for path, content in whole.items():
         path.write_bytes(content[:100])
-        path.with_suffix(f".{gethostname()}.partial").write_bytes(content[:100])
+        path.with_name(f"{path.name.partition('.')[0]}.{gethostname()}.partial").write_bytes(content[:100])
     assert leaf(root).train.labels.tolist() == [1, 2, 3, 4]
-    assert set(cache.iterdir()) == whole.keys()
+    assert set(cache.glob("*/*")) == whole.keys()
 
 
 def test_an_unwritable_cache_costs_only_a_warning(root, caplog):
@@ -76,8 +84,8 @@ def test_an_unwritable_cache_costs_only_a_warning(root, caplog):
         '{"users": ["c',
         "[]",
         "{}",
-        images(62),
-        images(1.5),
+        pytest.param("[" * 100_000 + "]" * 100_000, id="nested"),
+        images(1) | {"y": [None]},
         images(1) | {"y": [1, 2]},
         {"x": [[None] * 784], "y": [1]},
         {"x": [[0.5] * 783], "y": [1]},
@@ -132,3 +140,103 @@ def test_a_batched_run_knows_the_users_by_name_and_resumes(root):
     hpc_fl.train(config(root, *settings), run_dir=root / "run")
     resumed = hpc_fl.train(config(root, *settings, "rounds=2"), run_dir=root / "run", resume=True)
     assert resumed.loss == whole.loss
+
+
+def predicted(source, group):
+    _, y = source.rows(np.flatnonzero(source.groups == group))
+    return "".join(module.ALPHABET[token] for token in y[y >= 0])
+
+
+def test_the_lists_of_leafs_shakespeare_decide_over_its_counts(tmp_path):
+    write_shakespeare(tmp_path, roles := random_texts(a=1080, b=2080))
+    data = leaf(tmp_path)
+    assert (predicted(data.train, 0), predicted(data.test, 0)) == (roles["a"][80:980], roles["a"][1059:])
+    assert (len(data.test), data.notes) == (21 + 121, ())
+
+
+def test_a_shuffled_role_counts_by_its_text_and_the_run_warns_of_its_test_windows(tmp_path):
+    write_shakespeare(tmp_path, roles := random_texts(kept=8080, cut=8080), shuffled=["cut"])
+    data = leaf(tmp_path, sequences=True)
+    assert predicted(data.train, 0) in roles["cut"]
+    assert (np.bincount(data.train.groups).tolist(), np.bincount(data.test.groups).tolist()) == (
+        [101, 91],
+        [10, 10],
+    )
+    for (note,) in data.notes, leaf(tmp_path).notes:
+        assert note.startswith("warning: the windows of cut were")
+        assert "--sf 1.0" in note
+
+
+@pytest.mark.parametrize("stride", [7, 80])
+def test_windows_with_a_stride_are_not_taken_for_shuffled_ones(tmp_path, stride):
+    samples = {key: values[::stride] for key, values in windows(random_texts(a=900)["a"], 80).items()}
+    for split in ("train", "test"):
+        write_leaf(tmp_path / split / "0.json", a=samples)
+    data = leaf(tmp_path, sequences=True)
+    assert (len(data.train), len(data.test), data.notes) == (len(samples["y"]), len(samples["y"]), ())
+
+
+def test_a_stored_run_keeps_every_window_of_its_shuffled_role(tmp_path):
+    write_shakespeare(tmp_path, random_texts(a=900, b=900), shuffled=["b"])
+    data = leaf(tmp_path, sequences=True)
+    settings = config(tmp_path, "data.sequences=true", "model={name: lstm, width: 2}", "training.steps=1")
+    resumed, whole = resumed_from_format_8(settings, data, tmp_path / "run", given=False)
+    assert len(data.as_in_format_8().train) > 700
+    assert resumed.loss == whole.loss
+
+
+@pytest.mark.parametrize(
+    ("features", "labels", "classes"), [(30, [0.0, 4.0], 5), (784, [0, 62], 63), (1, [-0.5, 0.5], None)]
+)
+def test_numeric_vectors_train(tmp_path, features, labels, classes):
+    samples = {"x": [[-1.0] * features, [1.0] * features], "y": labels}
+    for split in ("train", "test"):
+        write_leaf(tmp_path / split / "DATA.JSON", a=samples, b=samples)
+    result = hpc_fl.train(config(tmp_path, "training.epochs=60"), run_dir=tmp_path / "run")
+    assert (leaf(tmp_path).classes, result.accuracy) == (classes, classes and 1)
+    assert result.loss < 0.05
+
+
+@pytest.mark.parametrize(
+    ("kind", "x", "y"),
+    [
+        ("Sent140", ["17", "Mon Jun 01 10:00:00 PDT 2009", "NO_QUERY", "a", "nice day", "training"], 1),
+        ("CelebA", "000001.jpg", 1.0),
+        ("Reddit", [["<BOS>", "green", "tea"]], {"target_tokens": [["green", "tea", "<EOS>"]]}),
+    ],
+)
+def test_leafs_other_data_sets_are_named_and_not_called_damaged(root, kind, x, y):
+    write_leaf(root / "train/0.json", a={"x": [x], "y": [y]})
+    with pytest.raises(DataError, match=rf"0\.json holds .*{kind}.*from_torch\.$"):
+        leaf(root)
+
+
+@pytest.mark.parametrize(
+    ("function", "error", "message"),
+    [
+        ("json.loads", MemoryError(), r"too little memory to read .*0\.json"),
+        ("numpy.savez", MemoryError(), "too little memory to convert .*train"),
+        ("numpy.savez", OSError(errno.ENOSPC, "No space left"), "train cannot be converted.*No space left"),
+    ],
+)
+def test_a_lack_of_memory_or_disk_is_one_error(root, caplog, function, error, message):
+    with mock.patch(function, side_effect=error), pytest.raises(DataError, match=message):
+        leaf(root)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("elsewhere", [False, True])
+def test_an_outdated_copy_goes_unless_another_host_maps_it(root, cache, elsewhere):
+    def copies_after_a_change(*labels):
+        write_leaf(root / "train/1.json", c=images(*labels))
+        leaf(root)
+        return sum(not path.suffix for path in cache.glob("*/*"))
+
+    with mock.patch(
+        "hpc_fl.data.builtin.cache.gethostname", return_value="other." * elsewhere + gethostname()
+    ):
+        running = leaf(root)
+    assert copies_after_a_change(7, 8) == 2 + elsewhere
+    assert (64 * running.train.rows(np.arange(4))[0][:, 0, 0, 0]).tolist() == [1, 2, 3, 4]
+    del running
+    assert copies_after_a_change(7, 8, 9) == 2

@@ -34,6 +34,7 @@ _READS_NUMERIC_ANSWERS_SINCE: Final = 8
 _SIZES_GROUPS_SINCE: Final = 8
 """The first format whose runs size a vmap group by the memory of its GPU."""
 _MATCHES_NODE_NAMES_SINCE: Final = 8
+_SEPARATES_WINDOWS_SINCE: Final = 9
 
 
 def read_resume_info(
@@ -91,6 +92,7 @@ def read_resume_info(
         drops_numeric_answers=since < _READS_NUMERIC_ANSWERS_SINCE and config.data.name == "text",
         unnamed_nodes=since < _MATCHES_NODE_NAMES_SINCE,
         fixed_groups=since < _SIZES_GROUPS_SINCE,
+        earlier_windows=since < _SEPARATES_WINDOWS_SINCE,
     )
 
 

@@ -38,6 +38,8 @@ class ResumeInfo:
         drops_numeric_answers: The run began in a release that read only prompts if the answers were numbers.
         unnamed_nodes: The run began in a release that did not match a graph file's nodes to parties by name.
         fixed_groups: The run began in a release whose vmap groups did not follow a GPU's memory.
+        earlier_windows: The run began in a release that held out random windows of text, and kept all the
+            windows of a shuffled role.
     """
 
     recipe: Preprocessing | None = None
@@ -62,6 +64,7 @@ class ResumeInfo:
     drops_numeric_answers: bool = False
     unnamed_nodes: bool = False
     fixed_groups: bool = False
+    earlier_windows: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:
