@@ -49,7 +49,7 @@ class RoundCheckpoints:
         self._clock = clock or RoundClock(context.world, self._settings.seconds)
         self._checkpointer, self._callbacks = checkpointer, callbacks
         self._records, self._recorder = records, recorder
-        self._default_monitor = Monitor.built_in("accuracy" if context.work.loss.classifies else "loss")
+        self._default_monitor = Monitor.built_in(context.work.loss.default_score)
         self._monitor = monitor or self._default_monitor
         self._best: float | None = None
         """The best score so far, with the sign that makes higher better."""

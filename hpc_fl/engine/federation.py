@@ -111,11 +111,11 @@ class Federation:
         self.rounds, self.model = rounds, context.model
         self.records = make_records(context)
         self.checkpointer = Checkpointer(context, rounds, checkpoints)
-        classifies = context.work.loss.classifies
+        loss = context.work.loss
         monitor = make_monitor(
             context.config.evaluate,
             rounds.metrics,
-            classifies=classifies,
+            classifies=loss.classifies,
             own_models=rounds.own_test is not None,
             private=is_private(context.config),
         )
@@ -126,7 +126,7 @@ class Federation:
             context.parties,
             context.online,
             context.transport,
-            classifies=classifies,
+            loss=loss,
             monitor=monitor,
             own_models=by_own_models,
             shared_folder=isinstance(checkpoints, CheckpointStore),
@@ -139,7 +139,7 @@ class Federation:
         self._config, self._transport, self._party = context.config, context.world, context.party
         self._spans, self._recorder = context.spans, recorder
         if by_own_models:
-            monitor = Monitor.built_in("accuracy" if classifies else "loss", own=True)
+            monitor = Monitor.built_in(loss.default_score, own=True)
         has_neighbours = isinstance(rounds, GossipRounds) and context.transport.size > 1
         self.barrier = why_barrier(context, self.callbacks.members) if has_neighbours else ""
         self._clock = RoundClock(context.world, context.config.checkpoint.seconds)

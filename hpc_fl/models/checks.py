@@ -66,6 +66,9 @@ class TrialResult:
         smallest_batch: 2 if the module cannot train on a single sample (BatchNorm over (b, C)), otherwise 1.
         call: How the module took the batch.
         targets: The targets of the batch, if it had any.
+        other_outputs: The tensors with dimensions that follow the logits in a tuple, without their values.
+        probabilities: The modes, of "eval" and "train", in which the outputs are known to be probabilities.
+        calls_bce: Whether such a module computes torch's ``binary_cross_entropy`` itself.
     """
 
     outputs: Tensor
@@ -73,6 +76,9 @@ class TrialResult:
     smallest_batch: int
     call: ModelCall = PLAIN_CALL
     targets: Tensor | None = None
+    other_outputs: tuple[Tensor, ...] = ()
+    probabilities: tuple[str, ...] = ()
+    calls_bce: bool = False
 
 
 @torch.no_grad()
@@ -105,7 +111,7 @@ def trial_forward(
         if any(is_lazy(tensor) for tensor in (*module.parameters(), *module.buffers())):
             _forward(module.eval(), call, x, targets)  # initialises lazy layers, but no running statistics
         with preserved_buffers(module) as changed:
-            logits, loss = _forward(module.train(), call, x, targets)
+            (logits, loss), others = _forward(module.train(), call, x, targets)
             smallest = 1
             try:
                 call(module, *(single or (x[:1], None)))
@@ -115,7 +121,7 @@ def trial_forward(
     if loss is not None and not call.own_loss:  # The module has computed it without the targets.
         call = replace(call, own_loss=logits is None, unused_loss=logits is not None)
     outputs = torch.zeros(0) if logits is None else logits
-    return TrialResult(outputs, frozenset(changed), smallest, call, targets)
+    return TrialResult(outputs, frozenset(changed), smallest, call, targets, others)
 
 
 def _not_all_zero(x: Tensor) -> Tensor:
@@ -132,7 +138,10 @@ def _column_advice(x: Any, call: ModelCall) -> str:
     return f". If one of the columns {', '.join(passed)} is no input, such as an id, remove that column."
 
 
-def _forward(module: nn.Module, call: ModelCall, x: Any, targets: Tensor | None) -> Output:
+def _forward(
+    module: nn.Module, call: ModelCall, x: Any, targets: Tensor | None
+) -> tuple[Output, tuple[Tensor, ...]]:
+    """Return the module's output, and :attr:`TrialResult.other_outputs`."""
     given = f"samples of shape {tuple(x.shape[1:])}" if isinstance(x, Tensor) else describe_inputs(x)
     arguments = call.arguments(x, targets, next(module.parameters()).dtype)
     versions = [(leaf, leaf._version) for leaf in arguments if isinstance(leaf, Tensor)]
@@ -155,7 +164,9 @@ def _forward(module: nn.Module, call: ModelCall, x: Any, targets: Tensor | None)
         )
     if any(leaf._version != version for leaf, version in versions):
         module.register_forward_pre_hook(_copy_inputs)  # the module would overwrite the stored samples
-    return output
+    unnamed = returned if isinstance(returned, tuple | list) and not hasattr(returned, "logits") else ()
+    shapes = [one.shape for one in unnamed if isinstance(one, Tensor) and one.dim() and not one.is_nested]
+    return output, tuple(torch.empty(shape, device="meta") for shape in shapes[1:])
 
 
 def _copy_inputs(_module: nn.Module, inputs: tuple[object, ...]) -> tuple[object, ...]:

@@ -41,6 +41,7 @@ from hpc_fl.engine.rounds.monitor import Monitor
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.strategies import Distil
 from hpc_fl.training.executor import LocalWork
+from hpc_fl.training.objectives.losses import Loss
 
 
 def make_loop_callbacks(
@@ -50,7 +51,7 @@ def make_loop_callbacks(
     online: Online,
     transport: Transport,
     *,
-    classifies: bool,
+    loss: Loss,
     monitor: Monitor | None,
     own_models: bool,
     shared_folder: bool,
@@ -64,7 +65,7 @@ def make_loop_callbacks(
         parties: The parties and their placement.
         online: Reloads the data.
         transport: The ranks that host parties.
-        classifies: Whether the task has an accuracy.
+        loss: Says whether the task has an accuracy, and which score counts by default.
         monitor: The score that ``evaluate.monitor`` names, if any.
         own_models: Whether early stopping watches the accuracy and the loss of the parties' own models.
         shared_folder: Whether all ranks see the same checkpoints.
@@ -75,7 +76,9 @@ def make_loop_callbacks(
     """
     may_join = config.cohort.within is not None or allows_absent_sites(config)
     yield PartyNames(list(parties.store.names), parties.dataset.classes, parties.sizes, may_join)
-    yield EarlyStopping(config.stop or Stop(), classifies, monitor, own_models=own_models)
+    yield EarlyStopping(
+        config.stop or Stop(), loss.classifies, monitor, own_models=own_models, default=loss.default_score
+    )
     yield InitialScores(rounds.initial_scores)
     if config.training.local is not None:
         among = None if keeps_metrics_private(config) else transport

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 
 from torch import nn
 
@@ -52,6 +51,7 @@ from hpc_fl.engine.assemble.training.dp_sgd import with_calibrated_noise
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
 from hpc_fl.engine.assemble.training.function import local_function, why_no_epsilon
 from hpc_fl.engine.assemble.training.group_memory import with_group_size
+from hpc_fl.engine.assemble.training.loss import output_notices
 from hpc_fl.engine.assemble.training.work import (
     make_work,
     require_usable_groups,
@@ -347,7 +347,11 @@ def _with_training(
         stages=placed.stages,
         spans=spans,
         build_fallback=placed.built.fallback,
-        model_notices=(*first_call_notices(placed.built), *changing_frozen_notices(flat.changing_frozen)),
+        model_notices=(
+            *first_call_notices(placed.built),
+            *changing_frozen_notices(flat.changing_frozen),
+            *output_notices(placed.built.trial, work.loss, parties),
+        ),
     )
 
 

@@ -24,6 +24,7 @@ class EarlyStopping(Callback):
         classifies: Whether the task has an accuracy.
         monitor: The score that ``evaluate.monitor`` names, if any.
         own_models: Whether the accuracy and the loss are those of the parties' own models.
+        default: The score of a task with an accuracy to watch, if neither ``monitor`` nor a target names one.
         last: The finite scores of the last evaluation.
         best: The best scores so far.
         idle: The number of consecutive evaluations without an improvement.
@@ -36,6 +37,7 @@ class EarlyStopping(Callback):
     classifies: bool
     monitor: Monitor | None = None
     own_models: bool = field(default=False, kw_only=True)
+    default: str = field(default="accuracy", kw_only=True)
     last: dict[str, float] = field(default_factory=dict)
     best: dict[str, float] = field(default_factory=dict)
     idle: int = 0
@@ -47,7 +49,7 @@ class EarlyStopping(Callback):
             )
         if self.stop.score is not None and self.monitor is None:
             raise ConfigError(f"stop.score: got {self.stop.score} without evaluate.monitor. Name the score.")
-        by_loss = self.stop.loss is not None and self.stop.accuracy is None
+        by_loss = (self.stop.loss is not None or self.default == "loss") and self.stop.accuracy is None
         accuracy, loss = (Monitor.built_in(name, own=self.own_models) for name in ("accuracy", "loss"))
         self._watched = self.monitor or (accuracy if self.classifies and not by_loss else loss)
         self._targets = [

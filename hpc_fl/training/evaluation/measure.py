@@ -275,14 +275,16 @@ def _accuracy_and_f1_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tens
     """Return each sample's numerator and denominator (b, 2, 2) of accuracy and F1.
 
     For class targets (b, ...) the prediction is the argmax of the outputs (b, ..., C) or (b, C, ...). For
-    binary targets, each of which has one output, it is the labels whose output is above 0.
+    binary targets, each of which has one output, it is the labels whose probability is above 0.5.
     """
-    if targets.dim() < outputs.dim() and not isinstance(standard_loss(loss), BinaryCrossEntropy):
+    is_binary = loss.scores_probabilities or isinstance(standard_loss(loss), BinaryCrossEntropy)
+    if targets.dim() < outputs.dim() and not is_binary:
         counted = targets != IGNORED
         right = (outputs.argmax(1 if loss.classes_first else -1) == targets) & counted
         columns = [right, counted, torch.zeros_like(right), torch.zeros_like(right)]
     else:
-        predicted, actual = outputs.reshape(targets.shape) > 0, targets > 0.5
+        threshold = 0.5 if loss.scores_probabilities else 0.0
+        predicted, actual = outputs.reshape(targets.shape) > threshold, targets > 0.5
         both, either = 2 * (predicted & actual), predicted.int() + actual.int()
         columns = [predicted == actual, torch.ones_like(actual), both, either]
     parts = [column.double().reshape(len(targets), -1).mean(1) for column in columns]

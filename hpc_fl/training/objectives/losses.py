@@ -36,6 +36,14 @@ class Loss(ABC):
     """Whether the task is classification, so that accuracy can be measured."""
     classes_first: bool = False
     """Whether class scores are (b, C, ...), as torch's losses take them, and not (b, ..., C)."""
+    scores_probabilities: bool = False
+    """Whether each binary target has a probability as its output, which predicts 1 above 0.5."""
+
+    @property
+    def default_score(self) -> str:
+        """The score that early stopping and the best checkpoint follow by default."""
+        # A user's loss on probabilities may be an autoencoder's, whose accuracy says little.
+        return "accuracy" if self.classifies and not self.scores_probabilities else "loss"
 
     @abstractmethod
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -235,6 +243,22 @@ class BinaryCrossEntropy(Loss):
 def _binary_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
     targets = _match_shape(targets, outputs).to(outputs.dtype)
     return F.binary_cross_entropy_with_logits(outputs, targets, reduction="none")
+
+
+class ProbabilityCrossEntropy(Loss):
+    """Binary cross-entropy of probabilities, as ``nn.BCELoss``, which refuses NaN and a GPU's autocast."""
+
+    classifies = scores_probabilities = True
+    default_score = "accuracy"
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        targets = _match_shape(targets, outputs).to(outputs.dtype)
+        return _mean_over_positions(-targets * _log(outputs) - (1 - targets) * _log(1 - outputs), 1)
+
+
+def _log(probabilities: Tensor) -> Tensor:
+    # As in torch, the logarithm of 0 is -100. The small addend keeps the gradient finite.
+    return torch.where(probabilities == 0, -100.0, (probabilities + 1e-30).log())
 
 
 def _sum_per_party(values: Tensor) -> Tensor:

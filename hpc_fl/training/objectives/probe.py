@@ -172,14 +172,14 @@ def _first_working(module: nn.Module, batch: Batch, candidates: Sequence[ModelCa
             if isinstance(returned, Tensor) and returned.dim():
                 return PLAIN_CALL
     for call in candidates:
-        output = _attempt(module, call, batch)
+        output = attempt(module, call, batch)
         if output.loss is not None and (
             batch.targets is None or output.logits is None or _loss_uses_targets(module, call, batch)
         ):
             return replace(call, own_loss=True)
         if output.logits is not None:
             without = replace(call, label_key=None, flat_labels=False)
-            needed = call.label_key is not None and _attempt(module, without, batch).logits is None
+            needed = call.label_key is not None and attempt(module, without, batch).logits is None
             return call if needed else without
     return candidates[0]
 
@@ -189,11 +189,11 @@ def _without_broadcast(module: nn.Module, call: ModelCall, batch: Batch) -> Mode
     # In a larger batch too, since another dimension may have the size of the batch.
     doubled = batch.map(lambda one: torch.cat([one, one]) if one.shape[:1] == (batch.rows,) else one)
     if (found := _broadcast(module, call, batch)) is None or (
-        _broadcast(module, call, doubled) is None and _attempt(module, call, doubled).loss is not None
+        _broadcast(module, call, doubled) is None and attempt(module, call, doubled).loss is not None
     ):
         return call
     other = replace(call, flat_labels=not call.flat_labels)
-    if _broadcast(module, other, batch) is not None or _attempt(module, other, batch).loss is None:
+    if _broadcast(module, other, batch) is not None or attempt(module, other, batch).loss is None:
         raise ModelError(f"the model's own loss cannot be used: {found}. {BROADCAST_ADVICE}")
     return other
 
@@ -202,7 +202,7 @@ def _broadcast(module: nn.Module, call: ModelCall, batch: Batch) -> str | None:
     assert batch.targets is not None
     watch = BroadcastWatch(batch.targets)
     with watch:
-        _attempt(module, call, batch)
+        attempt(module, call, batch)
     return watch.found
 
 
@@ -223,7 +223,7 @@ def _convolves_classes(module: nn.Module, call: ModelCall, batch: Batch) -> bool
     with eager_trial(), ExitStack() as hooks:
         for layer in layers:
             hooks.enter_context(layer.register_forward_hook(lambda one, *_: called.append(one)))
-        logits = _attempt(module, call, batch).logits
+        logits = attempt(module, call, batch).logits
     if logits is None or batch.targets is None or not called or isinstance(called[-1], nn.Linear):
         return False
     if not all(scores_classes(logits, batch.targets, dim) for dim in (1, -1)):
@@ -234,7 +234,7 @@ def _convolves_classes(module: nn.Module, call: ModelCall, batch: Batch) -> bool
             lambda _layer, _given, made: torch.cat([made[:, :1] + 1, made[:, 1:]], 1)
         ),
     ):
-        raised = _attempt(module, call, batch).logits
+        raised = attempt(module, call, batch).logits
     if raised is None:
         return False
     change = (raised - logits).float()
@@ -247,7 +247,7 @@ def _loss_uses_targets(module: nn.Module, call: ModelCall, batch: Batch) -> bool
     if call.label_key is None or batch.targets is None:
         return False
     variants = batch.targets, None, (batch.targets == 0).to(batch.targets.dtype)
-    losses = [_attempt(module, call, replace(batch, targets=targets)).loss for targets in variants]
+    losses = [attempt(module, call, replace(batch, targets=targets)).loss for targets in variants]
     first, *others = (nan if loss is None else float(loss) for loss in losses)
     return not all(isclose(first, other, rel_tol=_NOISE) for other in others)
 
@@ -280,7 +280,7 @@ def _gpus(batch: Batch) -> list[torch.device]:
     return list({tensor.device for tensor in batch.tensors() if tensor.is_cuda})
 
 
-def _attempt(module: nn.Module, call: ModelCall, batch: Batch) -> Output:
+def attempt(module: nn.Module, call: ModelCall, batch: Batch) -> Output:
     """Like :func:`_output`, but return an empty output if the call fails."""
     try:
         with warnings.catch_warnings(action="ignore"):  # They would be about calls that the run never makes.
@@ -295,7 +295,7 @@ class _LossProbe:
     def __init__(self, module: nn.Module, call: ModelCall, batch: Batch) -> None:
         self._module, self._call, self._batch = module, call, replace(batch, size=batch.rows)
         self._has_sample_rows = batch.rows == len(batch) and not batch.has_objects
-        self._output = _attempt(module, call, batch)
+        self._output = attempt(module, call, batch)
         dtypes = {p.dtype for p in module.parameters() if p.is_floating_point()} or {torch.float32}
         self._tolerance = max(_TOLERANCE, *(_ROUNDINGS * torch.finfo(dtype).eps for dtype in dtypes))
 
@@ -324,7 +324,7 @@ class _LossProbe:
         """Return the loss with other targets, of all samples or of a range. NaN if the module fails."""
         batch = replace(self._batch, targets=targets)
         try:
-            loss = _attempt(self._module, self._call, batch if rows is None else batch.narrow(*rows)).loss
+            loss = attempt(self._module, self._call, batch if rows is None else batch.narrow(*rows)).loss
         except DataError:
             return nan
         return nan if loss is None else float(loss)

@@ -103,7 +103,7 @@ def with_target_shape(loss: CustomLoss, outputs: Tensor, targets: Tensor, *, fla
         ModelError: If the loss broadcasts the outputs against the targets in every shape.
     """
     as_stored, as_flat = loss.per_sample, replace(loss, flat_targets=True).per_sample
-    with _trying(outputs):
+    with trying(outputs):
         if not is_column(targets):
             _refuse_broadcast(_problem(as_stored, outputs, targets))
             return loss
@@ -132,7 +132,7 @@ def metric_target_shape(name: str, metric: Compare, outputs: Tensor, targets: Te
     def as_flat(some: Tensor, column: Tensor) -> Any:
         return metric(some, column.squeeze(1))
 
-    with _trying(outputs):
+    with trying(outputs):
         problem = _problem(metric, outputs, targets)
         if problem is None and _ignores_pairing(metric, outputs) and not _ignores_pairing(as_flat, outputs):
             problem = _Problem("it compares each output with all targets", broadcasts=True)  # as in NumPy
@@ -162,7 +162,7 @@ def _refuse_broadcast(problem: _Problem | None) -> None:
 
 
 @contextmanager
-def _trying(outputs: Tensor) -> Iterator[None]:
+def trying(outputs: Tensor) -> Iterator[None]:
     """Keep the trials' warnings and random draws from the run."""
     gpus = [outputs.device] if outputs.is_cuda else []
     with GLOBAL_GENERATORS, torch.random.fork_rng(devices=gpus), warnings.catch_warnings():

@@ -40,6 +40,8 @@ from hpc_fl.models.frozen_norms import hold_frozen_norms
 from hpc_fl.models.preserve import ModuleState
 from hpc_fl.parallel.profile import planning_device
 from hpc_fl.privacy.trials import TrialFindings, private_trials, unguarded_trials
+from hpc_fl.training.objectives.losses import one_output_each
+from hpc_fl.training.objectives.probabilities import with_probabilities
 from hpc_fl.training.objectives.probe import find_call
 from hpc_fl.training.seeding import Stream
 
@@ -157,6 +159,8 @@ def make_module(
         with trials(module, batch) if guards_model(config) else nullcontext(TrialFindings()) as findings:
             call = find_call(module, batch)
             trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
+            if _may_be_binary(config, trial):
+                trial = with_probabilities(trial, module, batch)
             matrices = (
                 frozenset[str]()
                 if config.training.rest is None
@@ -180,6 +184,15 @@ def make_module(
             "learn nothing from each other. Leave at least one parameter shared."
         )
     return BuiltModule(module, trial, matrices, shapes, fallback, findings)
+
+
+def _may_be_binary(config: Config, trial: TrialResult) -> bool:
+    """Return whether each target has one output, and the loss is not known to be the mean squared error."""
+    if trial.targets is None or not one_output_each(trial.outputs, trial.targets):
+        return False
+    if config.training.loss == "auto":
+        return trial.call.task != "mse" if trial.call.own_loss else not trial.targets.is_floating_point()
+    return config.training.loss != "mse"
 
 
 def takes_float64(module: nn.Module, before: ResumeInfo) -> bool:

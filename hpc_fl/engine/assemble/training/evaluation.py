@@ -233,7 +233,7 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
     if call.own_loss and config.training.balance_classes:
         yield "warning: training.balance_classes replaces the model's own loss by a weighted cross-entropy"
     if isinstance(loss, OwnLoss):
-        yield from _own_loss_notices(call)
+        yield from _own_loss_notices(call, loss)
     elif call.shifted:
         yield "the model shifts its labels, so training.loss gets logits and labels that are already aligned"
     yield from _party_score_notices(context)
@@ -253,7 +253,7 @@ def _party_score_notices(context: RunContext) -> Iterator[str]:
         )
 
 
-def _own_loss_notices(call: ModelCall) -> Iterator[str]:
+def _own_loss_notices(call: ModelCall, loss: OwnLoss) -> Iterator[str]:
     shift = ", in which each position predicts the next label" if call.shifted else ""
     yield f"training uses the model's own loss{shift}"
     if call.trains_for_loss:
@@ -266,5 +266,5 @@ def _own_loss_notices(call: ModelCall) -> Iterator[str]:
             "warning: the model's loss is not a plain mean over samples or labels, so the reported loss "
             "and training.accumulate weight its batch means, and depend a little on the batches"
         )
-    if call.task is None:
+    if call.task is None and not loss.classifies:
         yield "no accuracy is measured, because the model's logits are not class scores for its targets"

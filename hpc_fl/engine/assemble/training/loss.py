@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import numpy as np
@@ -35,10 +36,12 @@ from hpc_fl.training.objectives.losses import (
     CustomLoss,
     Hinge,
     Loss,
+    ProbabilityCrossEntropy,
     one_output_each,
     scores_classes,
 )
 from hpc_fl.training.objectives.objective import OwnLoss, standard_loss
+from hpc_fl.training.objectives.probabilities import calls_bce
 from hpc_fl.training.objectives.probe import labels_repeat_inputs
 from hpc_fl.training.objectives.target_shapes import with_target_shape
 
@@ -46,6 +49,9 @@ _CHECKED_PARTIES: Final = 100
 """The number of parties whose targets are checked before the start, if rows are read lazily."""
 _CHECKED_SAMPLES: Final = 64
 """The number of samples on which the alignment of a causal model's labels is checked."""
+_FIRST_IS_SCORED: Final = (
+    "Of a tuple, the first tensor is scored: return the logits first, or as {'logits': ...}."
+)
 _NO_LABELS: Final = "For a regression, set training.loss=mse. Classes are one integer per sample or position."
 
 
@@ -72,7 +78,49 @@ def make_loss(config: Config, dataset: data.Dataset, trial: TrialResult | None =
         OwnLoss(trial.call.task, trial.call.classes_first) if own else _loss_of_logits(name, dataset, trial)
     )
     check_outputs(trial, loss, dataset)
+    return _for_probabilities(loss, trial)
+
+
+def _for_probabilities(loss: Loss, trial: TrialResult) -> Loss:
+    """Return the loss that scores the outputs as probabilities if they are, and otherwise ``loss``."""
+    if trial.targets is None or not one_output_each(trial.outputs, trial.targets):
+        return loss
+    if not isinstance(loss, CustomLoss | OwnLoss):
+        return ProbabilityCrossEntropy() if loss is LOSSES["bce"] and "train" in trial.probabilities else loss
+    aligned = trial.call.align(trial.outputs, trial.targets)
+    is_bce = calls_bce(loss, *aligned) if isinstance(loss, CustomLoss) else trial.calls_bce
+    if is_bce or (loss.classifies and trial.probabilities):
+        loss.classifies = loss.scores_probabilities = True
     return loss
+
+
+def output_notices(trial: TrialResult, loss: Loss, parties: Parties) -> Iterator[str]:
+    """Yield a sentence if the scored outputs are no logits, or may be another tensor than the user means."""
+    if loss.scores_probabilities and parties.recipe is not None:
+        yield (
+            "warning: the model returns probabilities, but the scores of a table's single targets and its "
+            "predictions need logits. Remove the model's sigmoid."
+        )
+    elif loss.scores_probabilities:
+        yield "the model's outputs are scored as probabilities, and predict 1 above 0.5"
+    elif trial.probabilities and loss.classifies:
+        yield (
+            "warning: in evaluation mode alone, the model returns probabilities and no logits, so its scores "
+            "are wrong. Apply the sigmoid in both modes, or in neither."
+        )
+    targets, dim = trial.targets, 1 if loss.classes_first else -1
+    if targets is None or not loss.classifies or not scores_classes(trial.outputs, targets, dim):
+        return
+    widths = [one.shape[dim] for one in trial.other_outputs if scores_classes(one, targets, dim)]
+    widths += [2 for one in trial.other_outputs if one_output_each(one, targets)]  # a binary logit
+    width, classes = _width(trial.outputs, loss), parties.dataset.classes
+    if width != classes and classes in widths:
+        yield (
+            f"warning: the scored tensor has {width} outputs and does not fit the {classes} classes, while a "
+            f"later tensor of the model's tuple does. {_FIRST_IS_SCORED}"
+        )
+    elif widths:
+        yield f"the scored tensor has {width} outputs. {_FIRST_IS_SCORED}"
 
 
 def _task(dataset: data.Dataset, targets: Tensor) -> str:
@@ -137,9 +185,12 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
     single = trial.targets is not None and one_output_each(trial.outputs, trial.targets)
     by_class = loss.classifies and (not single or isinstance(standard_loss(loss), CrossEntropy | Hinge))
     if by_class and classes is not None and (1 if single else _width(trial.outputs, loss)) < classes:
+        unless = (
+            ", unless training.loss is bce or mse. bce takes a logit, or the probability of a final sigmoid"
+        )
         raise ModelError(
             f"{given} for a sample, but the data have {classes} classes: its last layer needs {classes} "
-            f"outputs{', unless training.loss is bce or mse' * single}"
+            f"outputs{unless * single}{f'. {_FIRST_IS_SCORED}' * bool(trial.other_outputs)}"
         )
     if isinstance(loss, OwnLoss) or trial.targets is None:
         return
@@ -150,7 +201,7 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
         if targets._version != before:
             raise ValueError("it changes them in place: let it begin with targets = targets.clone()")
     except (RuntimeError, IndexError, ValueError) as error:
-        advice = ""
+        advice = f". {_FIRST_IS_SCORED}" * bool(trial.other_outputs)
         if targets.shape[1:2] == (1,) and scores_classes(outputs, targets.squeeze(1), 1):
             advice = ". If the targets are classes, remove their dimension of size 1."
         raise ModelError(
@@ -212,8 +263,8 @@ def check_targets(loss: Loss, parties: Parties, transport: Transport, outputs: T
     Of samples that are read on demand, only the labels that are known without reading them are checked.
     ``outputs`` are those of a trial, and give the number of classes if the data do not.
     """
-    dataset, store, binary = parties.dataset, parties.store, loss is LOSSES["bce"]
-    classes = dataset.classes
+    dataset, store, classes = parties.dataset, parties.store, parties.dataset.classes
+    binary = loss is LOSSES["bce"] or isinstance(loss, ProbabilityCrossEntropy)
     if classes is None and outputs is not None and isinstance(loss, CrossEntropy):
         classes = _width(outputs, loss)
     if not binary and (dataset.train.labels is not None or not classes or loss is LOSSES["mse"]):
