@@ -89,6 +89,7 @@ def train_with_trainer(model: torch.nn.Module, batches: Batches, context: hpc_fl
             max_steps=len(batches),
             learning_rate=context.learning_rate,
             lr_scheduler_type="constant",  # training.schedule changes the rate from round to round.
+            seed=context.round * len(sites) + context.party,  # Dropout would otherwise repeat in each round.
             use_cpu=context.device.type == "cpu",
             save_strategy="no",
             report_to=[],

@@ -47,6 +47,11 @@ def check_options(module: str, name: str, options: Mapping[str, Any]) -> None:
     if module == "torch.optim" and options.keys() <= set(_optimizer_arguments(name)):
         return  # one file read instead of thirteen
     known = _optimizers() if module == "torch.optim" else _schedules()
+    if name == "ReduceLROnPlateau":
+        raise ValueError(
+            "ReduceLROnPlateau needs a score, which a schedule does not get. Use LambdaLR with a function "
+            "whose factor a callback lowers: see 'Decay on a plateau' in docs/federated/own-code.md"
+        )
     if name not in known:
         raise ValueError(f"name {name!r} is not one of {', '.join(sorted(known))}{did_you_mean(name, known)}")
     arguments = known[name]

@@ -9,6 +9,10 @@ import numpy as np
 from hpc_fl.errors import DataError, few
 
 _SPLITS: Final = frozenset({"train", "test", "validation", "valid", "val", "dev"})
+_SAMPLER: Final = (
+    "The run then shuffles all samples itself, so a sampler or batch_sampler is lost. To keep one, iterate "
+    "over your own loader in train(local=...). For a sampler that selects samples, pass a Subset."
+)
 
 
 def is_a(value: object, library: str, *names: str) -> bool:
@@ -54,7 +58,7 @@ def check_parties(parties: Mapping[Any, Any], argument: str) -> list[str]:
 def unwrapped_advice(value: Any) -> str:
     """Say how to wrap torch data that came without :func:`from_torch`, or return "" for other values."""
     if is_a(value, "torch", "DataLoader"):
-        return "Pass hpc_fl.from_torch(loader.dataset, test_set, collate_fn=loader.collate_fn)."
+        return f"Pass hpc_fl.from_torch(loader.dataset, test_set, collate_fn=loader.collate_fn). {_SAMPLER}"
     if is_a(value, "datasets", "DatasetDict", "IterableDatasetDict"):
         return 'Pass hpc_fl.from_torch(data["train"], data["test"]).'
     if is_a(value, "torch", "Dataset") or is_a(value, "datasets", "Dataset", "IterableDataset"):
@@ -69,7 +73,7 @@ def _advice(dataset: Any) -> str:
     mistakes = (
         (
             is_a(dataset, "torch", "DataLoader"),
-            "Pass loader.dataset with collate_fn=loader.collate_fn, and set training.batch_size.",
+            f"Pass loader.dataset with collate_fn=loader.collate_fn, and set training.batch_size. {_SAMPLER}",
         ),
         (
             isinstance(dataset, np.ndarray)
