@@ -97,14 +97,15 @@ class NamedParties:
         sizes: Their numbers of training samples, or None if only opening them would tell.
         open: Returns the data of the named parties.
         given_order: The names in the order of the user's dictionary.
-        datasets: The map-style data sets that exist on this rank without being opened, by owner and role.
+        datasets: The map-style data sets that exist on this rank without being opened, by party and then
+            under "train" and "test". The shared test set is that of the party None.
     """
 
     names: tuple[str, ...]
     sizes: tuple[int, ...] | None
     open: Callable[[Sequence[str]], "LocalData"]
     given_order: tuple[str, ...] = ()
-    datasets: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, compare=False, repr=False)
+    datasets: Mapping[str | None, Mapping[str, Any]] = field(default_factory=dict, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

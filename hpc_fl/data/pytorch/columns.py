@@ -9,6 +9,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from hpc_fl.data.batch import TARGET_KEYS
 from hpc_fl.data.pytorch.kinds import is_a
+from hpc_fl.data.pytorch.nesting import once_for_all_parties
 from hpc_fl.data.source import Array, Int64Array
 from hpc_fl.errors import DataError, few
 
@@ -48,6 +49,7 @@ def numbered(*values: Array) -> list[Int64Array]:
     return np.split(codes, np.cumsum([len(part) for part in values])[:-1])
 
 
+@once_for_all_parties
 def class_names(dataset: Any, column: str | None) -> list[str] | None:
     """Return the names of the classes that the data set declares, in the order of their numbers.
 
@@ -86,6 +88,7 @@ def same_class_names(names: Mapping[str, list[str] | None]) -> list[str] | None:
     return known[longest]
 
 
+@once_for_all_parties
 def transforms_targets(dataset: Any) -> bool:
     """Return whether the data set has a ``target_transform``, so that ``targets`` are not what it returns."""
     if isinstance(dataset, Subset):
@@ -95,6 +98,7 @@ def transforms_targets(dataset: Any) -> bool:
     return getattr(dataset, "target_transform", None) is not None
 
 
+@once_for_all_parties
 def _find(dataset: Any, keys: Sequence[str], *, last: bool) -> Array | None:
     """Look for the first of ``keys``. With ``last``, the last element of samples in memory also counts."""
     if is_a(dataset, "datasets", "Dataset"):

@@ -22,7 +22,7 @@ from hpc_fl.data.provenance import AS_GIVEN, Provenance, of_inferred_classes
 from hpc_fl.data.pytorch import columns
 from hpc_fl.data.pytorch.collate import Collator
 from hpc_fl.data.pytorch.kinds import check_dataset, check_parties, is_factory, is_stream
-from hpc_fl.data.pytorch.nesting import length_of
+from hpc_fl.data.pytorch.nesting import length_of, once_for_all_parties, sharing_findings
 from hpc_fl.data.pytorch.sources import IterableSource, MapSource, about, probe
 from hpc_fl.data.source import Array, ArraySource, BatchSource, Dataset, Int64Array, Source, target_labels
 from hpc_fl.errors import DataError, few
@@ -122,25 +122,18 @@ class Conversion:
         named = replace(named, given_order=given_order, datasets=self._at_hand(names))
         return LocalData(self.name, loading=self.loading, named=named)
 
-    def _at_hand(self, names: Sequence[str]) -> dict[str, dict[str, Any]]:
+    def _at_hand(self, names: Sequence[str]) -> dict[str | None, dict[str, Any]]:
         """Return the map-style data sets that were given as such, and not as functions, by owner and role."""
 
-        def map_style(train: Any, test: Any) -> dict[str, Any]:
-            roles = {"the training set": train, "the test set": test}
-            return {
-                role: one
-                for role, one in roles.items()
-                if not (isinstance(one, Mapping) or is_stream(one)) and length_of(one)
-            }
+        def map_style(**roles: Any) -> dict[str, Any]:
+            sized = {role: one for role, one in roles.items() if not is_stream(one) and length_of(one)}
+            return {role: one for role, one in sized.items() if not isinstance(one, Mapping)}
 
         train, test = _by_name(self.train), _by_name(self.test)
-        found = {f"party {name}": map_style(train[name], test.get(name)) for name in names}
-        return {
-            owner: sets
-            for owner, sets in (found | {"all parties together": map_style(None, self.test)}).items()
-            if sets
-        }
+        found = {name: map_style(train=train[name], test=test.get(name)) for name in names}
+        return found | {None: map_style(test=self.test)}
 
+    @sharing_findings()
     def _open(self, names: Sequence[str]) -> LocalData:
         """Open the named parties, and the shared test set."""
         train, test, labels, sizes = map(_by_name, (self.train, self.test, self.labels, self.sizes))
@@ -283,7 +276,7 @@ def _tensor_pair(dataset: Any) -> tuple[Tensor, Tensor] | None:
     """Return (x, y) if the data set only indexes two tensors that an ArraySource serves unchanged."""
     if type(dataset) is Subset:
         pair, rows = (
-            _tensor_pair(dataset.dataset),
+            once_for_all_parties(_tensor_pair)(dataset.dataset),
             torch.from_numpy(np.asarray(dataset.indices).astype(np.int64)),
         )
         return None if pair is None else (pair[0][rows], pair[1][rows])

@@ -2,7 +2,7 @@
 
 import pickle
 import random
-from collections.abc import Iterator
+from contextlib import suppress
 from inspect import getattr_static
 from typing import Any, Final, NamedTuple
 
@@ -11,7 +11,13 @@ import torch
 from torch.utils.data import ConcatDataset, Subset, get_worker_info
 
 from hpc_fl.core.rng import key
-from hpc_fl.data.pytorch.nesting import attributes, held_objects, inner_rows
+from hpc_fl.data.pytorch.nesting import (
+    attributes,
+    held_objects,
+    inner_rows,
+    is_long_list,
+    once_for_all_parties,
+)
 from hpc_fl.data.source import Int64Array
 
 _KINDS: Final = (np.random.RandomState, np.random.Generator, torch.Generator, random.Random)
@@ -42,7 +48,7 @@ class OwnGenerators:
         seed, in_worker = torch.initial_seed(), get_worker_info() is not None
         for number, part in enumerate((self._collate_fn, *_parts(self._dataset, rows))):
             if id(part) not in self._found:
-                self._found[id(part)] = list(_find(part))
+                self._found[id(part)] = _find(part)
             for owner, name, stream, seedable in self._found[id(part)]:
                 if seedable or in_worker:
                     _seed(getattr(owner, name, None), key(seed, number, stream))
@@ -59,17 +65,23 @@ def _parts(dataset: Any, rows: Int64Array) -> list[Any]:
     return [part for one in inner.values() for part in _parts(*one)] or [dataset]
 
 
-def _find(root: Any) -> Iterator[_Attribute]:
+@once_for_all_parties
+def _find(root: Any) -> list[_Attribute]:
     # Generators in equal states share a stream: they keep an image's and its mask's transforms in step.
-    streams: dict[bytes, int] = {}
-    for owner in held_objects([root]):
-        values, seedable = attributes(owner), hasattr(type(owner), "set_random_state")
-        if seedable:  # MONAI's transforms use their class's generator until they are seeded.
-            values["R"] = getattr_static(owner, "R", None)
-        for name, value in values.items():
-            if type(value) in _KINDS and value not in _GLOBAL:
-                state = value.get_state().numpy() if isinstance(value, torch.Generator) else value
-                yield _Attribute(owner, name, streams.setdefault(pickle.dumps(state), len(streams)), seedable)
+    streams, found = dict[bytes, int](), list[_Attribute]()
+    for owner in held_objects([root], with_long_lists=is_long_list(root)):
+        if is_long_list(owner) and not is_long_list(root):  # Each party may have a view of this list.
+            found += _find(owner)
+        with suppress(Exception):  # A generator that is not found stays as in torch's DataLoader.
+            values, seedable = attributes(owner), hasattr(type(owner), "set_random_state")
+            if seedable:  # MONAI's transforms use their class's generator until they are seeded.
+                values["R"] = getattr_static(owner, "R", None)
+            for name, value in values.items():
+                if type(value) in _KINDS and value not in _GLOBAL:
+                    state = value.get_state().numpy() if isinstance(value, torch.Generator) else value
+                    stream = streams.setdefault(pickle.dumps(state), len(streams))
+                    found.append(_Attribute(owner, name, stream, seedable))
+    return found
 
 
 def _seed(generator: Any, seed: int) -> None:

@@ -1,8 +1,8 @@
-"""Checksums of which samples a data set holds, which decode no sample."""
+"""Identifies the samples of a data set by what it keeps of them in memory, without decoding them."""
 
 from collections.abc import Iterator
 from pathlib import PurePath
-from typing import Any
+from typing import Any, NamedTuple
 from zlib import crc32
 
 import numpy as np
@@ -14,34 +14,38 @@ from hpc_fl.data.pytorch.nesting import attributes, inner_rows, length_of
 from hpc_fl.data.source import Int64Array
 
 
-def subset_checksum(dataset: Any) -> int | None:
-    """Return a checksum of the indices that the data set's Subsets select, or None if it has no Subset."""
-    parts = _innermost(dataset, np.arange(len(dataset)))
-    found = [crc32(np.sort(rows).tobytes(), place) for _, rows, place in parts if place is not None]
-    return sum(found) if found else None
+class Part(NamedTuple):
+    """Rows of a data set that wraps no other one, and whether a Subset has selected them."""
+
+    dataset: Any
+    rows: Int64Array
+    is_selected: bool
+
+    @property
+    def has_values(self) -> bool:
+        """Whether the keys come from values or paths. An index may mean another sample on another rank."""
+        leaves = _leaves([column[0] for column in _columns(self.dataset)])
+        return any(np.ndim(one) or np.asarray(one).dtype.kind not in "biu" for one in leaves)
+
+    def keys(self, step: int = 1) -> list[int]:
+        """Return a checksum for every ``step``-th of the rows."""
+        columns, by_row = _columns(self.dataset), self.is_selected and not self.has_values
+        columns = [range(len(self.dataset)), *columns] if by_row else columns
+        return [checksum([column[row] for column in columns]) for row in self.rows[::step].tolist()]
 
 
-def sample_checksums(dataset: Any, most: int | None) -> list[int]:
-    """Return the checksums of all samples, or of ``most`` evenly spaced ones.
-
-    A sample counts by what the data set keeps of it in memory, such as its values, its path or its index.
-    """
-    step = 1 if most is None else len(dataset) // most + 1
-    parts = _innermost(dataset, np.arange(0, len(dataset), step))
-    return [_checksum(sample) for part, rows, _ in parts for sample in _undecoded(part, rows)]
+def parts_of(dataset: Any, rows: Int64Array | None = None, is_selected: bool = False) -> list[Part]:
+    """Return the innermost data sets that hold ``rows``, by default all."""
+    rows = np.arange(len(dataset)) if rows is None else rows
+    inner = inner_rows(dataset, rows) or _wrapped(dataset, rows)
+    below = (parts_of(*one, is_selected or isinstance(dataset, Subset)) for one in inner.values())
+    return [part for parts in below for part in parts] or [Part(dataset, rows, is_selected)]
 
 
-def _innermost(
-    dataset: Any, rows: Int64Array, place: int | None = None, outer: tuple[int, ...] = ()
-) -> Iterator[tuple[Any, Int64Array, int | None]]:
-    """Yield the data sets that hold ``rows``, with their own rows and their place below a Subset, if any."""
-    inner = {} if id(dataset) in outer else inner_rows(dataset, rows) or _wrapped(dataset, rows)
-    if not inner:
-        yield dataset, rows, place
-    place = place or 0 if isinstance(dataset, Subset) else place
-    for number, part in inner.items():
-        below = _checksum(number, place) if number and place is not None else place
-        yield from _innermost(*part, below, (*outer, id(dataset)))
+def checksum(value: Any) -> int:
+    """Return a checksum of the numbers, texts, arrays and images in a value."""
+    parts = (one.tobytes() if hasattr(one, "tobytes") else ascii(one).encode() for one in _leaves(value))
+    return crc32(b" ".join(parts))
 
 
 def _wrapped(dataset: Any, rows: Int64Array) -> dict[int, tuple[Any, Int64Array]]:
@@ -53,37 +57,26 @@ def _wrapped(dataset: Any, rows: Int64Array) -> dict[int, tuple[Any, Int64Array]
     return {}
 
 
-def _undecoded(dataset: Any, rows: Int64Array) -> Iterator[Any]:
-    """Yield what identifies each of the ``rows`` without running the user's code, if anything does."""
-    length, held = length_of(dataset) or 0, attributes(dataset)
-    chosen = rows[(-length <= rows) & (rows < length)].tolist()  # Training reports the others.
-    columns: list[Any]
-    if type(dataset) in (list, tuple):
-        columns = [dataset]
-    elif isinstance(dataset, TensorDataset):
-        columns = [one for one in held.get("tensors", ()) if length_of(one) == length]
-    elif is_a(dataset, "datasets", "Dataset"):
-        columns = [] if held.get("_indices") is None else [held["_indices"].column(0).to_numpy()]
-    else:
-        columns = [
-            one
-            for one in held.values()
-            if type(one) in (list, np.ndarray, Tensor) and length_of(one) == length
-        ]
-    for row in chosen:
-        yield [column[row] for column in columns]
+def _columns(dataset: Any) -> list[Any]:
+    """Return what a data set keeps for each of its rows."""
+    held = attributes(dataset)
+    if is_a(dataset, "datasets", "Dataset"):
+        return [] if held.get("_indices") is None else [held["_indices"].column(0).to_numpy()]
+    found = dataset.tensors if isinstance(dataset, TensorDataset) else [dataset, *held.values()]
+    return [
+        one
+        for one in found
+        if type(one) in (list, tuple, np.ndarray, Tensor) and length_of(one) == len(dataset)
+    ]
 
 
-def _checksum(value: Any, start: int = 0) -> int:
+def _leaves(value: Any) -> Iterator[Any]:
     if isinstance(value, dict | list | tuple):
         for item in value.values() if isinstance(value, dict) else value:
-            start = _checksum(item, start)
-        return start
-    if isinstance(value, Tensor):
-        try:
-            value = value.numpy(force=True)
-        except (TypeError, RuntimeError):  # NumPy lacks bfloat16 and sparse arrays.
-            return start
-    if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
-        return crc32(value.tobytes(), start)
-    return crc32(ascii(value).encode(), start) if isinstance(value, str | int | float | PurePath) else start
+            yield from _leaves(item)
+    elif isinstance(value, Tensor):
+        yield (value.float() if value.is_floating_point() else value).numpy(force=True)
+    elif isinstance(value, np.ndarray) and value.dtype.hasobject:
+        yield from _leaves(value.tolist())
+    elif isinstance(value, str | int | float | PurePath) or hasattr(value, "tobytes"):
+        yield value

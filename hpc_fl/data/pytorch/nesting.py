@@ -1,11 +1,13 @@
 """Looks inside a data set without reading a sample: at the data sets and other objects that it holds."""
 
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from functools import lru_cache, partial
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import lru_cache, partial, wraps
 from logging import Logger
 from types import FunctionType, MethodType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
 import numpy as np
 from torch import Tensor
@@ -18,6 +20,31 @@ _MOST_ITEMS: Final = 64
 """A longer list or dictionary is taken to hold samples, unless it begins with a data set."""
 _LRU_CACHE: Final = type(lru_cache(len))
 _OPAQUE: Final = (str, int, float, type(None), type, ModuleType, Logger, Tensor, np.ndarray)
+_FINDINGS: Final = ContextVar[dict[object, Any]]("findings")
+_Search = TypeVar("_Search", bound=Callable[..., Any])
+
+
+@contextmanager
+def sharing_findings() -> Iterator[None]:
+    """Let the parties that the block opens share what is found in a data set of which each has a view."""
+    token = _FINDINGS.set({})
+    try:
+        yield
+    finally:
+        _FINDINGS.reset(token)
+
+
+def once_for_all_parties(search: _Search) -> _Search:
+    """Cache a search by the identity of its data set, for the length of :func:`sharing_findings`."""
+
+    @wraps(search)
+    def cached(dataset: Any, *args: Any, **kwargs: Any) -> Any:
+        findings, key = _FINDINGS.get({}), (search, id(dataset), args, *kwargs.items())
+        if key not in findings:  # Holding the data set keeps its id unique.
+            findings[key] = dataset, search(dataset, *args, **kwargs)
+        return findings[key][1]
+
+    return cast(_Search, cached)
 
 
 def inner_rows(dataset: Any, rows: Int64Array) -> dict[int, tuple[Any, Int64Array]]:
@@ -25,7 +52,7 @@ def inner_rows(dataset: Any, rows: Int64Array) -> dict[int, tuple[Any, Int64Arra
 
     The result is empty for other data sets, and for those that are not indexed in torch's way.
     """
-    with suppress(AttributeError, LookupError, TypeError, ValueError):
+    with suppress(Exception):
         if isinstance(dataset, Subset):
             given: Any = dataset.indices
             if isinstance(given, Tensor):
@@ -33,12 +60,11 @@ def inner_rows(dataset: Any, rows: Int64Array) -> dict[int, tuple[Any, Int64Arra
             own = given[rows] if isinstance(given, np.ndarray) else [given[row] for row in rows.tolist()]
             return {0: (dataset.dataset, np.array(own, np.int64).reshape(len(rows)))}
         if isinstance(dataset, ConcatDataset):
-            starts, rows = [0, *dataset.cumulative_sizes], rows % len(dataset)
-            parts = np.searchsorted(starts, rows, side="right") - 1
-            return {
-                part: (dataset.datasets[part], rows[parts == part] - starts[part])
-                for part in np.unique(parts).tolist()
-            }
+            ends, parts = dataset.cumulative_sizes, dict[int, list[int]]()
+            for row in (rows % len(dataset)).tolist():
+                part = bisect_right(ends, row)
+                parts.setdefault(part, []).append(row - (ends[part - 1] if part else 0))
+            return {part: (dataset.datasets[part], np.array(parts[part])) for part in sorted(parts)}
     return {}
 
 
@@ -46,7 +72,7 @@ def length_of(value: Any) -> int | None:
     """Return the length of a data set or another object, or None if it has none."""
     try:
         return len(value)
-    except (TypeError, NotImplementedError):
+    except Exception:
         return None
 
 
@@ -58,7 +84,7 @@ def attributes(value: object) -> dict[str, Any]:
         return {}
 
 
-def held_objects(roots: Iterable[Any]) -> Iterator[Any]:
+def held_objects(roots: Iterable[Any], *, with_long_lists: bool = True) -> Iterator[Any]:
     """Yield the ``roots`` and the objects that they refer to, such as transforms, once each."""
     level = list(roots)
     seen: dict[int, Any] = {}
@@ -66,7 +92,15 @@ def held_objects(roots: Iterable[Any]) -> Iterator[Any]:
         new = {id(one): one for one in level if id(one) not in seen and not issubclass(type(one), _OPAQUE)}
         seen |= new
         yield from new.values()
-        level = [inner for one in new.values() for inner in _referents(one)]
+        level = []
+        for one in new.values():
+            with suppress(Exception):  # Even isinstance may run a user's code.
+                level += _referents(one) if with_long_lists or not is_long_list(one) else ()
+
+
+def is_long_list(value: Any) -> bool:
+    """Return whether a value is a long list, tuple or dictionary, such as the parts of a ConcatDataset."""
+    return type(value) in (list, tuple, dict) and len(value) > _MOST_ITEMS
 
 
 def cached_items(dataset: Any) -> int:

@@ -162,7 +162,9 @@ class MapSource(_Probed):
         # This comes first, because reading a sample would advance such a generator.
         if not with_workers and self._generators is not None and self._generators.has_unseeded():
             return "its own random generator"
-        return "a cache" if self._has_cache else None
+        with suppress(Exception):
+            return "a cache" if self._has_cache else None
+        return "objects that cannot be searched for a cache"
 
     @cached_property
     def _has_cache(self) -> bool:

@@ -1,5 +1,7 @@
 """A run notices parties that are not what the user meant, and names the columns that it cannot use."""
 
+import cProfile
+
 import numpy as np
 import pytest
 import torch
@@ -31,7 +33,9 @@ class Wrapper(Dataset):
 CUTS = {
     "subset": lambda rows: Subset(Points(24, noise=1.0), torch.tensor(rows)),
     "nested": lambda rows: Subset(Subset(BASE, rows), range(len(rows))),
-    "joined": lambda rows: ConcatDataset([BASE, Subset(ConcatDataset([Points(12), Points(12, 12)]), rows)]),
+    "joined": lambda rows: ConcatDataset(
+        [Points(2, 30), Subset(ConcatDataset([Points(12), Points(12, 12)]), rows)]
+    ),
     "wrapped": lambda rows: Wrapper(Subset(BASE, rows)),
     "own subset": lambda rows: Wrapper(BASE, rows),
     "list": lambda rows: [BASE[row] for row in rows],
@@ -39,11 +43,11 @@ CUTS = {
 }
 
 
-def outcome(data_of, *, resumed=False):
+def outcome(data_of, *, resumed=False, **settings):
     """Return the error or the warnings that both of two ranks get."""
 
     def rank(transport):
-        given = hpc_fl.make_config({}), data_of(transport.rank), transport, torch.device("cpu")
+        given = hpc_fl.make_config(settings), data_of(transport.rank), transport, torch.device("cpu")
         try:
             notes = make_parties(*given, before=ResumeInfo(resumed=resumed)).notes
         except DataError as error:
@@ -67,9 +71,70 @@ def test_ranks_must_split_the_parties_alike(cut):
     assert outcome(lambda rank: split(cut, rank), resumed=True).startswith("warning")
 
 
-def test_test_sets_are_compared_even_if_functions_open_the_parties():
-    found = outcome(lambda rank: from_torch({"a": lambda: BASE}, {"a": Subset(BASE, [rank, 5])}))
-    assert "different Subset indices for the test set of party a" in found
+@pytest.mark.parametrize("view", [Subset, Wrapper])
+@pytest.mark.parametrize(
+    "loaded",
+    [lambda _: [0, 1], lambda rank: [rank, 1 - rank], lambda rank: [rank]],
+    ids=["alike", "reordered", "own"],
+)
+@pytest.mark.parametrize("distinct", [24, 5])
+def test_ranks_may_pool_and_split_the_sites_in_their_own_ways(view, loaded, distinct):
+    def rank(transport):
+        sites, draws = loaded(transport.rank), np.random.default_rng(transport.rank)
+        pool = [BASE[(12 * site + row) % distinct] for site in sites for row in range(12)]
+        rows = [12 * (site in sites and sites.index(site)) + draws.permutation(12) for site in (0, 1)]
+        sets = (
+            {site: view(pool, rows[site][part].tolist()) for site in (0, 1)}
+            for part in (slice(8), slice(8, 12))
+        )
+        config = hpc_fl.make_config({"cohort": {"name": "uniform", "size": 1}})
+        return make_parties(config, from_torch(*sets), transport, torch.device("cpu"))
+
+    for parties in run_ranks(2, rank):
+        assert "different samples" in parties.why_unreadable
+        assert "warning" not in " ".join(parties.notes)
+
+
+def test_parties_that_overlap_by_an_unseeded_split_warn_and_void_an_epsilon():
+    def data(rank):
+        halves = np.random.default_rng(rank).permutation(24).reshape(2, 12).tolist()
+        return from_torch({party: Subset(BASE, halves[party]) for party in (0, 1)}, Points(6, 30), classes=3)
+
+    assert outcome(data).startswith("warning")
+    assert "error: from_torch" in outcome(
+        data, training={"dp": {"norm": 1.0, "multiplier": 1.0}, "batch_size": 4}
+    )
+
+
+class Unsearchable(dict):
+    """Like SciPy's DOK matrix or a lazy proxy, it raises when it is looked at."""
+
+    def fail(self):
+        raise ValueError("ambiguous")
+
+    __bool__, __class__ = fail, property(fail)
+
+
+@pytest.mark.parametrize(
+    "held", [Unsearchable, lambda: [Unsearchable()] * 99, lambda: torch.eye(24).to_sparse()]
+)
+def test_a_probe_that_fails_ends_no_run(held):
+    dataset = Wrapper(BASE)
+    dataset.held = held()
+    assert not outcome(
+        lambda _: from_torch(dict.fromkeys("abc", dataset), BASE), cohort={"name": "uniform", "size": 2}
+    )
+
+
+@pytest.mark.parametrize("view", [Subset, Wrapper])
+def test_parties_over_one_concatenation_start_with_linear_work(view):
+    def calls(parties):
+        joined = ConcatDataset([Subset(BASE, [0, 1]) for _ in range(parties)])
+        with cProfile.Profile() as profile:
+            from_torch({party: view(joined, [2 * party, 2 * party + 1]) for party in range(parties)}, BASE)
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert calls(70) * 2.2 > calls(140)
 
 
 def test_another_order_and_placeholders_for_other_ranks_parties_are_no_error():
@@ -78,15 +143,18 @@ def test_another_order_and_placeholders_for_other_ranks_parties_are_no_error():
     def own(rank):
         return from_torch({0: [BASE[0]] * 6, 1: [BASE[0]] * 6} | {rank: Points(6, 6 * rank)}, BASE)
 
-    assert not outcome(own).startswith("error")
+    assert not outcome(own)
 
 
-def test_the_run_warns_if_the_ids_do_not_follow_the_dictionary():
-    def clients(pattern):
-        return outcome(lambda _: from_torch({pattern.format(n): BASE for n in range(12)}, BASE))
+def test_the_run_warns_if_ids_that_it_uses_do_not_follow_the_dictionary():
+    def clients(pattern, weighting=(1,) * 12):
+        return outcome(
+            lambda _: from_torch({pattern.format(n): BASE for n in range(12)}, BASE),
+            strategy={"weighting": weighting},
+        )
 
     assert "client_10 is party 2" in clients("client_{}")
-    assert clients("client_{:02}") == clients("{}") == ""
+    assert clients("client_{:02}") == clients("{}") == clients("client_{}", "samples") == ""
 
 
 @pytest.mark.parametrize(

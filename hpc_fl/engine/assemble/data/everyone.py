@@ -44,7 +44,13 @@ def opens_all_parties(config: Config, named: NamedParties, transport: Transport)
 
 
 def with_all_named(
-    config: Config, parties: Parties, sources: Sequence[data.Source], transport: Transport, stores: Stores
+    config: Config,
+    parties: Parties,
+    sources: Sequence[data.Source],
+    transport: Transport,
+    stores: Stores,
+    *,
+    may_differ: bool,
 ) -> Parties:
     """Set ``everyone`` or ``why_unreadable``, given the sources of all named parties or none (collective)."""
     if parties.store.sequential:
@@ -56,8 +62,13 @@ def with_all_named(
         return replace(parties, why_unreadable=reason)
     labels = [(len(source), checksum(source.labels)) for source in sources]
     facts: dict[str, Any] = {"checksum of the labels": crc32(repr(labels).encode())}
-    for number, source in enumerate(examined if transport.size > 1 else ()):
-        facts |= content(source, str(number))
+    try:
+        for number, source in enumerate(examined if transport.size > 1 else ()):
+            facts |= content(source, str(number))
+    except Exception:  # NumPy cannot hold every batch, such as a sparse one.
+        may_differ = True
+    if any(allgather_json(transport, may_differ)) and not config.comm.move_parties:
+        return replace(parties, why_unreadable="the ranks may have different samples for the same party")
     if disagreement({f"rank {rank}": theirs for rank, theirs in enumerate(allgather_json(transport, facts))}):
         return replace(parties, why_unreadable="the ranks have different samples for the same party")
     return replace(parties, everyone=stores.of_all_parties(sources, parties.store.names))

@@ -1,13 +1,20 @@
 """Checks that ``{party: dataset}`` means what the user expects: one split on all ranks, and the same ids."""
 
-from collections.abc import Sequence
-from typing import Final
-from zlib import crc32
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.data.loading.forking import in_fork
+from hpc_fl.data.loading.seeded import seeded
 from hpc_fl.data.local import NamedParties
-from hpc_fl.data.pytorch.membership import sample_checksums, subset_checksum
+from hpc_fl.data.pytorch.membership import Part, checksum, parts_of
 from hpc_fl.errors import DataError, few
 
 SEED_THE_SPLIT: Final = (
@@ -15,82 +22,115 @@ SEED_THE_SPLIT: Final = (
     "random_split(..., generator=torch.Generator().manual_seed(0))."
 )
 _GLANCED_SAMPLES: Final = 8
-_DISTINCT_SHARE: Final = 0.75
+_SENT_KEYS: Final = 4096
+"""Of a larger pool, the ranks compare the uses of about this many samples."""
 
 
-def check_same_split(
-    named: NamedParties, transport: Transport, *, private: bool, resumed: bool
+def splits_differ(named: NamedParties, transport: Transport) -> bool:
+    """Return whether the ranks may hold different samples for a party. Every rank must call this."""
+
+    def glance() -> int:
+        parts = (part for sets in named.datasets.values() for one in sets.values() for part in parts_of(one))
+        return checksum([(part.rows, part.keys(len(part.rows) // _GLANCED_SAMPLES + 1)) for part in parts])
+
+    return transport.size > 1 and not _all_agree(glance, transport)
+
+
+def check_overlap(
+    named: NamedParties, hosted: Collection[str], transport: Transport, *, private: bool, resumed: bool
 ) -> tuple[str, ...]:
-    """Compare the samples that the ranks give each party, and return warnings. Every rank must call this.
+    """Look for a sample that ranks with different splits use twice, and return notices (collective).
+
+    Only ranks that divide the same samples can prove that. Others may each have loaded their own sites, and
+    learn nothing of each other but a checksum.
 
     Args:
         named: The parties. Those that a function opens are not compared.
+        hosted: The names of this rank's parties.
         transport: The ranks that host parties.
-        private: Compare only indices, and nothing that is computed from the samples.
-        resumed: The run continues as it began, so a different split is only a warning.
+        private: The run reports an epsilon, which a sample in two parties would void.
+        resumed: The run continues as it began, so an overlap is only a warning.
 
     Raises:
-        DataError: On every rank, if the ranks have split the data differently.
+        DataError: On every rank, if one trains on a sample that another tests on.
     """
-    if transport.size == 1:
-        return ()
-    indices = {
-        f"{role} of {owner}": found
-        for owner, sets in named.datasets.items()
-        for role, dataset in sets.items()
-        if (found := subset_checksum(dataset)) is not None
-    }
-    what, certain, differing = "Subset indices", True, _differing(indices, transport)
-    if not differing and not private and _compare_samples(named, transport, _GLANCED_SAMPLES)[0]:
-        what, (differing, certain) = "samples", _compare_samples(named, transport, None)
-    if not differing:
-        return ()
-    message = (
-        f"from_torch: the ranks have different {what} for {few(differing, 4)}, so parties may overlap and "
-        f"train on test samples. {SEED_THE_SPLIT}"
+    pool, assumed = (
+        _Pool(),
+        ("the ranks' data sets differ: epsilon assumes that no two parties share a sample",),
     )
-    if certain and not resumed:
-        raise DataError(message)
-    return (f"warning: {message}",)
+    if not _all_agree(partial(pool.fill, named, hosted), transport):
+        return assumed * private
+    trained, tested = (
+        Counter(key for keys in allgather_json(transport, own) for key in keys)
+        for own in (pool.trained, pool.tested)
+    )
+    for keys, problem, is_error in (
+        (trained.keys() & tested, "a party trains on samples that another rank tests on", True),
+        ({key for key, uses in trained.items() if uses > 1}, "several parties train on one sample", private),
+    ):
+        if keys and _all_agree(partial(pool.contents, sorted(keys)[:_GLANCED_SAMPLES]), transport):
+            message = f"from_torch: the ranks have split the data differently, so {problem}. {SEED_THE_SPLIT}"
+            if is_error and not resumed:
+                raise DataError(message)
+            return (f"warning: {message}",)
+    return assumed * private
 
 
-def _compare_samples(named: NamedParties, transport: Transport, most: int | None) -> tuple[list[str], bool]:
-    """Return the owners whose samples differ between ranks, and whether all ranks divide the same samples.
+class _Pool:
+    """The samples that this rank divides, and the keys of those that its own parties train and test on."""
 
-    Ranks that do not may hold placeholders for each other's parties, which is harmless.
-    """
-    found = {
-        owner: [one for dataset in sets.values() for one in sample_checksums(dataset, most)]
-        for owner, sets in named.datasets.items()
-    }
-    pooled = [one for checksums in found.values() for one in checksums]
-    # Checksums that often repeat, such as those of bare labels, do not tell samples apart.
-    total = sum(pooled) if len(set(pooled)) >= _DISTINCT_SHARE * len(pooled) else None
-    totals = set(allgather_json(transport, total))
-    differing = _differing({owner: sum(checksums) for owner, checksums in found.items()}, transport)
-    return differing, len(totals) == 1 and None not in totals
+    def fill(self, named: NamedParties, hosted: Collection[str]) -> int:
+        """Look at all samples, and return a checksum that does not depend on their order or division."""
+        uses, own, wholes = Counter[int](), {"train": set[int](), "test": set[int]()}, {}
+        for owner, sets in named.datasets.items():
+            for role, part in ((role, part) for role, one in sets.items() for part in parts_of(one)):
+                wholes[id(part.dataset)] = part
+                uses.update(keys := part.keys())
+                own[role].update(keys if owner is None or owner in hosted else ())
+        # Copies of a data set, as with and without augmentation, count once.
+        copies = {
+            tuple(one._replace(rows=np.arange(len(one.dataset))).keys()): one for one in wholes.values()
+        }
+        counts = Counter(key for keys in copies for key in keys)
+        step = len(counts) // _SENT_KEYS + 1
+        self._places: dict[int, tuple[Part, int]] = {
+            key: (part, row)
+            for keys, part in copies.items()
+            for row, key in enumerate(keys)
+            if counts[key] == 1 and key % step == 0  # Equal samples cannot be told apart.
+        }
+        # A script that itself uses a sample twice means to.
+        self.trained = [key for key in own["train"] & self._places.keys() if uses[key] == 1]
+        self.tested = list(own["test"] & self._places.keys())
+        return sum(counts.elements())
+
+    def contents(self, keys: Sequence[int]) -> int:
+        """Return a checksum of those of the samples whose keys are only indices. This reads them."""
+        places = [(part, row) for part, row in map(self._places.__getitem__, keys) if not part.has_values]
+        with seeded(0):
+            return in_fork(lambda: checksum([part.dataset[row] for part, row in places])) if places else 0
 
 
-def _differing(mine: dict[str, int], transport: Transport) -> list[str]:
-    """Return the keys for which two ranks have different values. Ranks that agree send only a checksum."""
-    if len(set(allgather_json(transport, crc32(repr(mine).encode())))) == 1:
-        return []
-    values: dict[str, set[int]] = {}
-    for theirs in allgather_json(transport, mine):
-        for name, value in theirs.items():
-            values.setdefault(name, set()).add(value)
-    return [name for name, found in values.items() if len(found) > 1]
+def _all_agree(probe: Callable[[], Any], transport: Transport) -> bool:
+    """Return whether a probe of the user's objects succeeds with one result on all ranks (collective)."""
+    found = None
+    with suppress(Exception):
+        found = probe()
+    return set(allgather_json(transport, found)) == {found} - {None}
 
 
-def order_warnings(given: Sequence[str], names: Sequence[str]) -> tuple[str, ...]:
-    """Return a warning if the run's ``names``, by id, are in another order than the ``given`` keys."""
+def order_notices(config: Config, given: Sequence[str], names: Sequence[str]) -> tuple[str, ...]:
+    """Say if the run's ``names``, by id, are in another order than the ``given`` keys."""
     ids = {name: party for party, name in enumerate(names)}
     found = [ids[name] for name in given if name in ids]
     moved = [party for party, expected in zip(sorted(found), found, strict=True) if party != expected]
     if not moved:
         return ()
+    uses_ids = config.cohort.name == "fixed" or isinstance(
+        getattr(config.strategy, "weighting", ""), tuple | list
+    )
     return (
-        "warning: from_torch numbers the parties in the sorted order of their keys, which is not the "
+        f"{'warning: ' * uses_ids}from_torch numbers the parties by their sorted keys, which is not the "
         f"dictionary's order: {few([f'{names[party]} is party {party}' for party in moved], 4)}. Lists of "
         "weights, fixed cohorts, numbered graph nodes and context.party use these ids. Sort the dictionary, "
         "or use keys that sort as you mean, such as numbers with leading zeros.",

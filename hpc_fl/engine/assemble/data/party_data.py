@@ -39,7 +39,12 @@ from hpc_fl.engine.assemble.data.data_privacy import is_private, privacy_claim, 
 from hpc_fl.engine.assemble.data.everyone import opens_all_parties, with_all_named, with_all_of_partition
 from hpc_fl.engine.assemble.data.in_memory import require_splittable_batches
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
-from hpc_fl.engine.assemble.data.named_checks import SEED_THE_SPLIT, check_same_split, order_warnings
+from hpc_fl.engine.assemble.data.named_checks import (
+    SEED_THE_SPLIT,
+    check_overlap,
+    order_notices,
+    splits_differ,
+)
 from hpc_fl.engine.assemble.data.parties import (
     Parties,
     make_partition,
@@ -96,7 +101,7 @@ def make_parties(
     require_splittable_batches(config, found.dataset.train)
     names = () if before.unnamed_nodes else found.node_names or found.store.names
     named = made.named if isinstance(made, data.LocalData) else None
-    reordered = () if named is None else order_warnings(named.given_order, found.store.names)
+    reordered = () if named is None else order_notices(config, named.given_order, found.store.names)
     found = replace(found, stores=stores, notes=(*found.notes, *reordered, *stores.notes), node_names=names)
     pooled = not config.data.local and named is None
     parties = _with_privacy(config, found, before, pooled=pooled)
@@ -242,10 +247,14 @@ def _named_parties(
     facts = {NAMED_PARTIES: few(named.names), "checksum of their names": crc32(repr(named.names).encode())}
     sizes = ANY if named.sizes is None else checksum(np.array(named.sizes))
     _check_same("from_torch", facts | {"checksum of their sizes": sizes}, transport)
-    doubts = check_same_split(named, transport, private=is_private(config), resumed=before.resumed)
     loads = named.sizes or [1] * len(named.names)
     placement = placement or place_parties(config, loads, named.names, transport, before)
     hosted = [named.names[party] for party in placement[transport.rank]]
+    doubts: tuple[str, ...] = ()
+    if differ := splits_differ(named, transport):
+        doubts = check_overlap(
+            named, {*hosted}, transport, private=is_private(config), resumed=before.resumed
+        )
     opens_all = opens_all_parties(config, named, transport)
     # A rank without parties needs an example for its model.
     opened = named.open(named.names if opens_all else hosted or named.names[:1])
@@ -253,7 +262,7 @@ def _named_parties(
     mine = replace(opened, parties={name: opened.parties[name] for name in hosted})
     found = gather_parties(config, mine, transport, stores, NEW_RUN, order=named.names, example=example)
     sources = [opened.parties[name].train for name in named.names] if opens_all else []
-    found = with_all_named(config, found, sources, transport, stores)
+    found = with_all_named(config, found, sources, transport, stores, may_differ=differ)
     note = f"the {len(named.names)} parties are those given to from_torch: parties and partition do not apply"
     return replace(found, facts=facts | dict(found.facts or {}), notes=(note, *doubts, *found.notes))
 
