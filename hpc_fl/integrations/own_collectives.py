@@ -29,14 +29,17 @@ _UNREAD: Final = "<unread>"
 _NEEDS: Final = {
     Evenness.ROWS: rf"all_gather(?!_object)|all_reduce|all_to_all|distributed\S*(gather|scatter)\b|{_UNREAD}",
     # A metric of torchmetrics communicates in compute(). A qualified name is only held, not called.
-    Evenness.BATCHES: r"gather_object|gather_all|barrier|broadcast|\breduce\b|(?<!\S)compute\b|sync_on_step",
+    Evenness.BATCHES: r"gather_object|gather_all|barrier|broadcast_object|(?<!\S)compute\b|sync_on_step",
 }
 _GROUP: Final = r"ProcessGroup|DeviceMesh|process_group|new_group|party_mesh"
+_AMBIGUOUS: Final = r"\b(reduce|broadcast)\b"
+_COMMUNICATES: Final = rf"strateg(y|ies)\b|(distributed|_parties)(\S*{_AMBIGUOUS}|(?!\S))|{_GROUP}"
+"""functools, NumPy and einops have the ambiguous names too, so these count only beside such an owner."""
 _LIBRARIES: Final = {
     *sys.stdlib_module_names,
     *("hpc_fl", "lightning", "lightning_fabric", "lightning_utilities", "pytorch_lightning", "torch"),
     *("matplotlib", "numpy", "pandas", "peft", "rich", "scipy", "sklearn", "tokenizers", "torchmetrics"),
-    *("fsspec", "huggingface_hub", "omegaconf", "torchvision", "tqdm", "transformers"),
+    *("einops", "fsspec", "huggingface_hub", "omegaconf", "torchvision", "tqdm", "transformers"),
 }
 """The packages whose code is not searched, because a script calls their collectives by the names above."""
 _HOLDERS: Final = Mapping, list, tuple, set, SimpleNamespace, CellType, property, classmethod
@@ -46,8 +49,13 @@ _MAX_OBJECTS: Final = 200_000
 
 def needs_of(trainer: Any) -> tuple[Evenness, bool]:
     """Return what a Lightning trainer's module and callbacks need, and whether they use a process group."""
-    names = " ".join(set(_reachable_names(trainer)))
+    try:
+        names = " ".join(set(_reachable_names(trainer)))
+    except Exception:
+        names = _UNREAD
     needed = next((level for level, calls in _NEEDS.items() if re.search(calls, names)), Evenness.NOTHING)
+    if re.search(_AMBIGUOUS, names) and re.search(_COMMUNICATES, names):
+        needed = max(needed, Evenness.BATCHES)
     return needed, bool(re.search(_GROUP, names))
 
 
@@ -75,6 +83,7 @@ def _reachable_names(trainer: Any) -> Iterator[str]:
             yield one.__name__
             pending += () if _is_library(one.__module__) else (*one.__bases__, *vars(one).values())
         elif issubclass(kind, ModuleType):
+            yield one.__name__
             pending += () if _is_library(one.__name__) else vars(one).values()
         elif not issubclass(kind, Dataset):
             pending.append(kind)

@@ -3,12 +3,14 @@
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from hashlib import blake2b
+from itertools import chain
 from typing import Any
 
 import numpy as np
 import torch
 from torch import distributed as dist
 
+from hpc_fl.core.slots import as_bytes
 from hpc_fl.integrations.parties import of_all_ranks
 
 
@@ -24,15 +26,17 @@ def party_digest(batches: Iterable[Any], inside: dist.ProcessGroup) -> bytes:
     """Return one hash of the batches of a party's ranks (collective in the party)."""
     own = blake2b()
     with fixed_seed():  # A collator may mask tokens at random.
-        for batch in batches:
-            for part in _contents(batch):
+        try:
+            for part in chain.from_iterable(map(_contents, batches)):
                 own.update(part)
+        except Exception:  # What cannot be compared counts as the party's own, so that no row is skipped.
+            own.update(str(dist.get_rank()).encode())
     return blake2b(b"".join(of_all_ranks(own.digest(), inside))).digest()
 
 
 def _contents(value: Any) -> Iterator[bytes]:
     if isinstance(value, torch.Tensor):
-        yield value.detach().cpu().to_dense().contiguous().view(-1).view(torch.uint8).numpy().tobytes()
+        yield as_bytes(value.detach().cpu().to_dense()).numpy().tobytes()
     elif isinstance(value, np.ndarray):
         yield value.tobytes()
     elif isinstance(value, Mapping | list | tuple):
@@ -40,5 +44,5 @@ def _contents(value: Any) -> Iterator[bytes]:
             yield from _contents(one)
     elif isinstance(value, str | bytes | int | float | None):
         yield repr(value).encode()
-    else:  # What cannot be compared counts as the party's own, so that no row is skipped.
-        yield str(dist.get_rank()).encode()
+    else:
+        raise TypeError(type(value))

@@ -73,17 +73,18 @@ def changed_in_trial(module: nn.Module, forward: Callable[[nn.Module], object]) 
 
 
 @torch.no_grad()
-def overwritten_before_use(model: FlatModel, names: Collection[str], forward: Callable[[], object]) -> bool:
+def overwritten_before_use(
+    model: FlatModel, names: Collection[str], forward: Callable[[], object]
+) -> bool | None:
     """Return whether ``forward`` replaces these parameters without reading them, so that nothing can leak.
 
     They are filled with NaN, which must reach neither the outputs nor their new values. Two calls tell this
     from a copy in every n-th step, and a third covers evaluation. The module's tensors and modes are the
-    same afterwards. All ranks that share the model must call this.
+    same afterwards. All ranks that share the model must call this. None means that the trial cannot tell.
     """
     module = model.module
-    if not all(module.get_parameter(name).is_floating_point() for name in names):
-        return False
-    parameters = [module.get_parameter(name) for name in names if model.share.holds(name)]
+    floats = [name for name in names if module.get_parameter(name).is_floating_point()]
+    parameters = [module.get_parameter(name) for name in floats if model.share.holds(name)]
 
     def forgets(*, training: bool) -> bool:
         for layer, mode in modes.items():
@@ -97,9 +98,10 @@ def overwritten_before_use(model: FlatModel, names: Collection[str], forward: Ca
     values, modes = [one.data for one in parameters], {layer: layer.training for layer in module.modules()}
     with preserved_buffers(module):
         try:
-            return all(forgets(training=training) for training in (True, True, False))
-        except Exception:  # The module has met a NaN.
-            return False
+            forgotten = all(forgets(training=training) for training in (True, True, False))
+            return None if forgotten and len(floats) < len(names) else forgotten
+        except Exception:
+            return None
         finally:
             for one, value in zip(parameters, values, strict=True):
                 one.data = value

@@ -77,7 +77,17 @@ def adopt_loaded(start: Start | None, streams: IslandStreams) -> bool:
     if not across.differ([checksum(values)], replicas=False)[0]:
         streams.restart_from(values)
         return True
-    if start and start.warns and across.island.first and across.transport.rank == 0:
+    # A sharpness-aware step perturbs the weights, and restores them only up to rounding.
+    held = streams.shard.held_parameters()
+    rounding = max((torch.finfo(held[name].dtype).eps for name in streams.shard.parameters), default=0)
+    differs = loaded is not None and loaded.dist(streams.agreed.cpu()) > rounding * loaded.norm()
+    if (
+        across.vote(int(differs))[0]
+        and start
+        and start.warns
+        and across.island.first
+        and across.transport.rank == 0
+    ):
         name, _, islands = across.island.words
         logger.warning(
             "%s: the %s' weights came to differ before their first step, and the change counts as an update. "

@@ -5,6 +5,7 @@ import math
 import platform
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
@@ -144,7 +145,9 @@ def _changes_masks(model: FlatModel, store: PartyStore, work: LocalWork, own_hoo
         require_supported(model, work)
     except ModelError:
         return False
-    return draws_random_numbers(model, first_rows(_largest_party(store).x, size))
+    with suppress(Exception):
+        return draws_random_numbers(model, first_rows(_largest_party(store).x, size))
+    return True
 
 
 def _promising_vmap(model: FlatModel, store: PartyStore, work: LocalWork) -> VmapExecutor:

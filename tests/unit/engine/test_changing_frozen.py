@@ -179,3 +179,13 @@ def test_the_rounds_together_watch_every_element_of_a_large_tensor():
         with watch(round_):
             module.weight.data[0, 32] += 1
     assert reported == [["weight"]]
+
+
+def test_a_change_that_the_trial_cannot_judge_only_warns(tmp_path):
+    class Validating(Overwritten):
+        def forward(self, x):
+            assert self.teacher.isfinite().all()
+            return super().forward(x)
+
+    with pytest.warns(UserWarning, match="Each rank has its own value"):
+        train(Validating, tmp_path, ranks=3, parties=4, rounds=1, exchange={"secure": {}})

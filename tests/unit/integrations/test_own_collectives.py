@@ -1,8 +1,9 @@
 """The search for the collectives that a Lightning module can reach."""
 
-from functools import partial
+from functools import partial, reduce
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch import distributed as dist
@@ -40,6 +41,11 @@ def imports_torch(x):
         (imports_torch, Evenness.ROWS),
         (lambda x: dist.all_gather_object([], x), Evenness.BATCHES),
         (lambda x: torch.gather(x, 0, x), Evenness.NOTHING),
+        (lambda x: reduce(max, x), Evenness.NOTHING),
+        (lambda x: np.add.reduce(torch.broadcast_to(x, (2,))), Evenness.NOTHING),
+        (lambda x: dist.reduce(x, 0), Evenness.BATCHES),
+        (lambda x, held=dist: held.broadcast(x, 0), Evenness.BATCHES),
+        (lambda self, x: self.trainer.strategy.reduce(x), Evenness.BATCHES),
         (nn.Linear(1, 1), Evenness.NOTHING),
     ],
 )

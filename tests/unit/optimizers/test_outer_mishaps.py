@@ -245,3 +245,21 @@ def test_a_state_of_fewer_parties_names_them_on_all_ranks():
             FedAvg(Student(), transport, state=state)
 
     run_ranks(3, party)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("restores", [True, False], ids=["sharpness-aware", "loaded"])
+def test_only_more_than_rounding_before_the_first_step_warns(dtype, restores, caplog):
+    def rank(transport):
+        model, shift = Student().to(dtype), 0.3 * Student(1 + transport.rank).weight.data.to(dtype)
+        outer = FedAvg(model, transport)
+        model.weight.data.add_(shift).sub_(shift * restores)
+        has_moved = not torch.equal(model.weight, Student().weight.to(dtype))
+        model(torch.ones(8, dtype=dtype)).backward()
+        torch.optim.SGD(model.parameters(), 0.1).step()
+        outer.round()
+        end(model, outer)
+        return has_moved
+
+    assert any(run_ranks(2, rank))
+    assert ("came to differ" in caplog.text) != restores

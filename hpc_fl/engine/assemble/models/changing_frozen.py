@@ -91,14 +91,20 @@ def changing_frozen_notices(names: Collection[str]) -> Iterator[str]:
         yield f"forward changes the frozen {few(list(names))}: each party keeps its own"
 
 
-def make_frozen_watch(model: FlatModel, store: PartyStore, *, refuses: bool, warns: bool) -> FrozenWatch:
-    """Build an executor's watch, which ``refuses`` a change that can leak and ``warns`` of any other."""
+def make_frozen_watch(
+    model: FlatModel, store: PartyStore, *, refuses: bool, warns: bool, protected: bool = False
+) -> FrozenWatch:
+    """Build an executor's watch, which ``refuses`` a change that can leak and ``warns`` of any other.
+
+    A ``protected`` run also refuses a change that a trial cannot judge, as its privacy depends on that.
+    """
 
     def can_leak(names: list[str]) -> bool:
         batch = store.example(_TRIAL_SAMPLES)
-        return batch is None or not overwritten_before_use(
-            model, names, partial(model.run, batch.inputs, batch.targets)
-        )
+        if batch is None:
+            return protected
+        is_harmless = overwritten_before_use(model, names, partial(model.run, batch.inputs, batch.targets))
+        return protected if is_harmless is None else not is_harmless
 
     def is_on_several_ranks(names: list[str]) -> bool:
         present = [int(not model.module.get_parameter(name).is_meta) for name in names]

@@ -2,10 +2,10 @@
 
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from inspect import signature
-from math import isfinite, isqrt
+from math import isfinite, isqrt, nan
 from typing import Any, Final
 
 import torch
@@ -86,11 +86,14 @@ class OwnLossCheck:
     def _losses(self, batches: Sequence[Batch], *, training: bool) -> list[float]:
         model = self._model
         draws = ConstantDraws() if training and self._stages.ranks == 1 else nullcontext()  # type: ignore[no-untyped-call]
-        with self._watch(self._steps), _probing(model, training=training), draws:
+        # A pass that fails shows nothing. Only where other ranks wait for it must its error end the job.
+        failures = suppress(Exception) if self._stages.ranks == 1 else nullcontext()
+        with self._watch(self._steps), _probing(model, training=training), draws, failures:
             return [
                 float(mean_loss(model.call, self._loss, model.run(one.inputs, one.targets), one.targets))
                 for one in (batch.map(torch.clone) for batch in batches)
             ]
+        return [nan] * len(batches)
 
 
 @torch.no_grad()

@@ -17,6 +17,7 @@ from hpc_fl.config.section import Custom
 from hpc_fl.config.training import Training
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.models.changing_frozen import make_frozen_watch
 from hpc_fl.engine.assemble.models.stages import pipeline_backward
 from hpc_fl.engine.assemble.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
@@ -192,7 +193,8 @@ def make_executor(
     # Whether a write happens may depend on the samples, so a site gives no warning that others could read.
     warns = not context.config.data.local
     if refuses or warns:
-        executor.watch = make_frozen_watch(model, store, refuses=refuses, warns=warns)
+        protected = context.config.data.local or is_private(context.config)
+        executor.watch = make_frozen_watch(model, store, refuses=refuses, warns=warns, protected=protected)
     return executor
 
 

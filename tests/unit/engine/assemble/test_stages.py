@@ -217,3 +217,13 @@ def test_a_rule_that_sees_partial_norms_is_reported(aggregator, warns, tmp_path)
         2, lambda ranks: list(Session(chosen, ranks, run_dir=tmp_path / "run").site.remarks())
     )
     assert any("each rank's layers separately" in line for line in remarks[0]) == warns
+
+
+@pytest.mark.usefixtures("silent")
+def test_a_check_of_the_own_loss_that_fails_ends_no_run(tmp_path, monkeypatch):
+    def out_of_memory(*_):
+        raise torch.OutOfMemoryError
+
+    monkeypatch.setattr("hpc_fl.engine.assemble.models.own_loss_check.mean_loss", out_of_memory)
+    runs = [_trained(tmp_path / str(n), {"stages": n}, None, lambda: _OwnLoss(False)) for n in (1, 2)]
+    torch.testing.assert_close(*map(params_of, runs))
