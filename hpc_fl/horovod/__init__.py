@@ -4,9 +4,11 @@ Write ``import hpc_fl.horovod as hvd`` instead of ``import horovod.torch as hvd`
 needed. ``docs/scripts/horovod.md`` lists the differences.
 """
 
+import sys
+
 from hpc_fl.horovod import elastic
 from hpc_fl.horovod.combine import Adasum, Average, Max, Min, Product, Sum
-from hpc_fl.horovod.compressors import Compression
+from hpc_fl.horovod.compressors import Compression, Compressor, HalfCompressor
 from hpc_fl.horovod.gather import (
     allgather,
     allgather_async,
@@ -77,6 +79,13 @@ from hpc_fl.horovod.world import (
     start_timeline,
     stop_timeline,
 )
+
+NoneCompressor, FP16Compressor = Compressor, HalfCompressor
+# Horovod divides its names among submodules. Each of them has all names here.
+compression = functions = mpi_ops = sys.modules[__name__]
+sys.modules.update({f"{__name__}.{name}": mpi_ops for name in ("compression", "functions", "mpi_ops")})
+for _name in ("sampler", "state"):
+    sys.modules[f"{elastic.__name__}.{_name}"] = vars(elastic)[_name] = elastic
 
 __all__ = [
     "Adasum",

@@ -77,8 +77,11 @@ class Engine:
         self._state, self._closed, self._refusal = 0, False, _SHUT_DOWN
         self._limit, self._timed_out = stall_limit() or inf, False
         """The seconds that a request may wait for other ranks, and whether a vote is in flight after them."""
-        self.joinable, self.lost = True, False
-        """Whether join() is allowed, and whether a rank has died."""
+        self.lost = False
+        """Whether a rank has died."""
+        self.mixers: list[Any] = []
+        """The ``ParameterMixer`` of each optimiser that is connected to gossip neighbours."""
+        self._while_joined: list[Callable[[], None]] = []
         vote = np.zeros(2, np.int64)
         self._vote, self._votes = vote.data, 0  # a memoryview's elements are faster to access
         self._vote_allreduce = transport.repeated_allreduce(vote, "min")
@@ -208,6 +211,8 @@ class Engine:
         for nap in backoff_delays(_LONGEST_NAP):
             if allreduce.done():
                 return
+            for poll in self._while_joined:
+                poll()
             if time.monotonic() > deadline:
                 raise TransportTimeout(f"not all ranks have made a call after {self._limit:g} s")
             time.sleep(nap)
@@ -297,12 +302,12 @@ class Engine:
 
     def join(self) -> int:
         """Contribute zeros to the others' reductions until all ranks have joined. Return the last to join."""
-        if not self.joinable:
-            raise ValueError(
-                "join: gossip neighbours wait for every step; give all ranks the same number of batches"
-            )
-        last = self._wait_for_all(_JOINED)
-        self._unnamed_counts.clear()  # ranks have made different numbers of calls
+        with ExitStack() as stack:
+            stack.callback(self._while_joined.clear)
+            self._wait_until(lambda: not self._pending)  # The background thread must not poll.
+            self._while_joined += [stack.enter_context(mixer.joined()) for mixer in self.mixers]
+            last = self._wait_for_all(_JOINED)
+            self._unnamed_counts.clear()  # ranks have made different numbers of calls
         return last
 
     def _wait_for_all(self, state: int) -> int:

@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import FP16, Chunks, Codec
+from hpc_fl.core.slots import as_bytes
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.topology import exponential, one_peer_exponential, ring, torus
 from hpc_fl.gossip.training import keeps_state
@@ -67,7 +68,7 @@ def _gather(engine: Engine, numbers: Iterable[int], *facts: tuple[str, object]) 
 
 def _unequal(engine: Engine, parameters: Sequence[Tensor]) -> list[Tensor]:
     """Return the parameters whose checksums differ between the ranks (collective)."""
-    checksums = (crc32(one.detach().cpu().reshape(-1).view(torch.uint8).numpy().data) for one in parameters)
+    checksums = (crc32(as_bytes(one.cpu()).numpy().data) for one in parameters)
     return [one for one, found in zip(parameters, _gather(engine, checksums), strict=True) if len(found) > 1]
 
 
@@ -187,6 +188,8 @@ class ParameterMixer:
         # This loads the federated training code, which a script without a topology never needs.
         from hpc_fl.horovod.neighbourhood import Neighbourhood
 
+        for one in trainable:  # An earlier optimiser's gossip has left the ranks a little apart.
+            self._stepped[one] |= any(mixer._stepped.get(one) for mixer in engine.mixers)
         stepped = self._stepped_anywhere(
             engine,
             ("topology", self._topology),
@@ -211,7 +214,32 @@ class ParameterMixer:
             self._held.callback(self._neighbourhood.close)
 
         engine.run(CollectiveRequest(engine.named("gossip", None), (("operation", "gossip"),), connect))
-        engine.joinable = False
+        engine.mixers.append(self)
+        self._held.callback(engine.mixers.remove, self)
+
+    @contextmanager
+    def joined(self) -> Iterator[Callable[[], None]]:
+        """Vote for a join in place of a step, and yield the function to poll while this rank waits.
+
+        A rank that takes another step is served once, so that all ranks can raise ValueError.
+        """
+        errors: list[ValueError] = []
+
+        def settle(*, serve: bool = True) -> None:
+            try:
+                self._require_agreement(serve=serve)
+            except ValueError as error:
+                errors.append(error)
+
+        settle(serve=False)
+        if (neighbours := self._neighbourhood) is not None:
+            neighbours.vote(neighbours.JOINING)
+        try:
+            yield lambda: settle() if neighbours and neighbours.has_votes() else None
+            settle()
+        finally:
+            if errors:
+                raise errors[0]
 
     def _codec(self, transport: Transport) -> Codec | None:
         if isinstance(self._compression, Encoding) and self.parameters:

@@ -35,6 +35,9 @@ _LAYOUTS_DIFFER: Final = (
     "topology: the ranks train different parameters. Freeze, unfreeze or add the same parameters on all "
     "ranks, before the same step."
 )
+_STEPS_DIFFER: Final = (
+    "join: gossip neighbours wait for every step; give all ranks the same number of batches"
+)
 
 
 @dataclass(frozen=True)
@@ -83,6 +86,9 @@ class Neighbourhood:
         has_state: Whether the optimiser has a state, such as momentum.
     """
 
+    JOINING: Final = 1
+    """The vote of a rank that calls ``join()`` instead of taking a step."""
+
     def __init__(
         self,
         transport: Transport,
@@ -119,6 +125,10 @@ class Neighbourhood:
         self._votes[:] = layout, ~layout  # One minimum then gives both the least and the greatest digest.
         self._vote.append(self._voters.iallreduce(self._votes, "min"))
 
+    def has_votes(self) -> bool:
+        """Return whether all ranks have answered the last :meth:`vote`, without waiting."""
+        return bool(self._vote) and self._vote[-1].done()
+
     def require_agreement(self, *, serve: bool = False) -> None:
         """Wait for the last :meth:`vote`, and raise ValueError if the ranks' digests differed.
 
@@ -133,7 +143,8 @@ class Neighbourhood:
                 if self._block:
                     self._mixed_gradients(self._block)
                 self._gossip.mix(_flatten(self._parameters), self._steps)
-            raise ValueError(_LAYOUTS_DIFFER)
+            has_joined = self.JOINING in (self._votes[0], ~self._votes[1])
+            raise ValueError(_STEPS_DIFFER if has_joined else _LAYOUTS_DIFFER)
 
     @torch.no_grad()
     def mix_gradients(self) -> None:

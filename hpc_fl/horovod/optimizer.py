@@ -330,6 +330,7 @@ class _Wrapper(Optimizer):
         for group, loaded in zip(groups, self.param_groups, strict=True):
             group.update(loaded)
         self.param_groups = groups
+        vars(self._given)["state"] = self.state  # torch has replaced the dictionary that both shared.
 
 
 _NOT_COPIED: Final = (
@@ -416,7 +417,8 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
             means True unless ``HPC_FL_OVERLAP=0``.
 
     Returns:
-        An instance of a subclass of the optimiser's class, which shares its state.
+        An instance of a subclass of the optimiser's class, which shares its state. Load a saved state
+        into this instance, and not into the original.
 
     Raises:
         ValueError: If the arguments do not fit the parameters or each other.

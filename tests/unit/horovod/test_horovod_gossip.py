@@ -244,3 +244,58 @@ def test_compressed_one_peer_gossip_gives_each_rank_what_the_others_learn(compre
 
     found = on_ranks(3, lambda: (own_loss(COMPRESSIONS[compression], "one_peer_exponential"), own_loss()))
     assert all(mixed < 0.2 * alone for mixed, alone in found), found
+
+
+@pytest.mark.parametrize("compression", ["dense", "compensated"])
+def test_a_join_after_equally_many_steps_changes_nothing(compression):
+    def work(joins):
+        model = network()
+        optimizer = gossiping(AdamW(model.parameters(), 0.01), COMPRESSIONS[compression])
+        for epoch in range(2):
+            train(model, optimizer, range(2 * epoch, 2 * epoch + 2))
+            for _ in range(joins):
+                assert hvd.rank() or hvd.allreduce(torch.ones(1), op=hvd.Sum) == 1
+                hvd.join()
+        return values(model)
+
+    torch.testing.assert_close(on_ranks(4, lambda: work(2)), on_ranks(4, lambda: work(0)), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("more", [1, 3])
+def test_a_join_after_unequal_steps_is_an_error_on_all_ranks(more):
+    def work():
+        model = network()
+        for steps in (1, 2 + more * (hvd.rank() == 1)):
+            train(model, gossiping(SGD(model.parameters(), 0.1), COMPENSATED), range(steps))
+        hvd.join()
+
+    def fails():
+        with pytest.raises(ValueError, match="same number of batches"):
+            work()
+
+    on_ranks(3, fails)
+
+
+def test_a_second_optimizer_starts_from_the_mean_of_the_first_ones_gossip():
+    def work(consensus):
+        model = network()
+        train(model, first := gossiping(AdamW(model[3].parameters(), 0.01), COMPENSATED), range(3))
+        if consensus:
+            first.consensus()
+        train(model, gossiping(SGD(model.parameters(), 0.0), COMPENSATED), range(1))
+        return values(model)
+
+    torch.testing.assert_close(on_ranks(3, lambda: work(False)), on_ranks(3, lambda: work(True)))
+
+
+@pytest.mark.parametrize("topology", [None, "ring"])
+def test_the_original_optimizer_shares_a_state_that_the_wrapper_has_loaded(topology):
+    def work():
+        model = network()
+        wrapper = gossiping(original := AdamW(model.parameters()), topology=topology)
+        for step in range(2):
+            wrapper.load_state_dict(copy.deepcopy(wrapper.state_dict()))
+            train(model, wrapper, [step])
+        return original.state_dict()["state"][0]["step"]
+
+    assert on_ranks(2, work) == [2, 2]
