@@ -557,6 +557,42 @@ def test_a_heterogeneous_job_forms_one_mpi_world(desk: Desk, need: Callable[[obj
     assert desk.hpc_fl("status").stdout.splitlines()[1].split()[:2] == [job.number, "COMPLETED"]
 
 
+def test_a_heterogeneous_job_is_requeued_when_a_round_outlasts_it(desk: Desk, need) -> None:
+    need(has_pmix(), "Slurm's PMIx: apt-get install libpmix-dev")
+    (desk.folder / "stuck.py").write_text(STUCK)
+    job = desk.template(
+        "hetjob.sbatch", *QUICK, "training.local=stuck:local", "checkpoint.every=1", "rounds=5"
+    )
+    job.until((desk.folder / "stuck").exists, "the fourth round has not begun")
+    job.reach_time_limit()
+    job.until(lambda: job.cluster.job(job.number)["Restarts"] != "0", "not requeued")
+    job.cluster.call("scancel", job.number)
+    assert "the time limit has come" in job.output
+    assert "syntax error" not in job.output
+
+
+def test_a_job_that_is_cancelled_in_its_grace_time_ends(cluster: SlurmCluster, desk: Desk) -> None:
+    """Its script is still saving after the preemption's SIGTERM, and ends on that of scancel."""
+    (desk.folder / "train.sh").write_text(
+        "trap 'touch saving' TERM; touch begun; until [ -e cancelled ]; do sleep 0.1; done; exit 1"
+    )
+    (desk.folder / "job.sh").write_text(
+        "#!/bin/bash\nset -euo pipefail\nsource hpc_fl/cluster/slurm/requeue.sh\n"
+        "run_script srun bash train.sh\n"
+    )
+    cluster.call("scontrol", "create", "PartitionName=patient", "Nodes=n3", "GraceTime=600")
+    job = desk.sbatch("-ppatient", "--requeue", "job.sh")
+    job.until((desk.folder / "begun").exists, "the script has not begun")
+    urgent = desk.sbatch("-purgent", "-wn3", "--nodes=1", "--ntasks=4", "--wrap=true")
+    job.until((desk.folder / "saving").exists, "not preempted")
+    cluster.call("scancel", job.number)
+    (desk.folder / "cancelled").touch()
+    assert urgent.ended()[0] == "COMPLETED"
+    assert (job.ended()[0], cluster.job(job.number)["Restarts"]) == ("CANCELLED", "0"), job.output
+    assert "requeues" not in job.output
+    cluster.call("scontrol", "delete", "PartitionName=patient")
+
+
 # Open MPI 5.0 can miss the exit of a rank while it still starts others, and then waits for ever.
 SHOW_GPUS = (
     'echo "sees $CUDA_VISIBLE_DEVICES." | tee -a started; '

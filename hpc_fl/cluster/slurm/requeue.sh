@@ -18,8 +18,28 @@ preempted() { [[ "$(show_job)" == *PreemptTime=[0-9]* ]]; }
 ended_by_slurm() { [[ "$(show_job)" =~ JobState=([A-Z]+) && "${BASH_REMATCH[1]}" != RUNNING ]]; }
 # After Slurm's SIGTERM, the exit code can be 0: that of mpirun, or of a script's own handler.
 may_be_killed() { preempted || ended_by_slurm; }
+# Print the least number that the field $1 has in scontrol's records. A heterogeneous job has one for each component.
+least() { sed -n "s/^\(.* \)\?$1=\([0-9][0-9]*\)\( .*\)\?$/\2/p" | sort -n | sed -n 1p; }
 # Print the job's end as Unix time, or nothing if it has no limit.
-end_time() { show_job | sed -n 's/.* EndTime=\([0-9][0-9]*\) .*/\1/p' || true; }
+end_time() { show_job | least EndTime || true; }
+
+# A cancelled job shows as COMPLETING, as does one whose grace time is over. Only its earlier end tells them apart.
+grace_end=''
+note_grace() {
+    local job
+    job="$(show_job)" || return 0
+    [[ "$job" != *JobState=RUNNING*PreemptTime=[0-9]* ]] || grace_end="$(least EndTime <<<"$job")"
+}
+cancelled_in_grace() {
+    local job grace end
+    job="$(show_job)" && [[ "$job" == *JobState=COMPLETING*PreemptTime=[0-9]* && "$job" != *Reason=TimeLimit* ]] || return
+    if [[ -z "$grace_end" && "$(scontrol show config)" == *preempt/partition_prio* && "$job" =~ Partition=([^ ]+) ]]; then
+        grace="$(scontrol show partition "${BASH_REMATCH[1]}" | least GraceTime)"
+        grace_end=$(($(least PreemptTime <<<"$job") + ${grace:-0}))
+    fi
+    end="$(least EndTime <<<"$job")"
+    [[ -n "$end" ]] && ((end < ${grace_end:-0}))
+}
 
 # A signal interrupts wait. Bash remembers the exit code for a final wait.
 wait_for() { while kill -0 "$1" 2>/dev/null; do wait "$1" 2>/dev/null || true; done; }
@@ -27,12 +47,13 @@ wait_for() { while kill -0 "$1" 2>/dev/null; do wait "$1" 2>/dev/null || true; d
 by_hand='' cancelled=''
 note_usr1() {
     local end
+    note_grace
     end="$(end_time)"
     if ((${end:-0} - $(date +%s) > EARLIEST_WARNING)) || [[ "$(show_job)" == *TimeLimit=UNLIMITED* ]]; then
         by_hand=yes
     fi
 }
-note_term() { preempted || cancelled=yes; }
+note_term() { note_grace && preempted || cancelled=yes; }
 
 # End the job. An unfinished job is requeued if it was preempted, was told to by hand, or was stopped after making
 # progress. Crashes and cancellations are not requeued.
@@ -40,7 +61,8 @@ note_term() { preempted || cancelled=yes; }
 #   $2  a function that succeeds if the job has made progress, and otherwise says what to do
 end_job() {
     local code="$1" made_progress="$2" reason
-    if ((code == 0 || code == EXIT_CONFIG)) || [[ -n "$cancelled" || "$(show_job)" == *JobState=CANCELLED* ]]; then
+    if ((code == 0 || code == EXIT_CONFIG)) || [[ -n "$cancelled" || "$(show_job)" == *JobState=CANCELLED* ]] ||
+        cancelled_in_grace; then
         exit "$code"
     elif preempted; then # Many clusters kill the ranks at once, and Slurm would count that exit as a failure.
         reason=preempted

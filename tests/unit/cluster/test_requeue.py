@@ -146,3 +146,33 @@ def test_a_script_survives_the_warning_in_a_container_that_resets_signals(run_jo
 def test_templates_for_own_scripts_follow_the_rule(run_job, template, steps, restarts, expected):
     ending, output = run_job(steps, ROOT / f"slurm/{template}.sbatch", SLURM_RESTART_COUNT=str(restarts))
     assert ending == expected, output
+
+
+@pytest.mark.parametrize(
+    ("preemption", "signalled", "end", "requeues"),
+    [
+        ("qos", True, 105, False),
+        ("qos", True, 700, True),
+        ("qos", False, 105, True),
+        ("partition_prio", False, 700, True),
+    ],
+)
+def test_only_an_end_before_that_of_the_grace_time_is_a_cancellation(preemption, signalled, end, requeues):
+    job = f"""
+        set -euo pipefail
+        scontrol() {{
+            case $2 in
+            job) echo "JobState=$state Reason=None EndTime=$ends Deadline=N/A PreemptTime=100 Partition=p" ;;
+            *) echo "PreemptType = preempt/{preemption} GraceTime=600" ;;
+            esac
+        }}
+        exec() {{ exit 0; }}
+        SLURM_JOB_ID=7 state=RUNNING ends=700
+        source {Path(BODY).with_name("requeue.sh")}
+        {"note_term" * signalled}
+        state=COMPLETING ends={end}
+        note_term
+        end_job 143 true
+    """
+    code, output = finish(start(["bash", "-c", job]))
+    assert code == (0 if requeues else 143), output
