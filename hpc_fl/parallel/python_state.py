@@ -34,6 +34,8 @@ _LONGEST: Final = 10_000
 """Longer containers are compared by their length alone, so that a step does not walk a data set."""
 _BOOKKEEPING: Final = frozenset({*vars(nn.Module()), "_flat_weights", "_flat_weight_refs"}) - {"training"}
 """The attributes in which torch keeps a layer's tensors, sublayers and hooks."""
+_FRAMEWORKS: Final = frozenset(("builtins", "abc", "typing", "torch", "transformers", "peft", "hpc_fl"))
+"""Installed packages that define layers, but whose variables are not a model's settings."""
 _HOOKS: Final = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 
 
@@ -51,6 +53,10 @@ class PythonState:
         self._when_read: Snapshot = {}
         self._written: set[str] = set()
         self._followed: set[FunctionType] = set()
+        classes = {base for layer in module.modules() for base in type(layer).__mro__}
+        self._packages = {one.__module__.partition(".")[0] for one in classes} - _FRAMEWORKS
+        self._installed: set[str] = set()
+        """The labels of the variables that are watched in installed packages."""
         self._new_generators = 0
         self.changed: list[str] = []
         self.stored: set[str] = set()
@@ -103,7 +109,10 @@ class PythonState:
     def end(self) -> None:
         """Mark the end of the pass."""
         self._recording = False
-        self.changed = differences(self._when_read, self._values() | self.generators())
+        changed = differences(self._when_read, self._values() | self.generators())
+        self.changed = [label for label in changed if label not in self._installed]
+        for label in self._installed.intersection(changed):  # A package's cache or counter is no setting.
+            del self._getters[label], self._when_read[label]
 
     @contextmanager
     def record(self) -> Iterator[None]:
@@ -141,8 +150,9 @@ class PythonState:
                 nn.Module.__setattr__ = assign  # type: ignore[method-assign]
                 self._recording = False
 
-    def _watch(self, label: str, get: Callable[[], Any]) -> None:
+    def _watch(self, label: str, get: Callable[[], Any], *, installed: bool = False) -> None:
         if label not in self._getters:
+            self._installed.update([label] * installed)
             self._getters[label], self._when_read[label] = get, comparable(get())
             self._watch_variables(get())
 
@@ -154,7 +164,7 @@ class PythonState:
             self._watch(label, partial(_attribute, layer, name))
 
     def _watch_variables(self, function: Any) -> None:
-        """Watch the global and enclosed variables of a function that is not part of an installed package."""
+        """Watch the global and enclosed variables of a function in the user's files or a layer's package."""
         for wrapped in ("fget", "__func__", "func"):
             if isinstance(function, property | MethodType | staticmethod | classmethod | partial):
                 function = getattr(function, wrapped, function)
@@ -163,18 +173,29 @@ class PythonState:
         self._followed.add(function)
         self._watch_variables(vars(function).get("__wrapped__"))
         code = function.__code__
-        if _is_installed(code.co_filename) or function.__globals__.get("__package__") == __package__:
+        is_foreign = _is_installed(code.co_filename) and not self._is_own(function.__globals__)
+        if is_foreign or function.__globals__.get("__package__") == __package__:
             return
         names, scopes = _names_in(code), [function.__globals__]
         imported = (scopes[0].get(name) for name in names)
-        scopes += [vars(one) for one in imported if isinstance(one, ModuleType) and _is_own_module(one)]
+        scopes += [vars(one) for one in imported if isinstance(one, ModuleType) and self._is_own(vars(one))]
         for scope in scopes:
+            installed = _is_installed(scope.get("__file__") or "")
             for name in sorted(names & scope.keys()):
-                self._watch(f"the variable {scope.get('__name__')}.{name}", partial(scope.get, name))
+                self._watch(
+                    f"the variable {scope.get('__name__')}.{name}",
+                    partial(scope.get, name),
+                    installed=installed,
+                )
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             # Each closure of one function has its own variables.
             label = f"the variable {name} of {function.__qualname__} (#{len(self._followed)})"
-            self._watch(label, partial(_contents, cell))
+            self._watch(label, partial(_contents, cell), installed=_is_installed(code.co_filename))
+
+    def _is_own(self, scope: dict[str, Any]) -> bool:
+        """Return whether these are the variables of a local file, or of a package that defines a layer."""
+        file, package = scope.get("__file__"), str(scope.get("__name__")).partition(".")[0]
+        return file is not None and (package in self._packages or not _is_installed(file))
 
 
 def differences(before: Snapshot, after: Snapshot) -> list[str]:
@@ -269,11 +290,6 @@ def _names_in(code: CodeType) -> set[str]:
 def _is_installed(file: str) -> bool:
     libraries = sysconfig.get_path("stdlib"), "<frozen"
     return "site-packages" in file or "dist-packages" in file or file.startswith(libraries)
-
-
-def _is_own_module(module: ModuleType) -> bool:
-    file = vars(module).get("__file__")
-    return file is not None and not _is_installed(file)
 
 
 @contextmanager

@@ -275,3 +275,21 @@ def test_frozen_weights_count_when_parameters_are_balanced():
     module = nn.Sequential(*(nn.Linear(4, 4).requires_grad_(number > 3) for number in range(6))).double()
     stages = split(module, X, balance="parameters").plan.stages
     assert [sum(cost.parameters for cost in layers) for layers in stages] == [60, 60]
+
+
+def test_an_installed_layer_follows_its_packages_settings_and_may_count_its_calls(tmp_path, monkeypatch):
+    (package := tmp_path / "site-packages/installed_layers").mkdir(parents=True)
+    (package / "settings.py").write_text("SHIFT = 0.0")
+    (package / "__init__.py").write_text(
+        "import torch\nfrom . import settings\nSCALE, CALLS = 1.0, []\n"
+        "class Layer(torch.nn.Module):\n"
+        "    def forward(self, x):\n        CALLS.append(1)\n        return x * SCALE + settings.SHIFT\n"
+    )
+    monkeypatch.syspath_prepend(package.parent)
+    import installed_layers
+
+    model = split(around(installed_layers.Layer()), X)
+    installed_layers.SCALE = 5.0
+    assert_plain_step(model)
+    installed_layers.settings.SHIFT = 2.0
+    assert_plain_step(model)
