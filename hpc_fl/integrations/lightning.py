@@ -19,7 +19,7 @@ from torch.utils._pytree import tree_leaves
 from hpc_fl.ddp import CompressionState
 from hpc_fl.ddp.codecs import CodecLike
 from hpc_fl.errors import ConfigError, TransportTimeout
-from hpc_fl.integrations.lightning_parties import Federated
+from hpc_fl.integrations.lightning_parties import Federated, show_mpirun_ranks_to_lightning
 from hpc_fl.integrations.model import warn_of_other_kind
 from hpc_fl.integrations.packages import import_framework
 from hpc_fl.integrations.training import TrainingCompression, require_exchange
@@ -64,6 +64,7 @@ class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[mis
             raise ConfigError(f'residuals: got {residuals!r}, expected "all" or "mean"')
         super().__init__(codec, **options)
         self._residuals = residuals
+        show_mpirun_ranks_to_lightning()
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Forget the last ``fit()`` when another begins."""

@@ -27,6 +27,21 @@ _LIGHTNING: Final = import_framework("lightning", "pytorch_lightning")
 _PACKAGE: Final[Any] = import_module(_LIGHTNING.Trainer.__module__.partition(".trainer")[0])
 _DDP: Final[Any] = _PACKAGE.strategies.DDPStrategy
 _SLURM: Final[Any] = import_module(f"{_PACKAGE.__name__}.plugins.environments").SLURMEnvironment
+_LOCAL_RANK_AND_SIZE: Final = (
+    ("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
+    ("MPI_LOCALRANKID", "MPI_LOCALNRANKS"),  # MPICH and Intel MPI
+)
+
+
+def show_mpirun_ranks_to_lightning() -> None:
+    """Correct Slurm's variables, which Lightning reads first, and mpirun's ranks inherit from the job."""
+    launch = launched()
+    local = next((names for names in _LOCAL_RANK_AND_SIZE if names[0] in os.environ), None)
+    if launch and not launch.needs_torch and launch.size > 1 and local and "SLURM_NTASKS" in os.environ:
+        local_rank, local_size = (int(os.environ[name]) for name in local)
+        values = {"PROCID": launch.rank, "NTASKS": launch.size, "NODEID": launch.rank // local_size}
+        values |= {"LOCALID": local_rank, "NTASKS_PER_NODE": local_size}
+        os.environ.update({f"SLURM_{name}": str(value) for name, value in values.items()})
 
 
 class Federated(_DDP):  # type: ignore[misc]
@@ -56,6 +71,7 @@ class Federated(_DDP):  # type: ignore[misc]
         """Whether the ``fit()`` has taken the last step of ``max_steps`` or ``max_epochs``."""
         self.evaluated_batches: list[list[float]] = []
         """For each rank, the number of batches of each loader in the latest evaluation."""
+        show_mpirun_ranks_to_lightning()
         self._tasks = int(os.environ["SLURM_STEP_NUM_TASKS"]) if in_step_of_srun() else 1
         if self._tasks > 1:  # Lightning refuses a plain srun -n.
             nodes = int(os.environ.get("SLURM_STEP_NUM_NODES", "1"))
