@@ -28,7 +28,7 @@ def states_being_loaded() -> list[Saved] | None:
     code = loader and inspect.unwrap(loader.load).__code__
     while frame is not None and frame.f_code is not code:
         frame = frame.f_back
-    if frame is None or not {"key", "storage_reader"} <= frame.f_locals.keys():
+    if frame is None or not {"key", "storage_reader"} <= set(frame.f_locals):
         return None
     try:
         metadata = frame.f_locals["storage_reader"].read_metadata()

@@ -378,7 +378,7 @@ def only_a_2_d_mesh_needs_private_attributes():
     mesh = mesh_of(3, 2)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(takeover, "_parameter_groups", lambda unit, _: unit.renamed_in_this_torch)
-        with pytest.raises(ModelError, match=r"private attributes.*replicas="):
+        with pytest.raises(ModelError, match=r"private attributes.*2\.8.*replicas="):
             Rank(mesh, DEFAULT)
         with pytest.warns(RuntimeWarning, match="divide factor"):
             flat = Rank(mesh, LOSSLESS, flat=True)

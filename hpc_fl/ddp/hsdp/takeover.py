@@ -48,7 +48,7 @@ class Takeover:
         if not all(hasattr(unit, "set_all_reduce_hook") for unit in replica.units):
             raise ModelError(
                 f"ddp.compress: a sharded model needs FSDPModule.set_all_reduce_hook, which torch "
-                f"{torch.__version__} lacks. Upgrade to torch 2.7 or later."
+                f"{torch.__version__} lacks. Upgrade to torch 2.7 or later, or 2.8 for a 2-D mesh."
             )
         if any(unit in _TAKEN for unit in replica.units):
             raise ModelError(
@@ -60,8 +60,8 @@ class Takeover:
             if replica.mesh.ndim == 2:
                 raise ModelError(
                     "ddp.compress: a 2-D mesh needs private attributes of FSDP2 that torch "
-                    f"{torch.__version__} lacks ({error}). Shard the model on the 1-D mesh inside each node, "
-                    "and pass the group across the nodes as replicas=."
+                    f"{torch.__version__} lacks ({error}). They came with torch 2.8. Or shard the model on "
+                    "the 1-D mesh inside each node, and pass the group across the nodes as replicas=."
                 ) from error
             self._groups = {unit: [] for unit in replica.units}
             warnings.warn(

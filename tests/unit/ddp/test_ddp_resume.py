@@ -182,3 +182,22 @@ def test_the_mean_of_the_residuals_takes_one_model_size_and_loses_no_gradient(na
         sum(one.numel() for one in module.parameters() if one.requires_grad),
     )
     assert_conserved(resumed(size, halfway, MAIN[name], through_a_file(mean)), before=owed(exact))
+
+
+@pytest.mark.quick  # It reads a frame of torch, so it must run with each version of Python.
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_a_state_finds_its_entries_inside_dcp_load(tmp_path):
+    import torch.distributed.checkpoint as dcp
+
+    from hpc_fl.ddp.distributed_checkpoint import states_being_loaded
+
+    class State(dict):
+        load_state_dict = dict.update
+
+        def state_dict(self):
+            return {name: None for (name,) in states_being_loaded()[0]}
+
+    saved, loaded = {"format": 1, "buckets": 2, "world_size": 3}, State()
+    dcp.save({"compression": saved}, checkpoint_id=tmp_path)
+    dcp.load({"compression": loaded}, checkpoint_id=tmp_path)
+    assert loaded == saved
