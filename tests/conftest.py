@@ -15,6 +15,7 @@ import hypothesis
 import pytest
 from support import costs, fork_server, grids
 from support.device_selection import hide_gpus, only_device_tests
+from support.silence import only_expected_warnings
 
 from hpc_fl.comm.launch.mpirun import find_mpirun
 from hpc_fl.comm.launchers import launched
@@ -120,6 +121,13 @@ def tmp_path(tmp_path, request):
     if request.session.testsfailed == failures and not is_rank:  # Other ranks may still read a rank's folder.
         shutil.rmtree(tmp_path, ignore_errors=True)
         tmp_path.mkdir(exist_ok=True)  # The next test must not get the same name.
+
+
+@pytest.fixture
+def silent(tmp_path):
+    """Fail on any warning of hpc_fl, unless the test adds its pattern to this list."""
+    with only_expected_warnings(tmp_path) as expected:
+        yield expected
 
 
 @pytest.fixture(scope="session")

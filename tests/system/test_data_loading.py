@@ -21,6 +21,7 @@ def test_workers_survive_a_stop_signal_and_a_dead_one_ends_all_ranks_naming_its_
     assert re.search(r"party b: a data loader worker \(pid \d+\) was killed by SIGKILL", output), output
 
 
+@pytest.mark.usefixtures("silent")
 def test_the_image_folder_tutorial_learns_and_resumes(tmp_path, monkeypatch, capsys):
     pytest.importorskip("PIL")
 

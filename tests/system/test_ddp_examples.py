@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.jobs import ROOT, run, torchrun
+from support.silence import only_expected_warnings
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
 OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
@@ -17,9 +18,9 @@ OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("ddp")
-    code, output = torchrun(2, Path(__file__).with_name("ddp_examples_job.py"), folder=folder, **OFFLINE)
-    assert code == 0, output
-    assert "RuntimeWarning: ddp.compress" not in output
+    with only_expected_warnings(folder):
+        code, output = torchrun(2, Path(__file__).with_name("ddp_examples_job.py"), folder=folder, **OFFLINE)
+        assert code == 0, output
     return folder
 
 

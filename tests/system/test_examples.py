@@ -26,7 +26,7 @@ RANKS = 4
 TIME_LIMIT = 240.0
 
 
-pytestmark = pytest.mark.usefixtures("mpi", "forked")
+pytestmark = pytest.mark.usefixtures("mpi", "forked", "silent")
 
 
 def start(program: list[str], folder: Path, ranks: int = RANKS) -> str:

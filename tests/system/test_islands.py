@@ -19,6 +19,7 @@ def test_islands_match_a_serial_run_and_misfits_are_rejected(tmp_path):
     assert output.count("passed all checks") == 6, output
 
 
+@pytest.mark.usefixtures("silent")
 def test_example_trains_fsdp2_islands_under_torchrun():
     code, output = torchrun(4, ROOT / "docs" / "examples" / "islands.py", "fsdp", seconds=600)
     assert code == 0, output
@@ -29,6 +30,7 @@ def test_example_trains_fsdp2_islands_under_torchrun():
 
 
 @pytest.mark.usefixtures("mpi")
+@pytest.mark.usefixtures("silent")
 def test_the_llama_parties_train_under_mpirun_and_resume_exactly_under_torchrun(tmp_path):
     def losses(launch, folder):
         script = ROOT / "docs" / "examples" / "llama_parties.py"

@@ -29,6 +29,7 @@ pytestmark = pytest.mark.usefixtures("mpi", "forked")
         ),
     ],
 )
+@pytest.mark.usefixtures("silent")
 def test_horovod_examples_run_unchanged(script: str, said: str, tmp_path: Path) -> None:
     """Unchanged."""
     code, output = run([*CLI, "-n", "3", "--as-horovod", "python", str(EXAMPLES / script)], tmp_path)
@@ -173,3 +174,18 @@ def test_an_invalid_command_is_reported_in_one_line(options: list[str], said: st
     assert code == 2, output
     assert said in output
     assert output.count("\n") == 1
+
+
+@pytest.mark.parametrize("package", ["horovod.torch", "hpc_fl.horovod"])
+def test_the_names_of_horovods_submodules_exist(package, tmp_path):
+    (tmp_path / "names.py").write_text(f"""
+import {package} as hvd, {package}.mpi_ops as ops
+from {package} import functions
+from {package}.compression import Compressor, FP16Compressor, NoneCompressor
+from {package}.elastic.sampler import ElasticSampler
+assert hvd.mpi_ops.Sum is ops.Sum is hvd.Sum and functions.broadcast_object is hvd.broadcast_object
+assert (hvd.compression.Compression.none, hvd.Compression.fp16) == (NoneCompressor, FP16Compressor)
+assert hvd.elastic.state.TorchState is hvd.elastic.TorchState and issubclass(FP16Compressor, Compressor)
+""")
+    code, output = run([*CLI, "-n", "1", "--as-horovod", "python", "names.py"], tmp_path)
+    assert code == 0, output

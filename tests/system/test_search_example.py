@@ -8,6 +8,7 @@ from support.jobs import ROOT, mpirun
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi", "forked")
+@pytest.mark.usefixtures("silent")
 def test_a_pruned_trial_ends_on_all_ranks_and_the_search_continues(tmp_path):
     script = ROOT / "docs/examples/search.py"
     code, output = mpirun(2, str(script), folder=tmp_path, seconds=240)

@@ -16,7 +16,7 @@ from hpc_fl.errors import EXIT_CONFIG
 
 SHORT = "rounds=1", "training.epochs=1", "training.executor=loop", "telemetry.report=false"
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("mpi", "forked")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("mpi", "forked", "silent")]
 
 
 def execute(words, folder):

@@ -10,6 +10,8 @@ import gc
 import os
 import sys
 
+import own_warnings  # noqa: F401 - importing it installs its hooks
+
 gc.set_threshold(200_000)
 atexit.register(gc.freeze)
 

@@ -299,6 +299,7 @@ def test_a_policy_sees_the_function_as_user_code():
     assert [one.name for one in references_in({"training.local": "os:mkdir"})] == ["os:mkdir"]
 
 
+@pytest.mark.usefixtures("silent")
 def test_the_port_of_a_flower_client_learns(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(EXAMPLE)

@@ -171,6 +171,7 @@ def test_a_causal_model_is_split_into_stages_for_batches_of_any_length(tmp_path)
 
 
 @pytest.mark.parametrize("flags", [[], ["--lora"]], ids=["full", "lora"])
+@pytest.mark.usefixtures("silent")
 def test_the_text_classifier_tutorial_runs_and_reports_its_metric(tmp_path, monkeypatch, flags):
     from transformers import BertTokenizer
 

@@ -118,9 +118,10 @@ def _same_threads_afterwards():
 
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
 @pytest.mark.parametrize("seed", SEEDS)
-def test_train_ends_with_the_weights_of_a_plain_loop(seed, tmp_path, record_property):
+def test_train_ends_with_the_weights_of_a_plain_loop(seed, tmp_path, record_property, silent):
     run = draw(seed)
     print(run)
+    silent += [phrase for phrase, is_due in predicted_warnings(run).items() if is_due]
     torch.manual_seed(seed)
     model = MODELS[run.model].make()
     *parties, test = (samples(run.model, run.training["loss"], size) for size in (*run.sizes, 5))
