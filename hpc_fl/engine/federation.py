@@ -31,7 +31,14 @@ from hpc_fl.engine.callbacks.privacy import PrivacyCallback
 from hpc_fl.engine.checkpoints import RoundCheckpoints
 from hpc_fl.engine.meetings import Meetings, why_barrier
 from hpc_fl.engine.metrics import Measurement, make_records
-from hpc_fl.engine.notices import EvaluationWatch, MixingWatch, ReplicationWatch, gather_causes, round_notices
+from hpc_fl.engine.notices import (
+    EvaluationWatch,
+    MixingWatch,
+    ReplicationWatch,
+    gather_causes,
+    logit_notices,
+    round_notices,
+)
 from hpc_fl.engine.round_clock import Due, RoundClock
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rounds.gossip import GossipRounds, LocalRound
@@ -112,6 +119,7 @@ class Federation:
         self.records = make_records(context)
         self.checkpointer = Checkpointer(context, rounds, checkpoints)
         loss = context.work.loss
+        self._scores_logits = not loss.scores_probabilities
         monitor = make_monitor(
             context.config.evaluate,
             rounds.metrics,
@@ -354,7 +362,9 @@ class Federation:
             record["reached"] = reached
         while self.rounds.warnings:
             self._recorder.emit(Notice(f"warning: {self.rounds.warnings.pop(0)}"))
-        watched = (notice for watch in self._watches for notice in watch.notices(record))
+        watched = [notice for watch in self._watches for notice in watch.notices(record)]
+        if self._scores_logits and (rounds_done == self.last or "reached" in record):
+            watched += logit_notices(record)
         for notice in (*round_notices(rounds_done, finished.cohort, finished.result, causes), *watched):
             self._recorder.emit(notice)
         self._recorder.emit(RoundFinished(rounds_done, self.last, record))

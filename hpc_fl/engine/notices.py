@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from math import ceil
+from math import ceil, isclose
 from statistics import fmean
 from typing import Any, Final
 
@@ -52,6 +52,17 @@ def round_notices(
         why = result.refused or why
         text = f"warning: round {rounds_done} changed nothing, no update counted"
         yield Notice(f"{text}: {why}" if why else text)
+
+
+def logit_notices(record: Mapping[str, Any]) -> Iterator[Notice]:
+    """Warn if the final record of a binary task on logits shows that no target of 0 is predicted."""
+    accuracy, f1 = record.get("accuracy"), record.get("f1")
+    # This equality holds exactly if there is no true negative.
+    if accuracy and f1 and accuracy < 1 and isclose(f1, 2 * accuracy / (1 + accuracy)):
+        yield Notice(
+            "warning: the model's output is above 0 for every test target of 0. If its outputs are "
+            "probabilities and no logits, the scores are wrong: return torch.logit(outputs, 1e-6)."
+        )
 
 
 class MixingWatch:

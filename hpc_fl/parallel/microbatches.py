@@ -177,19 +177,15 @@ def idle_notice(module: nn.Module, samples: int, microbatches: int, stages: int,
     if (idle := idle_share(samples, microbatches, stages, devices)) <= _MOST_IDLE:
         return None
     needed = -(-3 * (devices - 1) * devices // stages)  # Three times the wait is 75% of the step.
-    # Under BatchNorm, smaller micro-batches could cost accuracy.
-    least = needed * (
-        max(_BATCHNORM_SAMPLES, min(_BATCHNORM_VALUES, samples // microbatches))
-        if _batch_norms(module)
-        else 1
-    )
+    has_norms, count = bool(_batch_norms(module)), min(microbatches, samples)
+    least = needed * (max(_BATCHNORM_SAMPLES, min(_BATCHNORM_VALUES, samples // count)) if has_norms else 1)
     remedy = (
         f"a batch of {least} samples in {needed} micro-batches" if samples < least else "more micro-batches"
     )
     return (
         f"the pipeline's {devices} devices wait for about {idle:.0%} of each step, because a batch of "
-        f"{samples} samples has {min(microbatches, samples)} micro-batches. For at most 25%, use {remedy}, "
-        "or fewer stages."
+        f"{samples} samples has {count} micro-batch{'es' * (count > 1)}. For at most 25%, use {remedy}, "
+        f"or fewer stages.{' Smaller micro-batches can cost BatchNorm accuracy.' * has_norms}"
     )
 
 

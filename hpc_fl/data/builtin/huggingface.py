@@ -1,6 +1,8 @@
 """Columns of a Hugging Face data set as inputs, labels and parties."""
 
+from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -24,9 +26,13 @@ from hpc_fl.errors import DataError, few
 _HOLDOUT: Final = 0.1
 _CHUNK: Final = 256
 _COLUMN_CHUNK: Final = 1 << 16
+_COMPARED_TOKENS: Final = 1 << 22
 _SHUFFLED: Final = (
     "warning: the rows are shuffled windows of text, so the held-out windows overlap the training text, and "
-    "the scores are too good. Keep the rows in the order of the text, or give the data set a split test."
+    "the scores are too good. Keep the rows in the order of the text, or add a split named test."
+)
+_RANDOM_WINDOWS: Final = (
+    "warning: the run keeps its random test windows, which overlap the training text. Start a new run."
 )
 
 
@@ -56,7 +62,7 @@ def huggingface(
         subset: The data set's configuration, if it has several.
         holdout: The share of each party's training samples to test on. None tests on the split ``test`` or
             ``validation``, and holds out 0.1 if there is neither. Of overlapping windows of text, the end of
-            each party's text is held out, less a gap.
+            each party's text is held out, after a gap.
 
     Returns:
         A data set with a named group for each party. Images are float32 (channels, height, width) in [0, 1].
@@ -130,11 +136,11 @@ def _arrange(
     y, classes, declared = _targets(table, inputs, label)
     order, notes, steps, gap = np.arange(len(table)), [], [], None
     if trained == len(table):
-        if _is_text(table, inputs) and not random_rows:
-            largest = table[np.flatnonzero(groups == np.bincount(groups).argmax())[:_COLUMN_CHUNK].tolist()]
-            spans = [f"{x}{following}" for x, following in zip(largest[inputs], largest[label], strict=True)]
+        if random_rows:
+            notes.append(_RANDOM_WINDOWS)
+        elif spans := _spans(table, inputs, y, np.flatnonzero(groups == np.bincount(groups).argmax())):
             gap = _gap(spans)
-            notes += [_SHUFFLED] if gap is None and is_shuffled(spans) else []
+            notes += [_SHUFFLED] if gap is None and _is_text(table, inputs) and is_shuffled(spans) else []
         order, trained = _held_out_last(groups, share) if gap is None else _held_out_ends(groups, share, gap)
         where = "" if gap is None else ", from the end of each text"
         notes.append(f"{len(order) - trained} samples of the split train are held out for testing{where}")
@@ -146,10 +152,24 @@ def _arrange(
     return order
 
 
+def _spans(table: Any, column: str, y: Array, rows: Int64Array) -> list[str]:
+    """Return the characters or tokens of the first ``rows``, each with its label. Other inputs give []."""
+    with suppress(DataError, _HasColourError, ValueError, OverflowError):  # The conversion reports faults.
+        first = next(_inputs(table, column, rows[:1], colour=False))
+        if first.ndim == 2 and first.dtype.kind == y.dtype.kind == "i":
+            rows = rows[: _COMPARED_TOKENS // (1 + first.size)]
+            tokens = np.column_stack([np.concatenate([*_inputs(table, column, rows, colour=False)]), y[rows]])
+            # Rows of zeros and ones would overlap by chance.
+            return ["".join(map(chr, row)) for row in tokens.tolist()] if tokens[:, :-1].max() > 1 else []
+    return []
+
+
 def _gap(spans: list[str]) -> int | None:
     """Return how many later windows share text with a window, or None unless most overlap the next one."""
-    shifts = [step for pair in pairwise(spans) if (step := shift(*pair))]
-    return (len(spans[0]) - 2) // int(np.median(shifts)) if 2 * len(shifts) >= len(spans) else None
+    # Rows that are mostly padding overlap by chance, but not by one stride.
+    strides = Counter(shift(*pair) for pair in pairwise(spans))
+    stride = next((one for one, pairs in strides.items() if 2 * pairs >= len(spans)), None)
+    return stride and (len(spans[0]) - 2) // stride
 
 
 def _open(path: str, subset: str | None, *, with_test: bool) -> dict[str, Any]:
@@ -214,13 +234,13 @@ def _parties(table: Any, column: str) -> tuple[Array, Int64Array]:
 
 
 def _held_out_ends(groups: Int64Array, share: float, gap: int) -> tuple[Int64Array, int]:
-    """Like :func:`_held_out_last` with each group's last rows, of which the first ``gap`` are dropped."""
+    """Like :func:`_held_out_last` with each group's last rows, and drop ``gap`` rows before them."""
     train, test = [], []
     for rows in np.split(np.argsort(groups, kind="stable"), np.cumsum(np.bincount(groups))[:-1]):
         kept, held = np.split(rows, [len(rows) - held_out_count(len(rows), share)])
-        train.append(kept)
-        # A short text keeps one test window. Even without a gap, no training input holds its answer.
-        test.append(held[min(gap, len(held) - 1) :])
+        # A short text keeps half of its rows. Even without a gap, no training input holds a test answer.
+        train.append(kept[: len(kept) - min(gap, len(kept) // 2)])
+        test.append(held)
     return np.concatenate(train + test), sum(map(len, train))
 
 

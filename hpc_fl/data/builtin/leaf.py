@@ -106,7 +106,7 @@ def _notes(train: Mapping[str, Array], test: Mapping[str, Array], classes: int |
     if only_tested := len(np.setdiff1d(test["users"], train["users"])):
         yield f"{only_tested} users have only test samples: they count in the scores, and are not parties"
     if classes is None:
-        yield "the labels are the targets of a regression, because not each is one integer from 0"
+        yield "the labels are the targets of a regression, because they are not all non-negative integers"
     if len(test["overlapping"]):
         yield (
             f"warning: the windows of {few(test['overlapping'].tolist())} were shuffled before the split, so "

@@ -26,6 +26,7 @@ _ACTIVATIONS: Final = ("sigmoid", "special_expit", "softmax")
 _KEEPING: Final = (
     "getitem", "cat", "clamp", "clip", "clone", "contiguous", "double", "flatten", "float", "mean", "permute",
     "reshape", "reshape_as", "squeeze", "stack", "to", "transpose", "unsqueeze", "view", "view_as",
+    "amax", "max",
 )  # fmt: skip
 """The operations whose result holds probabilities if their first argument does."""
 
@@ -44,8 +45,11 @@ class _Watch(TorchFunctionMode):
         result, name = func(*args, **(kwargs or {})), getattr(func, "__name__", "").strip("_")
         is_followed = bool(args) and all(id(one) in self.followed for one in pytree.tree_leaves(args[0]))
         self.reached_bce |= is_followed and name == "binary_cross_entropy"
-        if name in self._sources or (is_followed and name in _KEEPING):
-            self.followed[id(result)] = result
+        # Cubic interpolation overshoots.
+        resizes = name == "interpolate" and (kwargs or {}).get("mode") != "bicubic"
+        if name in self._sources or (is_followed and (resizes or name in _KEEPING)):
+            values = result[0] if isinstance(result, tuple) else result  # max also returns indices.
+            self.followed[id(values)] = values
         else:
             self.followed.pop(id(result), None)  # The operation may have worked in place.
         return result

@@ -123,13 +123,18 @@ def starts_in(source, role):
     return [ROLES[role].index("".join(ALPHABET[token] for token in row)) for row in x]
 
 
-@pytest.mark.parametrize(("stride", "first_tested"), [(1, 1099), (3, 1098)])
-def test_the_end_of_each_partys_text_is_held_out_after_a_gap(tmp_path, stride, first_tested):
-    text_table(stride).save_to_disk(tmp_path / "set")
+@pytest.mark.parametrize(("stride", "last_trained"), [(1, 1060), (3, 1059)])
+@pytest.mark.parametrize("tokens", [False, True])
+def test_the_end_of_each_partys_text_is_held_out_after_a_gap(tmp_path, stride, last_trained, tokens):
+    rows = [
+        row | {"x": [*map(ALPHABET.index, row["x"])], "y": ALPHABET.index(row["y"])}
+        for row in text_table(stride)
+    ]
+    (datasets.Dataset.from_list(rows) if tokens else text_table(stride)).save_to_disk(tmp_path / "set")
     data = huggingface(tmp_path / "set", **TEXT)
-    assert starts_in(data.train, "long") == [*range(0, 1080, stride)]
-    assert starts_in(data.test, "long") == [*range(first_tested, 1200, stride)]
-    assert starts_in(data.test, "short") == [39]
+    assert starts_in(data.train, "long") == [*range(0, last_trained + 1, stride)]
+    assert starts_in(data.test, "long") == [*range(1080, 1200, stride)]
+    assert 0 < max(starts_in(data.train, "short")) <= min(starts_in(data.test, "short")) - 18
 
 
 @pytest.mark.parametrize(("stride", "warns"), [(1, True), (21, False)])

@@ -11,8 +11,10 @@ import pytest
 import torch
 
 import hpc_fl
+from hpc_fl.comm.threads.transport import solo
 from hpc_fl.data import leaf
 from hpc_fl.data.builtin import leaf as module
+from hpc_fl.engine.assemble.data.party_data import make_parties
 from hpc_fl.engine.assemble.parts import read_divided
 from hpc_fl.errors import ConfigError, DataError
 from tests.unit.data.leaf_files import (
@@ -240,3 +242,11 @@ def test_an_outdated_copy_goes_unless_another_host_maps_it(root, cache, elsewher
     assert (64 * running.train.rows(np.arange(4))[0][:, 0, 0, 0]).tolist() == [1, 2, 3, 4]
     del running
     assert copies_after_a_change(7, 8, 9) == 2
+
+
+@pytest.mark.parametrize("sequences", [False, True])
+def test_a_random_holdout_of_overlapping_windows_warns(tmp_path, sequences):
+    write_shakespeare(tmp_path, random_texts(a=900))
+    settings = config(tmp_path, "evaluate.holdout=0.2", "parties=1")
+    notes = make_parties(settings, leaf(tmp_path, sequences=sequences), solo(), torch.device("cpu")).notes
+    assert ("warning: evaluate.holdout" in " ".join(notes)) != sequences

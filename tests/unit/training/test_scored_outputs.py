@@ -70,6 +70,7 @@ def accuracy(outputs, threshold=0.5):
     ("end", "width", "executor"),
     [
         (nn.Sigmoid(), 1, "loop"),
+        (lambda x: functional.interpolate(x.sigmoid()[:, None], 3).max(2).values, 1, "loop"),
         (lambda x: x.sigmoid().squeeze(-1).clamp(1e-9, 1), 1, "vmap"),
         (lambda x: functional.softmax(x, 1)[:, 1], 2, "loop"),
     ],
@@ -101,7 +102,8 @@ def test_saturated_probabilities_have_torchs_loss_and_a_finite_gradient():
 def test_other_outputs_stay_logits_whatever_their_values(train, end):
     result, said = train(lambda: Ends(end), loss="bce")
     assert result.accuracy == accuracy(result.model(X), 0)
-    assert "probabilities" not in said
+    assert "as probabilities" not in said
+    assert ("probabilities and no logits" in said) == (result.model(X)[Y == 0] > 0).all()
 
 
 @pytest.mark.parametrize(

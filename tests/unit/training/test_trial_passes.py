@@ -27,7 +27,7 @@ def test_auto_does_not_trace_a_recurrent_model(tmp_path, monkeypatch):
             return super().forward(x[:, 0])[0][:, -1]
 
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr(auto, "_OTHER_MASKS", 0)
+    monkeypatch.setattr(auto, "WORTH_MEASURING", 0)
     config = hpc_fl.make_config({"rounds": 1, "training": {"steps": 1}, "telemetry": QUIET})
     with mock.patch("hpc_fl.training.executors.auto.VmapExecutor", side_effect=AssertionError):
         hpc_fl.train(config, model=lambda: Recurrent(8, 10, batch_first=True), run_dir=tmp_path / "run")

@@ -6,7 +6,7 @@ rank opens its own parties instead.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TypeVar
 from zlib import crc32
@@ -202,7 +202,7 @@ def _load_parties(
         store,
         judged,
         stores.shared_test(dataset.test),
-        (*data.notes_of(made), *pooling_warnings(config, made, unset)),
+        (*data.notes_of(made), *pooling_warnings(config, made, unset), *_window_warnings(config, dataset)),
         tokens_per_byte([text_size(dataset.test)]),
         recipe,
         facts=facts,
@@ -282,6 +282,17 @@ def _with_party_tests(
     source = dataset.party_test or dataset.test
     own = follow_groups(dataset.train, partition, source) if config.partition.name == "natural" else None
     return partition, None if own is None else (source, own)
+
+
+def _window_warnings(config: Config, dataset: data.Dataset) -> Iterator[str]:
+    """Warn if ``evaluate.holdout`` draws from windows of text that advance by one token."""
+    if config.evaluate.holdout and config.data.name in ("leaf", "huggingface") and len(dataset.train) > 1:
+        x, y = dataset.train.rows(np.arange(2))
+        if x.dtype.kind == "i" and np.array_equal(x[1], np.append(x[0, 1:], y[0])):
+            yield (
+                "warning: evaluate.holdout draws random windows, which overlap the training text, so the "
+                "parties' scores are too good. Remove it, to score each party on the end of its text."
+            )
 
 
 def _check_same(name: str, mine: Fingerprint, transport: Transport) -> None:

@@ -102,7 +102,7 @@ def output_notices(trial: TrialResult, loss: Loss, parties: Parties) -> Iterator
             "predictions need logits. Remove the model's sigmoid."
         )
     elif loss.scores_probabilities:
-        yield "the model's outputs are scored as probabilities, and predict 1 above 0.5"
+        yield "the loss and the scores take the model's outputs as probabilities, which predict 1 above 0.5"
     elif trial.probabilities and loss.classifies:
         yield (
             "warning: in evaluation mode alone, the model returns probabilities and no logits, so its scores "
