@@ -8,6 +8,7 @@ import contextlib
 import copy
 import io
 import json
+import os
 import re
 import runpy
 import shlex
@@ -112,6 +113,7 @@ if __name__ == "__main__":
         }
         resumed_from_released("with_transformers", "checkpoint-10")
         resumed_from_released("with_lightning", "epoch=0.ckpt")
+        os.environ.pop("HPC_FL_TEST_WARNINGS", None)  # Unlike the examples, the cases provoke warnings.
         results["cases"] = run_cases(trainer_cases, lightning_cases, accelerate_cases)
     if dist.get_rank() == 0:
         Path("results.json").write_text(json.dumps(results))

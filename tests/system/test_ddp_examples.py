@@ -18,7 +18,8 @@ OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("ddp")
-    with only_expected_warnings(folder):
+    with only_expected_warnings(folder) as expected:
+        expected.append("residuals add 3.0 model sizes")  # Lightning's example keeps all, to resume exactly.
         code, output = torchrun(2, Path(__file__).with_name("ddp_examples_job.py"), folder=folder, **OFFLINE)
         assert code == 0, output
     return folder

@@ -24,6 +24,8 @@ EXAMPLES = ROOT / "docs" / "examples"
 RELEASED = ROOT / "tests" / "released"
 RANKS = 4
 TIME_LIMIT = 240.0
+LATE_PIXEL = "first gradient after the variance was frozen"
+"""A pixel of the digits is blank throughout 1-bit Adam's warm-up."""
 
 
 pytestmark = pytest.mark.usefixtures("mpi", "forked", "silent")
@@ -53,7 +55,8 @@ def test_own_model_example_trains(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_per_step_example_trains(tmp_path: Path) -> None:
+def test_per_step_example_trains(tmp_path: Path, silent) -> None:
+    silent.append(LATE_PIXEL)
     script = EXAMPLES / "per_step.py"
     output = start([str(script)], tmp_path)
     said = [line.split() for line in output.splitlines() if line.startswith("accuracy 0.")]
@@ -154,7 +157,7 @@ def without_prose(file):
 
 
 @pytest.mark.slow
-def test_examples_of_earlier_releases_still_run(tmp_path: Path) -> None:
+def test_examples_of_earlier_releases_still_run(tmp_path: Path, silent) -> None:
     """As they were, all in one job. Those that are the same today have been run above, or by test_run.
 
     The DDP examples need torchrun, so test_ddp_examples runs them.
@@ -163,6 +166,8 @@ def test_examples_of_earlier_releases_still_run(tmp_path: Path) -> None:
     arguments = {"per_step_gossip.py": ["", ",allreduce"], "pretrained.py": [f",{tmp_path / 'model'}"]}
     make_writer(tmp_path / "writer")
     arguments["language.py"] = [f",{tmp_path / 'writer'},--lora"]
+    instructions = ",".join(["", *instruction_example.prepare(tmp_path)])
+    silent.append(LATE_PIXEL)
     changed, seen = [], set()
     for folder in sorted(RELEASED.glob("*/examples")):
         for file in sorted(one for one in folder.rglob("*.*") if one.suffix in (".py", ".yaml")):
@@ -172,8 +177,10 @@ def test_examples_of_earlier_releases_still_run(tmp_path: Path) -> None:
             version = without_prose(file) if file.suffix == ".py" else file
             if not unchanged and file.parent.name != "ddp" and version not in seen:
                 seen.add(version)
-                changed += [f"{file}{more}" for more in arguments.get(file.name, [""])]
+                tunes = file.name == "language.py" and "--lora" not in version  # as since 0.3.0
+                calls = [instructions] if tunes else arguments.get(file.name, [""])
+                changed += [f"{file}{more}" for more in calls]
     output = start([str(RELEASED / "run_examples.py"), *changed], tmp_path)
     found = dict(re.findall(r"^(\S+): .*accuracy +(0\.\d+)", output, re.MULTILINE))
     assert found.keys() >= {one for one in changed if "per_step" in one}, output
-    assert all(float(accuracy) > 0.8 for accuracy in found.values()), output
+    assert all(float(accuracy) > 0.8 for call, accuracy in found.items() if instructions not in call), output

@@ -301,7 +301,7 @@ def _handles(datasets: list[Any]) -> set[object]:
             (id(dataset), name)
             for dataset in datasets
             for name, value in attributes(dataset).items()
-            if not isinstance(value, Tensor | np.ndarray | list | None)
+            if not issubclass(type(value), Tensor | np.ndarray | list | None)  # isinstance may run a proxy
         ),
     }
 

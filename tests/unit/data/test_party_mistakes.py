@@ -121,6 +121,7 @@ class Unsearchable(dict):
 def test_a_probe_that_fails_ends_no_run(held):
     dataset = Wrapper(BASE)
     dataset.held = held()
+    assert len(from_torch(dataset, BASE, workers=1).train) == 24
     assert not outcome(
         lambda _: from_torch(dict.fromkeys("abc", dataset), BASE), cohort={"name": "uniform", "size": 2}
     )

@@ -54,12 +54,10 @@ def check_overlap(
     Raises:
         DataError: On every rank, if one trains on a sample that another tests on.
     """
-    pool, assumed = (
-        _Pool(),
-        ("the ranks' data sets differ: epsilon assumes that no two parties share a sample",),
-    )
+    pool, assumed = _Pool(), " Epsilon assumes that no two parties share a sample." * private
+    unproved = (f"from_torch: the ranks' data sets may differ.{assumed} {SEED_THE_SPLIT}",)
     if not _all_agree(partial(pool.fill, named, hosted), transport):
-        return assumed * private
+        return unproved
     trained, tested = (
         Counter(key for keys in allgather_json(transport, own) for key in keys)
         for own in (pool.trained, pool.tested)
@@ -73,7 +71,7 @@ def check_overlap(
             if is_error and not resumed:
                 raise DataError(message)
             return (f"warning: {message}",)
-    return assumed * private
+    return unproved
 
 
 class _Pool:
