@@ -341,4 +341,6 @@ class Engine:
             self._wait_for_all(_LEAVING)
         finally:
             self.abandon()
+        for mixer in self.mixers:
+            mixer.leave()
         self.held.close()

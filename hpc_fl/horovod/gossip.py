@@ -9,7 +9,7 @@ rank's value until it is unfrozen or ``consensus()`` averages it.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
@@ -240,6 +240,13 @@ class ParameterMixer:
         finally:
             if errors:
                 raise errors[0]
+
+    def leave(self) -> None:
+        """Answer the vote of any rank whose ``join()`` has failed. All ranks call this as they shut down."""
+        with suppress(ValueError):  # The ranks that disagreed have had their error.
+            self._require_agreement()
+            if self._neighbourhood is not None:
+                self._neighbourhood.vote(self._neighbourhood.LEAVING)
 
     def _codec(self, transport: Transport) -> Codec | None:
         if isinstance(self._compression, Encoding) and self.parameters:

@@ -87,7 +87,8 @@ class Neighbourhood:
     """
 
     JOINING: Final = 1
-    """The vote of a rank that calls ``join()`` instead of taking a step."""
+    LEAVING: Final = 2
+    """The votes of a rank that calls ``join()`` or ``shutdown()`` instead of taking a step."""
 
     def __init__(
         self,

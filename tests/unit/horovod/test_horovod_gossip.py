@@ -262,7 +262,10 @@ def test_a_join_after_equally_many_steps_changes_nothing(compression):
 
 
 @pytest.mark.parametrize("more", [1, 3])
-def test_a_join_after_unequal_steps_is_an_error_on_all_ranks(more):
+def test_a_join_after_unequal_steps_is_an_error_on_all_ranks(more, monkeypatch):
+    # The shutdown would hide the timeout of a vote that no rank has answered.
+    monkeypatch.setattr("hpc_fl.horovod.neighbourhood.TransportError", ())
+
     def work():
         model = network()
         for steps in (1, 2 + more * (hvd.rank() == 1)):
