@@ -14,6 +14,7 @@ import own_warnings  # noqa: F401 - importing it installs its hooks
 
 gc.set_threshold(200_000)
 atexit.register(gc.freeze)
+os.fsync = lambda _: None  # A flush matters only after a power cut, and waits for all tests' files.
 
 if (_address := os.environ.get("HPC_FL_FORK_SERVER")) and not hasattr(sys, "_is_fork"):
     import fork_client
