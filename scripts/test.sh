@@ -97,21 +97,18 @@ run_quick_tests() {
 }
 
 run_all_tests() {
-    local waiting=(tests/system/test_{elastic_launch,elastic_scripts,failures,lead,netlab,run,train}.py)
-    local slurm=tests/system/test_slurm.py
+    local waiting=(tests/system/test_{slurm,elastic_launch,elastic_scripts,failures,lead,netlab,run,train}.py)
     # The tests of the CUDA kernels have no time limits, so they use the processor time that the others leave idle.
     OMP_NUM_THREADS=1 start_tests 19 -o faulthandler_timeout=0 tests/simt
-    # Tests that mostly wait for timeouts run beside the single-process tests.
+    # Tests that mostly wait for daemons and timeouts run beside the single-process tests.
     start_tests 0 "${waiting[@]}"
     # Single-process tests run on all cores, with one thread each. The longest files come first.
     OMP_NUM_THREADS=1 run_tests -n auto --dist loadfile --no-loadscope-reorder tests/parallel tests/unit
     finish_tests
-    # Slurm's tests mostly wait for its daemons.
-    start_tests 0 "$slurm"
-    # The stand-in GPUs change torch for the whole process, so the device tests get their own.
-    OMP_NUM_THREADS=1 run_tests -n auto --dist worksteal tests/gpu
-    # The ranks of the other tests exchange many short messages, which is slow on busy cores.
-    run_tests tests/system "${waiting[@]/#/--ignore=}" --ignore="$slurm"
+    # The stand-in GPUs change torch for the whole process, so the device tests get their own. It fills the time in
+    # which the other programs start, end or wait. More would slow the many short messages of their ranks.
+    OMP_NUM_THREADS=1 start_tests 0 tests/gpu
+    run_tests tests/system "${waiting[@]/#/--ignore=}"
     finish_tests
     finish_tests
 }
