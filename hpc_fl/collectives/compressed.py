@@ -222,6 +222,10 @@ class Compressed(Reduction):
         if self._residual is not None:
             self._residual.scale(factor)
 
+    def spare(self) -> Tensor | None:
+        """Return memory (n,) that is idle until the next call, if any. Its use ends a :meth:`savepoint`."""
+        return None if self._residual is None else self._residual.spare()
+
     def clear_residuals(self) -> None:
         """Set this rank's residuals to zero, between calls. Nothing is sent."""
         if self._residual is not None:

@@ -135,7 +135,7 @@ WORK: Final[Mapping[str, Callable[[ClusterModel, Plan, Kernel], Work]]] = {
     "halves": _halves,
     "sharded": _sharded,
     "vote": _sharded,
-    "sparse": _sparse,
+    "sparse": lambda world, plan, kernel: (_sparse if plan.sizes else _allgather)(world, plan, kernel),
     "linear": _linear,
     "lowrank": _lowrank,
     "allgather": _allgather,

@@ -49,7 +49,7 @@ class NodeLink(Network):
         if plan.sizes is not None:
             return plan.sizes.share(plan.scheme, worst=False)
         shard = codec.nbytes(width) / ranks
-        if collective == "allgather":
+        if collective in ("allgather", "sparse"):
             nbytes = bytes_leaving_node(ranks, self.per_node, ranks * shard)
         elif plan.rows:
             nbytes = bytes_leaving_node(ranks, self.per_node, shard, shard)

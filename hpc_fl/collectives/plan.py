@@ -30,7 +30,7 @@ from hpc_fl.collectives.sparse.choice import (
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import BF16, FP16, QSGD, Chunks, Codec, OneBit, SignSGD, Threshold, TopK
+from hpc_fl.compression import BF16, FP16, QSGD, Chunks, Codec, OneBit, QTopK, SignSGD, Threshold, TopK
 from hpc_fl.compression.backends.signature import MAX_N
 from hpc_fl.compression.sections import codec_for
 from hpc_fl.compression.sparse import Sparse
@@ -82,7 +82,7 @@ class Plan(NamedTuple):
         n: The elements that each of those ranks contributes.
         rows: Whether they exchange rows instead of messages.
         scheme: For a sparse sum, a result of :func:`resolve_scheme`.
-        sizes: For a sparse sum, the sizes that have decided its scheme.
+        sizes: The sizes that have decided that scheme. Quantised values have none, and are always gathered.
     """
 
     network: Network
@@ -95,7 +95,7 @@ class Plan(NamedTuple):
 
 def prefers_two_levels(codec: Codec, levels: int | None) -> bool:
     """Return whether ``levels`` asks for two. None does if the codec's bytes grow with the ranks."""
-    by_default = type(codec) in (OneBit, TopK, Chunks) or codec.rounds_to_nearest
+    by_default = type(codec) in (OneBit, TopK, Chunks, QTopK) or codec.rounds_to_nearest
     return levels == 2 or (levels is None and by_default)
 
 
@@ -132,7 +132,7 @@ def plan_reduction(
     if prefers_two_levels(codec, levels) and allows_two_levels(network.ranks, network.per_node, collective):
         width = -(-n // network.per_node)
         network, codec, n = network.in_two_levels(), codec_for(codec, 0, width, n), width
-    if collective != "sparse":
+    if collective != "sparse" or isinstance(codec, Chunks):
         return Plan(network, codec, n, _sends_rows(codec, n, network, collective))
     assert isinstance(codec, Sparse)
     is_top_k = type(codec) is TopK  # A subclass may encode in another way, so it has no rows.

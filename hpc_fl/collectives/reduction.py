@@ -17,7 +17,8 @@ from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.nodes import Nodes, find_nodes, require_levels
 from hpc_fl.collectives.plan import prefers_two_levels
 from hpc_fl.collectives.sharded import Sharded
-from hpc_fl.collectives.sparse.choice import AUTO
+from hpc_fl.collectives.sparse.choice import ANY_EXACT, AUTO
+from hpc_fl.collectives.sparse.quantised import QuantisedSum
 from hpc_fl.collectives.sparse.sparse_sum import SCHEMES, SparseSum
 from hpc_fl.collectives.vote import Vote
 from hpc_fl.comm import runtime
@@ -46,6 +47,12 @@ REDUCTIONS: Final[dict[str, type[Compressed]]] = {
 """The reduction classes, by the names used in ``Spec.collectives``."""
 
 
+def reduction_class(codec: Codec) -> type[Compressed]:
+    """Return the class of the codec's preferred collective."""
+    found = REDUCTIONS[codec.collectives[0]]
+    return QuantisedSum if found is SparseSum and QuantisedSum.carries(codec) else found
+
+
 @dataclass(frozen=True)
 class Route:
     """The arguments ``levels`` and ``scheme`` of :func:`reduction`, as the training interfaces take them.
@@ -69,9 +76,10 @@ class Route:
 
     def scheme_for(self, codec: Codec | None) -> dict[str, Any]:
         """Return the scheme as keyword arguments, or raise CodecError if it does not apply to ``codec``."""
-        if self.scheme == AUTO:
+        kind = reduction_class(codec) if codec and codec.collectives[0] == SparseSum.name else None
+        if self.scheme == AUTO or (self.scheme == ANY_EXACT and kind is QuantisedSum):
             return {}
-        if codec is None or codec.collectives[0] != SparseSum.name:
+        if kind is not SparseSum:
             raise CodecError(
                 f"scheme: got {self.scheme!r}, but only topk and threshold have one. Leave it out."
             )
@@ -123,7 +131,7 @@ def reduction(
     """
     codec = _codec_or_identity(codec)
     by_default = collective is None and "servers" not in options
-    collective = collective or REDUCTIONS[codec.collectives[0]]
+    collective = collective or reduction_class(codec)
     if not collective.carries(codec):
         raise CodecError(f"collective {collective.name} cannot carry {codec.name}")
     wanted = wants_two_levels(codec, levels if by_default or levels else 1, collective)
@@ -145,7 +153,7 @@ def _codec_or_identity(codec: Codec | None) -> Codec:
 def wants_two_levels(codec: Codec, levels: int | None, collective: type[Compressed] | None = None) -> bool:
     """Return whether the argument ``levels`` of :func:`reduction` asks for two, or raise CodecError."""
     require_levels(levels)
-    collective = collective or REDUCTIONS[codec.collectives[0]]
+    collective = collective or reduction_class(codec)
     if levels == 2 and issubclass(collective, Vote | LowRankMean):
         raise CodecError(
             f"levels: got 2 with {codec.name}, which needs each rank's whole buffer. Leave levels out."
@@ -166,7 +174,7 @@ def open_reduction(
     **options: Any,
 ) -> Compressed:
     """Create a reduction in two levels over ``nodes``, or in one without them. See :func:`reduction`."""
-    make, ledger = collective or REDUCTIONS[codec.collectives[0]], ledger or Ledger()
+    make, ledger = collective or reduction_class(codec), ledger or Ledger()
     feedback = codec.needs_feedback if feedback is None else feedback
     if nodes is None:
         return make(transport, ledger, codec, feedback=feedback, mean=mean, **options)

@@ -217,6 +217,11 @@ class Residual:
             self._buffers = first, _zeros(layout) if second is None else second
         return self._buffers
 
+    def spare(self) -> Tensor | None:
+        """Return the buffer for the next residual, if it is allocated, whole and used for nothing else."""
+        is_shared = self.in_place or self.single or self._over
+        return None if self._buffers is None or is_shared or len(self._omitted) else self._buffers[1]
+
     def fixed(self, x: Tensor, piece: Piece) -> FixedResidual | None:
         """Return the memory of the state of a piece of ``x``, which the caller then updates by itself.
 

@@ -12,7 +12,7 @@ from hpc_fl.core.lazy import lazy_exports
 if TYPE_CHECKING:
     from hpc_fl.compression.backends import Array
     from hpc_fl.compression.chain import Chain, Ternary
-    from hpc_fl.compression.chunks import Chunks
+    from hpc_fl.compression.chunks import Chunks, QTopK
     from hpc_fl.compression.codec import Codec, Kept
     from hpc_fl.compression.error_feedback import ErrorFeedback
     from hpc_fl.compression.floats import BF16, FP16, Identity
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "BF16", "FP16", "QSGD", "Array", "Chain", "Chunks", "Codec", "ErrorFeedback", "Identity", "Kept",
-    "LowRank", "OneBit", "Payload", "RandomK", "Reading", "SignSGD", "Ternary", "Threshold", "TopK", "WarmUp",
-    "accumulate", "decode", "require_values", "validated_parts",
+    "LowRank", "OneBit", "Payload", "QTopK", "RandomK", "Reading", "SignSGD", "Ternary", "Threshold", "TopK",
+    "WarmUp", "accumulate", "decode", "require_values", "validated_parts",
 ]  # fmt: skip
 
 __getattr__, __dir__ = lazy_exports(__name__)

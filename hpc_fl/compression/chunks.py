@@ -16,7 +16,7 @@ from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site
 from hpc_fl.compression.sections import KernelCodec
 from hpc_fl.compression.sparse import sparse_reading
-from hpc_fl.compression.specs import ChunksSpec
+from hpc_fl.compression.specs import ChunksSpec, QTopKSpec
 from hpc_fl.errors import CodecError, WireError
 
 
@@ -89,3 +89,13 @@ class Chunks(ChunksSpec, KernelCodec):
         backend.check()
         nonzero = values != 0
         return sparse_reading(*move_all_like([indices[nonzero], values[nonzero]], like))
+
+
+@dataclass(frozen=True)
+class QTopK(QTopKSpec, Chunks):
+    """Quantised top-k: :class:`Chunks` that keeps 224 of 4,096 elements, and is summed exactly.
+
+    Top-k spends three quarters of its bytes on float32 values. For the bytes of ``TopK(ratio=0.01)``, this
+    codec sends 5.5% of the elements, so each waits less in the residual. Every rank receives every payload,
+    and from 7 ranks on, 1-bit sends less.
+    """

@@ -388,15 +388,31 @@ class ChunksSpec(Spec):
 
     name, made_by, id, formula = "chunks", "chunks:Chunks", 12, "ceil(bk/8) + 4 ceil(n/C) + R(k)"
     selects = lossy = True
+    collectives: ClassVar[tuple[str, ...]] = ("sharded", "allgather", "sparse")
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.keep > self.size // 4:
-            raise CodecError(f"chunks: keep = {self.keep} of size = {self.size}; at most a quarter expected")
+            raise CodecError(
+                f"{self.name}: keep = {self.keep} of size = {self.size}; at most a quarter expected"
+            )
 
     @property
     def grain(self) -> int:
         return self.size
+
+
+@dataclass(frozen=True)
+class QTopKSpec(ChunksSpec):
+    """Quantised top-k: sends 5.5% of the elements with 2 bits each, in about the bytes of top-k 1%.
+
+    This is ``chunks`` with another default, whose payloads are summed exactly.
+    """
+
+    keep: Annotated[int, Field(ge=8, le=1024, multiple_of=8)] = 224
+
+    name, made_by, id = "qtopk", "chunks:QTopK", 13
+    collectives = ("sparse", "allgather")
 
 
 SPECS: Final[dict[str, type[Spec]]] = {
@@ -417,6 +433,7 @@ _COARSE: Final = (
     "ternary",
     "chain",
     "chunks",
+    "qtopk",
     "lowrank",
 )
 _FINE_RATIO: Final = 0.25

@@ -6,7 +6,7 @@ import pytest
 import torch
 from laws.codec_laws import CASES
 
-from hpc_fl.compression import Chain, Chunks, LowRank, RandomK, Ternary, Threshold, TopK
+from hpc_fl.compression import Chain, Chunks, LowRank, QTopK, RandomK, Ternary, Threshold, TopK
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.core.multidevice import DeviceLayout
 
@@ -30,6 +30,7 @@ _OPTIONS = {
     "chain": lambda n: Chain(TopK(0.01), CASES["qsgd-8"](n)),
     "qsgd": CASES["qsgd-8"],
     "nearest": CASES["nearest-4"],
+    "qtopk": lambda _: QTopK(512, 8),
     "chunks": lambda _: Chunks(512, 8),
     "lowrank": lambda n: LowRank(2, ((n // 50, 50), (n % 50,))),
 }

@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from hpc_fl.comm.group import transport_on
-from hpc_fl.compression import QSGD, Chain, Chunks, OneBit, RandomK, Ternary, Threshold, TopK, WarmUp
+from hpc_fl.compression import QSGD, Chain, Chunks, OneBit, QTopK, RandomK, Ternary, Threshold, TopK, WarmUp
 from hpc_fl.compression.specs import LowRankSpec
 from hpc_fl.ddp import compress
 
@@ -28,6 +28,7 @@ WITH_FEEDBACK = {
     "threshold": Threshold(0.01),
     "ternary": Ternary(ratio=0.2),
     "chain": Chain(TopK(ratio=0.2), QSGD(4)),
+    "qtopk": QTopK(32, 8),
     "chunks": Chunks(32, 8),
 }
 MAIN = {name: WITH_FEEDBACK[name] for name in ("topk", "onebit", "lowrank")}

@@ -10,7 +10,7 @@ import torch
 
 from hpc_fl.collectives import NodeSumCompression, reduction
 from hpc_fl.collectives.sharded_state import whole_residual
-from hpc_fl.compression import QSGD, Chunks, OneBit, TopK, WarmUp
+from hpc_fl.compression import QSGD, Chunks, OneBit, QTopK, TopK, WarmUp
 from hpc_fl.errors import NotFiniteError
 from laws.sparse_laws import buffer, everybodys, same_everywhere
 
@@ -18,6 +18,7 @@ N = 1003
 CASES = {
     "onebit": {"codec": OneBit()},
     "onebit-blocks": {"codec": OneBit(block=24)},
+    "qtopk": {"codec": QTopK(32, 8)},
     "chunks": {"codec": Chunks(32, 8, 1)},
     "4-bits": {"codec": QSGD(4, rounding="nearest")},
     "2-bits": {"codec": QSGD(2, rounding="nearest")},

@@ -24,6 +24,7 @@ from hpc_fl.collectives import (
     sharded_bytes,
 )
 from hpc_fl.collectives.residual import RESIDUAL
+from hpc_fl.collectives.sparse.quantised import QuantisedSum
 from hpc_fl.comm.transport import Buffer, Request, Transport
 from hpc_fl.compression import (
     BF16,
@@ -35,6 +36,7 @@ from hpc_fl.compression import (
     Identity,
     LowRank,
     OneBit,
+    QTopK,
     RandomK,
     SignSGD,
     Ternary,
@@ -79,6 +81,7 @@ CASES: Final[dict[str, Case]] = {
     "ternary": Case(Sharded, Ternary(ratio=0.1), True),
     "chain": Case(Sharded, Chain(TopK(ratio=0.1), QSGD()), True),
     "chunks": Case(Sharded, Chunks(64, 8), True),
+    "qtopk": Case(QuantisedSum, QTopK(64, 8), True),
     "vote": Case(Vote, SignSGD(0.5), False),
     "lowrank": Case(LowRankMean, LowRank(2, SHAPES), True),
     "lowrank without feedback": Case(LowRankMean, LowRank(2, SHAPES), False),
@@ -200,7 +203,8 @@ def law_large_values_are_averaged_or_named(transport: Transport, case: Case) -> 
     x = torch.full((N,), 3e38)
     reduced = case.make(transport).allreduce(x)
     assert x.isfinite().all()
-    if isinstance(case.codec, Identity | OneBit | QSGD):
+    # Nearest rounding counts a value as not finite if its level could overflow.
+    if isinstance(case.codec, Identity | OneBit | QSGD) and not case.codec.rounds_to_nearest:
         assert reduced.left_out == ()
         torch.testing.assert_close(x, torch.full((N,), 3e38), rtol=1e-5, atol=0)
 

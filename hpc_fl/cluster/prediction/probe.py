@@ -22,7 +22,7 @@ from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.runtime import available_cores
 from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import BF16, FP16, QSGD, Chunks, Codec, OneBit, RandomK, Ternary, TopK
+from hpc_fl.compression import BF16, FP16, QSGD, Chunks, Codec, OneBit, QTopK, RandomK, Ternary, TopK
 from hpc_fl.compression.chain import Chain
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry.spans import Spans
@@ -39,6 +39,7 @@ _EXTRA_CODECS: Final = (
     Ternary(_RATIO),
     Chain(TopK(_RATIO), QSGD()),
     Chunks(),
+    QTopK(),
 )
 """The codecs to measure in addition to the candidates of ``codec: auto``."""
 _REDUCED_CODECS: Final = (BF16(), OneBit(), TopK(_RATIO), *_EXTRA_CODECS)

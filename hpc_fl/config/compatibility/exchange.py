@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from hpc_fl.compression.specs import IdentitySpec
+from hpc_fl.compression.specs import ChunksSpec, IdentitySpec
 from hpc_fl.config.aggregators import Counting, Robust
 from hpc_fl.config.exchange import ErrorFeedbackSection
 from hpc_fl.config.modes import Mode
@@ -44,7 +44,13 @@ def check_collective(config: RunSchema) -> Iterator[str]:
             "uncompressed warm-up. Remove exchange.warmup."
         )
     yield from _check_levels(config)
-    if exchange.sparse.scheme == "bounded" and (codec.name != "topk" or exchange.sparse.global_k):
+    if collective == "sparse" and isinstance(codec.spec, ChunksSpec):
+        if exchange.sparse.global_k or exchange.sparse.scheme not in ("auto", "exact", "gather"):
+            yield (
+                f"exchange.sparse: given with exchange.codec: {codec.name}, whose payloads are always "
+                "gathered and summed exactly. Remove exchange.sparse."
+            )
+    elif exchange.sparse.scheme == "bounded" and (codec.name != "topk" or exchange.sparse.global_k):
         yield (
             "exchange.sparse.scheme: got 'bounded', which needs exchange.codec: topk without global_k. Use "
             "regions instead."

@@ -9,7 +9,7 @@ from hpc_fl.collectives.dense import chunked
 from hpc_fl.collectives.dense.shared_mean import SharedMean
 from hpc_fl.collectives.sign_coder import SignCoder
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
-from hpc_fl.compression import BF16, FP16, Chunks, OneBit, Payload, SignSGD, TopK
+from hpc_fl.compression import BF16, FP16, Chunks, OneBit, Payload, QTopK, SignSGD, TopK
 from hpc_fl.compression.payload import Frame
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import CodecError, TransportError, WireError
@@ -216,6 +216,7 @@ def test_fused_one_bit_names_the_sender_of_an_invalid_payload(monkeypatch, phase
     ("codec", "options"),
     [
         (OneBit(block=64), {}),
+        (QTopK(64, 8), {}),
         (Chunks(64, 8, 1), {"decay": 0.9}),
         (TopK(ratio=0.1), {}),
         (TopK(ratio=0.1), {"scheme": "regions", "decay": 0.9}),

@@ -12,7 +12,19 @@ from hpc_fl.comm.group.transport import translated
 from hpc_fl.comm.phases import SOON, Pipeline, complete, with_pauses
 from hpc_fl.comm.process_group import backends_of, store_of
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.compression import BF16, QSGD, Chunks, LowRank, OneBit, RandomK, SignSGD, Ternary, Threshold, TopK
+from hpc_fl.compression import (
+    BF16,
+    QSGD,
+    Chunks,
+    LowRank,
+    OneBit,
+    QTopK,
+    RandomK,
+    SignSGD,
+    Ternary,
+    Threshold,
+    TopK,
+)
 from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
 
 N = 1003
@@ -22,6 +34,7 @@ CASES = {
     "onebit": (OneBit(), {}),
     "onebit blocks": (OneBit(block=32), {}),
     "vote": (SignSGD(), {}),
+    "qtopk": (QTopK(32, 8), {}),
     "chunks": (Chunks(32, 8), {}),
     "ternary": (Ternary(ratio=0.2), {}),
     "threshold": (Threshold(1.5), {}),

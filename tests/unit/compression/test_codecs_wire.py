@@ -133,6 +133,7 @@ def test_ids_are_those_of_the_format() -> None:
         (0, "identity"), (1, "fp16"), (2, "bf16"), (3, "topk"), (4, "randomk"), (5, "threshold"),
         (6, "onebit"), (7, "signsgd"), (8, "qsgd"), (9, "ternary"), (10, "lowrank"), (11, "chain"),
         (12, "chunks"),
+        (13, "qtopk"),
     ]  # fmt: skip
 
 

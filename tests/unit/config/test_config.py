@@ -293,6 +293,7 @@ ON_BY_DEFAULT = {
     "chain": (True, "sharded"),
     "{name: chain, sparsifier: {name: topk, k: 7}}": (True, "allgather"),
     "chunks": (True, "sharded"),
+    "qtopk": (True, "sparse"),
     "mine:codec": (None, "allgather"),
 }
 """Whether error feedback is on unless it is configured, and the usual collective."""

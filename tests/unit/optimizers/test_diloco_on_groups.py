@@ -15,7 +15,7 @@ from hpc_fl.comm import runtime
 from hpc_fl.comm.group import GroupTransport, transport_on
 from hpc_fl.comm.launchers import Launch
 from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.compression import BF16, QSGD, Chunks, LowRank, OneBit, RandomK, SignSGD, Threshold, TopK
+from hpc_fl.compression import BF16, QSGD, Chunks, LowRank, OneBit, QTopK, RandomK, SignSGD, Threshold, TopK
 from hpc_fl.errors import NotFiniteError
 from hpc_fl.optimizers import DiLoCo
 
@@ -28,6 +28,7 @@ OPTIONS = {
     "qsgd": {"codec": QSGD()},
     "randomk": {"codec": RandomK(ratio=0.3)},
     "lowrank": {"codec": LowRank(rank=1, shapes=((13, 23),))},
+    "qtopk": {"codec": QTopK(32, 8)},
     "chunks": {"codec": Chunks(32, 8)},
     "threshold": {"codec": Threshold(0.1)},
     "local": LOCAL,

@@ -13,6 +13,7 @@ from hpc_fl import collectives, compression, exchange
 from hpc_fl.collectives.compressed_sum import MakeCollective
 from hpc_fl.collectives.dense.auto import ALGORITHMS
 from hpc_fl.collectives.reduction import REDUCTIONS
+from hpc_fl.collectives.sparse.quantised import QuantisedSum
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import UPDATES
@@ -215,6 +216,8 @@ def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> colle
         options["scheme"] = sparse_scheme(section)
     if servers:
         options = {"collective": collectives.Sharded, "servers": servers}
+    elif section.carrier == "sparse" and QuantisedSum.carries(codec):
+        options = {"collective": QuantisedSum}
     elif section.carrier == "sharded" or (paired and section.carrier == "halves"):
         # For 16-bit codecs this sends as many bytes as the ring, and has a residual.
         options = {"collective": collectives.Sharded}

@@ -1,0 +1,93 @@
+"""The exact sum of selections whose values are quantised: every rank gathers and adds all payloads.
+
+A sum of such payloads has no short encoding, so no rank can pass on a partial sum. The sharded collective
+selects a second time instead, which delays the elements further and can make momentum diverge.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import numpy as np
+from torch import Tensor
+
+from hpc_fl.collectives.allgather import Allgather
+from hpc_fl.collectives.call import CollectiveCall, sum_overflow_error
+from hpc_fl.collectives.compressed import Compressed
+from hpc_fl.collectives.nodes import warn_once
+from hpc_fl.collectives.residual import Piece
+from hpc_fl.comm.phases import Phases
+from hpc_fl.compression import Chunks, Codec, OneBit, Payload
+from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
+from hpc_fl.errors import NotFiniteError, WireError
+
+_LARGEST: Final = float(np.finfo(np.float32).max)
+_NOTABLE_EXCESS: Final = 1.05
+"""``nbytes`` is an upper bound, a few per cent above the usual payload."""
+
+
+@dataclass(eq=False)
+class QuantisedSum(Compressed):
+    """The ``sparse`` collective of ``qtopk`` and ``chunks``, whose payloads pass through host memory.
+
+    See :class:`Compressed` for the arguments and errors.
+    """
+
+    name = "sparse"
+    defers = True
+
+    codec: Chunks
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        ranks, n = self._transport.size, 1 << 20
+        # A rank sends its whole payload to each other rank. Under 1-bit, it sends each two shards.
+        excess = self.codec.nbytes(n) / (2 * OneBit(block=SIGN_BLOCK).nbytes(n) / ranks)
+        if excess > _NOTABLE_EXCESS and ranks > 1 and self._transport.rank == 0:
+            warn_once(
+                f"{self.codec} on {ranks}",
+                f"The exact sum of {self.codec.name} over {ranks} ranks sends about {excess:.1f} times the "
+                "bytes of 1-bit, because every rank receives every payload. The codec onebit sends less.",
+            )
+
+    @classmethod
+    def carries(cls, codec: Codec) -> bool:
+        return isinstance(codec, Chunks)
+
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
+        message, nbytes = b"", 0  # A rank sends nothing if it has no weight, or its buffer is not finite.
+        if call.weights[self._transport.rank] > 0:
+            with suppress(NotFiniteError):
+                own = self._encode(self.codec, x, Piece(0, x.numel()))
+                message, nbytes = own.tobytes(), own.nbytes
+        messages = yield from Allgather(self._transport, self.ledger).phases(message, nbytes)
+        payloads = {rank: _parsed(one.data, rank) for rank, one in enumerate(messages) if len(one)}
+        left_out = tuple(rank for rank, weight in enumerate(call.weights) if weight and rank not in payloads)
+        shares = call.shares(left_out)
+        peaks = (shares[rank] * self._peak(one) for rank, one in payloads.items())
+        if not call.mean and sum(peaks) > _LARGEST:  # The shares of a mean add up to 1.
+            raise sum_overflow_error()
+        if self._residual is not None and message:
+            self._residual.commit()
+        self._write(partial(self._add_up, payloads, shares, x))
+        return left_out
+
+    def _peak(self, payload: Payload) -> float:
+        """Return a bound on the decoded magnitudes. A deferred sum cannot be checked after it is written."""
+        bits, scales = self.codec.bits, payload.parts[::3]
+        highest_level = 2.0 ** (2 ** (bits - 1 - bits // 2))
+        return float(highest_level * max(float(one.max(initial=0)) for one in scales))
+
+    def _add_up(self, payloads: Mapping[int, Payload], shares: Sequence[float], x: Tensor) -> None:
+        x.zero_()
+        for rank, payload in payloads.items():  # All ranks add in one order, and so round alike.
+            self.codec.accumulate(payload, shares[rank], x)
+
+
+def _parsed(message: memoryview, sender: int) -> Payload:
+    try:
+        return Payload.frombytes(message)
+    except WireError as error:
+        raise WireError(f"message from rank {sender}: {error}") from error
