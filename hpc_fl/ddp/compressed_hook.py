@@ -59,6 +59,7 @@ class CompressedHook(Hook):
         codec: The codec, which is adapted to each bucket.
         scale: Returns the loss scale of the current backward pass, for use on a device.
         route: The levels, and the scheme of a sparse sum.
+        compensates: Whether steps may be corrected and guarded.
     """
 
     buffer_dtype = torch.float32
@@ -70,9 +71,11 @@ class CompressedHook(Hook):
         codec: Codec,
         scale: Callable[[torch.device], float | Tensor],
         route: Route,
+        *,
+        compensates: bool = True,
     ) -> None:
         super().__init__(replica, transport)
-        self._codec, self._read_scale = codec, scale
+        self._codec, self._read_scale, self._compensates = codec, scale, compensates
         self._guard = BucketGuard("ddp.compress", "the default ratio")
         self._guard.restore(codec, {})
         self._reductions = StepReductions(
@@ -89,7 +92,7 @@ class CompressedHook(Hook):
         self._saved = False
         self._discards = DiscardDetector(replica.names)
         self._watch = UseWatch("ddp.compress", DROPS_EXCHANGE)
-        self.codec_corrections = CodecCorrections(codec, replica.names)
+        self.codec_corrections = CodecCorrections(codec, replica.names, is_allowed=compensates)
         self._corrections: Corrections | None = None
         self._memory = BucketMemory(self._queue)
         self._has_several_devices = len({one.device for one in replica.names}) > 1
@@ -105,6 +108,8 @@ class CompressedHook(Hook):
     def follow(self, optimizer: object) -> None:
         """Check an optimiser, or a list of them, and round the next gradients as it needs."""
         self._watch.check_optimizer(optimizer)
+        if self.transport.size > 1:
+            self._watch.check_sparsity(optimizer, self._codec, 'codec="qtopk"', "optimizer= without a codec")
         if self.method is not None:
             self.method = self.method.for_optimizer(optimizer)
             self._codec = self.method.codec
@@ -127,7 +132,9 @@ class CompressedHook(Hook):
         if self._corrections is not None:
             self._corrections.close()
         self._corrections = None
-        if optimizers and self.transport.size > 1:  # A single rank's gradients are exact.
+        if (
+            optimizers and self._compensates and self.transport.size > 1
+        ):  # A single rank's gradients are exact.
             self._corrections = Corrections(optimizers, method, self.replica.names)
 
     def before_gradients(self) -> None:
@@ -153,7 +160,6 @@ class CompressedHook(Hook):
         self._received: list[tuple[DDPBucket, Future[Tensor]]] = []
         self._reductions.settle()
         self._reductions.overflowed = False
-        self._reductions.wants_damping = self.codec_corrections.status == CORRECTED
         if (
             self.method
             and self._queue.laid_out
@@ -358,7 +364,7 @@ class CompressedHook(Hook):
         super().load(checkpoint)
         self._reductions.settle()
         has_begun = checkpoint.steps > 0 and checkpoint.codec == repr(self._codec)
-        self._guard.restore(self._codec, checkpoint.shared, has_begun=has_begun)
+        self._guard.restore(self._codec, checkpoint.shared if self._compensates else {}, has_begun=has_begun)
         self._pending = checkpoint
         self._discards.forget()
         fits = self._reductions.method == self.method and checkpoint.buckets in ([], self._names())

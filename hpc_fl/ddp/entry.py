@@ -42,6 +42,7 @@ def compress(
     levels: int | None = None,
     scheme: str = "auto",
     replicas: Replicas = None,
+    delay_compensation: bool = True,
 ) -> CompressionState:
     """Make a DDP module, or a model with FSDP2 replicas, compress its gradients. Every rank must call this.
 
@@ -80,6 +81,8 @@ def compress(
             :class:`hpc_fl.collectives.SparseSum`. The default is exact while that is cheap.
         replicas: For a model that is sharded on a 1-D mesh, the process group or 1-D mesh of the ranks that
             hold this rank's shard, one in each replica.
+        delay_compensation: With False, no step is corrected and no guard damps the residuals, also after a
+            state is loaded. Momentum can then diverge under a coarse codec.
 
     Returns:
         The state, for checkpoints and byte counts. Compression continues if it is discarded.
@@ -110,7 +113,8 @@ def compress(
             )
     model = getattr(model, "_modules", {}).get("_forward_module", model)  # inside Fabric's wrapper
     ratio = _ratio(codec, optimizer, ratio)
-    create_hook = partial(_create_hook, codec, optimizer, ratio, loss_scale, Route(levels, scheme))
+    route, compensates = Route(levels, scheme), delay_compensation is not False
+    create_hook = partial(_create_hook, codec, optimizer, ratio, loss_scale, route, compensates=compensates)
     if isinstance(model, nn.Module) and fsdp_units(model):
         shard = ShardedReplica(model, replicas)
         takeover = Takeover(shard)
@@ -143,6 +147,8 @@ def _create_hook(
     replica: Replicated,
     group: ProcessGroup,
     common: Mapping[str, object],
+    *,
+    compensates: bool,
 ) -> tuple[Hook, Codec | None]:
     """Return the hook and its codec, once the ranks agree on the arguments and on ``common`` (collective)."""
     method = None if ratio is None else Method.within(ratio)
@@ -158,14 +164,14 @@ def _create_hook(
     transport = transport_on(group, device=next(iter(replica.names)).device)
     parameters = blake2b(repr(replica.shapes()).encode(), digest_size=4).hexdigest()
     arguments = {"ddp.compress codec": method or chosen, "digest of the parameters": parameters}
-    handshake(transport, {**arguments, **vars(route), **common})
+    handshake(transport, {**arguments, **vars(route), "delay_compensation": compensates, **common})
     if chosen is None:
         return DenseHook(replica, transport), None
     check_setting(transport, chosen, next(iter(replica.names)).device)
     if loss_scale is None:
         watch_scalers()
     read_scale = current_scale if loss_scale is None else lambda _: loss_scale()
-    hook = CompressedHook(replica, transport, chosen, read_scale, route)
+    hook = CompressedHook(replica, transport, chosen, read_scale, route, compensates=compensates)
     if method is not None:
         hook.use(method, optimizers)
     hook.follow(optimizer)

@@ -106,17 +106,19 @@ class CodecCorrections:
         status: ``UNCORRECTED`` if no optimiser may be corrected, and ``CORRECTED`` once one has been.
     """
 
-    def __init__(self, codec: Codec, parameters: Collection[nn.Parameter]) -> None:
-        self._codec, self._parameters = codec, parameters
+    def __init__(
+        self, codec: Codec, parameters: Collection[nn.Parameter], *, is_allowed: bool = True
+    ) -> None:
+        self._codec, self._parameters, self._is_allowed = codec, parameters, is_allowed
         self._hooks = WeakKeyDictionary[Optimizer, tuple[DelayCompensation, RemovableHandle]]()
         self.reset(CORRECTABLE)
 
     def reset(self, status: str) -> None:
-        """Remove the hooks from the optimisers, and continue with ``status``."""
+        """Remove the hooks from the optimisers, and continue with ``status`` if corrections are allowed."""
         while self._hooks:
             _, (_, handle) = self._hooks.popitem()
             handle.remove()
-        self.status, self._has_exchanged = status, False
+        self.status, self._has_exchanged = status if self._is_allowed else UNCORRECTED, False
 
     def exchanged(self, halvings: int) -> None:
         """Have the next step of each optimiser corrected, with so many halvings of the extrapolation."""

@@ -33,7 +33,7 @@ from hpc_fl.optimizers.side_streams import SideStreams
 
 
 class _ResultNorms(NamedTuple):
-    """The norm of each bucket's result and any sketch, which are on the host once ``copied`` has passed."""
+    """Any norms of the buckets' results and any sketch, which are on the host once ``copied`` has passed."""
 
     values: Tensor
     copied: torch.cuda.Event | None
@@ -183,8 +183,8 @@ class StepReductions(BucketReductions):
             torch.cuda.current_stream(stream.device).wait_stream(stream)
         self._roll_backs, self._delivery = [], []
         norms = [self._deliver(bucket) for bucket in self._buckets if bucket.number in self._undelivered]
-        if results := [pair[1].to(self._buckets[0].flat.device) for pair in norms if pair is not None]:
-            values = self._with_sketch(results, self._buckets)
+        results = [pair[1].to(self._buckets[0].flat.device) for pair in norms if pair is not None]
+        if (values := self._with_sketch(results, self._buckets)) is not None:
             on_host = values.to("cpu", non_blocking=True)
             copied = torch.cuda.current_stream(values.device).record_event() if values.is_cuda else None
             self._result_norms = _ResultNorms(on_host, copied)
@@ -196,8 +196,10 @@ class StepReductions(BucketReductions):
             return
         if norms.copied is not None and not norms.copied.query():  # type: ignore[no-untyped-call]
             norms.copied.synchronize()
-        self._damp(self._buckets, self._own_norms, norms.values[: len(self._buckets)].tolist())
-        self.guard.sketch = norms.values[len(self._buckets) :] if self.guard.is_active else None
+        if count := len(self._buckets) * self._damps:
+            self._compare_norms(self._buckets, self._own_norms, norms.values[:count].tolist())
+        self._damp(self._buckets)
+        self.guard.sketch = norms.values[count:] if self.guard.is_active else None
         self.guard.settle()
         for bucket in self._buckets:
             if bucket.damping < 1:

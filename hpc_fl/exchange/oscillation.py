@@ -1,13 +1,12 @@
-"""Detects that error feedback and momentum drive each other into an oscillation, and damps it.
+"""Damps the residuals of a run that error feedback and momentum drive into a growing oscillation.
 
 Under top-k, an element waits in the residual for many rounds. So does one under 1-bit, if its updates are far
 larger than those of its block. No fixed extrapolation covers such a delay. Shrinking the residuals in each
-round bounds the delay, but costs a healthy run accuracy. Damping is therefore a trial:
+round bounds the delay, but loses updates, so the guard waits until the run diverges.
 
-1. It starts when the aggregates are too long, compared with the calmest rounds or with the run's progress, or
-   when their sum keeps swinging. :mod:`hpc_fl.exchange.swing` defines the progress and the swing.
-2. It ends if it does not help. Any aggregate shortens once, as the residuals empty, but only an oscillation
-   continues to die down after that.
+There is one rule: the aggregates grow, although they lead nowhere. Growth alone proves nothing, because the
+gradients of a deep network grow tenfold as it leaves its first plateau. But those gradients add up, whereas
+the aggregates of an oscillation cancel, and so their path is many times as long as their sum.
 
 The aggregate is all that the guard looks at, so privacy guarantees are unaffected.
 """
@@ -15,158 +14,164 @@ The aggregate is all that the guard looks at, so privacy guarantees are unaffect
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from hpc_fl.core.multidevice.tensor import parts_of
 from hpc_fl.core.state import State
-from hpc_fl.exchange.swing import SwingWatch, measure
 
 RESIDUAL_DAMPING: Final = 0.5
 _MILD_DAMPING: Final = 0.8
-"""Ends an oscillation that does not grow, and lets more of the small elements through."""
-_WINDOW: Final = 5
-"""The rounds over which the length is averaged. The residuals build up during as many at the start."""
-_STREAK: Final = 3
-"""So many long aggregates must follow each other, since one may be a spike or an unusual cohort."""
-_FORGETTING: Final = 1.002
-"""The factor by which the calmest length rises in each round. Growth that is slower than this is normal."""
-_SPARSE_GROWTH: Final = 4.0
-"""A sparse aggregate may grow by this factor in a healthy run, since its residuals take long to fill."""
-_STALLED_SHARE: Final = 0.5
-"""An aggregate that is this share of the progress is too long. Healthy runs from scratch stay below 0.4."""
-_FIRST_PROGRESS_ROUND: Final = 20
-"""The progress is a slow average, which lags too far before this round."""
-_YOUNG_ROUNDS: Final = 100
-"""A younger run has made less progress, and is allowed a share that is larger in inverse proportion."""
-_SETTLED_SHARE: Final = 0.1
-"""Damping ends only if an aggregate is less than this share of the sum of all. The length of noisy or bounded
-updates does not show that an oscillation has died down.
-"""
-_EMPTYING_ROUNDS: Final = 10
-"""After so many damped rounds, the average length no longer reflects the earlier residuals."""
-_TRIAL_ROUNDS: Final = 30
-_TRIAL_GROWTH: Final = 4
-"""Each further trial is this many times as long, since its alarm suggests that the last ended too early."""
-_NO_TRIAL: Final = 2**52
-"""Sparse aggregates that have grown past the alarm would do so again, so their damping never ends."""
-_HELPFUL_DECAY: Final = 0.65
-"""In the rest of a trial, an oscillation typically falls to 0.4 of its length, and a false alarm to 0.85."""
+"""Each alarm multiplies the damping by one of these. The mild one lets top-k's small elements accumulate."""
+_GROWTH: Final = 1.2
+"""The noise of the batches alone can raise the average length by nearly this factor."""
+_WINDOW: Final = 10
+"""The rounds over which the length and the sum are averaged, and that the guard waits after an alarm."""
+_PATH_ROUNDS: Final = 100
+"""The path forgets at this pace, since the noise of a converged run would lengthen it without end."""
+_MOST_DETOUR: Final = 20.0
+"""The path over the sum's length. It is at most 1 for equal aggregates, and about 7 for pure noise."""
+_SPIKE_DETOUR: Final = 2.5
+_SKETCH: Final = 1021
+"""The numbers that stand for the sum, whatever the model's size. A prime does not match a layer's width."""
+_CHUNK: Final = 4096 * _SKETCH
+_CPU_CHUNK: Final = 64 * _SKETCH
+"""The elements that are converted to float64 at a time."""
 _STATE: Final = "oscillation"
-_GROWTH_VALUES: Final = 5
-"""The values in a state of format 7, whose guard watches only for growth and never ends the damping."""
-_TRIAL_VALUES: Final = 4
+_NUMBERS: Final = 11
+"""A state has these before its sums. torch.distributed.checkpoint loads it only into one of equal length."""
+_FORMAT_7_NUMBERS: Final = 5
 
 
 class OscillationGuard:
     """Watches the aggregates, which are equal on all ranks, and decides how the residuals are damped.
 
     Args:
-        on_detection: Called whenever damping starts.
+        on_detection: Called when damping starts. It lasts for the rest of the run.
         sparse: Whether the codec selects elements.
         growth: Aggregates that are this many times as long as in the calmest rounds have grown.
-        on_dismissal: Called whenever damping ends because it has not helped.
+        filling: The growth that the filling of the residuals may explain, which does not hasten an alarm.
 
     Attributes:
-        damping: The factor by which the residuals are multiplied in each round while :attr:`detected`.
+        alarms: How often the damping has been raised.
+        damping: The factor by which the residuals are to be multiplied in each round.
+        is_bounded: Whether a local optimiser such as Adam bounds the updates. They then cannot grow much.
     """
 
+    alarms: int
     damping: float
     _rounds: int
-    _streak: int
+    _waited: int
     _average: float
     _calmest: float
+    _harmless: float
+    _path: float
     _local_lr: float
-    _damped_rounds: int
-    _trial_rounds: int
-    _emptied_length: float
-    _swing: SwingWatch
+    _sums: np.typing.NDArray[np.float64]
 
     def __init__(
         self,
         on_detection: Callable[[], object],
         *,
         sparse: bool = False,
-        growth: float = 2.0,
-        on_dismissal: Callable[[], object] = lambda: None,
+        growth: float = _GROWTH,
+        filling: float = 1.0,
     ) -> None:
-        self._on_detection, self._on_dismissal, self._sparse = on_detection, on_dismissal, sparse
-        self._growth, self._alarming_growth = growth, growth * (_SPARSE_GROWTH if sparse else 1.0)
+        self._on_detection, self.growth, self.is_bounded = on_detection, growth, False
+        self._sparse, self._filling = sparse, filling
         self.restore({})
 
     @property
     def detected(self) -> bool:
         """Whether the residuals are to be damped."""
-        return self._streak >= _STREAK
+        return self.damping < 1
 
     def observe(self, aggregate: Tensor, local_lr: float = 0.0) -> None:
         """Count a round's aggregate. ``local_lr`` is the learning rate with which its length scales."""
-        if self.detected and self._watches_only_growth:
-            return
         if local_lr > self._local_lr:  # A warm-up lets the updates grow for a good reason.
-            self._rounds = 0
-        length, sketch = measure(aggregate)
-        self._rounds, self._local_lr = self._rounds + 1, local_lr
+            self._waited, self._calmest = 0, 0.0
+        self._local_lr = local_lr
+        length, sketch = _measure(aggregate)
+        self._rounds, self._waited = self._rounds + 1, self._waited + 1
         self._average += (length - self._average) / min(self._rounds, _WINDOW)
-        is_early = self._rounds <= _WINDOW
-        if not self._watches_only_growth:
-            # Sparse aggregates grow where elements wait long, and their jumps then look like a swing.
-            has_long_waits = self._sparse and self._average > self._growth * self._calmest
-            self._swing.add(sketch, is_excused=is_early or has_long_waits)
-        if self.detected:
-            self._judge_trial()
-        else:
-            self._watch(length, is_early=is_early)
-        if self.detected and length > self._growth * self._calmest:
-            self.damping = min(self.damping, RESIDUAL_DAMPING)
+        self._path += length - self._path / _PATH_ROUNDS
+        total, smoothed, centre = self._sums
+        total += sketch
+        # Smoothing twice leaves the centre of an oscillation, which is the run's true progress.
+        smoothed += (total - smoothed) / min(self._rounds, _WINDOW / 2)
+        centre += (smoothed - centre) / min(self._rounds, _WINDOW)
+        if self._waited >= _WINDOW and self._average:
+            # The centre lags behind a spike, which the sum itself has followed at once.
+            cancels = self._path > _SPIKE_DETOUR * np.linalg.norm(total)
+            self._judge(self._average, float(np.linalg.norm(centre)) if cancels else inf)
 
-    def _watch(self, length: float, *, is_early: bool) -> None:
-        """Start damping after several long aggregates in a row, or once the run has stalled."""
-        self._calmest = self._average if is_early else min(_FORGETTING * self._calmest, self._average)
-        limit = self._alarming_growth * self._calmest
-        if not self._watches_only_growth and self._rounds >= _FIRST_PROGRESS_ROUND:
-            limit = min(limit, _STALLED_SHARE * max(1.0, _YOUNG_ROUNDS / self._rounds) * self._swing.progress)
-        self._streak = self._streak + 1 if not is_early and length > limit > 0 else 0
-        if self.detected or self._swing.has_stalled:
-            self._streak, self.damping, self._damped_rounds = _STREAK, _MILD_DAMPING, 0
-            if self._sparse and length > self._alarming_growth * self._calmest:
-                self._trial_rounds = _NO_TRIAL
+    def _judge(self, length: float, progress: float) -> None:
+        """Raise the damping if the average ``length`` has grown, and the path has led nowhere."""
+        # Aggregates that have shrunk to half of the first ones are converging, whatever their noise does.
+        self._harmless = self._harmless or length / 2
+        self._calmest = min(self._calmest or inf, length)
+        growth = length / self._calmest
+        # Growth makes up for up to half of the detour.
+        allowed = (
+            _MOST_DETOUR * progress / (2.0 if self.is_bounded else min(max(1.0, growth / self._filling), 2.0))
+        )
+        if growth > self.growth and length > self._harmless and self._path > allowed:
+            self.alarm(is_mild=self._sparse and self._path < 2 * _MOST_DETOUR * progress)
+
+    def alarm(self, *, is_mild: bool = False) -> None:
+        """Raise the damping, and warn the first time."""
+        if not self.detected:
             self._on_detection()
-
-    def _judge_trial(self) -> None:
-        """Count a damped round, and end the damping if it was needless, or raise it if it is too weak."""
-        self._damped_rounds += 1
-        distance = self._swing.distance
-        if self._damped_rounds == _EMPTYING_ROUNDS - _WINDOW:
-            self._rounds = 0  # The average forgets the long aggregates that the full residuals have made.
-        elif self._damped_rounds == _EMPTYING_ROUNDS:
-            self._emptied_length = self._average
-        elif self._damped_rounds > _EMPTYING_ROUNDS and self._average > max(self._emptied_length, distance):
-            self.damping = 0.0  # The run diverges even with the delay of one round.
-        has_helped = self._average < _HELPFUL_DECAY * self._emptied_length
-        is_settled = self._average < _SETTLED_SHARE * distance
-        if self._damped_rounds % self._trial_rounds == 0 and is_settled and not has_helped:
-            self._rounds = self._streak = 0  # The residuals build up again, as at the start.
-            self._trial_rounds *= _TRIAL_GROWTH
-            self._on_dismissal()
+        self.alarms += 1
+        self.damping *= _MILD_DAMPING if is_mild else RESIDUAL_DAMPING
+        self._waited, self._calmest = 0, self._average  # Only new growth shows that this is too weak.
 
     def state(self) -> dict[str, Tensor]:
         """Return the guard's state on the host."""
-        values = [self._rounds, self._streak, self._average, self._calmest, self._local_lr]
-        if not self._watches_only_growth:
-            values += [self._damped_rounds, self._trial_rounds, self._emptied_length, self.damping]
-            values += self._swing.values()
-        return {_STATE: torch.tensor(values, dtype=torch.float64, device="cpu")}
+        numbers = [self._rounds, self.alarms, self._average, self._calmest, self._harmless, self._path]
+        # Format 8 has its damping in the same place, and never a zero in place 6.
+        numbers += [0, self._waited, self.damping, self._local_lr, 0]
+        return {_STATE: torch.from_numpy(np.concatenate([numbers, self._sums.ravel()]))}
 
     def restore(self, state: State) -> None:
         """Load a result of :meth:`state`. Without one, the guard starts again."""
-        stored: list[float] = state[_STATE].tolist() if _STATE in state else []
-        self._watches_only_growth = len(stored) == _GROWTH_VALUES
-        growth, rest = stored[:_GROWTH_VALUES] or [0.0] * _GROWTH_VALUES, stored[_GROWTH_VALUES:]
-        self._rounds, self._streak = int(growth[0]), int(growth[1])
-        self._average, self._calmest, self._local_lr = growth[2:]
-        trial = rest[:_TRIAL_VALUES] or [0, _TRIAL_ROUNDS, 0.0, RESIDUAL_DAMPING]
-        self._damped_rounds, self._trial_rounds = int(trial[0]), int(trial[1])
-        self._emptied_length, self.damping = trial[2:]
-        self._swing = SwingWatch(sparse=self._sparse, stored=rest[_TRIAL_VALUES:])
+        stored = _upgraded(state[_STATE].tolist() if _STATE in state else [0.0] * _FORMAT_7_NUMBERS)
+        self._rounds, self.alarms, self.damping = int(stored[0]), int(stored[1]), stored[8]
+        self._average, self._calmest, self._harmless, self._path = stored[2:6]
+        self._waited, self._local_lr = int(stored[7]), stored[9]
+        self._sums = np.reshape(stored[_NUMBERS:], (3, _SKETCH))
+
+
+def _upgraded(stored: list[float]) -> list[float]:
+    """Return a state in today's layout. One of format 7 or 8 keeps its damping, and any sums."""
+    is_short = len(stored) == _FORMAT_7_NUMBERS
+    if not (is_short or stored[6]):
+        return stored
+    was_damped = stored[1] >= 3  # Those guards acted after three long aggregates in a row.
+    damping = (RESIDUAL_DAMPING if is_short else stored[8]) if was_damped else 1.0
+    sums = stored[_NUMBERS:] or [0.0] * (3 * _SKETCH)
+    # The first aggregates are unknown, so only twice the latest length counts as growth.
+    return [0, was_damped, 0, 0, 2 * stored[2], 0, 0, 0, damping, 0, 0, *sums]
+
+
+def _measure(aggregate: Tensor) -> tuple[float, np.typing.NDArray[np.float64]]:
+    """Return the aggregate's length, and a short linear image of the aggregate that is about as long."""
+    width, offset, totals = 2 * _SKETCH, 0, []
+    for part in parts_of(aggregate):
+        total = torch.zeros(1 + width, dtype=torch.float64, device=part.device)
+        for chunk in torch.split(part.detach().reshape(-1), _CHUNK if part.is_cuda else _CPU_CHUNK):
+            padding = offset % width, -(offset + len(chunk)) % width
+            values = torch.nn.functional.pad(chunk, padding).double()
+            total[0] += values.dot(values)
+            total[1:] += values.view(-1, width).sum(0)
+            offset += len(chunk)
+        totals.append(total)
+    whole = np.sum([total.cpu().numpy() for total in totals], axis=0)
+    # Opposite signs keep the elements' common mean from piling up.
+    sketch = whole[1 : 1 + _SKETCH] - whole[1 + _SKETCH :]
+    # Rounding to float32 hides the order of the sums, which depends on the rank's threads and devices.
+    return float(np.float32(np.sqrt(whole[0]))), sketch.astype(np.float32).astype(np.float64)

@@ -12,7 +12,7 @@ from hpc_fl.collectives.cost import Candidate, choose_codec
 from hpc_fl.collectives.probe import measure_world
 from hpc_fl.collectives.reduction import Route
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import QSGD, Codec, LowRank, OneBit, TopK
+from hpc_fl.compression import QSGD, Codec, LowRank, OneBit, QTopK, TopK
 from hpc_fl.compression.specs import LowRankSpec
 from hpc_fl.optimizers.delay_compensation import needs_correction
 from hpc_fl.optimizers.method import DEFAULT_RATIO, Method
@@ -61,12 +61,13 @@ class Encoding:
     """Whether the optimiser's steps are corrected, although no method has chosen the codec."""
     guarded: bool = field(default=False, kw_only=True, repr=False)
     """Whether the optimiser's steps can diverge if they are corrected."""
+    compensates: bool = field(default=True, kw_only=True, repr=False)
+    """Whether the script allows corrected steps."""
 
     def for_optimizer(self, optimizer: Optimizer) -> Self:
         """Return this encoding as a new run of ``optimizer`` uses it."""
-        return replace(
-            self, corrected=needs_correction(self.codec, optimizer), guarded=can_diverge(optimizer)
-        )
+        corrected = self.compensates and needs_correction(self.codec, optimizer)
+        return replace(self, corrected=corrected, guarded=can_diverge(optimizer))
 
     def choose(self, transport: Transport, shapes: Shapes) -> Codec:
         """Return the codec for a bucket of tensors with these shapes. Every rank must call this."""
@@ -105,7 +106,7 @@ class Compression:
     """The values for the ``compression`` argument. All except ``none`` are lossy.
 
     ``none`` and ``fp16`` work with every reduction. The methods return codecs for
-    :func:`DistributedOptimizer` only. On several nodes, ``compensated``, ``topk`` and ``onebit`` compress
+    :func:`DistributedOptimizer` only. On several nodes, ``compensated``, top-k and 1-bit compress
     only each node's sum, unless ``levels`` is 1. See :func:`hpc_fl.ddp.compress` for that and ``scheme``.
     """
 
@@ -128,6 +129,11 @@ class Compression:
     def topk(ratio: float = 0.01, *, levels: int | None = None, scheme: str = "auto") -> Encoding:
         """Return top-k sparsification, which sends the fraction ``ratio`` of each bucket, by magnitude."""
         return Encoding(TopK(ratio=ratio), route=Route(levels, scheme))
+
+    @staticmethod
+    def qtopk(*, levels: int | None = None) -> Encoding:
+        """Return quantised top-k, which sends 5.5% of each bucket in about the bytes of ``topk(0.01)``."""
+        return Encoding(QTopK(), route=Route(levels))
 
     @staticmethod
     def onebit(block: int = 256, *, levels: int | None = None) -> Encoding:

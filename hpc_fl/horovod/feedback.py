@@ -34,7 +34,7 @@ def correction_of(
 ) -> tuple[DelayCompensation | None, BucketGuard]:
     """Return the hook that corrects a compression's steps, if any, and a guard that continues ``saved``."""
     guard = BucketGuard("DistributedOptimizer", "Compression.compensated()")
-    if isinstance(compression, Compensated) and compression.method.corrects:
+    if isinstance(compression, Compensated) and compression.method.corrects and compression.compensates:
         hook = DelayCompensation.of(compression.method)
     elif isinstance(compression, Encoding) and compression.corrected:
         hook = DelayCompensation(SIGN_LOOKAHEAD)
@@ -49,7 +49,8 @@ def correction_of(
 def format_of(compression: type[Compressor] | Encoding) -> str:
     """Return a text that all ranks must share. A newcomer may round otherwise than a loaded state does."""
     if isinstance(compression, Compensated):
-        return str(compression.using(compression.method.evenly_spaced()))
+        switch = "" if compression.compensates else " without delay compensation"
+        return f"{compression.using(compression.method.evenly_spaced())}{switch}"
     is_codec = isinstance(compression, Encoding)
     return str(compression) if is_codec else getattr(compression, "__name__", "an instance")
 
@@ -122,7 +123,7 @@ class RevocableReductions:
             self._carries = {bucket: dict(bucket.carry) for bucket in self._buckets}
         return previous
 
-    def conclude(self, previous: Outcome, weight: float, guard: BucketGuard, *, damps: bool) -> None:
+    def conclude(self, previous: Outcome, weight: float, guard: BucketGuard) -> None:
         """Keep or undo the previous exchange, and agree on the weights of the next one (collective)."""
         self._reductions.guard = guard
         agreed = np.array([previous], np.int64)
@@ -137,7 +138,6 @@ class RevocableReductions:
         else:
             self._copy_state_before_step()
         self._roll_backs, self._reductions.overflowed = {}, False
-        self._reductions.wants_damping = damps
         self._reductions.begin(weight, self._round)
         self._round += 1
 

@@ -328,7 +328,7 @@ class WithNeighbours(Optimizer):
 
     def _correcting(self, method: Method) -> AbstractContextManager[object]:
         """Return a context in which the optimiser's step is corrected, if ``method`` needs that."""
-        if not method.corrects:
+        if not (method.corrects and self._wrapper_args[1].compensates):
             return nullcontext()
         compensation = DelayCompensation.of(method)
         compensation.due = True

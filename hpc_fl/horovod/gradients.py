@@ -321,6 +321,7 @@ class GradientReducer:
         flags = np.array([not self._corrected, *is_sparse], np.uint8)
         self._engine.transport.allreduce(flags, "max")
         self._corrected, sparse = not flags[0], flags[1:]
+        self._guard.is_wanted &= self._corrected or self._method is not None
         unbucketed = () if self._sparse_as_dense else np.flatnonzero(sparse).tolist()
         self._sparse, self._laid_out = [parameters[number] for number in unbucketed], True
         self._order = [parameters[number] for number in order if number not in unbucketed]
@@ -458,7 +459,7 @@ class GradientReducer:
         if self._encoded:
             if bucket.number == 0:
                 weight = 1.0 if weight is None else weight
-                self._reductions.conclude(previous, weight, self._guard, damps=self._corrected)
+                self._reductions.conclude(previous, weight, self._guard)
             self._reductions.reduce(bucket)
             return
         flat = bucket.flat

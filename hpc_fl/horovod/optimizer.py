@@ -180,7 +180,7 @@ class _Distributed(Optimizer):
             method = saved_compression(state, METHOD) or described
             compression, job[COMPRESSION] = self._resumed(compression, method), described
         elif isinstance(compression, Encoding):
-            was_corrected = saved_compression(state, METHOD) == CORRECTED
+            was_corrected = compression.compensates and saved_compression(state, METHOD) == CORRECTED
             compression = replace(compression, corrected=was_corrected and is_supported(self._given))
         saved = SavedResiduals.from_dict(state, job, parameters_of(self))
         self._wrapper_args = compression, *self._wrapper_args[1:]
@@ -378,6 +378,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     *,
     topology: str | None = None,
     overlap: bool | None = None,
+    delay_compensation: bool = True,
 ) -> Any:
     """Wrap an optimiser so that it steps on the gradients of all ranks. Every rank must call this.
 
@@ -415,6 +416,8 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
             then ignored. With Adam, add ``Compression.compensated()``, which mixes the gradients too.
         overlap: With False, gradients are sent only at the step, so each rank can clip its own first. None
             means True unless ``HPC_FL_OVERLAP=0``.
+        delay_compensation: With False, no step is corrected and no guard damps the residuals, also after a
+            state is loaded. Momentum can then diverge under a coarse codec.
 
     Returns:
         An instance of a subclass of the optimiser's class, which shares its state. Load a saved state
@@ -439,8 +442,15 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         require_supported(optimizer)
     # Under gossip, only a compensated compression encodes gradients.
     if isinstance(compression, Compensated) or (isinstance(compression, Encoding) and topology is None):
-        compression = compression.for_optimizer(optimizer)
-        UseWatch("DistributedOptimizer", DROPS_EXCHANGE).check_optimizer(optimizer)
+        compression = replace(compression, compensates=delay_compensation is not False).for_optimizer(
+            optimizer
+        )
+        watch = UseWatch("DistributedOptimizer", DROPS_EXCHANGE)
+        watch.check_optimizer(optimizer)
+        if is_initialized() and size() > 1:
+            watch.check_sparsity(
+                optimizer, compression.codec, "Compression.qtopk()", "Compression.compensated()"
+            )
     if topology is not None:
         mixing = topology, compression, op, process_set
         return _wrapped(optimizer, WithNeighbours, mixing, ParameterMixer(parameters_of(optimizer), *mixing))

@@ -30,6 +30,7 @@ class Options:
     levels: int | None
     scheme: str
     replicas: Any
+    delay_compensation: bool = True
 
     @property
     def needs_optimizer(self) -> bool:

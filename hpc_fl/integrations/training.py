@@ -37,13 +37,14 @@ class TrainingCompression:
         levels: int | None = None,
         scheme: str = "auto",
         replicas: Any = None,
+        delay_compensation: bool = True,
     ) -> None:
         if codec is None:
             ratio = DEFAULT_RATIO if ratio is None else ratio
             Method.within(ratio)
         elif ratio is not None:
             raise CodecError(f"ratio={ratio!r} chooses the codec, but a codec is given too. Pass only one.")
-        self._options = Options(codec, ratio, loss_scale, levels, scheme, replicas)
+        self._options = Options(codec, ratio, loss_scale, levels, scheme, replicas, delay_compensation)
         self._models: list[CompressedModel] = []
         self._offsets = (0, 0)
         """What the byte counts have beyond those of the models' current states."""

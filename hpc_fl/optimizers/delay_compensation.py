@@ -8,7 +8,7 @@ step follows the newest gradient g instead of the momentum m::
 
 Since g - m is proportional to the last change of m, this extrapolates the weights by a few steps. The
 optimiser's own step is the first term, and a hook adds the second, so the method has no state of its own.
-Residuals that outweigh the new gradient are damped as well: see :func:`residual_damping`.
+Under a ``ratio``, residuals that outweigh the new gradient are damped as well: see :func:`residual_damping`.
 
 The update is the quasi-hyperbolic momentum of Ma, Yarats: Quasi-Hyperbolic Momentum and Adam for Deep
 Learning, ICLR 2019.

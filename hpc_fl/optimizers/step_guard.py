@@ -1,24 +1,19 @@
 """Keeps corrected steps stable under a coarse codec, for ``SynchronousOptimizer``, DDP and Horovod.
 
-Such a run can diverge in three ways, and each has its remedy:
-
-- Elements that wait longer than the extrapolation swing slowly. The oscillation guard damps their residuals.
-- Under 1-bit, a few large residuals inflate a block's scale, and the block's other signs flip in each step.
-  Successive gradients then reverse each other long before they have grown much, and damping starts at once.
-- Elements that do not wait overshoot, because extrapolating by 3 steps leaves SGD with momentum 0.9 only a
-  sixth of its highest stable rate. Gradients then reverse and grow despite any damping, so the extrapolation
-  is shortened.
+The oscillation guard damps the residuals of elements that wait longer than the extrapolation. Elements that
+do not wait can overshoot instead, because extrapolating by 3 steps leaves SGD with momentum 0.9 only a sixth
+of its highest stable rate. Every other alarm therefore also halves SGD's extrapolation. A large overshoot
+blows up before the guard has an average, so gradients that reverse and set new records are an alarm too.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from math import inf
 from typing import Final
 
 import torch
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from hpc_fl.compression import Codec, OneBit
+from hpc_fl.compression import Codec
 from hpc_fl.compression.specs import Spec
 from hpc_fl.core.multidevice.tensor import parts_of
 from hpc_fl.core.state import State
@@ -27,25 +22,16 @@ from hpc_fl.optimizers.method import base_optimizers
 
 GUARD: Final = "guard"
 """The prefix of a guard's entries in a state of DDP or Horovod."""
-_STATE: Final = "reversals"
-_COUNTERS: Final = 6
 _SKETCH: Final = 1021
 """A prime does not match a layer's width."""
+_STATE: Final = "reversals"
+_COUNTERS: Final = 6
+"""Stored states have room for so many, before the last sketch."""
 _REVERSED: Final = -0.4
 """A gradient reverses the last one if their cosine is below this."""
+_RECORD: Final = 1.25
 _STREAK: Final = 3
-_GROWTH: Final = 1.25
-"""Reversals are harmless until a gradient is this many times as long as in the calmest steps."""
-_WINDOW: Final = 3
-_FORGETTING: Final = 1.01
-"""The calmest length rises by this factor in each step, so that it follows the noise of the batches."""
-_QUIET_STEPS: Final = 100
-"""After so many steps without an alarm the damping ends, since the learning rate may have fallen."""
-_QUIET_STEPS_PER_HALVING: Final = 2000
-"""A short extrapolation costs little, and trying a longer one too early makes the loss jump."""
-_MOST_ALARMS: Final = 6
-_SIGN_DAMPING: Final = 0.5
-_SPARSE_DAMPING: Final = 0.7
+"""So many gradients in a row must reverse, and each exceed all earlier ones by the factor above."""
 
 
 def can_diverge(optimizer: Optimizer) -> bool:
@@ -78,17 +64,14 @@ class StepGuard:
 
     Args:
         codec: The run's codec.
-        four_bits: How the script asks for the 4-bit codec that the warnings recommend.
-        warn: Called with a text when a remedy starts.
-        reversals: Whether to watch for reversals too, which only SGD's unbounded steps need.
+        four_bits: How the script asks for the 4-bit codec that the warning recommends.
+        warn: Called with a text when damping starts.
+        reversals: Whether the extrapolation may be halved, which only SGD's unbounded steps need.
     """
 
-    _alarms: int
+    _overshoots: int
     _streak: int
-    _rises: int
-    _quiet: int
-    _average: float
-    _calmest: float
+    _longest: float
     _last: Tensor
 
     def __init__(
@@ -105,64 +88,45 @@ class StepGuard:
         delay = FeedbackDelay(codec, True, PER_STEP._replace(four_bits=four_bits))
         oscillation = delay.guard(0.0, warn, always=True)
         assert oscillation is not None
-        self._oscillation, self._warn, self._wants_reversals = oscillation, warn, reversals
-        self._remedy, self._has_signs = four_bits, isinstance(codec, OneBit)
+        self._oscillation = oscillation
+        self._may_overshoot = reversals
         self.restore({})
 
     @property
     def damping(self) -> float:
         """The factor by which the residuals are to be multiplied in each step."""
-        own = 1.0
-        if self._alarms and (self._has_signs or self._quiet < _QUIET_STEPS):
-            own = _SIGN_DAMPING if self._has_signs else _SPARSE_DAMPING
-        return min(own, self._oscillation.damping) if self._oscillation.detected else own
+        return self._oscillation.damping
 
     @property
     def halvings(self) -> int:
         """The extrapolation's halvings. Use the largest of all ranks, whose devices may round apart."""
-        return max(0, self._alarms - self._has_signs)
+        return max(self._overshoots, (self._oscillation.alarms + 1) // 2) if self._may_overshoot else 0
 
     def observe(self, mean: Tensor) -> None:
         """Count a step's mean gradient, or its sketch. The host waits for a tensor on a GPU."""
-        if not self._watches_reversals:
-            self._oscillation.observe(mean)
-        elif (sketch := sketch_of([mean]).cpu()).norm().isfinite():
+        if (sketch := sketch_of([mean]).cpu()).norm().isfinite():
             self._oscillation.observe(sketch)
-            self._watch_reversals(sketch.double())
+            self._watch_overshoot(sketch.double())
 
-    def _watch_reversals(self, sketch: Tensor) -> None:
-        """Add a remedy after several reversals in a row, and end one after many quiet steps."""
-        length, last_length = float(sketch.norm()), float(self._last.norm())
-        reverses = float(sketch.dot(self._last)) < _REVERSED * length * last_length
-        self._streak = self._streak + 1 if reverses else 0
-        self._rises = self._rises + 1 if length > last_length else 0
-        self._average += (length - self._average) / (_WINDOW if self._average else 1)
-        self._calmest = min(_FORGETTING * self._calmest or inf, self._average)
-        self._last, self._quiet = sketch, self._quiet + 1
-        is_due = self._rises >= _STREAK - 1 or (self._has_signs and not self._alarms)
-        if is_due and self._streak >= _STREAK and length > _GROWTH * self._calmest:
-            self._alarms, self._rises, self._quiet = min(self._alarms + 1, _MOST_ALARMS), 0, 0
-            if self._alarms == 1:
-                self._warn(
-                    "the gradients grow and reverse each other, as when momentum and error feedback "
-                    "oscillate. While that lasts, the residuals are damped and delay compensation may be "
-                    f"reduced, which can cost accuracy. Lower the learning rate, or use {self._remedy}."
-                )
-        elif self._quiet >= (_QUIET_STEPS_PER_HALVING if self.halvings else _QUIET_STEPS):
-            self._alarms, self._quiet = max(0, self._alarms - 1), 0
+    def _watch_overshoot(self, sketch: Tensor) -> None:
+        length = float(sketch.norm())
+        reverses = float(sketch.dot(self._last)) < _REVERSED * length * float(self._last.norm())
+        self._streak = self._streak + 1 if reverses and length > _RECORD * self._longest else 0
+        self._last, self._longest = sketch, max(self._longest, length)
+        if self._streak >= _STREAK and self._may_overshoot:
+            self._overshoots += 1
+            if not self._oscillation.detected:
+                self._oscillation.alarm()
 
     def state(self) -> dict[str, Tensor]:
         """Return the guard's state on the host."""
-        counters = [self._alarms, self._streak, self._rises, self._quiet, self._average, self._calmest]
-        own = torch.cat([self._last.new_tensor(counters), self._last])
-        return self._oscillation.state() | ({_STATE: own} if self._watches_reversals else {})
+        counters = self._last.new_tensor([self._overshoots, self._streak, 0, 0, self._longest, 0])
+        own = {_STATE: torch.cat([counters, self._last])} if self._may_overshoot else {}
+        return self._oscillation.state() | own
 
     def restore(self, state: State) -> None:
-        """Load a result of :meth:`state`. An earlier release's state has only the oscillation guard."""
+        """Load a result of :meth:`state`. An earlier release's state may have only the oscillation guard."""
         self._oscillation.restore(state)
-        is_released = _STATE not in state and not state.keys().isdisjoint(self._oscillation.state())
-        self._watches_reversals = self._wants_reversals and not is_released
         own = state.get(_STATE, torch.zeros(_COUNTERS + _SKETCH, device="cpu")).cpu().double()
-        *counts, self._average, self._calmest = own[:_COUNTERS].tolist()
-        self._alarms, self._streak, self._rises, self._quiet = map(int, counts)
+        self._overshoots, self._streak, self._longest = int(own[0]), int(own[1]), float(own[4])
         self._last = own[_COUNTERS:].clone()

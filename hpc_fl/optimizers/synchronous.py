@@ -79,6 +79,8 @@ class SynchronousOptimizer(LocalOptimizer):
         self._bucket.share = float(self._reduction.feedback)
         warn_of_small_saving(self._reduction, self._bucket.n, self.model.device)
         advice = f'codec=QSGD(4, rounding="{rounding_for(self.optimizer)}")'
+        if self._transport.size > 1:
+            self._watch.check_sparsity(self.optimizer, self.codec, 'codec="qtopk"', advice)
         delay = FeedbackDelay(self.codec, self._reduction.feedback and self._transport.size > 1, PER_STEP)
         is_guarded = self.lookahead or (delay.is_long and correctable_momentum(self.optimizer))
         reversals = self.lookahead is None and can_diverge(self.optimizer)

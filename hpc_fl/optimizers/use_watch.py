@@ -4,8 +4,9 @@ import warnings
 from collections import deque
 from typing import Final
 
-from torch.optim import LBFGS
+from torch.optim import LBFGS, Adam, AdamW
 
+from hpc_fl.compression import TopK
 from hpc_fl.optimizers.loss_scale import scaled_losses, watch_scalers
 from hpc_fl.optimizers.method import base_optimizers
 
@@ -13,6 +14,7 @@ _WINDOW: Final = 50
 _MOST_DROPPED: Final = 8
 _MOST_DROPPED_WHEN_SCALED: Final = 40
 """A GradScaler causes overflows until it has found its scale, which it halves each time from 2^16 or more."""
+_LOW_RATIO: Final = 0.02
 DROPS_EXCHANGE: Final = (
     "gradient exchanges were dropped, because some gradient was not finite. The other gradients then become "
     "NaN too, so after nan_to_num the model does not train."
@@ -61,6 +63,17 @@ class UseWatch:
                 "LBFGS estimates the curvature from differences of gradients, which compression makes noisy. "
                 "A precise fit can end at many times the loss. Compare with an uncompressed run, or leave "
                 "the compression out.",
+            )
+
+    def check_sparsity(self, given: object, codec: object, quantised: str, four_bits: str) -> None:
+        """Warn if very sparse gradients reach Adam. The texts say how the script asks for better codecs."""
+        ratio = (codec.ratio or 1.0) if isinstance(codec, TopK) else 1.0
+        if ratio <= _LOW_RATIO and any(isinstance(one, Adam | AdamW) for one in base_optimizers(given)):
+            self._warn(
+                "sparsity",
+                f"top-k sends an average element only every {1 / ratio:.0f} steps, which slows Adam down. A "
+                f"short run can end at several times the dense loss. Use {quantised}, which loses less with "
+                f"the bytes of top-k 1%, or {four_bits}, which sends 4 bits and keeps the loss.",
             )
 
     def _warn(self, topic: str, message: str) -> None:

@@ -106,6 +106,7 @@ PATHS: Final[dict[str, str]] = {
     "ddp.loss_scale": "optimizers.loss_scale",
     "ddp.side_streams": "optimizers.side_streams",
     "ddp.use_watch": "optimizers.use_watch",
+    "exchange.swing": "exchange.oscillation",
     "gossip.neighbor_allreduce": "gossip.neighbors",
     "optimizers.bucket_reductions": "optimizers.buckets.reductions",
     "optimizers.diloco_state": "optimizers.diloco.state",

@@ -19,18 +19,13 @@ from hpc_fl.strategies.strategy import Strategy
 
 _EXTRAPOLATION: Final = 2.0
 """In rounds. Less leaves DiLoCo with local Adam oscillating, and more cost FedAvgM accuracy."""
-_UPDATE_GROWTH: Final = 2.0
-_GRADIENT_GROWTH: Final = 3.0
-"""The length of a gradient varies more than that of a round's update."""
+_SPARSE_UPDATES: Final = {"growth": 1.05, "filling": 2.0}
+"""Sparse updates can swing at a nearly constant length. On non-IID data, healthy ones double at the start."""
 
 # The rest are results of `hpc-fl bench compression`, by strategy and local optimiser. Every local optimiser
 # but SGD counts as Adam.
-_LOSE_WITH_SIGNS: Final = {
-    ("fedadagrad", "SGD"),
-    ("fedadagrad", "Adam"),
-    ("scaffold", "Adam"),
-    ("feddyn", "SGD"),
-}
+_LOSE_WITH_QTOPK: Final = {("fedadagrad", "SGD"), ("fedadagrad", "Adam"), ("scaffold", "Adam")}
+_LOSERS: Final = {"qtopk": _LOSE_WITH_QTOPK, "onebit": _LOSE_WITH_QTOPK | {("feddyn", "SGD")}}
 _MEASURED_RATIO: Final = 0.01
 _HARMLESS_RATIO: Final = 0.05
 """From this ratio on, an element waits too briefly for the results at 1% to apply."""
@@ -43,25 +38,31 @@ _TOP_K_ROUNDS: Final[Mapping[tuple[str, str], float]] = {
     **{(name, "Adam"): inf for name in ("diloco", "fedadagrad", "scaffold", "admm")},
 }
 """The fewest rounds after which top-k 1% was within 3 points of dense, or infinity if none is known."""
+_TOP_K_ROUNDS_AHEAD: Final = {
+    **_TOP_K_ROUNDS,
+    ("fedavgm", "SGD"): 30,
+    **dict.fromkeys([("fedavg", "Adam"), ("diloco", "Adam"), ("fedadam", "SGD"), ("fedyogi", "SGD")], 120),
+}
+"""The fewest such rounds under step-ahead error feedback."""
 _MEASURED_ROUNDS: Final = 120
 """A script does not tell its number of rounds, so it is warned only if this many are too few."""
 
 
 class Interface(NamedTuple):
-    """A kind of program: what it ``sends`` in each ``period``, and how it spells recommended codecs."""
+    """A kind of program: what it ``sends`` in each ``period``, and how it spells a codec."""
 
     sends: str
     period: str
-    one_bit: str
+    named_codec: str
     four_bits: str
 
 
 TRAIN: Final = Interface(
-    "updates", "round", "exchange.codec=onebit", "exchange.codec='{name: qsgd, width: 4, rounding: nearest}'"
+    "updates", "round", "exchange.codec={}", "exchange.codec='{name: qsgd, width: 4, rounding: nearest}'"
 )
-SCRIPT: Final = Interface("updates", "round", "codec=OneBit(block=64)", 'codec=QSGD(4, rounding="nearest")')
+SCRIPT: Final = Interface("updates", "round", 'codec="{}"', 'codec=QSGD(4, rounding="nearest")')
 # Nearest rounding never sends a gradient that is far smaller than its neighbours, which Adam would train.
-PER_STEP: Final = Interface("gradients", "step", SCRIPT.one_bit, 'codec=QSGD(4, rounding="adaptive")')
+PER_STEP: Final = Interface("gradients", "step", SCRIPT.named_codec, 'codec=QSGD(4, rounding="adaptive")')
 
 
 def momentum_of(strategy: Strategy) -> float:
@@ -111,34 +112,32 @@ class FeedbackDelay:
         if not (always or (self.is_long and momentum)):
             return None
         sends, period, _, remedy = self.interface
-        started = (
-            f"the {sends} grow or undo each other, as when momentum and error feedback oscillate. The "
-            f"residuals are now damped in each {period}, which can cost accuracy. That can end if it does "
-            f"not help. {remedy} needs no such damping."
+        text = (
+            f"the {sends} grow and undo each other, as when momentum and error feedback oscillate. The "
+            f"residuals are now damped in each {period}, which can cost accuracy. Lower the learning rate, "
+            f"or use {remedy}."
         )
-        ended = f"damping has not calmed the {sends} further, and has ended. If the loss rises, use {remedy}."
-        growth = _GRADIENT_GROWTH if self.interface is PER_STEP else _UPDATE_GROWTH
         sparse = getattr(self.codec, "selects", False)
-        return OscillationGuard(
-            lambda: warn(started), sparse=sparse, growth=growth, on_dismissal=lambda: warn(ended)
-        )
+        options = _SPARSE_UPDATES if sparse and period != PER_STEP.period else {}
+        return OscillationGuard(lambda: warn(text), sparse=sparse, **options)
 
     def accuracy_warnings(
-        self, strategy: str, *, local_is_adaptive: bool, rounds: int | None = None
+        self, strategy: str, *, local_is_adaptive: bool, rounds: int | None = None, starts_ahead: bool = False
     ) -> Iterator[str]:
         """Yield a warning for the kinds of run that lose over 3 points in ``hpc-fl bench compression``."""
         if not self.is_long:
             return
         local = "Adam" if local_is_adaptive else "SGD"
-        loses_with_signs = (strategy, local) in _LOSE_WITH_SIGNS
-        better = self.interface.four_bits if loses_with_signs else self.interface.one_bit
+        keeping = [name for name, losers in _LOSERS.items() if (strategy, local) not in losers]
+        better = " or ".join(map(self.interface.named_codec.format, keeping)) or self.interface.four_bits
         advice = f"cost {strategy} with local {local} over 3 points in our benchmark. Use {better}"
-        if self._codec_name == "onebit" and loses_with_signs:
-            yield f"onebit {advice}."
+        if (strategy, local) in _LOSERS.get(self._codec_name, ()):
+            yield f"{self._codec_name} {advice}."
         ratio = getattr(self.codec, "ratio", None) if self._codec_name == "topk" else None
         if ratio is None or ratio >= _HARMLESS_RATIO:
             return
-        needed = _TOP_K_ROUNDS.get((strategy, local), _USUAL_TOP_K_ROUNDS[local]) * _MEASURED_RATIO / ratio
+        enough = _TOP_K_ROUNDS_AHEAD if starts_ahead else _TOP_K_ROUNDS
+        needed = enough.get((strategy, local), _USUAL_TOP_K_ROUNDS[local]) * _MEASURED_RATIO / ratio
         if (_MEASURED_ROUNDS if rounds is None else rounds) < needed - 0.5:
             wait = f"topk sends an average element only every {1 / ratio:.0f} rounds"
             wait += "" if rounds is None else f", and this run has {rounds}"

@@ -1,7 +1,7 @@
 """The compressed allreduces of a model's gradient buckets, with their error-feedback residuals."""
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -15,7 +15,7 @@ from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.node_link import warn_of_small_saving
 from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.nodes import Nodes, find_nodes
-from hpc_fl.collectives.reduction import REDUCTIONS, Route, open_reduction, wants_two_levels
+from hpc_fl.collectives.reduction import Route, open_reduction, reduction_class, wants_two_levels
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.collectives.sharded_state import SERVER
 from hpc_fl.comm.phases import Phases, complete
@@ -29,9 +29,6 @@ from hpc_fl.optimizers.buckets.guard import BucketGuard
 from hpc_fl.optimizers.delay_compensation import residual_damping
 from hpc_fl.optimizers.method import Method
 from hpc_fl.optimizers.step_guard import sketch_of
-
-_DAMP: Final = b"damp"
-"""Follows the numbers of the discarded buckets in a step's note, if the rank wants damping."""
 
 
 class Undelivered(NamedTuple):
@@ -55,15 +52,13 @@ class BucketReductions:
         method: The method that has chosen the codec, if any. Replace the attribute, and the result of
             ``codec``, only just before :meth:`lay_out`.
         route: The levels, and the scheme of a sparse sum.
-        guard: Watches the mean gradients while the residuals are damped. The caller settles it.
+        guard: Watches the mean gradients while the steps are corrected. The caller settles it.
     """
 
     overflowed = False
     """Whether a rank's bucket has held a NaN or an infinity since the caller reset this flag."""
     deferred = False
     """Whether the calls are optimistic, and their results may be written later."""
-    wants_damping = False
-    """Whether this rank corrects its steps without a method. If any rank does, all damp their residuals."""
 
     def __init__(
         self,
@@ -123,7 +118,7 @@ class BucketReductions:
         """Return the bucket's reduction. The first call for a bucket creates it, and is collective."""
         if bucket.number not in self._reductions:
             codec, decay = self._codec(bucket.shapes), self.method.decay if self.method else 1.0
-            collective = REDUCTIONS[codec.collectives[0]]
+            collective = reduction_class(codec)
             if not collective.carries(codec):
                 raise CodecError(f"collective {collective.name} cannot carry {codec.name}")
             # Both roundings of a method have one format, and a joined or new rank may have the other.
@@ -156,8 +151,8 @@ class BucketReductions:
         checks = Checks() if self.deferred else None
         self._call = CollectiveCall.from_handshake(agreement, round_, mean=self._mean, checks=checks)
         words = {word for theirs in set(agreement.notes) for word in theirs.split()}
-        self._damps = _DAMP in words or (self.method is not None and self.method.corrects)
-        self.guard.agree(words if self._damps else ())
+        self._damps = self.method is not None and self.method.corrects
+        self.guard.agree(words)
         for number in map(int, filter(bytes.isdigit, words)):
             self._discard(number)
 
@@ -166,7 +161,7 @@ class BucketReductions:
 
     def _agree(self, weight: float, round_: int, discarded: Collection[int]) -> Agreement:
         placement = Placement.of_all(Placement.of(bucket.flat) for bucket in self._buckets)
-        note = " ".join(map(str, sorted(discarded))).encode() + (b" " + _DAMP) * self.wants_damping
+        note = " ".join(map(str, sorted(discarded))).encode()
         return self._handshake(self._signature, weight, note + self.guard.word(), round_, placement)
 
     def _handshake(
@@ -197,7 +192,7 @@ class BucketReductions:
         self.overflowed |= failed
 
     def _begin_damping(self, bucket: Bucket) -> Tensor | None:
-        """Reset the bucket's damping, and return the norm of its local gradient if this step damps."""
+        """Reset the bucket's damping, and return the norm of its local gradient if the method needs that."""
         bucket.damping = 1.0
         return torch.linalg.vector_norm(bucket.flat) if self._damps else None
 
@@ -212,18 +207,23 @@ class BucketReductions:
             bucket.flat.fill_(torch.nan)
             if self.disposable:
                 self.of(bucket).clear_residuals()
-        elif (norms := self._deliver(bucket)) is not None:
-            measured = self._with_sketch(norms, [bucket]).cpu()
-            own, result = measured[:2].tolist()
-            if self.guard.is_active:  # The shift keeps buckets from sharing the first elements.
-                sketch, earlier = measured[2:], self.guard.sketch
-                self.guard.sketch = sketch if earlier is None else earlier.roll(bucket.n) + sketch
-            self._damp([bucket], self._gather_norms(own), [result])
+            return
+        norms = self._deliver(bucket) or ()
+        if (values := self._with_sketch(norms, [bucket])) is None:
+            return
+        measured = values.cpu()
+        if self.guard.is_active:  # The shift keeps buckets from sharing the first elements.
+            sketch, earlier = measured[len(norms) :], self.guard.sketch
+            self.guard.sketch = sketch if earlier is None else earlier.roll(bucket.n) + sketch
+        if norms:
+            self._compare_norms([bucket], self._gather_norms(float(measured[0])), [float(measured[1])])
+        self._damp([bucket])
 
-    def _with_sketch(self, norms: Sequence[Tensor], buckets: Sequence[Bucket]) -> Tensor:
-        """Return the norms, followed by the sketch of the buckets if the guard is active."""
-        values = torch.stack(list(norms))
-        return torch.cat([values, sketch_of(one.flat for one in buckets)]) if self.guard.is_active else values
+    def _with_sketch(self, norms: Sequence[Tensor], buckets: Sequence[Bucket]) -> Tensor | None:
+        """Return the norms and, if the guard is active, the sketch of the buckets, or None for neither."""
+        parts = [torch.stack(list(norms))] if norms else []
+        parts += [sketch_of(one.flat for one in buckets)] if self.guard.is_active else []
+        return torch.cat(parts) if parts else None
 
     def _deliver(self, bucket: Bucket) -> tuple[Tensor, Tensor] | None:
         """Write a finite bucket's result. For damping, return the local gradient's norm and its own."""
@@ -242,8 +242,10 @@ class BucketReductions:
             self._charge_headers(everyone[0].nbytes)
         return everyone
 
-    def _damp(self, buckets: Sequence[Bucket], own: NDArray[np.float32], results: Sequence[float]) -> None:
-        """Shrink stale residuals, given the norms of the local gradients (ranks, buckets) and the results."""
+    def _compare_norms(
+        self, buckets: Sequence[Bucket], own: NDArray[np.float32], results: Sequence[float]
+    ) -> None:
+        """Set the damping from the norms of the local gradients (ranks, buckets) and of the results."""
         weights, rank = np.array(self._call.weights), self._transport.rank
         if not weights[rank]:
             return
@@ -251,7 +253,12 @@ class BucketReductions:
         as_released = self.method is not None and self.method.as_released
         bounds = own[rank] if as_released else weights[counted] / weights.sum() @ own[counted]
         for bucket, bound, result in zip(buckets, bounds.tolist(), results, strict=True):
-            bucket.damping = min(residual_damping(bound, result / total), self.guard.damping)
+            bucket.damping = residual_damping(bound, result / total)
+
+    def _damp(self, buckets: Sequence[Bucket]) -> None:
+        """Shrink the residuals by each bucket's damping or the guard's, if this rank has taken part."""
+        for bucket in buckets if self._call.weights[self._transport.rank] else ():
+            bucket.damping = min(bucket.damping, self.guard.damping)
             if bucket.damping < 1:
                 self.of(bucket).scale_residuals(bucket.damping)
 

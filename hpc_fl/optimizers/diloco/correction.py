@@ -88,6 +88,8 @@ class Correction:
         """Tell the guard of an exchange that is about to begin the learning rate, and which islands count."""
         islands, lr = set(range(self._across.transport.size)), self._local_lr
         exchange.serve(Round(), lambda excluded: Round(counted=(*islands - {*excluded},), local_lr=lr))
+        if exchange.guard:
+            exchange.guard.is_bounded = self._is_adaptive
 
     @property
     def round(self) -> Round:

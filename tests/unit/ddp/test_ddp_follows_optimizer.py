@@ -62,9 +62,15 @@ def test_a_released_state_keeps_adaptive_rounding_under_sgd():
 
 
 @pytest.mark.parametrize("make", [MOMENTUM, Adam])
-def test_a_chosen_codec_gets_the_correction_of_its_ratio(make):
+def test_a_chosen_codec_gets_the_correction_of_its_ratio_without_the_damping_by_norms(make, monkeypatch):
+    damped = []
+    monkeypatch.setattr(
+        "hpc_fl.optimizers.buckets.reductions.residual_damping", lambda *_: damped.append(0) or 1
+    )
+
     def work(group):
         chosen = unannounced(group, make, codec=OneBit(block=64)).train(range(8))
+        assert not damped
         assert torch.equal(chosen.weights, with_optimizer(group, MODULE, make, 0.05).train(range(8)).weights)
 
     on_ranks(2, work)

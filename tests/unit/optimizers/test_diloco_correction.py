@@ -1,5 +1,6 @@
 """The outer momentum of scripts under error feedback: its correction, its saved state and its warnings."""
 
+import math
 import re
 from functools import partial
 
@@ -25,10 +26,11 @@ def make(optimizer=torch.optim.SGD):
 
 
 def push(model, inner, island, step, growth=1.0):
-    """Take an inner step with a random gradient, which grows by this factor in each step."""
+    """Take an inner step with a random gradient, which grows by this factor in each step, and swings."""
     draws = torch.Generator().manual_seed(10 * step + island)
+    swing = 3 * (growth > 1) * math.sin(step)
     for one in model:
-        one.grad = growth**step * torch.randn(32, generator=draws)
+        one.grad = growth**step * (torch.randn(32, generator=draws) + swing)
     inner.step()
 
 
@@ -59,7 +61,7 @@ def test_one_bit_converges_only_with_the_correction():
     def error(ranks, **options):
         model, inner = make()
         outer = DiLoCo(model, ranks, every=1, codec=OneBit(), **options)
-        for _ in range(60):
+        for _ in range(120):
             for one in model:
                 one.grad = torch.logspace(-1.5, 0.8, 32) * (one.detach() - 1 + 0.01 * ranks.rank)
             inner.step()
@@ -87,9 +89,9 @@ def test_diloco_is_corrected_as_fedavg_is(optimizer):
 
 @pytest.mark.parametrize("run", [run_ranks, run_process_groups])
 def test_a_damped_run_warns_once_and_resumes_exactly_with_fragments_in_flight(run, caplog):
-    whole = run(2, partial(pushed, growth=1.2))
+    whole = run(2, partial(pushed, steps=36, growth=1.05))
     assert caplog.text.count('rounding="nearest"') == 1
-    resumed = run(2, partial(pushed, growth=1.2, resume=dict))
+    resumed = run(2, partial(pushed, steps=36, growth=1.05, resume=dict))
     for name in ("params", "momentum", "kept.0.update.residual"):
         assert_equal([one[name] for one in resumed], [one[name] for one in whole])
 
@@ -141,7 +143,7 @@ def test_the_guards_count_each_exchange_once_across_a_lost_island():
 @pytest.mark.parametrize(
     ("optimizer", "options", "advice"),
     [
-        (torch.optim.Adam, {}, "Use codec=OneBit(block=64)."),
+        (torch.optim.Adam, {}, 'Use codec="qtopk" or codec="onebit".'),
         (torch.optim.Adam, {"momentum": 0.0}, "at least 480 rounds"),
         (torch.optim.Adam, {"local": True}, None),
         (torch.optim.SGD, {}, None),
@@ -169,7 +171,7 @@ def test_the_codec_that_the_per_step_warning_names_trains_small_gradients():
         return model.parameters[0].detach()
 
     with pytest.warns(RuntimeWarning, match="gradients") as caught:
-        run_ranks(2, lambda ranks: trained(ranks, OneBit(), lambda step: 2.0**step, 12))
+        run_ranks(2, lambda ranks: trained(ranks, OneBit(), lambda step: (-1.2) ** step, 20))
     width, rounding = re.search(r'QSGD\((\d), rounding="(\w+)"\)', str(caught[0].message)).groups()
     advised, sizes = QSGD(int(width), rounding=rounding), torch.logspace(-4, 0, 64)
     found, _ = run_ranks(2, lambda ranks: trained(ranks, advised, lambda _: -sizes, 20))

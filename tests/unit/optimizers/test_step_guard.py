@@ -12,7 +12,7 @@ from hpc_fl.optimizers.buckets.guard import BucketGuard
 from hpc_fl.optimizers.step_guard import StepGuard, guard_faults, sketch_of
 
 NOISE = torch.randn(110, 3000, generator=torch.Generator().manual_seed(0))
-OVERSHOOT = [NOISE[0] * (-1.2) ** step for step in range(4)]
+OVERSHOOT = [NOISE[0] * (-1.3) ** step for step in range(4)]
 
 
 def watched(codec, gradients):
@@ -23,23 +23,19 @@ def watched(codec, gradients):
     return guard, said
 
 
-@pytest.mark.parametrize(("codec", "remedies"), [(OneBit(), (0.5, 0)), (TopK(0.05), (0.7, 1))])
-def test_growing_reversals_start_a_remedy_which_ends_after_quiet_steps(codec, remedies, monkeypatch):
+@pytest.mark.parametrize("codec", [OneBit(), TopK(0.05)])
+def test_growing_reversals_start_a_remedy_which_a_resumed_run_keeps(codec):
     guard, (said,) = watched(codec, OVERSHOOT)
-    assert "reverse each other" in said
+    assert "undo each other" in said
     resumed, _ = watched(codec, [])
     resumed.restore(guard.state())
-    assert (resumed.damping, resumed.halvings) == remedies
-    for gradient in NOISE:
-        resumed.observe(gradient + NOISE[0])
-    assert (resumed.damping, resumed.halvings) == (1, remedies[1])
-    monkeypatch.setattr("hpc_fl.optimizers.step_guard._QUIET_STEPS_PER_HALVING", len(NOISE))
-    resumed.observe(NOISE[0])
-    assert (resumed.damping, resumed.halvings) == (1, 0)
+    assert (resumed.damping, resumed.halvings) == (0.5, 1)
 
 
-@pytest.mark.parametrize("gradients", [NOISE, OVERSHOOT[::-1]])
-def test_noise_and_shrinking_reversals_raise_no_alarm(gradients):
+@pytest.mark.parametrize(
+    "gradients", [NOISE, OVERSHOOT[::-1], [NOISE[0] * (-1) ** step + NOISE[step + 1] for step in range(99)]]
+)
+def test_noise_and_reversals_that_do_not_grow_raise_no_alarm(gradients):
     assert not watched(OneBit(), gradients)[1]
 
 
@@ -73,7 +69,7 @@ def test_ddp_resumes_the_guard_of_a_low_ratio_and_gives_a_released_state_none(is
             getattr(second, name).load_state_dict(copy.deepcopy(getattr(first, name).state_dict()))
         expected, found = (one.train([3, 4]).state.state_dict()["shared"] for one in (first, second))
         if is_released:
-            assert "guard.reversals" not in found
+            assert "guard.oscillation" not in found
         else:
             torch.testing.assert_close(found, expected, rtol=0, atol=0)
 

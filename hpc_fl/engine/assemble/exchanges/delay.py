@@ -18,7 +18,7 @@ def codec_is_idle(config: Config, ranks: int) -> bool:
     return ranks == 1 and config.exchange.carrier not in ("dense", "allgather", "gossip", "vote")
 
 
-def _delay_of(config: Config, ranks: int) -> FeedbackDelay:
+def delay_of(config: Config, ranks: int) -> FeedbackDelay:
     section = config.exchange
     has_residuals = bool(section.keeps) and section.topology is None and not codec_is_idle(config, ranks)
     return FeedbackDelay(section.codec.spec, has_residuals, TRAIN)
@@ -41,15 +41,19 @@ def compensation_options(context: ExchangeContext, strategy: Strategy, *, tracke
         if transport.rank == 0:
             print_and_log(__name__, logging.WARNING, f"warning: {text}")
 
-    delay = _delay_of(config, transport.size)
+    delay = delay_of(config, transport.size)
+    if guard := None if tracked else delay.guard(momentum_of(strategy), warn):
+        guard.is_bounded = _is_adaptive(config)
     return {
         "lookahead": delay.extrapolation(strategy, local_is_adaptive=_is_adaptive(config)),
-        "guard": None if tracked else delay.guard(momentum_of(strategy), warn),
+        "guard": guard,
     }
 
 
-def accuracy_warnings(config: Config, ranks: int) -> Iterator[str]:
+def accuracy_warnings(config: Config, ranks: int, *, starts_ahead: bool = False) -> Iterator[str]:
     """Yield a warning for the kinds of run that lose over 3 points in ``hpc-fl bench compression``."""
-    delay, name = _delay_of(config, ranks), config.strategy.name
-    for text in delay.accuracy_warnings(name, local_is_adaptive=_is_adaptive(config), rounds=config.rounds):
+    delay, name = delay_of(config, ranks), config.strategy.name
+    for text in delay.accuracy_warnings(
+        name, local_is_adaptive=_is_adaptive(config), rounds=config.rounds, starts_ahead=starts_ahead
+    ):
         yield f"warning: exchange.codec: {text}"
