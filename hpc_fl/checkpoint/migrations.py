@@ -274,7 +274,10 @@ class From7(Migration):
 
 
 class From8(Migration):
-    """Upgrade from format 8, which chose other windows of text. ``ResumeInfo`` lets its runs keep them."""
+    """Upgrade from format 8, which chose other windows of text, and had no step-ahead error feedback.
+
+    ``ResumeInfo`` has what its runs keep.
+    """
 
 
 STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5, From6, From7, From8)

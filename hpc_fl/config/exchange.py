@@ -191,8 +191,8 @@ class ExchangeSection(Section):
         levels: With 2, the ranks of a node first sum their updates exactly, and only the nodes' sums are
             compressed. The result then depends on where the ranks run.
         warmup: The number of initial rounds that are sent as float32.
-        delay_compensation: Correct a server optimiser's momentum for the delay of error feedback. None does
-            so under a coarse codec, such as 1-bit or top-k.
+        delay_compensation: Correct the server's momentum and the parties' start for the delay of error
+            feedback. None does so under a coarse codec, such as 1-bit or top-k.
         overlap: Exchange a round while the next one trains.
         topology: The gossip graph. None means that there is one global model.
         secure: Secure aggregation, under which a rank sees only the sum of all updates.

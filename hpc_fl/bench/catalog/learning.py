@@ -10,14 +10,14 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     "compression": Benchmark(
         "The accuracy that 1-bit and top-k cost each strategy, against its dense run.",
         25, "tasks=regression strategies=fedavgm optimizers=SGD codecs=onebit seeds=0 rounds=30", {
-        "tasks": ("fashion,characters,regression", "Tasks. Only fashion has targets."),
+        "tasks": ("fashion,characters,regression", "Tasks."),
         "strategies": (
             "fedavg,fedavgm,fedadam,diloco,fedyogi,fedadagrad,fedprox,fednova,scaffold,feddyn,admm,easgd,"
             "ditto,fedsgd",
-            "Strategies. The tasks without targets run only the first four.",
+            "Strategies. Only fashion runs more than the first four.",
         ),
         "optimizers": ("SGD,Adam", "Local optimisers."),
-        "codecs": ("onebit,topk", "Codecs to compare with dense. Also fourbit, which the warnings advise."),
+        "codecs": ("onebit,qtopk,topk", "Codecs to compare with dense. Also fourbit."),
         "rounds": ("120", "Lengths of the runs."),
         "seeds": SEEDS,
         "jobs": (None, "Concurrent runs (default: one for each core)."),

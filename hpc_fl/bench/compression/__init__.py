@@ -1,8 +1,8 @@
 """``hpc-fl bench compression``: what 1-bit and top-k cost each strategy, when all else has its default.
 
 Each compressed run is paired with the dense run of the same seed, which has the same partition, initial model
-and batches. A run that misses its margin passes only if it warns at its start, and 1-bit under the four main
-strategies must not miss at all.
+and batches. A run that misses its margin passes only if it warns at its start, but 1-bit and ``qtopk`` must
+not miss at all under the four main strategies.
 """
 
 import os
@@ -25,8 +25,10 @@ from hpc_fl.core.telemetry.track import track
 from hpc_fl.strategies.specs import SPECS as STRATEGIES
 
 _MAIN_STRATEGIES: Final = ("fedavg", "fedavgm", "fedadam", "diloco")
-_MAIN_MARGIN: Final = 1.5
+_MAIN_MARGINS: Final = {"onebit": 1.5, "qtopk": 2.0}
 _MARGIN: Final = 3.0
+_LONG_RUN: Final = 120
+"""In fewer rounds, ``qtopk`` has the general margin."""
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
@@ -40,7 +42,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         opts.names("optimizers", TASKS["fashion"].rates),
         (DENSE, *opts.names("codecs", CODECS)),
     )
-    # Only the main strategies run on the tasks without a target. FedSGD has no local optimiser.
+    # Only the main strategies run on the tasks that are judged by their loss. FedSGD has no local optimiser.
     cases = [
         case
         for case in map(Case._make, grid)
@@ -69,11 +71,13 @@ def compare(case: Case, found: Sequence[float], dense: Sequence[float]) -> Recor
     if not TASKS[case.task].by_accuracy:
         ratios = np.divide(found, dense)
         title += f": {ratios.mean():.2f} ± {_standard_error(ratios):.2f} times the loss" + ", warns" * warns
-        return Record.of(title, fmean(found), "dense", fmean(dense), None, unit="loss", ranks=RANKS)
-    is_main = case.codec == "onebit" and case.strategy in _MAIN_STRATEGIES
+        most = {"qtopk": 2.0, "topk": None if case.strategy == "fedadam" else 4.0}.get(case.codec)
+        return Record.of(title, fmean(found), "dense", fmean(dense), most, unit="loss", ranks=RANKS)
+    is_main = case.codec in _MAIN_MARGINS and case.strategy in _MAIN_STRATEGIES
     changes = np.subtract(found, dense)
     title += f": {changes.mean():+.1f} ± {_standard_error(changes):.1f} points" + ", warns" * warns
-    margin = _MAIN_MARGIN if is_main else _MARGIN
+    is_short = case.codec == "qtopk" and case.rounds < _LONG_RUN
+    margin = _MAIN_MARGINS[case.codec] if is_main and not is_short else _MARGIN
     record = Record.accuracy(title, fmean(found), "dense", fmean(dense), margin, ranks=RANKS)
     return replace(record, holds=True) if warns and not is_main else record
 

@@ -16,6 +16,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
 from hpc_fl.data import Dataset, from_arrays, text
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings
+from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
 from hpc_fl.engine.session import train
 from hpc_fl.models import mlp
 
@@ -24,9 +25,10 @@ DENSE: Final = "identity"
 CODECS: Final[Mapping[str, Any]] = {
     "onebit": "onebit",
     "topk": "topk",
+    "qtopk": "qtopk",
     "fourbit": {"name": "qsgd", "width": 4, "rounding": "nearest"},
 }
-"""The two codecs under test, and the one that the warnings recommend."""
+"""The coarse codecs, and the finer one that the warnings recommend where those lose."""
 _SECONDS: Final = 600.0
 _FEATURES: Final = 256
 _SUMMED_MOMENTUM: Final = ("fedavgm", "diloco")
@@ -123,7 +125,8 @@ class Case(NamedTuple):
 
     def warns(self) -> bool:
         """Return whether such a run warns at its start that compression may cost accuracy."""
-        return any(accuracy_warnings(self.config(0), RANKS))
+        config = self.config(0)
+        return any(accuracy_warnings(config, RANKS, starts_ahead=may_step_ahead(config, RANKS)))
 
 
 def final_score(case: Case, seed: int, fashion: Path) -> float:

@@ -108,6 +108,7 @@ class RunContext:
         identity: Describes the model, so that a resumed run can recognise it.
         continues: Whether the run continues from a checkpoint or a commit, and not from the model as built.
         training_placement: Whether each cohort is divided among the ranks, and if not, why.
+        own_hooks: Whether one of the user's callbacks on this rank sees local training.
     """
 
     config: Config
@@ -138,6 +139,7 @@ class RunContext:
     identity: ModelIdentity = field(default_factory=lambda: ModelIdentity({}, {}))
     continues: bool = False
     training_placement: TrainingPlacement = field(default_factory=TrainingPlacement)
+    own_hooks: bool = False
 
     @property
     def record(self) -> PrivacyRecord:
@@ -281,6 +283,10 @@ class _FromPython:
     schedule: ScheduleSection | None
     callbacks: Sequence[Callback]
 
+    @property
+    def own_hooks(self) -> bool:
+        return bool(implemented_hooks(self.callbacks, ("step_hook", "on_trained")))
+
 
 def _with_training(
     placed: PlacedModel,
@@ -340,6 +346,7 @@ def _with_training(
         executor_choice=choice,
         own_model=given.own_model,
         training_placement=training_placement,
+        own_hooks=given.own_hooks,
         why_codec=placed.why_codec,
         schedule=schedule,
         ledger=ledger,
@@ -391,7 +398,7 @@ def _plan_training(
         sizes=parties.sizes,
         expected=cohort.expected(),
         split=stages is not None,
-        own_hooks=bool(implemented_hooks(given.callbacks, ("step_hook", "on_trained"))),
+        own_hooks=given.own_hooks,
     )
     return _with_executor(config, choice), work, choice
 

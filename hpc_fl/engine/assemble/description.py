@@ -21,6 +21,7 @@ from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings, codec_is_idle
 from hpc_fl.engine.assemble.exchanges.gossip import gossip_notices
 from hpc_fl.engine.assemble.exchanges.host_copies import host_copy_warnings
+from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
 from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.models.stages import (
     options_with_partial_norms,
@@ -182,7 +183,9 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
             f"one rank: nothing is sent, so {exchange.codec.name} encodes nothing; "
             "exchange.collective=allgather encodes each party's update"
         )
-    yield from accuracy_warnings(context.config, context.transport.size)
+    is_allowed = not (context.own_hooks or context.before.starts_from_global_model)
+    starts_ahead = is_allowed and may_step_ahead(context.config, context.transport.size)
+    yield from accuracy_warnings(context.config, context.transport.size, starts_ahead=starts_ahead)
     updates, rule = context.config.expected_updates, exchange.aggregator
     if isinstance(rule, Robust) and rule.is_mean(updates):
         yield (

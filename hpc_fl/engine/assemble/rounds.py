@@ -17,6 +17,7 @@ from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
 from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange, recorded_choice
 from hpc_fl.engine.assemble.exchanges.link_saving import warn_of_full_link
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties, warn_of_few_sites
+from hpc_fl.engine.assemble.exchanges.step_ahead import start_ahead
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.parts import make_decentralised, make_strategy
 from hpc_fl.engine.assemble.party_weights import weighting_arguments
@@ -133,6 +134,8 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         arguments["local_models"] = exchange.encoders["update"]
     if (division := context.training_placement.division) is not None:
         arguments["visits"] = Visits(division, model, context.buffers, context.transport)
+    if not context.before.starts_from_global_model:
+        arguments["ahead_by"] = start_ahead(config, exchange, own_hooks=context.own_hooks)
     if strategy.whole_gradient:
         work = frozen_epoch(context.work)
         # Separate buffers, so that the extra pass does not change those of the parties.

@@ -16,8 +16,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from hpc_fl.collectives import Compressed
+from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.core.flat import STATISTICS
-from hpc_fl.core.multidevice import concatenate
+from hpc_fl.core.multidevice import concatenate, place_like
 from hpc_fl.core.state import PartyStates
 from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
 from hpc_fl.engine.callbacks.state_restart import StateRestart
@@ -31,6 +33,7 @@ from hpc_fl.engine.rounds.visits import Visits
 from hpc_fl.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.strategies import legacy
+from hpc_fl.strategies.step_ahead import write_shift
 from hpc_fl.strategies.strategy import Strategy
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.context import Round, round_of, with_round
@@ -83,6 +86,7 @@ class GlobalModelRounds(Rounds):
         additive: Whether the mean update is scaled by the cohort's share of the total weight.
         tokens: The number of tokens in a sample, where parties are weighted by tokens.
         visits: Names this rank's part of each cohort. With None, parties train on their home ranks.
+        ahead_by: The reduction by whose residual training starts ahead of the global model, if it does.
     """
 
     samples: NDArray[np.int64]
@@ -98,6 +102,7 @@ class GlobalModelRounds(Rounds):
     additive: bool = False
     tokens: int = 1
     visits: Visits | None = None
+    ahead_by: Compressed | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -165,7 +170,7 @@ class GlobalModelRounds(Rounds):
         # (or a batch of parties that train side by side) trains when the exchange asks for the next update.
         # The exchange sums or compresses that update and frees it before it asks again. A list here would
         # hold one dense copy of the model for every party of the rank.
-        trained = self._local_training(strategy, mine, round_)
+        trained = self._local_training(strategy, mine, round_, total)
         updates = self.selection.after(self._as_updates(strategy, trained, round_), cohort, round_)
 
         # 3. Exchange. This drains the stream, so local training runs inside this call, and then communicates.
@@ -250,7 +255,9 @@ class GlobalModelRounds(Rounds):
         strategy = with_round(self.strategy, Round(agreed=self.params))
         return chain_hooks([strategy.hook(self._server_state, self._party_state), self.callbacks.step_hook()])
 
-    def _local_training(self, strategy: Strategy, mine: Sequence[int], round_: int) -> Iterator[Trained]:
+    def _local_training(
+        self, strategy: Strategy, mine: Sequence[int], round_: int, total: float
+    ) -> Iterator[Trained]:
         """Begin the rollback of ``mine``, and return an iterator that trains them until the deadline."""
         self._rollback.begin(mine)
         hook = self._rollback.guard(strategy.hook(self._server_state, self._party_state))
@@ -259,9 +266,23 @@ class GlobalModelRounds(Rounds):
             turns = self.deadline.turns(mine, round_, self.executor.side_by_side)
         else:
             turns = self.visits.division.turns(mine)
-        training = (self._train(strategy, turn, round_, hook) for turn in turns)
+        ahead = self._model_ahead(mine, round_, total)
+        training = (self._train(strategy, turn, round_, hook, ahead) for turn in turns)
         finished = self.spans.each("train", chain.from_iterable(training))
         return self.deadline(finished) if self.deadline.early else finished
+
+    def _model_ahead(self, mine: Sequence[int], round_: int, total: float) -> Tensor | None:
+        """Return the start (n,) of ``mine`` under step-ahead error feedback, or None for the global model."""
+        if self.ahead_by is None or not mine or (unsent := self.ahead_by.state().get(RESIDUAL)) is None:
+            return None
+        own = float(self._weights(round_, mine, self.samples[list(mine)]).sum())
+        # A rank with little weight in this round may hold the residual of heavier parties.
+        weight = max(own / (total or 1.0), 1 / self.exchange.transport.size)
+        shared, spare = self.model.shared, self.ahead_by.spare()
+        start = spare if spare is not None and shared == self.model.n else torch.zeros_like(self.params)
+        shift = start[:shared]
+        write_shift(shift, place_like(unsent, shift), weight, self.strategy, self._server_state)
+        return start.add_(self.params)
 
     def _as_updates(self, strategy: Strategy, training: Iterator[Trained], round_: int) -> Iterator[Updates]:
         """Yield each result of ``training`` as weighted updates, and note why the exchange excludes any."""
@@ -276,12 +297,17 @@ class GlobalModelRounds(Rounds):
             del trained, buffers  # free their memory before the next parties train
 
     def _train(
-        self, strategy: Strategy, parties: Sequence[int], round_: int, hook: StepHook | None
+        self,
+        strategy: Strategy,
+        parties: Sequence[int],
+        round_: int,
+        hook: StepHook | None,
+        ahead: Tensor | None,
     ) -> Iterator[Trained]:
         # A deadline stops this generator at its last counted party, so nothing may follow the updates then.
         if self._trains_personal_models and self.deadline.early:
             self._train_personal_models(strategy, parties, round_)
-        starts = self._start_models(strategy, parties)
+        starts = self._start_models(strategy, parties) if ahead is None else ahead
         gradients = self.full_gradients(parties, starts, round_)
         for trained in self.executor.train(parties, starts, round_, hook):
             trained.gradients = gradients

@@ -94,6 +94,9 @@ def test_the_benchmark_accepts_a_warning_only_outside_the_main_strategies_with_o
     assert (holds("fedavgm", "onebit", 1), holds("fedavgm", "onebit", 2)) == (True, False)
     assert (holds("fedprox", "onebit", 2), holds("fedprox", "onebit", 4)) == (True, False)
     assert holds("fedavgm", "topk", 9)
+    assert not holds("diloco", "topk", 9), "it starts ahead, and so does not warn"
+    assert not holds("fedavgm", "qtopk", 2.5)
+    assert compare(Case("regression", 120, "fedavg", "SGD", "qtopk"), [2.1] * 3, [1.0] * 3).holds is False
 
 
 @pytest.mark.parametrize(
@@ -103,9 +106,11 @@ def test_the_benchmark_accepts_a_warning_only_outside_the_main_strategies_with_o
         ("fedavg", "SGD", "topk", 60, None),
         ("fedavg", "SGD", {"name": "topk", "ratio": 0.1}, 3, None),
         ("fedavg", "AdamW", "topk", 120, "at least 480 rounds"),
-        ("diloco", "Adam", "topk", 1000, "Use exchange.codec=onebit."),
+        ("diloco", "Adam", "topk", 1000, "Use exchange.codec=qtopk or exchange.codec=onebit."),
         ("fedavgm", "Adam", "onebit", 30, None),
-        ("feddyn", "SGD", "onebit", 120, "rounding: nearest"),
+        ("feddyn", "SGD", "onebit", 120, "Use exchange.codec=qtopk."),
+        ("fedadagrad", "SGD", "qtopk", 120, "rounding: nearest"),
+        ("fedavgm", "Adam", "qtopk", 30, None),
         ("feddyn", "SGD", {"name": "qsgd", "width": 4, "rounding": "nearest"}, 120, None),
     ],
 )

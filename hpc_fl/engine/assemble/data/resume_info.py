@@ -40,6 +40,7 @@ class ResumeInfo:
         fixed_groups: The run began in a release whose vmap groups did not follow a GPU's memory.
         earlier_windows: The run began in a release that held out random windows of text, and kept all the
             windows of a shuffled role.
+        starts_from_global_model: The run began in a release without step-ahead error feedback.
     """
 
     recipe: Preprocessing | None = None
@@ -65,6 +66,7 @@ class ResumeInfo:
     unnamed_nodes: bool = False
     fixed_groups: bool = False
     earlier_windows: bool = False
+    starts_from_global_model: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:

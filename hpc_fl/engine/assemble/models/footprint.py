@@ -22,6 +22,7 @@ from hpc_fl.config.exchange import CHANGING, DIRECTED
 from hpc_fl.config.section import Custom
 from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
 from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
+from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.assemble.parts import component, graph_period, make_decentralised, make_strategy
 from hpc_fl.errors import CodecError, TopologyError
@@ -198,6 +199,10 @@ class RunBuffers:
             copies += self._grouped  # The mean of the group.
         elif exchange.carrier in ("sharded", "vote") and self.ranks > 1:
             copies += (1 if self._on_cpu else 2) / self.ranks
+        elif may_step_ahead(config, self.ranks):
+            # Without running statistics or personal parameters, the start fits into the idle residual buffer.
+            names = (name for name, _ in self.built.module.named_buffers())
+            copies += self._shared < 1 or any(name.endswith("running_mean") for name in names)
         if config.keeps_pace != "synchronous" or exchange.overlap or config.cohort.late == "next":
             copies += min(3, config.parties)  # The global models that parties have started from.
         if exchange.overlap:

@@ -1,0 +1,35 @@
+"""Step-ahead error feedback: local training starts a little ahead of the global model.
+
+A party that starts from the global model x does not see what its rank has yet to send, so it learns the same
+change again and again. It starts from here instead, and its update is measured from there:
+
+    x + 0.15 G e
+
+e is the rank's residual in units of an update, and G is how far the server will move the model for one such
+unit. Nothing is dropped. SA-PEF: Step-Ahead Partial Error Feedback for Efficient Federated Learning, arXiv
+2601.20738.
+"""
+
+from typing import Final
+
+from torch import Tensor
+
+from hpc_fl.strategies import FedAdam, FedYogi, Strategy
+from hpc_fl.strategies.strategy import ServerState
+
+_SHARE: Final = 0.15
+"""A share of 1 is far worse on non-IID data, and 0.05 too little."""
+_MOST_SHIFT: Final = 1.5
+"""Local training may undo the whole shift. Beyond twice the residual, that would make the residual grow."""
+
+
+def write_shift(out: Tensor, unsent: Tensor, weight: float, strategy: Strategy, state: ServerState) -> None:
+    """Write 0.15 G e to ``out``. e is the residual ``unsent`` over its rank's share of the ``weight``."""
+    if isinstance(strategy, FedAdam | FedYogi):
+        # The residual will enter the second moment as it arrives, which bounds the step that it causes.
+        out.copy_(unsent).square_().mul_((1 - strategy.beta2) / weight**2).add_(state["v"])
+        out.sqrt_().add_(strategy.tau).reciprocal_().mul_(_SHARE * strategy.lr)
+        out.clamp_(max=_MOST_SHIFT).mul_(unsent).div_(weight)
+    else:
+        gain = getattr(strategy, "lr", 1.0) / (1 - getattr(strategy, "momentum", 0.0))
+        out.copy_(unsent).mul_(min(_SHARE * gain, _MOST_SHIFT) / weight)

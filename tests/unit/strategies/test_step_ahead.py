@@ -1,0 +1,120 @@
+"""Step-ahead error feedback in ``train``: its formula, its effect, and the runs that must not have it."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from laws.interfaces import linear
+from laws.training_laws import QUIET, config, params_of, run
+
+import hpc_fl
+from hpc_fl.bench.compression.tasks import Case, final_score
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.strategies import DiLoCo, FedAdam, FedAvg, FedAvgM
+from hpc_fl.strategies.step_ahead import write_shift
+
+X, Y = torch.randn(40, 12, generator=torch.Generator().manual_seed(0)).split([11, 1], 1)
+OWNERS = np.repeat([0, 1], [30, 10])
+ROUNDS, LR = 6, 0.2
+
+
+def in_plain_torch(share):
+    """Return the weights of FedAvg with top-1 on two ranks, whose parties take one step a round."""
+    model, residuals = torch.zeros(11), torch.zeros(2, 11)
+    for _ in range(ROUNDS):
+        arrived = torch.zeros(11)
+        for party, residual in enumerate(residuals):
+            x, y = X[party == OWNERS], Y[party == OWNERS, 0]
+            weight = len(x) / len(X)
+            start = model + share * residual / max(weight, 1 / 2)
+            residual.sub_(weight * LR * 2 * x.T @ (x @ start - y) / len(x))
+            largest = residual.abs().argmax()
+            arrived[largest] += residual[largest]
+            residual[largest] = 0
+        model += arrived
+    return model
+
+
+class Inspector(Callback):
+    def on_trained(self, trained, params, weights):
+        """Stand for code that takes ``params + trained.update`` for a party's model."""
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("switch", "callbacks", "share"), [(None, [], 0.15), (False, [], 0), (None, [Inspector()], 0)]
+)
+def test_parties_start_ahead_unless_it_is_off_or_a_rank_inspects_them(switch, callbacks, share, tmp_path):
+    asked = hpc_fl.make_config({
+        "parties": 2, "rounds": ROUNDS, "partition": "natural", "telemetry": QUIET,
+        "exchange": {"codec": {"name": "topk", "k": 1}, "delay_compensation": switch},
+        "training": {"epochs": 1, "batch_size": 40, "optimizer": {"lr": LR}, "executor": "loop"},
+    })  # fmt: skip
+    data = hpc_fl.from_arrays("task", X.numpy(), Y.numpy(), X.numpy(), Y.numpy(), groups=OWNERS)
+
+    def rank(transport):
+        given = {"dataset": data, "run_dir": tmp_path, "callbacks": callbacks * transport.rank}
+        return hpc_fl.train(asked, model=lambda: linear(11), transport=transport, **given).model.weight[0]
+
+    torch.testing.assert_close(run_ranks(2, rank)[0], in_plain_torch(share))
+
+
+@pytest.mark.parametrize(
+    ("strategy", "factor"),
+    [
+        (FedAvg(), 0.15),
+        (DiLoCo(), 1.05),
+        (FedAdam(), 0.15),
+        (FedAvgM(momentum=0.99), 1.5),
+        (FedAdam(lr=1), 1.5),
+    ],
+)
+def test_the_shift_follows_the_servers_gain_up_to_a_stable_bound(strategy, factor):
+    unsent = 0.01 * X[0].sign()
+    second_moment = 0.009**2 - 0.01 * (4 * unsent) ** 2  # Its root is 0.009 once the residual has arrived.
+    write_shift(out := torch.empty(11), unsent, 0.25, strategy, {"v": second_moment})
+    torch.testing.assert_close(out, 4 * factor * unsent)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"training": {"dp": {"norm": 1.0, "multiplier": 1.0}}},
+        {"exchange": {"codec": "topk", "transforms": [{"name": "clip", "norm": 1.0}]}},
+        {"training": {"local": "support.local_functions:train"}},
+        {"exchange": {"codec": "topk", "overlap": True}},
+        {"exchange": {"codec": "onebit"}},
+        {"strategy": "fedprox"},
+        {"strategy": "hpc_fl.strategies:FedAvgM"},
+    ],
+    ids=["DP-SGD", "clipping", "own training", "overlap", "1-bit", "FedProx", "own strategy"],
+)
+def test_private_runs_own_code_and_unmeasured_methods_start_from_the_global_model(changes):
+    assert may_step_ahead(config(exchange={"codec": "topk"}), 2)
+    assert not may_step_ahead(config(**{"exchange": {"codec": "topk"}} | changes), 2)
+
+
+@pytest.mark.parametrize("exchange", [{"codec": "qtopk"}, {"codec": "topk", "warmup": 1}])
+def test_a_sampled_run_resumes_exactly(exchange, tmp_path):
+    settings = {"strategy": "fedadam", "exchange": exchange, "cohort": {"name": "uniform", "size": 2}}
+
+    def rank(ranks):
+        run(ranks, tmp_path / "resumed", rounds=3, **settings)
+        resumed = run(ranks, tmp_path / "resumed", rounds=5, resume=True, **settings)
+        assert torch.equal(
+            params_of(resumed), params_of(run(ranks, tmp_path / "whole", rounds=5, **settings))
+        )
+
+    run_ranks(3, rank)
+
+
+def test_fedavgm_with_top_k_ends_near_its_dense_loss_without_damping(capsys):
+    dense, compressed = (
+        final_score(Case("regression", 120, "fedavgm", "SGD", codec), 0, Path())
+        for codec in ("identity", "topk")
+    )
+    assert compressed < 4 * dense
+    assert "damped" not in capsys.readouterr().err
