@@ -64,8 +64,7 @@ def test_the_tutorials_run_gets_a_scaling_plot(tmp_path):
     assert (tmp_path / "scaling.png").stat().st_size
 
 
-def test_the_readmes_training_commands_run(tmp_path, silent):
-    silent.append("topk .* and this run has 1")  # The test shortens the runs.
+def test_the_readmes_training_commands_run(tmp_path):
     lines = re.findall(r"^(.*hpc-fl train .*?) +#", (ROOT / "README.md").read_text(), re.MULTILINE)
     assert len(lines) == 3
     for number, line in enumerate(lines):
