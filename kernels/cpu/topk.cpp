@@ -78,11 +78,14 @@ class TopK {
         if (n_ <= 256) return {0, MAGNITUDE, MAGNITUDE};  // every element becomes a candidate
         const int64_t size = std::min(n_, std::clamp<int64_t>(n_ / 16, 64, 32768));
         std::vector<uint32_t> keys(size);
+        // In fixed point, because divisions in the loop would keep its cache misses from overlapping.
+        const uint64_t stride = (static_cast<uint64_t>(n_) << 32) / size;
         for_parts(threads_, [&](int32_t part) {
-            for (int64_t j = size * part / threads_; j < size * (part + 1) / threads_; ++j) {
-                const int64_t begin = n_ * j / size, end = n_ * (j + 1) / size;
-                const uint64_t random = (j + 1) * 0x9e3779b97f4a7c15u >> 33;
-                keys[j] = key_of(source_.at(begin + static_cast<int64_t>(random % (end - begin))));
+            const int64_t last = size * (part + 1) / threads_;
+            for (int64_t j = size * part / threads_; j < last; ++j) {
+                const uint64_t begin = j * stride >> 32, end = (j + 1) * stride >> 32;
+                const uint64_t random = (j + 1) * 0x9e3779b97f4a7c15u >> 32;
+                keys[j] = key_of(source_.at(static_cast<int64_t>(begin + (random * (end - begin) >> 32))));
             }
         });
         const double rank = static_cast<double>(k_) * size / n_;
