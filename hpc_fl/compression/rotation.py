@@ -46,13 +46,18 @@ class Rotation:
             self._multiply(out[end], self._matrix)
         return out
 
+    def undo(self, array: Array, start: int = 0) -> None:
+        """Rotate a buffer back in place, or its part from ``start``, which must cut through no block."""
+        for end in reversed(self._ends):
+            if (stop := end.stop - start) <= array.size:
+                self._multiply(as_tensor(array)[stop - self._size : stop], self._matrix.T)
+        backend_of(array).rotate_blocks(array, move_like(self._flips, array), 1, array)
+
     def rotated_back(self, reading: Reading, like: Tensor) -> Reading:
         """Return a reading of the buffer whose rotation ``reading`` decodes to. It holds one (n,) tensor."""
         dense = torch.empty_like(like)
         reading.into(array := as_array(dense))
-        for end in reversed(self._ends):
-            self._multiply(dense[end], self._matrix.T)
-        backend_of(array).rotate_blocks(array, move_like(self._flips, array), 1, array)
+        self.undo(array)
 
         def add(weight: float, out: Array) -> None:
             as_tensor(out).add_(dense, alpha=weight)

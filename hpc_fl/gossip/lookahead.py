@@ -20,8 +20,8 @@ Because the residual decays, a sparsifier would never send an element whose upda
 element would never train. It may therefore select in a new random basis in every third round. On a
 periodic graph, each link does so in every third period.
 
-1-bit with its default blocks takes two fused passes over a node's buffers, one before the payloads are sent
-and one after they have arrived. All other cases take the general steps of :class:`EncodedMixer`.
+Top-k, and 1-bit with its default blocks, take two fused passes over a node's buffers, one before the payloads
+are sent and one after they have arrived. All other cases apply each payload by itself.
 """
 
 import math
@@ -37,11 +37,12 @@ from hpc_fl.collectives.dense.algorithm import keep_alive_on_error, wait_all
 from hpc_fl.collectives.messages import progress, send_gossip
 from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Request, Transport
-from hpc_fl.compression import Codec, Identity, OneBit, Payload
-from hpc_fl.compression.arrays import all_finite, as_array, move_all_like
+from hpc_fl.compression import Codec, Identity, OneBit, Payload, TopK
+from hpc_fl.compression.arrays import all_finite, as_array, as_tensor, move_all_like
 from hpc_fl.compression.backends import Array, backend_of, on_device
 from hpc_fl.compression.reading import Reading
 from hpc_fl.compression.rotation import Rotation
+from hpc_fl.compression.sections import sections_of
 from hpc_fl.compression.specs import SIGN_BLOCK
 from hpc_fl.core.multidevice import parts_of, place_like
 from hpc_fl.core.state import PartyStates
@@ -49,6 +50,7 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, NotFiniteError
 from hpc_fl.gossip.encoded import EncodedMixer, IncomingPayloads, Step, detached
 from hpc_fl.gossip.routes import Placement, Routes
+from hpc_fl.gossip.selection_table import SelectionTable
 from hpc_fl.gossip.sign_table import SignTable
 from hpc_fl.gossip.topology import MixingMatrix
 
@@ -58,7 +60,7 @@ _TREND_KEPT: Final = 0.5
 GAIN_SLOPE: Final = 0.7
 """The gain is this times l_i, up to its bound: about 0.25 for signs and 0.45 for top-k 1%."""
 _MOST_FUSED_SOURCES: Final = 16
-"""The fused passes hold all of a node's payloads at once. So many take 3/4 of the memory of its row."""
+"""The fused passes hold all of a node's payloads at once. Under 1-bit, so many take 3/4 of its row."""
 
 
 class Damping(NamedTuple):
@@ -133,9 +135,15 @@ class LookaheadMixer(EncodedMixer):
         self._introduces, self._damping = False, damping
         self._rotates = rotates
         self._rotation: Rotation | None = None
+        self._fuses_selections = False
+        self._squares: dict[int, Tensor] = {}
+        """||d_i||^2 of each node, between the fused passes of top-k."""
 
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
-        if self._can_fuse(rows, routes):
+        self._squares = {}
+        fuses = self._can_fuse(rows, routes)
+        self._fuses_selections = fuses and self.codec.selects
+        if fuses and not self.codec.selects:
             self._agree_on_rows(rows)
             self._prepare(rows, routes, round_)
             arrays = [as_array(row) for row in rows]
@@ -146,12 +154,13 @@ class LookaheadMixer(EncodedMixer):
 
     def _can_fuse(self, rows: Tensor, routes: Routes) -> bool:
         is_default = type(self.codec) is OneBit and self.codec.block == SIGN_BLOCK and not self._rotates
-        if not (is_default and self._kept and rows.numel() and max(routes.own) < 1):
+        is_top_k = type(self.codec) is TopK and len(sections_of(rows.shape[1])) == 1
+        if not ((is_default or is_top_k) and self._kept and rows.numel() and max(routes.own) < 1):
             return False
         return all(len(routes.matrix.sources(node)) <= _MOST_FUSED_SOURCES for node in self._nodes)
 
     def _mix_fused(self, rows: Tensor, arrays: Sequence[Array], routes: Routes) -> bool:
-        """Mix with the fused kernels. Return False, with nothing changed or sent, if a row is not finite."""
+        """Take 1-bit's fused passes. Return False, with nothing changed or sent, if a row is not finite."""
         backend, table = backend_of(arrays[0]), SignTable(arrays[0], len(rows), len(routes.received))
         states = [[*map(as_array, vars(self._kept[node]).values())] for node in self._nodes]
         for row, (x, (public, _, _, residual)) in enumerate(zip(arrays, states, strict=True)):
@@ -176,18 +185,15 @@ class LookaheadMixer(EncodedMixer):
         terms = move_all_like(
             [one for node in self._nodes for one in _terms(routes, node, places)], arrays[0]
         )
-        damping = self._damping
         for row, (x, state) in enumerate(zip(arrays, states, strict=True)):
-            numbers = (
-                self.step or 1.0,
-                self._gain(lost[row]),
-                damping.in_model,
-                damping.kept * (1 - damping.in_model),
-            )
-            backend.mix_lookahead(
-                *[table.bits, table.scales, *terms[2 * row : 2 * row + 2], *numbers, x, *state]
-            )
+            payloads = table.bits, table.scales, *terms[2 * row : 2 * row + 2]
+            backend.mix_lookahead(*[*payloads, *self._factors(lost[row]), x, *state])
         return True
+
+    def _factors(self, lost: float) -> tuple[float, ...]:
+        """Return the fused kernels' step, gain, share in the model and kept share, given l_i."""
+        kept, _, in_model = self._damping
+        return self.step or 1.0, self._gain(lost), in_model, kept * (1 - in_model)
 
     def _gain(self, lost: float) -> float:
         """Return a_i, given l_i. Rounding hides the order of l_i's sums, which depends on the devices."""
@@ -215,7 +221,14 @@ class LookaheadMixer(EncodedMixer):
     def _encode(self, codec: Codec, node: int, x: Tensor, round_: int) -> Payload:
         kept = self._kept[node]
         # d_i = x_i + e_i - h_i takes the place of e_i. Subtracting the payload later leaves d_i - q_i there.
-        difference = kept.residual.add_(x).sub_(kept.public)
+        difference = kept.residual
+        if self._fuses_selections:
+            backend = backend_of(array := as_array(x))
+            squares = backend.empty(-(-array.size // SIGN_BLOCK), "float32")
+            backend.store_difference(array, as_array(kept.public), as_array(difference), squares)
+            self._squares[node] = as_tensor(squares).sum(dtype=torch.float64)
+        else:
+            difference.add_(x).sub_(kept.public)
         try:
             encoded = difference if self._rotation is None else self._rotation.rotated(difference)
             return detached(codec.encode(encoded), encoded)
@@ -225,6 +238,32 @@ class LookaheadMixer(EncodedMixer):
             raise
 
     def _apply(
+        self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: IncomingPayloads
+    ) -> None:
+        if self._fuses_selections and all(one is not None for one in own):
+            self._mix_selections(rows, routes, [one for one in own if one is not None], arrivals)
+        else:
+            self._apply_each(rows, routes, own, arrivals)
+
+    def _mix_selections(
+        self, rows: Tensor, routes: Routes, own: list[Payload], arrivals: IncomingPayloads
+    ) -> None:
+        """Take the second fused pass of top-k."""
+        table = SelectionTable(rows[0], dict(zip(self._nodes, own, strict=True)), self._rotation)
+        table.receive(arrivals)
+        for row, node in enumerate(self._nodes):
+            whole, sources = float(self._squares[node]), sorted(routes.matrix.sources(node))
+            lost = max(0.0, 1 - table.squared_norm(node) / whole) if 0 < whole < math.inf else 0.0
+            numbers = routes.own[row], *self._factors(lost)
+            buffers = [*map(as_array, (rows[row], *vars(self._kept[node]).values()))]
+            for number, tile in enumerate(table.tiles):
+                x, *state = (one[tile] for one in buffers)
+                # The residual holds all that is needed of the row, which can so take the neighbours' sum.
+                table.decode(sources, number, x)
+                table.decode([(node, 1.0)], number, sent := table.scratch[: x.size])
+                backend_of(x).mix_decoded(*[sent, *numbers, x, *state])
+
+    def _apply_each(
         self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: IncomingPayloads
     ) -> None:
         kept, gains = [self._kept[node] for node in self._nodes], dict[int, float]()

@@ -57,6 +57,7 @@ struct RoundedTerms {
 constexpr int SIGN_BLOCK = 64;
 
 // The arguments of the kernel mix_lookahead. Each of the payloads has `nbytes` of bits and `blocks` scales.
+// mix_decoded has no payloads, and one weight.
 struct Lookahead {
     const uint8_t* rows;
     const float* scales;
@@ -135,6 +136,9 @@ struct Blocks {
     void (*encode_difference)(const float* x, const float* shared, const float* residual, int64_t begin, int64_t end,
                               uint8_t* bits, float* scales, float* squares);
     void (*mix_lookahead)(const Lookahead& terms, int64_t begin, int64_t end);
+    void (*store_difference)(const float* x, const float* shared, float* residual, int64_t begin, int64_t end,
+                             float* squares);
+    void (*mix_decoded)(const Lookahead& terms, const float* sent, int64_t begin, int64_t end);
 
     // The kernel rotate_blocks for n elements in whole blocks.
     void (*rotate_blocks)(const float* x, const float* factors, bool inverse, float* out, int64_t n);

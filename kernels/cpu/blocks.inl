@@ -295,7 +295,7 @@ namespace {
 constexpr Blocks table(const char* name, bool (*supported)()) {
     return {name, supported, select,     count,         sign,        unsign,    add_signs, write_signs,
             add,  quantize,  dequantize, round_nearest, sum_rounded, scale_add, to_halves, from_halves,
-            encode_difference, mix_lookahead, rotate_blocks, encode_rotated, add_rotated};
+            encode_difference, mix_lookahead, store_difference, mix_decoded, rotate_blocks, encode_rotated, add_rotated};
 }
 
 }  // namespace

@@ -59,6 +59,26 @@ void mix_lookahead(const Run& run, Array<const uint8_t, 2> rows, Array<const flo
     for_ranges(run, n, [&](int64_t begin, int64_t end) { run.blocks.mix_lookahead(terms, begin, end); });
 }
 
+void store_difference(const Run& run, Array<const float> x, Array<const float> shared, Array<float> residual,
+                      Array<float> squares) {
+    require(shared.size == x.size && residual.size == x.size && squares.size == blocks_in(x.size, SIGN_BLOCK));
+    for_ranges(run, x.size, [&](int64_t begin, int64_t end) {
+        run.blocks.store_difference(x.data, shared.data, residual.data, begin, end, squares.data);
+    });
+}
+
+void mix_decoded(const Run& run, Array<const float> sent, double weight, double step, double gain, double in_model,
+                 double kept, Array<float> x, Array<float> shared, Array<float> pull, Array<float> trend,
+                 Array<float> residual) {
+    const int64_t n = x.size;
+    require(sent.size == n && shared.size == n && pull.size == n && trend.size == n && residual.size == n);
+    const float own = static_cast<float>(weight);
+    const Lookahead terms{nullptr, nullptr, 0, 0, nullptr, &own, 1,
+                          static_cast<float>(step), static_cast<float>(gain), static_cast<float>(in_model),
+                          static_cast<float>(kept), x.data, shared.data, pull.data, trend.data, residual.data};
+    for_ranges(run, n, [&](int64_t begin, int64_t end) { run.blocks.mix_decoded(terms, sent.data, begin, end); });
+}
+
 void rotate_blocks(const Run& run, Array<const float> x, Array<const uint8_t> flips, int64_t inverse, Array<float> out) {
     require(out.size == x.size && (inverse == 0 || inverse == 1));
     const auto factors = factors_of(flips);

@@ -47,6 +47,37 @@ void encode_difference(const float* x, const float* shared, const float* residua
     __builtin_memcpy(bits + i / 8, &word, (end - i + 7) / 8);
 }
 
+// Returns the block's sum of squares.
+[[gnu::always_inline]] inline float store_block(const float* x, const float* shared, float* residual) {
+    F squares[SIGN_VECTORS];
+#pragma GCC unroll 16
+    for (int k = 0; k < SIGN_VECTORS; ++k) {
+        const F d = (load(residual + k * W) + load(x + k * W)) - load(shared + k * W);
+        store(residual + k * W, d), squares[k] = d * d;
+    }
+    return sum_by_halves(squares);
+}
+
+void store_difference(const float* x, const float* shared, float* residual, int64_t begin, int64_t end, float* squares) {
+    int64_t i = begin;
+    for (; i + SIGN_BLOCK <= end; i += SIGN_BLOCK) {
+        for (int64_t j = i; j < i + SIGN_BLOCK; j += LINE) prefetch(x + j), prefetch(shared + j), prefetch(residual + j);
+        squares[i / SIGN_BLOCK] = store_block(x + i, shared + i, residual + i);
+    }
+    if (i == end) return;
+    float last[3][SIGN_BLOCK] = {};
+    const float* const inputs[] = {x, shared, residual};
+    for (int k = 0; k < 3; ++k) __builtin_memcpy(last[k], inputs[k] + i, 4 * (end - i));
+    squares[i / SIGN_BLOCK] = store_block(last[0], last[1], last[2]);
+    __builtin_memcpy(residual + i, last[2], 4 * (end - i));
+}
+
+[[gnu::always_inline]] inline void store_mixed(const Lookahead& terms, int64_t i, F shared, F pull, F trend, F rest) {
+    store(terms.x + i, shared + terms.step * pull + terms.gain * trend + terms.in_model * rest);
+    store(terms.shared + i, shared), store(terms.pull + i, pull), store(terms.trend + i, trend);
+    store(terms.residual + i, terms.kept * rest);
+}
+
 // Mixes four vectors from element i of `terms`, whose signs and scales are those of element `at` of the payloads.
 // Only `nbytes` bytes of signs are read.
 [[gnu::always_inline]] inline void mix_vectors(const Lookahead& terms, int64_t i, int64_t at, int64_t nbytes) {
@@ -70,15 +101,12 @@ void encode_difference(const float* x, const float* shared, const float* residua
     };
     take(0, true);
     for (int64_t place = 1; place < terms.count; ++place) take(place, false);
-    for (int k = 0; k < 4; ++k) {
-        const int64_t j = i + k * W;
-        store(terms.x + j, shared[k] + terms.step * pull[k] + terms.gain * trend[k] + terms.in_model * rest[k]);
-        store(terms.shared + j, shared[k]), store(terms.pull + j, pull[k]), store(terms.trend + j, trend[k]);
-        store(terms.residual + j, terms.kept * rest[k]);
-    }
+    for (int k = 0; k < 4; ++k) store_mixed(terms, i + k * W, shared[k], pull[k], trend[k], rest[k]);
 }
 
-void mix_lookahead(const Lookahead& given, int64_t begin, int64_t end) {
+// Runs mix(terms, i, at, length) for every four vectors. Element i of its terms is element `at` of the whole row.
+template <typename Mix>
+[[gnu::always_inline]] inline void mix_range(const Lookahead& given, int64_t begin, int64_t end, const Mix& mix) {
     constexpr int64_t FOUR = 4 * W;
     const Lookahead terms = given;  // No store can change a copy, so it stays in registers.
     float* const buffers[] = {terms.x, terms.shared, terms.pull, terms.trend, terms.residual};
@@ -86,15 +114,39 @@ void mix_lookahead(const Lookahead& given, int64_t begin, int64_t end) {
     for (; i + FOUR <= end; i += FOUR) {
         for (float* buffer : buffers)
             for (int64_t j = 0; j < FOUR; j += LINE) prefetch_for_signs<STORED>(buffer + i + j);
-        mix_vectors(terms, i, i, FOUR / 8);
+        mix(terms, i, i, FOUR);
     }
     if (i == end) return;
     float last[5][FOUR] = {};
     for (int k = 0; k < 5; ++k) __builtin_memcpy(last[k], buffers[k] + i, 4 * (end - i));
     Lookahead padded = terms;
     padded.x = last[0], padded.shared = last[1], padded.pull = last[2], padded.trend = last[3], padded.residual = last[4];
-    mix_vectors(padded, 0, i, (end - i + 7) / 8);
+    mix(padded, 0, i, end - i);
     for (int k = 0; k < 5; ++k) __builtin_memcpy(buffers[k] + i, last[k], 4 * (end - i));
+}
+
+void mix_lookahead(const Lookahead& given, int64_t begin, int64_t end) {
+    const auto mix = [](const Lookahead& terms, int64_t i, int64_t at, int64_t length) __attribute__((always_inline)) {
+        mix_vectors(terms, i, at, (length + 7) / 8);
+    };
+    mix_range(given, begin, end, mix);
+}
+
+void mix_decoded(const Lookahead& given, const float* sent, int64_t begin, int64_t end) {
+    const float weight = given.weights[0];
+    const auto mix = [=](const Lookahead& terms, int64_t i, int64_t at, int64_t length) __attribute__((always_inline)) {
+        float last[4 * W];
+        const float* from = sent + at;
+        if (length < 4 * W) __builtin_memset(last, 0, sizeof last), __builtin_memcpy(last, from, 4 * length), from = last;
+        for (int64_t j = 0; j < 4 * W; j += LINE) prefetch(sent + at + j);
+        for (int k = 0; k < 4; ++k) {
+            const int64_t j = i + k * W;
+            const F own = load(from + k * W), others = load(terms.x + j);
+            store_mixed(terms, j, load(terms.shared + j) + own, load(terms.pull + j) + (weight - 1) * own + others,
+                        load(terms.trend + j) * 0.5f + weight * own + others, load(terms.residual + j) - own);
+        }
+    };
+    mix_range(given, begin, end, mix);
 }
 
 }  // namespace

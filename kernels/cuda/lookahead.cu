@@ -1,7 +1,9 @@
-// The two passes of lookahead gossip with 1-bit. hpc_fl/compression/backends/lookahead.py defines the arithmetic.
+// The two passes of lookahead gossip. hpc_fl/compression/backends/lookahead.py defines the arithmetic.
 //
-//   lookahead_encode  12.25 B an element
-//   lookahead_mix     40 + 3 k / 16 B, for k payloads
+//   lookahead_encode   12.25 B an element, under 1-bit
+//   lookahead_mix      40 + 3 k / 16 B, for k payloads
+//   lookahead_store    16.06 B, under top-k
+//   lookahead_decoded  44 B
 #include "common.cuh"
 
 constexpr int SIGN_BLOCK = 64;
@@ -52,6 +54,37 @@ lookahead_mix(const u8* rows, const float* scales, i64 m, const int* sources, co
             p = __fadd_rn(p, __fmul_rn(k ? weights[k] : __fsub_rn(weights[k], 1.0f), sent));
             t = __fadd_rn(t, __fmul_rn(weights[k], sent));
         }
+        const float mixed = __fadd_rn(__fadd_rn(h, __fmul_rn(step, p)), __fmul_rn(gain, t));
+        x[i] = __fadd_rn(mixed, __fmul_rn(in_model, rest));
+        shared[i] = h, pull[i] = p, trend[i] = t, residual[i] = __fmul_rn(kept, rest);
+    }
+}
+
+KERNEL(THREADS)
+lookahead_store(i64 n, const float* x, const float* shared, float* residual, float* squares) {
+    const i64 first = ((i64)blockIdx.x * WARPS + warp()) * CHUNK;
+#pragma unroll 4
+    for (i64 start = first; start < first + CHUNK && start < n; start += SIGN_BLOCK) {
+        float d[2] = {};
+        for (int half = 0; half < 2; ++half) {
+            const i64 i = start + 32 * half + lane();
+            if (i < n) residual[i] = d[half] = __fsub_rn(__fadd_rn(residual[i], x[i]), shared[i]);
+        }
+        const float square = warp_sum(__fadd_rn(__fmul_rn(d[0], d[0]), __fmul_rn(d[1], d[1])));
+        if (lane() == 0) squares[start / SIGN_BLOCK] = square;
+    }
+}
+
+KERNEL(THREADS)
+lookahead_decoded(const float* sent, float weight, float step, float gain, float in_model, float kept, i64 n, float* x,
+                  float* shared, float* pull, float* trend, float* residual) {
+#pragma unroll
+    for (int run = 0; run < QUADS; ++run) {
+        const i64 i = ((i64)blockIdx.x * QUADS + run) * THREADS + threadIdx.x;
+        if (i >= n) return;
+        const float own = sent[i], others = x[i], h = __fadd_rn(shared[i], own), rest = __fsub_rn(residual[i], own);
+        const float p = __fadd_rn(__fadd_rn(pull[i], __fmul_rn(__fsub_rn(weight, 1.0f), own)), others);
+        const float t = __fadd_rn(__fadd_rn(__fmul_rn(trend[i], 0.5f), __fmul_rn(weight, own)), others);
         const float mixed = __fadd_rn(__fadd_rn(h, __fmul_rn(step, p)), __fmul_rn(gain, t));
         x[i] = __fadd_rn(mixed, __fmul_rn(in_model, rest));
         shared[i] = h, pull[i] = p, trend[i] = t, residual[i] = __fmul_rn(kept, rest);

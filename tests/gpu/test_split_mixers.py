@@ -47,6 +47,7 @@ OTHERS = {
         TrainingMixers(OneBit(block=64), "lookahead", damping=Damping(0.5, 0.1, 0.6)),
         ((0, 1), (2,)),
     ),
+    "lookahead, rotated": (TrainingMixers(TopK(ratio=0.1), "lookahead", rotates=True), ((0, 2), (1,))),
     "lookahead, top-k": (TrainingMixers(TopK(ratio=0.1), "lookahead"), ((0,), (1,))),
     "pairwise": (partial(PairwiseMixer, timeout=60), ((0,), (1,))),
     "group leader": (TWO_GROUPS, ((0, 1, 2), (3,))),

@@ -36,6 +36,8 @@ def law_lookahead(subject, n):
         terms = np.array(sources, np.int32), generator.random(len(sources), np.float32)
         state = x, public, pull, trend, residual
         _same(subject, "mix_lookahead", [rows, abs(scales), *terms, 0.9, 0.25, in_model, 0.6, *state], shift)
+        _same(subject, "store_difference", [x, public, residual, outputs[2]], shift)
+        _same(subject, "mix_decoded", [_floats(generator, n), 0.3, 0.9, 0.25, in_model, 0.6, *state], shift)
 
 
 def law_rotation(subject, n):

@@ -154,6 +154,13 @@ class Cuda:
         args = (*payloads, *numbers, np.int64(x.size), x, *state)
         self._run("lookahead", "lookahead_mix", _parts(x.size, ITEMS), args)
 
+    def store_difference(self, x: Array, *rest: Array) -> None:
+        self._run("lookahead", "lookahead_store", _parts(x.size, CHUNK * WARPS), (np.int64(x.size), x, *rest))
+
+    def mix_decoded(self, sent: Array, *rest: Any) -> None:
+        args = (sent, *map(_float32, rest[:5]), np.int64(sent.size), *rest[5:])
+        self._run("lookahead", "lookahead_decoded", _parts(sent.size, ITEMS), args)
+
     def rotate_blocks(self, x: Array, flips: Array, inverse: int, out: Array) -> None:
         args = (x, np.int64(x.size), flips, np.int32(inverse), out)
         self._run("rotation", "rotation_blocks", _parts(x.size, ROTATED_BLOCK * WARPS), args)

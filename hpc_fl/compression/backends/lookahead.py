@@ -1,6 +1,7 @@
-"""Reference kernels for the two passes of lookahead gossip with 1-bit (:mod:`hpc_fl.gossip.lookahead`).
+"""Reference kernels for the two passes of lookahead gossip (:mod:`hpc_fl.gossip.lookahead`).
 
-Both work on the difference d = (residual + x) - public, in blocks of 64 elements that share a scale.
+All work on the difference d = (residual + x) - public. 1-bit's passes encode and decode it themselves, in
+blocks of 64 elements that share a scale. Top-k's passes surround the kernels that select and decode.
 """
 
 from typing import Annotated
@@ -86,6 +87,39 @@ class LookaheadKernels:
                 public += sent
             pull += (weight if place else weight - np.float32(1)) * sent
             trend += weight * sent
+        x[:] = public + np.float32(step) * pull + np.float32(gain) * trend + np.float32(in_model) * rest
+        residual[:] = np.float32(kept) * rest
+
+    def store_difference(self, x: Update, public: Update, residual: Sum, squares: ByBlock) -> None:
+        """Overwrite ``residual`` with d, and write the sum of squares of each of its blocks."""
+        with np.errstate(over="ignore", invalid="ignore"):
+            residual[:] = (residual + x) - public
+            squares[:] = sum_by_halves(
+                np.pad(residual * residual, (0, -len(x) % SIGN_BLOCK)).reshape(-1, SIGN_BLOCK)
+            )
+
+    def mix_decoded(
+        self,
+        sent: Update,
+        weight: float,
+        step: float,
+        gain: float,
+        in_model: float,
+        kept: float,
+        x: Sum,
+        public: Sum,
+        pull: Sum,
+        trend: Sum,
+        residual: Sum,
+    ) -> None:
+        """Compute :meth:`mix_lookahead` from decoded payloads, after :meth:`store_difference`.
+
+        ``sent`` is q_0 and ``weight`` is w_0. On entry, ``x`` holds w_1 q_1 + w_2 q_2 + ...
+        """
+        rest, own = residual - sent, np.float32(weight)
+        public += sent
+        pull[:] = pull + (own - np.float32(1)) * sent + x
+        trend[:] = trend * np.float32(0.5) + own * sent + x
         x[:] = public + np.float32(step) * pull + np.float32(gain) * trend + np.float32(in_model) * rest
         residual[:] = np.float32(kept) * rest
 

@@ -258,6 +258,19 @@ class _SpanKernels:
                 own = [written.enter_context(run.write(one)) for one in buffers]
                 self._on(run.device).mix_lookahead(*[*payloads, *numbers, *own])
 
+    def store_difference(self, x: Array, public: Array, residual: Array, squares: Array) -> None:
+        with self._outputs() as output:
+            for run in runs_of(x, SIGN_BLOCK):
+                sums = output(run, squares[run.blocks(SIGN_BLOCK)])
+                with run.write(residual) as target:
+                    self._on(run.device).store_difference(run.read(x), run.read(public), target, sums)
+
+    def mix_decoded(self, sent: Array, *rest: Any) -> None:
+        for run in runs_of(sent):
+            with ExitStack() as written:
+                own = [written.enter_context(run.write(one)) for one in rest[5:]]
+                self._on(run.device).mix_decoded(run.read(sent), *[*rest[:5], *own])
+
     def rotate_blocks(self, x: Array, flips: Array, inverse: int, out: Array) -> None:
         for run in runs_of(x, ROTATED_BLOCK):
             with run.write(out) as target:

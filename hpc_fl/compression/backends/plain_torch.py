@@ -16,9 +16,11 @@ from torch import Tensor
 from hpc_fl.compression.backends.backend import SIGNATURES, Backend
 from hpc_fl.compression.backends.plain_torch_gossip import (
     encode_difference,
+    mix_decoded,
     mix_lookahead,
     pack_signs,
     rotate_blocks,
+    store_difference,
     with_signs,
 )
 from hpc_fl.compression.backends.plain_torch_rounding import add_rounded, sum_rounded
@@ -148,6 +150,8 @@ KERNELS: Final[dict[str, Any]] = {
     "sum_rounded": sum_rounded,
     "encode_difference": encode_difference,
     "mix_lookahead": mix_lookahead,
+    "store_difference": store_difference,
+    "mix_decoded": mix_decoded,
     "rotate_blocks": rotate_blocks,
 }
 """The kernels by their names in :class:`Backend`, which defines their results."""

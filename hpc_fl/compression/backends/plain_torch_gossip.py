@@ -64,6 +64,23 @@ def mix_lookahead(
     residual.copy_(kept * rest)
 
 
+def store_difference(x: Tensor, public: Tensor, residual: Tensor, squares: Tensor) -> None:
+    """Compute :meth:`~.lookahead.LookaheadKernels.store_difference`."""
+    blocks = pad(residual.add_(x).sub_(public), (0, -len(x) % SIGN_BLOCK)).view(-1, SIGN_BLOCK)
+    squares.copy_(sum_by_halves(blocks.square_()))
+
+
+def mix_decoded(
+    sent: Tensor, weight: float, step: float, gain: float, in_model: float, kept: float, *buffers: Tensor
+) -> None:
+    """Compute :meth:`~.lookahead.LookaheadKernels.mix_decoded`."""
+    (x, public, pull, trend, residual), own = buffers, torch.tensor(weight, dtype=torch.float32, device="cpu")
+    pull.add_(float(own - 1) * sent).add_(x)
+    trend.mul_(0.5).add_(weight * sent).add_(x)
+    x.copy_(public.add_(sent)).add_(step * pull).add_(gain * trend).add_(in_model * residual.sub_(sent))
+    residual.mul_(kept)
+
+
 def rotate_blocks(x: Tensor, flips: Tensor, inverse: int, out: Tensor) -> None:
     """Compute :meth:`~.rotation.RotationKernels.rotate_blocks`."""
     whole, factors = len(x) - len(x) % ROTATED_BLOCK, with_signs(x.new_full((ROTATED_BLOCK,), 1 / 16), flips)

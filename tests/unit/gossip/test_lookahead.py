@@ -24,10 +24,10 @@ def normal(seed, *shape):
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
 
 
-def made(codec, schedule, method="lookahead", transport=None, placement=None, ledger=None):
+def made(codec, schedule, method="lookahead", transport=None, placement=None, ledger=None, **options):
     placement = placement or (tuple(range(schedule.size)),)
     damping = codec and choose(GossipRun(codec, N, schedule, DPSGD()), "lookahead").models.damping
-    mixers = TrainingMixers(codec, method, schedule.period, damping=damping)
+    mixers = TrainingMixers(codec, method, schedule.period, damping=damping, **options)
     return mixers(transport or solo(), ledger or Ledger(), placement)
 
 
@@ -53,16 +53,38 @@ def test_a_lossless_codec_gives_dense_gossip(graph):
     torch.testing.assert_close(found, expected)
 
 
+@pytest.mark.parametrize("placement", [((0, 3), (1, 2, 4)), ((4,), (0, 2), (1, 3))])
+def test_fused_top_k_is_bitwise_identical_on_any_placement_and_after_a_resume(placement):
+    schedule = Schedule(topology.exponential(5))
+
+    def run(transport, placement, *spells):
+        nodes, state = list(placement[transport.rank]), None
+        rows = torch.zeros(len(nodes), N)
+        for rounds in spells:
+            mixer = made(TopK(ratio=0.2), schedule, "lookahead", transport, placement, rotates=True)
+            mixer.agree(rows[0]) if state is None else mixer.restore(state)
+            trained(mixer, schedule, rows, rounds, nodes)
+            state = mixer.state()
+        return rows
+
+    expected = run(solo(), (tuple(range(5)),), range(7))
+    found = run_ranks(len(placement), lambda one: run(one, placement, range(2), range(2, 7)))
+    assert all(torch.equal(rows, expected[list(nodes)]) for rows, nodes in zip(found, placement, strict=True))
+
+
 @pytest.mark.parametrize("graph", [topology.ring, topology.one_peer_exponential, topology.star])
-def test_the_fused_passes_give_the_rows_of_the_general_ones(graph, monkeypatch):
+@pytest.mark.parametrize("codec", [SIGNS, TopK(ratio=0.05)], ids=["signs", "rotated top-k"])
+def test_the_fused_passes_give_the_rows_of_the_general_ones(codec, graph, monkeypatch):
     def run():
-        mixer = made(SIGNS, schedule)
+        mixer = made(codec, schedule, rotates=codec.selects)
         mixer.agree(torch.zeros(N))
         return trained(mixer, schedule, torch.zeros(5, N), range(4))
 
     schedule = Schedule(graph(5))
+    monkeypatch.setattr("hpc_fl.gossip.selection_table._TILE", 256)
+    monkeypatch.setitem(globals(), "N", 1301)  # Several tiles, and a last block that is not whole.
     with monkeypatch.context() as patched:
-        patched.setattr(LookaheadMixer, "_apply", None)
+        patched.setattr(LookaheadMixer, "_apply_each", None)
         fused = run()
     monkeypatch.setattr(LookaheadMixer, "_can_fuse", lambda *_: False)
     torch.testing.assert_close(fused, run())

@@ -55,6 +55,11 @@ def calls() -> dict[str, Arguments]:
             "in_model": 0.5, "kept": 0.5,
             **{name: floats(N) for name in ("x", "public", "pull", "trend", "residual")},
         },
+        "store_difference": {"x": floats(N), "public": out * 2, "residual": out, "squares": few[:1].copy()},
+        "mix_decoded": {
+            "sent": out, "weight": 0.5, "step": 1.0, "gain": 0.25, "in_model": 0.5, "kept": 0.5,
+            **{name: floats(N) for name in ("x", "public", "pull", "trend", "residual")},
+        },
         "rotate_blocks": {"x": out * 2, "flips": flips, "inverse": 1, "out": out},
         "encode_rotated": {
             "x": out * 2, "flips": flips, "sent": out, "bits": flips * 2, "scales": halves[:1].copy(),
