@@ -36,6 +36,7 @@ _PATH_ROUNDS: Final = 100
 _MOST_DETOUR: Final = 20.0
 """The path over the sum's length. It is at most 1 for equal aggregates, and about 7 for pure noise."""
 _SPIKE_DETOUR: Final = 2.5
+"""Error feedback spreads a spike over a few aggregates, whose path stays below this multiple of their sum."""
 _SKETCH: Final = 1021
 """The numbers that stand for the sum, whatever the model's size. A prime does not match a layer's width."""
 _CHUNK: Final = 4096 * _SKETCH
@@ -116,9 +117,8 @@ class OscillationGuard:
         self._calmest = min(self._calmest or inf, length)
         growth = length / self._calmest
         # Growth makes up for up to half of the detour.
-        allowed = (
-            _MOST_DETOUR * progress / (2.0 if self.is_bounded else min(max(1.0, growth / self._filling), 2.0))
-        )
+        urgency = 2.0 if self.is_bounded else min(max(1.0, growth / self._filling), 2.0)
+        allowed = _MOST_DETOUR * progress / urgency
         if growth > self.growth and length > self._harmless and self._path > allowed:
             self.alarm(is_mild=self._sparse and self._path < 2 * _MOST_DETOUR * progress)
 

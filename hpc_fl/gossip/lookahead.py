@@ -258,7 +258,7 @@ class LookaheadMixer(EncodedMixer):
             buffers = [*map(as_array, (rows[row], *vars(self._kept[node]).values()))]
             for number, tile in enumerate(table.tiles):
                 x, *state = (one[tile] for one in buffers)
-                # The residual holds all that is needed of the row, which can so take the neighbours' sum.
+                # The residual holds what is needed of the row, so the row can take the neighbours' sum.
                 table.decode(sources, number, x)
                 table.decode([(node, 1.0)], number, sent := table.scratch[: x.size])
                 backend_of(x).mix_decoded(*[sent, *numbers, x, *state])

@@ -60,7 +60,7 @@ class SelectionTable:
 
     def squared_norm(self, node: int) -> float:
         """Return the sum of squares of a hosted node's selection."""
-        return float(as_tensor(self._selections[node][1]).square().sum())
+        return float(as_tensor(self._selections[node][1]).square().sum(dtype=torch.float64))
 
     def decode(self, sources: Sequence[tuple[int, float]], number: int, out: Array) -> None:
         """Write a tile of the weighted sum of those ``sources`` that have sent a payload, in their order."""

@@ -20,6 +20,7 @@ def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("ddp")
     with only_expected_warnings(folder) as expected:
         expected.append("residuals add 3.0 model sizes")  # Lightning's example keeps all, to resume exactly.
+        expected.append("which slows Adam down")  # A released example has top-k 1% under Adam.
         code, output = torchrun(2, Path(__file__).with_name("ddp_examples_job.py"), folder=folder, **OFFLINE)
         assert code == 0, output
     return folder
