@@ -81,6 +81,8 @@ relay_errors() {
     trap '' TERM USR1
     local LC_ALL=C line rule='' held='' inside=''
     local report='^(prterun|mpirun|srun returned|Primary job|[OP]RTE has lost|An? .*daemon has)'
+    # Outside its reports, mpirun logs each message to a daemon that Slurm has already ended.
+    local log_line='^(Abort is in progress|\[[^ ]+\] (oob:tcp|\[prterun-))'
     local crash='^srun: error: .* tasks? [-,0-9]+: (Exited with|Killed|Out Of Memory|Segmentation|Abort|Bus error)'
     while true; do
         IFS= read -r -t 20 line || {
@@ -93,7 +95,7 @@ relay_errors() {
         if [[ "$line" == *"$LAST_LINE "* ]]; then
             if [[ -z "$held" || "$line" == *" $EXIT_RESUME" ]] || preempted || ended_by_slurm; then held=''; fi
             break
-        elif [[ -n "$inside" || "$line" == 'Abort is in progress'* ]]; then
+        elif [[ -n "$inside" || "$line" =~ $log_line ]]; then
             held+="$line"$'\n'
             [[ "$line" != ----------* ]] || inside=''
         elif [[ -n "$rule" && "$line" =~ $report ]]; then

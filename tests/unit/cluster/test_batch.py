@@ -334,7 +334,13 @@ def test_a_stop_before_the_ranks_are_ready_cancels_unless_requeued(
     )
     rule = "-" * 74
     warning = f"{rule}\na warning\n{rule}\n"
-    Path("errors").write_text(f"{warning}{rule}\nprterun noticed\nsignal 10\n{rule}\n\0last words")
+    lost_daemon = (
+        "[n1:05115] oob:tcp: send_msg: write failed: Broken pipe (32) [sd = 19]\n"
+        "[n1:05115] [prterun-n1-5115@0,0]-[prterun-n1-5115@0,1] prte_oob_tcp_peer_send_handler: unable\n"
+    )
+    Path("errors").write_text(
+        f"{warning}{lost_daemon}{rule}\nprterun noticed\nsignal 10\n{rule}\n\0last words"
+    )
     ranks = "cat errors >&2; kill -TERM $PPID; exec sleep 60"
     job = f"SLURM_JOB_ID=7; python=(env); launcher=(bash -c '{ranks}'); source {BODY}"
     done = subprocess.run(["bash", "-c", job], capture_output=True, text=True, check=False, timeout=60)
@@ -342,6 +348,7 @@ def test_a_stop_before_the_ranks_are_ready_cancels_unless_requeued(
     assert warning in done.stderr
     assert "last words" in done.stderr
     assert "signal 10" not in done.stderr
+    assert "oob" not in done.stderr
     assert "\0" not in done.stderr
 
 
