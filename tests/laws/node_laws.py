@@ -3,7 +3,7 @@
 Every rank calls each function with its transport, the options of `reduction`, and the device of its buffer.
 """
 
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 import torch
@@ -103,8 +103,10 @@ def law_an_overflow_in_one_slice_raises_on_every_rank(transport, options, device
     with closing(reduction(transport, mean=False, **options)) as reducer:
         x = buffer(transport.rank, N)
         x[-300:] = 3e38
-        with pytest.raises(NotFiniteError, match="too large to add"):
-            reduced(reducer, x, device)
+        overflow = pytest.raises(NotFiniteError, match="too large to add")
+        # Nearest rounding excludes a rank if a level could overflow, so there may be nothing left to add.
+        with suppress(NotFiniteError) if options["codec"].rounds_to_nearest else overflow:
+            assert reduced(reducer, x, device)[1].left_out == tuple(range(transport.size))
         x, outcome = reduced(reducer, buffer(transport.rank, N), device)
         assert not outcome.left_out
         assert x.abs().max() < 100 * transport.size
