@@ -30,28 +30,32 @@ class Rotation:
     Args:
         n: The length of the buffers.
         key: Selects the signs.
+
+    Attributes:
+        flips: The signs, as the kernels take them.
+        tail: The start of the overlapping blocks, or n. The kernels' whole blocks cover all before it.
     """
 
     def __init__(self, n: int, key: int) -> None:
-        self._flips = random_flips(key)
+        self.flips = random_flips(key)
         self._size = size = min(ROTATED_BLOCK, 1 << max(0, n.bit_length() - 1))
-        first = [slice(size)] if 0 < n < ROTATED_BLOCK else []
+        first = [slice(0, size)] if 0 < n < ROTATED_BLOCK else []
         self._ends = first + ([slice(n - size, n)] if n % size else [])
+        self.tail = max(0, n // ROTATED_BLOCK - 1) * ROTATED_BLOCK if self._ends else n
 
     def rotated(self, x: Tensor) -> Tensor:
         """Return the rotation of ``x`` (n,) as a new tensor."""
         out, array = torch.empty_like(x), as_array(x)
-        backend_of(array).rotate_blocks(array, move_like(self._flips, array), 0, as_array(out))
+        backend_of(array).rotate_blocks(array, move_like(self.flips, array), 0, as_array(out))
         for end in self._ends:
             self._multiply(out[end], self._matrix)
         return out
 
     def undo(self, array: Array, start: int = 0) -> None:
-        """Rotate a buffer back in place, or its part from ``start``, which must cut through no block."""
+        """Rotate a buffer back in place, or its end from ``start``, which must cut through no block."""
         for end in reversed(self._ends):
-            if (stop := end.stop - start) <= array.size:
-                self._multiply(as_tensor(array)[stop - self._size : stop], self._matrix.T)
-        backend_of(array).rotate_blocks(array, move_like(self._flips, array), 1, array)
+            self._multiply(as_tensor(array)[end.start - start : end.stop - start], self._matrix.T)
+        backend_of(array).rotate_blocks(array, move_like(self.flips, array), 1, array)
 
     def rotated_back(self, reading: Reading, like: Tensor) -> Reading:
         """Return a reading of the buffer whose rotation ``reading`` decodes to. It holds one (n,) tensor."""
@@ -70,7 +74,7 @@ class Rotation:
         hadamard = np.ones((1, 1))
         while len(hadamard) < self._size:
             hadamard = np.block([[hadamard, hadamard], [hadamard, -hadamard]])
-        return torch.from_numpy(hadamard * np.sign(factors_of(self._flips)[: self._size]) / self._size**0.5)
+        return torch.from_numpy(hadamard * np.sign(factors_of(self.flips)[: self._size]) / self._size**0.5)
 
     @staticmethod
     def _multiply(block: Tensor, matrix: Tensor) -> None:

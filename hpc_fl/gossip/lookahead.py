@@ -50,7 +50,7 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, NotFiniteError
 from hpc_fl.gossip.encoded import EncodedMixer, IncomingPayloads, Step, detached
 from hpc_fl.gossip.routes import Placement, Routes
-from hpc_fl.gossip.selection_table import SelectionTable
+from hpc_fl.gossip.selection_table import receive_selections, tables_of
 from hpc_fl.gossip.sign_table import SignTable
 from hpc_fl.gossip.topology import MixingMatrix
 
@@ -60,7 +60,7 @@ _TREND_KEPT: Final = 0.5
 GAIN_SLOPE: Final = 0.7
 """The gain is this times l_i, up to its bound: about 0.25 for signs and 0.45 for top-k 1%."""
 _MOST_FUSED_SOURCES: Final = 16
-"""The fused passes hold all of a node's payloads at once. Under 1-bit, so many take 3/4 of its row."""
+"""The fused passes hold all of a node's payloads at once: 5% of a row each for 1-bit, 20% for top-k 5%."""
 
 
 class Damping(NamedTuple):
@@ -249,19 +249,16 @@ class LookaheadMixer(EncodedMixer):
         self, rows: Tensor, routes: Routes, own: list[Payload], arrivals: IncomingPayloads
     ) -> None:
         """Take the second fused pass of top-k."""
-        table = SelectionTable(rows[0], dict(zip(self._nodes, own, strict=True)), self._rotation)
-        table.receive(arrivals)
+        selections = receive_selections(dict(zip(self._nodes, own, strict=True)), arrivals, as_array(rows[0]))
+        tables = tables_of(selections, rows.shape[1], self._rotation)
         for row, node in enumerate(self._nodes):
-            whole, sources = float(self._squares[node]), sorted(routes.matrix.sources(node))
-            lost = max(0.0, 1 - table.squared_norm(node) / whole) if 0 < whole < math.inf else 0.0
-            numbers = routes.own[row], *self._factors(lost)
+            sent = float(as_tensor(selections[node][1]).square().sum(dtype=torch.float64))
+            lost = max(0.0, 1 - sent / whole) if 0 < (whole := float(self._squares[node])) < math.inf else 0.0
+            # By node, so that no bit of the result depends on the placement.
+            terms = [(node, 1.0), *sorted(routes.matrix.sources(node))]
             buffers = [*map(as_array, (rows[row], *vars(self._kept[node]).values()))]
-            for number, tile in enumerate(table.tiles):
-                x, *state = (one[tile] for one in buffers)
-                # The residual holds what is needed of the row, so the row can take the neighbours' sum.
-                table.decode(sources, number, x)
-                table.decode([(node, 1.0)], number, sent := table.scratch[: x.size])
-                backend_of(x).mix_decoded(*[sent, *numbers, x, *state])
+            for table in tables:
+                table.mix(terms, (routes.own[row], *self._factors(lost)), buffers)
 
     def _apply_each(
         self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: IncomingPayloads

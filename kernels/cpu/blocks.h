@@ -138,7 +138,9 @@ struct Blocks {
     void (*mix_lookahead)(const Lookahead& terms, int64_t begin, int64_t end);
     void (*store_difference)(const float* x, const float* shared, float* residual, int64_t begin, int64_t end,
                              float* squares);
-    void (*mix_decoded)(const Lookahead& terms, const float* sent, int64_t begin, int64_t end);
+
+    // The kernel mix_sparse after its decoding. `sent` and `received` start at `begin`, and are padded to 64 elements.
+    void (*mix_decoded)(const Lookahead& terms, const float* sent, const float* received, int64_t begin, int64_t end);
 
     // The kernel rotate_blocks for n elements in whole blocks.
     void (*rotate_blocks)(const float* x, const float* factors, bool inverse, float* out, int64_t n);

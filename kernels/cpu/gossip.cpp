@@ -1,11 +1,14 @@
 // The kernels of gossip: the two passes of lookahead, and the random rotations of top-k and of the mean's estimate.
 #include <algorithm>
 #include <array>
+#include <vector>
 
 #include "kernels.h"
 #include "parts.h"
 
 namespace {
+
+constexpr int64_t DECODED = 1024;  // the elements that mix_sparse decodes at a time, which stay in the L1 cache
 
 int64_t blocks_in(int64_t n, int64_t size) { return (n + size - 1) / size; }
 
@@ -67,16 +70,42 @@ void store_difference(const Run& run, Array<const float> x, Array<const float> s
     });
 }
 
-void mix_decoded(const Run& run, Array<const float> sent, double weight, double step, double gain, double in_model,
-                 double kept, Array<float> x, Array<float> shared, Array<float> pull, Array<float> trend,
-                 Array<float> residual) {
-    const int64_t n = x.size;
-    require(sent.size == n && shared.size == n && pull.size == n && trend.size == n && residual.size == n);
+void mix_sparse(const Run& run, Array<const int32_t> indices, Array<const float> values, Bounds starts, Bounds stops,
+                Array<const float> weights, Maybe<const uint8_t> flips, double weight, double step, double gain,
+                double in_model, double kept, Array<float> x, Array<float> shared, Array<float> pull, Array<float> trend,
+                Array<float> residual) {
+    const int64_t n = x.size, k = indices.size, count = weights.size;
+    require(shared.size == n && pull.size == n && trend.size == n && residual.size == n);
+    require(values.size == k && starts.size == count && stops.size == count);
+    const auto factors = flips ? factors_of(flips) : std::array<float, ROTATED_BLOCK>{};
     const float own = static_cast<float>(weight);
     const Lookahead terms{nullptr, nullptr, 0, 0, nullptr, &own, 1,
                           static_cast<float>(step), static_cast<float>(gain), static_cast<float>(in_model),
                           static_cast<float>(kept), x.data, shared.data, pull.data, trend.data, residual.data};
-    for_ranges(run, n, [&](int64_t begin, int64_t end) { run.blocks.mix_decoded(terms, sent.data, begin, end); });
+    for_ranges(run, n, [&](int64_t begin, int64_t end) {
+        std::vector<int64_t> next(count), stop(count);
+        for (int64_t term = 0; term < count; ++term) {
+            const int64_t start = std::clamp<int64_t>(starts.data[term], 0, k);
+            stop[term] = std::clamp(stops.data[term], start, k);
+            next[term] = std::lower_bound(indices.from(start), indices.from(stop[term]), begin) - indices.data;
+        }
+        for (int64_t first = begin; first < end; first += DECODED) {
+            const uint64_t length = std::min(DECODED, end - first);
+            alignas(64) float decoded[2][DECODED] = {};  // the node's own payload, and its neighbours' sum
+            for (int64_t term = 0; term < count; ++term) {
+                float* const sum = decoded[term > 0];
+                const float times = weights.data[term];
+                int64_t j = next[term];
+                for (; j < stop[term] && static_cast<uint64_t>(indices.data[j] - first) < length; ++j)
+                    sum[indices.data[j] - first] += times * values.data[j];
+                next[term] = j;
+            }
+            if (flips)  // All nodes share the basis, so one rotation serves the whole sum.
+                for (float* sum : decoded)
+                    run.blocks.rotate_blocks(sum, factors.data(), true, sum, length - length % ROTATED_BLOCK);
+            run.blocks.mix_decoded(terms, decoded[0], decoded[1], first, first + length);
+        }
+    });
 }
 
 void rotate_blocks(const Run& run, Array<const float> x, Array<const uint8_t> flips, int64_t inverse, Array<float> out) {

@@ -88,9 +88,10 @@ void mix_lookahead(const Run& run, Array<const uint8_t, 2> rows, Array<const flo
                    Array<float> residual);
 void store_difference(const Run& run, Array<const float> x, Array<const float> shared, Array<float> residual,
                       Array<float> squares);
-void mix_decoded(const Run& run, Array<const float> sent, double weight, double step, double gain, double in_model,
-                 double kept, Array<float> x, Array<float> shared, Array<float> pull, Array<float> trend,
-                 Array<float> residual);
+void mix_sparse(const Run& run, Array<const int32_t> indices, Array<const float> values, Bounds starts, Bounds stops,
+                Array<const float> weights, Maybe<const uint8_t> flips, double weight, double step, double gain,
+                double in_model, double kept, Array<float> x, Array<float> shared, Array<float> pull, Array<float> trend,
+                Array<float> residual);
 void rotate_blocks(const Run& run, Array<const float> x, Array<const uint8_t> flips, int64_t inverse, Array<float> out);
 void encode_rotated(const Run& run, Array<const float> x, Array<const uint8_t> flips, Array<float> sent,
                     Array<uint8_t> bits, Array<uint16_t> scales);

@@ -132,16 +132,12 @@ void mix_lookahead(const Lookahead& given, int64_t begin, int64_t end) {
     mix_range(given, begin, end, mix);
 }
 
-void mix_decoded(const Lookahead& given, const float* sent, int64_t begin, int64_t end) {
+void mix_decoded(const Lookahead& given, const float* sent, const float* received, int64_t begin, int64_t end) {
     const float weight = given.weights[0];
-    const auto mix = [=](const Lookahead& terms, int64_t i, int64_t at, int64_t length) __attribute__((always_inline)) {
-        float last[4 * W];
-        const float* from = sent + at;
-        if (length < 4 * W) __builtin_memset(last, 0, sizeof last), __builtin_memcpy(last, from, 4 * length), from = last;
-        for (int64_t j = 0; j < 4 * W; j += LINE) prefetch(sent + at + j);
+    const auto mix = [=](const Lookahead& terms, int64_t i, int64_t at, int64_t) __attribute__((always_inline)) {
         for (int k = 0; k < 4; ++k) {
-            const int64_t j = i + k * W;
-            const F own = load(from + k * W), others = load(terms.x + j);
+            const int64_t j = i + k * W, from = at - begin + k * W;
+            const F own = load(sent + from), others = load(received + from);
             store_mixed(terms, j, load(terms.shared + j) + own, load(terms.pull + j) + (weight - 1) * own + others,
                         load(terms.trend + j) * 0.5f + weight * own + others, load(terms.residual + j) - own);
         }

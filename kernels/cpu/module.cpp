@@ -136,7 +136,7 @@ NB_MODULE(_cpu, module) {
     module.def("encode_difference", Entry<encode_difference>::call);
     module.def("mix_lookahead", Entry<mix_lookahead>::call);
     module.def("store_difference", Entry<store_difference>::call);
-    module.def("mix_decoded", Entry<mix_decoded>::call);
+    module.def("mix_sparse", Entry<mix_sparse>::call);
     module.def("rotate_blocks", Entry<rotate_blocks>::call);
     module.def("encode_rotated", Entry<encode_rotated>::call);
     module.def("add_rotated", Entry<add_rotated>::call);

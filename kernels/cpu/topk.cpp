@@ -91,8 +91,10 @@ class TopK {
         const double rank = static_cast<double>(k_) * size / n_;
         const int64_t slack = size == n_ ? 1 : static_cast<int64_t>(4 * std::sqrt(rank)) + 4;
         const int64_t place = static_cast<int64_t>(rank), low = place + slack, high = place - slack;
+        // The places fall, so each search needs only the keys up to the last one's result.
         const auto quantile = [&](int64_t at) {
             std::nth_element(keys.begin(), keys.begin() + at, keys.end(), std::greater<uint32_t>());
+            keys.resize(at + 1);
             return keys[at];
         };
         return {low < size ? quantile(low) : 0, quantile(std::min(place, size - 1)),

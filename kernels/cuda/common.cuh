@@ -194,3 +194,21 @@ DEVICE void number(u32 (&counts)[RUNS], u64* states, Ordered& shared) {
     __syncthreads();
     for (int j = 0; j < RUNS; ++j) counts[j] += shared.counts[j * WARPS + warp()];
 }
+
+// Multiplies by the signs and by 1 / sqrt(256).
+DEVICE void flip(float (&x)[8], const u8* flips) {
+    const u32 mine = flips[lane()];
+    for (int q = 0; q < 8; ++q) x[q] = __fmul_rn(x[q], mine >> q & 1 ? -0.0625f : 0.0625f);
+}
+
+// Returns the first position in low..high whose index is at least ``bound``.
+DEVICE i64 first_from(const int* indices, i64 low, i64 high, i64 bound) {
+    while (low < high) {
+        const i64 middle = (low + high) / 2;
+        if (indices[middle] < bound)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low;
+}

@@ -3,10 +3,10 @@
 //   lookahead_encode   12.25 B an element, under 1-bit
 //   lookahead_mix      40 + 3 k / 16 B, for k payloads
 //   lookahead_store    16.06 B, under top-k
-//   lookahead_decoded  44 B
+//   lookahead_sparse   36 B, and 8 B for each selected element
 #include "common.cuh"
 
-constexpr int SIGN_BLOCK = 64;
+constexpr int SIGN_BLOCK = 64, ROTATED_BLOCK = 256;
 constexpr int CHUNK = 1024;  // the elements of a warp
 
 // Lane l holds the elements l and l + 32 of a block, so that two ballots are the block's sign bits.
@@ -75,14 +75,35 @@ lookahead_store(i64 n, const float* x, const float* shared, float* residual, flo
     }
 }
 
+// A thread block decodes its tile of the node's own payload, and of its neighbours' sum, in shared memory.
 KERNEL(THREADS)
-lookahead_decoded(const float* sent, float weight, float step, float gain, float in_model, float kept, i64 n, float* x,
-                  float* shared, float* pull, float* trend, float* residual) {
-#pragma unroll
-    for (int run = 0; run < QUADS; ++run) {
-        const i64 i = ((i64)blockIdx.x * QUADS + run) * THREADS + threadIdx.x;
-        if (i >= n) return;
-        const float own = sent[i], others = x[i], h = __fadd_rn(shared[i], own), rest = __fsub_rn(residual[i], own);
+lookahead_sparse(i64 k, i64 count, i64 n, const int* indices, const float* values, const i64* starts, const i64* stops,
+                 const float* weights, const u8* flips, float weight, float step, float gain, float in_model, float kept,
+                 float* x, float* shared, float* pull, float* trend, float* residual) {
+    __shared__ float decoded[2 * TILE];
+    const i64 first = (i64)blockIdx.x * TILE, last = min(first + TILE, n);
+    for (int i = threadIdx.x; i < 2 * TILE; i += THREADS) decoded[i] = 0.0f;
+    for (i64 term = 0; term < count; ++term) {
+        const i64 low = min(max(starts[term], (i64)0), k), high = min(stops[term], k);
+        float* const sums = decoded + (term ? TILE : 0);
+        __syncthreads();  // the previous term has been added
+        for (i64 j = first_from(indices, low, high, first) + threadIdx.x; j < high; j += THREADS) {
+            if (indices[j] < first || indices[j] >= last) break;
+            sums[indices[j] - first] = __fadd_rn(sums[indices[j] - first], __fmul_rn(weights[term], values[j]));
+        }
+    }
+    __syncthreads();
+    for (int start = warp() * ROTATED_BLOCK; flips && start < 2 * TILE; start += WARPS * ROTATED_BLOCK) {
+        if (first + start % TILE + ROTATED_BLOCK > n) continue;
+        float y[8];
+        for (int q = 0; q < 8; ++q) y[q] = decoded[start + lane() * 8 + q];
+        hadamard(y), flip(y, flips);
+        for (int q = 0; q < 8; ++q) decoded[start + lane() * 8 + q] = y[q];
+    }
+    __syncthreads();
+    for (i64 i = first + threadIdx.x; i < last; i += THREADS) {
+        const float own = decoded[i - first], others = decoded[TILE + i - first];
+        const float h = __fadd_rn(shared[i], own), rest = __fsub_rn(residual[i], own);
         const float p = __fadd_rn(__fadd_rn(pull[i], __fmul_rn(__fsub_rn(weight, 1.0f), own)), others);
         const float t = __fadd_rn(__fadd_rn(__fmul_rn(trend[i], 0.5f), __fmul_rn(weight, own)), others);
         const float mixed = __fadd_rn(__fadd_rn(h, __fmul_rn(step, p)), __fmul_rn(gain, t));

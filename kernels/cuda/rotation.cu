@@ -12,12 +12,6 @@ constexpr int ROTATED_BLOCK = 256;
 
 DEVICE i64 own_block() { return (i64)blockIdx.x * WARPS + warp(); }
 
-// Multiplies by the signs and by 1 / sqrt(256).
-DEVICE void flip(float (&x)[8], const u8* flips) {
-    const u32 mine = flips[lane()];
-    for (int q = 0; q < 8; ++q) x[q] = __fmul_rn(x[q], mine >> q & 1 ? -0.0625f : 0.0625f);
-}
-
 // Rotates the warp's block back, and adds it to the elements that were dealt to it.
 DEVICE void add_dealt(float (&y)[8], const u8* flips, i64 blocks, i64 n, float* out) {
     hadamard(y), flip(y, flips);

@@ -32,18 +32,6 @@ sparse_scatter(const int* indices, const float* values, i64 k, float weight, flo
     *place = __fadd_rn(*place, __fmul_rn(weight, values[j]));
 }
 
-// Returns the first position in low..high whose index is at least ``bound``.
-DEVICE i64 first_from(const int* indices, i64 low, i64 high, i64 bound) {
-    while (low < high) {
-        const i64 middle = (low + high) / 2;
-        if (indices[middle] < bound)
-            low = middle + 1;
-        else
-            high = middle;
-    }
-    return low;
-}
-
 KERNEL(THREADS)
 sparse_write(const int* indices, const float* values, const i64* starts, i64 terms, float* out, i64 n, u64* status) {
     __shared__ float sums[TILE];

@@ -37,7 +37,12 @@ def law_lookahead(subject, n):
         state = x, public, pull, trend, residual
         _same(subject, "mix_lookahead", [rows, abs(scales), *terms, 0.9, 0.25, in_model, 0.6, *state], shift)
         _same(subject, "store_difference", [x, public, residual, outputs[2]], shift)
-        _same(subject, "mix_decoded", [_floats(generator, n), 0.3, 0.9, 0.25, in_model, 0.6, *state], shift)
+        # Some indices lie beyond the row.
+        selected = [np.flatnonzero(generator.random(n + 9) < share) for share in (0.05, 0.5, 0, 1)]
+        indices, edges = np.concatenate(selected).astype(np.int32), np.cumsum([0, *map(len, selected)])
+        table = indices, _floats(generator, len(indices)), edges[terms[0]], edges[terms[0] + 1], terms[1]
+        for flips in (None, generator.integers(256, size=32, dtype=np.uint8)):
+            _same(subject, "mix_sparse", [*table, flips, 0.3, 0.9, 0.25, in_model, 0.6, *state], shift)
 
 
 def law_rotation(subject, n):

@@ -87,8 +87,9 @@ def _gossip_calls(g: Any, e: Any) -> Iterator[Call]:
     terms, state = (np.array([1, 0], "int32"), np.array([0.3, 0.7], "float32")), (g * k + e for k in range(5))
     yield "mix_lookahead", *payloads, *terms, 0.9, 0.25, 0.6, 0.5, *state
     yield "store_difference", g, e, g * e, scales.copy()
-    yield "mix_decoded", g, 0.3, 0.9, 0.25, 0.6, 0.5, *(g * k + e for k in range(5))
     flips, blocks = bits[:32], -(-_N // 256)
+    selections = np.arange(_N, dtype="int32"), g, np.array([7, 0]), np.array([_N, _N // 2]), terms[1]
+    yield "mix_sparse", *selections, flips, 0.3, 0.9, 0.25, 0.6, 0.5, *(g * k + e for k in range(5))
     yield "rotate_blocks", g, flips, 0, _zeros(_N)
     rotated = _zeros(32 * blocks, "uint8"), _zeros(blocks, "uint16")
     yield "encode_rotated", g, flips, e.copy(), *rotated

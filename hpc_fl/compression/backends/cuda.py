@@ -157,9 +157,11 @@ class Cuda:
     def store_difference(self, x: Array, *rest: Array) -> None:
         self._run("lookahead", "lookahead_store", _parts(x.size, CHUNK * WARPS), (np.int64(x.size), x, *rest))
 
-    def mix_decoded(self, sent: Array, *rest: Any) -> None:
-        args = (sent, *map(_float32, rest[:5]), np.int64(sent.size), *rest[5:])
-        self._run("lookahead", "lookahead_decoded", _parts(sent.size, ITEMS), args)
+    def mix_sparse(self, indices: Array, values: Array, starts: Array, *rest: Any) -> None:
+        terms, numbers, (x, *state) = (starts, *rest[:3]), map(_float32, rest[3:8]), rest[8:]
+        sizes = map(np.int64, (indices.size, starts.size, x.size))
+        args = (*sizes, indices, values, *terms, *numbers, x, *state)
+        self._run("lookahead", "lookahead_sparse", _parts(x.size, TILE), args)
 
     def rotate_blocks(self, x: Array, flips: Array, inverse: int, out: Array) -> None:
         args = (x, np.int64(x.size), flips, np.int32(inverse), out)

@@ -1,7 +1,7 @@
 """Reference kernels for the two passes of lookahead gossip (:mod:`hpc_fl.gossip.lookahead`).
 
 All work on the difference d = (residual + x) - public. 1-bit's passes encode and decode it themselves, in
-blocks of 64 elements that share a scale. Top-k's passes surround the kernels that select and decode.
+blocks of 64 elements that share a scale. Top-k selects between its passes, and the second one decodes.
 """
 
 from typing import Annotated
@@ -9,6 +9,7 @@ from typing import Annotated
 import numpy as np
 
 from hpc_fl.compression.backends.refusal import Refusal
+from hpc_fl.compression.backends.rotation import SIGN_BYTES, RotationKernels, sum_by_halves
 from hpc_fl.compression.backends.signature import Array, In, Out, Sizes, Sum, Update, bitmask_bytes
 from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
 
@@ -98,9 +99,14 @@ class LookaheadKernels:
                 np.pad(residual * residual, (0, -len(x) % SIGN_BLOCK)).reshape(-1, SIGN_BLOCK)
             )
 
-    def mix_decoded(
+    def mix_sparse(
         self,
-        sent: Update,
+        indices: Annotated[Array, In("int32", "k")],
+        values: Annotated[Array, In("float32", "k")],
+        starts: Annotated[Array, In("int64", "sources")],
+        stops: Annotated[Array, In("int64", "sources")],
+        weights: Annotated[Array, In("float32", "sources")],
+        flips: Annotated[Array | None, In("uint8", lambda _: SIGN_BYTES)],
         weight: float,
         step: float,
         gain: float,
@@ -112,20 +118,23 @@ class LookaheadKernels:
         trend: Sum,
         residual: Sum,
     ) -> None:
-        """Compute :meth:`mix_lookahead` from decoded payloads, after :meth:`store_difference`.
+        """Compute :meth:`mix_lookahead` from sparse payloads, after :meth:`store_difference`.
 
-        ``sent`` is q_0 and ``weight`` is w_0. On entry, ``x`` holds w_1 q_1 + w_2 q_2 + ...
+        Term j is ``weights[j]`` times the sparse vector ``starts[j]:stops[j]`` of ``indices`` and ``values``.
+        The first term is q_0, ``weight`` is w_0, and the other terms sum to w_1 q_1 + w_2 q_2 + ... With
+        ``flips``, both are rotated back as by :meth:`rotate_blocks`.
+
+        Indices outside the row are ignored. If a term's indices do not ascend, the result is undefined.
         """
+        sent, others = np.zeros((2, len(x)), np.float32)
+        for place, term in enumerate(map(slice, starts, stops)):
+            inside = (indices[term] >= 0) & (indices[term] < len(x))
+            (others if place else sent)[indices[term][inside]] += weights[place] * values[term][inside]
+        for decoded in () if flips is None else (sent, others):
+            RotationKernels().rotate_blocks(decoded, flips, 1, decoded)
         rest, own = residual - sent, np.float32(weight)
         public += sent
-        pull[:] = pull + (own - np.float32(1)) * sent + x
-        trend[:] = trend * np.float32(0.5) + own * sent + x
+        pull[:] = pull + (own - np.float32(1)) * sent + others
+        trend[:] = trend * np.float32(0.5) + own * sent + others
         x[:] = public + np.float32(step) * pull + np.float32(gain) * trend + np.float32(in_model) * rest
         residual[:] = np.float32(kept) * rest
-
-
-def sum_by_halves(blocks: Array) -> Array:
-    """Sum each row by adding its second half to its first, again and again, as vectors and warps do."""
-    while (half := blocks.shape[1] // 2) > 0:
-        blocks = blocks[:, :half] + blocks[:, half:]
-    return blocks[:, 0]

@@ -265,11 +265,19 @@ class _SpanKernels:
                 with run.write(residual) as target:
                     self._on(run.device).store_difference(run.read(x), run.read(public), target, sums)
 
-    def mix_decoded(self, sent: Array, *rest: Any) -> None:
-        for run in runs_of(sent):
+    def mix_sparse(self, indices: Array, values: Array, starts: Array, stops: Array, *rest: Any) -> None:
+        (weights, flips), numbers, buffers = rest[:2], rest[2:7], rest[7:]
+        for run in runs_of(buffers[0], ROTATED_BLOCK):
+            bounds = np.array([run.start, run.stop], np.int32)
+            terms = map(slice, starts, stops)
+            inside = [slice(*(term.start + indices[term].searchsorted(bounds))) for term in terms]
+            at, sent = (np.concatenate([whole[part] for part in inside]) for whole in (indices, values))
+            edges = np.cumsum([0, *(part.stop - part.start for part in inside)])
+            payloads = upload([at - bounds[0], sent, edges[:-1], edges[1:], weights], run.device)
+            basis = None if flips is None else upload([flips], run.device)[0]
             with ExitStack() as written:
-                own = [written.enter_context(run.write(one)) for one in rest[5:]]
-                self._on(run.device).mix_decoded(run.read(sent), *[*rest[:5], *own])
+                own = [written.enter_context(run.write(one)) for one in buffers]
+                self._on(run.device).mix_sparse(*[*payloads, basis, *numbers, *own])
 
     def rotate_blocks(self, x: Array, flips: Array, inverse: int, out: Array) -> None:
         for run in runs_of(x, ROTATED_BLOCK):

@@ -16,8 +16,8 @@ from torch import Tensor
 from hpc_fl.compression.backends.backend import SIGNATURES, Backend
 from hpc_fl.compression.backends.plain_torch_gossip import (
     encode_difference,
-    mix_decoded,
     mix_lookahead,
+    mix_sparse,
     pack_signs,
     rotate_blocks,
     store_difference,
@@ -151,7 +151,7 @@ KERNELS: Final[dict[str, Any]] = {
     "encode_difference": encode_difference,
     "mix_lookahead": mix_lookahead,
     "store_difference": store_difference,
-    "mix_decoded": mix_decoded,
+    "mix_sparse": mix_sparse,
     "rotate_blocks": rotate_blocks,
 }
 """The kernels by their names in :class:`Backend`, which defines their results."""

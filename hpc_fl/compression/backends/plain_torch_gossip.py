@@ -1,11 +1,13 @@
 """The kernels of lookahead gossip as torch operations. :mod:`.plain_torch` says when they run."""
 
+from typing import Any
+
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from hpc_fl.compression.backends.lookahead import sum_by_halves
 from hpc_fl.compression.backends.plain_torch_rounding import hadamard
+from hpc_fl.compression.backends.rotation import sum_by_halves
 from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, SIGN_BLOCK
 
 
@@ -70,13 +72,20 @@ def store_difference(x: Tensor, public: Tensor, residual: Tensor, squares: Tenso
     squares.copy_(sum_by_halves(blocks.square_()))
 
 
-def mix_decoded(
-    sent: Tensor, weight: float, step: float, gain: float, in_model: float, kept: float, *buffers: Tensor
+def mix_sparse(
+    indices: Tensor, values: Tensor, starts: Tensor, stops: Tensor, weights: Tensor, *rest: Any
 ) -> None:
-    """Compute :meth:`~.lookahead.LookaheadKernels.mix_decoded`."""
-    (x, public, pull, trend, residual), own = buffers, torch.tensor(weight, dtype=torch.float32, device="cpu")
-    pull.add_(float(own - 1) * sent).add_(x)
-    trend.mul_(0.5).add_(weight * sent).add_(x)
+    """Compute :meth:`~.lookahead.LookaheadKernels.mix_sparse`."""
+    flips, weight, step, gain, in_model, kept, x, public, pull, trend, residual = rest
+    padded = x.new_zeros(2, len(x) + 2)  # Both ends take the indices outside the row.
+    for place, term in enumerate(map(slice, starts.tolist(), stops.tolist())):
+        at = indices[term].long().clamp(-1, len(x)) + 1
+        padded[min(place, 1)].index_add_(0, at, weights[place] * values[term])
+    sent, others = padded[:, 1:-1]
+    for decoded in () if flips is None else (sent, others):
+        rotate_blocks(decoded, flips, 1, decoded)
+    pull.add_(float(torch.tensor(weight, dtype=torch.float32, device="cpu") - 1) * sent).add_(others)
+    trend.mul_(0.5).add_(weight * sent).add_(others)
     x.copy_(public.add_(sent)).add_(step * pull).add_(gain * trend).add_(in_model * residual.sub_(sent))
     residual.mul_(kept)
 

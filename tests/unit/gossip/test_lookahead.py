@@ -74,15 +74,17 @@ def test_fused_top_k_is_bitwise_identical_on_any_placement_and_after_a_resume(pl
 
 @pytest.mark.parametrize("graph", [topology.ring, topology.one_peer_exponential, topology.star])
 @pytest.mark.parametrize("codec", [SIGNS, TopK(ratio=0.05)], ids=["signs", "rotated top-k"])
-def test_the_fused_passes_give_the_rows_of_the_general_ones(codec, graph, monkeypatch):
+@pytest.mark.parametrize(
+    "n", [64, 77, 300, 512, 1301]
+)  # The rotation's last blocks may be short, or overlap.
+def test_the_fused_passes_give_the_rows_of_the_general_ones(n, codec, graph, monkeypatch):
     def run():
         mixer = made(codec, schedule, rotates=codec.selects)
         mixer.agree(torch.zeros(N))
         return trained(mixer, schedule, torch.zeros(5, N), range(4))
 
     schedule = Schedule(graph(5))
-    monkeypatch.setattr("hpc_fl.gossip.selection_table._TILE", 256)
-    monkeypatch.setitem(globals(), "N", 1301)  # Several tiles, and a last block that is not whole.
+    monkeypatch.setitem(globals(), "N", n)
     with monkeypatch.context() as patched:
         patched.setattr(LookaheadMixer, "_apply_each", None)
         fused = run()

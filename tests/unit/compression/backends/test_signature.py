@@ -56,8 +56,10 @@ def calls() -> dict[str, Arguments]:
             **{name: floats(N) for name in ("x", "public", "pull", "trend", "residual")},
         },
         "store_difference": {"x": floats(N), "public": out * 2, "residual": out, "squares": few[:1].copy()},
-        "mix_decoded": {
-            "sent": out, "weight": 0.5, "step": 1.0, "gain": 0.25, "in_model": 0.5, "kept": 0.5,
+        "mix_sparse": {
+            "indices": ints, "values": few, "starts": np.array([1, 0]), "stops": np.array([3, 2]),
+            "weights": scales / 2, "flips": flips,
+            "weight": 0.5, "step": 1.0, "gain": 0.25, "in_model": 0.5, "kept": 0.5,
             **{name: floats(N) for name in ("x", "public", "pull", "trend", "residual")},
         },
         "rotate_blocks": {"x": out * 2, "flips": flips, "inverse": 1, "out": out},
