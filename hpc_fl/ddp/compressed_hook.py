@@ -132,9 +132,8 @@ class CompressedHook(Hook):
         if self._corrections is not None:
             self._corrections.close()
         self._corrections = None
-        if (
-            optimizers and self._compensates and self.transport.size > 1
-        ):  # A single rank's gradients are exact.
+        # A single rank's gradients are exact.
+        if optimizers and self._compensates and self.transport.size > 1:
             self._corrections = Corrections(optimizers, method, self.replica.names)
 
     def before_gradients(self) -> None:

@@ -442,9 +442,8 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         require_supported(optimizer)
     # Under gossip, only a compensated compression encodes gradients.
     if isinstance(compression, Compensated) or (isinstance(compression, Encoding) and topology is None):
-        compression = replace(compression, compensates=delay_compensation is not False).for_optimizer(
-            optimizer
-        )
+        compression = replace(compression, compensates=delay_compensation is not False)
+        compression = compression.for_optimizer(optimizer)
         watch = UseWatch("DistributedOptimizer", DROPS_EXCHANGE)
         watch.check_optimizer(optimizer)
         if is_initialized() and size() > 1:
