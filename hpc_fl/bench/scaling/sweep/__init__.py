@@ -54,12 +54,13 @@ def run(opts: BenchmarkOptions, settings: Mapping[str, str] | None = None) -> It
     workload, series = plan_series(opts, SweepWorkload.load(opts["config"], settings or {}))
 
     curves = [Curve(label, points[0].scaling) for label, points in series]
-    # A point's turns are far apart, so that a slow spell of the machine does not hit all of them.
+    jobs = [(curve, point) for curve, (_, points) in zip(curves, series, strict=True) for point in points]
+    # A slow spell of the machine should hit all exchanges of one size alike, and only one of a point's turns.
+    jobs.sort(key=lambda job: job[1].ranks)
     steps = {
         f"turn {turn}, {curve.title}, {ranks_in_words(point.ranks)}": (turn, curve, point)
         for turn in range(1, turns + 1)
-        for curve, (_, points) in zip(curves, series, strict=True)
-        for point in points
+        for curve, point in jobs
     }
     for turn, curve, point in track(steps):
         config = workload.config(point)
