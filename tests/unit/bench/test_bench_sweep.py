@@ -416,3 +416,11 @@ def test_a_model_that_is_split_over_ranks_is_measured_under_mpirun(capsys):
 def test_a_model_that_the_ranks_cannot_load_gets_one_line_of_error():
     with pytest.raises(ConfigError, match=r"^model.name: 'absent:network' cannot be loaded.*$"):
         run(f"own.yaml model=absent:network {DENSE} scaling=strong ranks=2")
+
+
+@pytest.mark.usefixtures("jobs", "curves")
+def test_further_turns_measure_the_exchanges_of_one_size_next_to_each_other(monkeypatch):
+    measure, order = sweep.measure_point, []
+    monkeypatch.setattr(sweep, "measure_point", lambda *job: order.append(job[0].ranks) or measure(*job))
+    run("scaling=weak ranks=1,2 topology=none codec=topk,onebit turns=2")
+    assert order == [1, 2, 1, 2, 1, 1, 2, 2]

@@ -56,11 +56,12 @@ def run(opts: BenchmarkOptions, settings: Mapping[str, str] | None = None) -> It
     curves = [Curve(label, points[0].scaling) for label, points in series]
     jobs = [(curve, point) for curve, (_, points) in zip(curves, series, strict=True) for point in points]
     # A slow spell of the machine should hit all exchanges of one size alike, and only one of a point's turns.
-    jobs.sort(key=lambda job: job[1].ranks)
+    # The first turn still goes curve by curve, which is the order of the CSV file's rows.
+    interleaved = sorted(jobs, key=lambda job: job[1].ranks)
     steps = {
         f"turn {turn}, {curve.title}, {ranks_in_words(point.ranks)}": (turn, curve, point)
         for turn in range(1, turns + 1)
-        for curve, point in jobs
+        for curve, point in (jobs if turn == 1 else interleaved)
     }
     for turn, curve, point in track(steps):
         config = workload.config(point)
