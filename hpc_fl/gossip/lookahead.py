@@ -20,8 +20,8 @@ Because the residual decays, a sparsifier would never send an element whose upda
 element would never train. It may therefore select in a new random basis in every third round. On a
 periodic graph, each link does so in every third period.
 
-Top-k, and 1-bit with its default blocks, take two fused passes over a node's buffers, one before the payloads
-are sent and one after they have arrived. All other cases apply each payload by itself.
+Plain and quantised top-k, and 1-bit with its default blocks, take two fused passes over a node's buffers, one
+before the payloads are sent and one after they have arrived. All other cases apply each payload by itself.
 """
 
 import math
@@ -37,7 +37,7 @@ from hpc_fl.collectives.dense.algorithm import keep_alive_on_error, wait_all
 from hpc_fl.collectives.messages import progress, send_gossip
 from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Request, Transport
-from hpc_fl.compression import Codec, Identity, OneBit, Payload, TopK
+from hpc_fl.compression import Codec, Identity, OneBit, Payload, QTopK, TopK
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor, move_all_like
 from hpc_fl.compression.backends import Array, backend_of, on_device
 from hpc_fl.compression.reading import Reading
@@ -59,6 +59,7 @@ _ROTATES_EVERY: Final = 3
 _TREND_KEPT: Final = 0.5
 GAIN_SLOPE: Final = 0.7
 """The gain is this times l_i, up to its bound: about 0.25 for signs and 0.45 for top-k 1%."""
+_TOP_K: Final = (TopK, QTopK)
 _MOST_FUSED_SOURCES: Final = 16
 """The fused passes hold all of a node's payloads at once: 5% of a row each for 1-bit, 20% for top-k 5%."""
 
@@ -154,7 +155,7 @@ class LookaheadMixer(EncodedMixer):
 
     def _can_fuse(self, rows: Tensor, routes: Routes) -> bool:
         is_default = type(self.codec) is OneBit and self.codec.block == SIGN_BLOCK and not self._rotates
-        is_top_k = type(self.codec) is TopK and len(sections_of(rows.shape[1])) == 1
+        is_top_k = type(self.codec) in _TOP_K and len(sections_of(rows.shape[1])) == 1
         if not ((is_default or is_top_k) and self._kept and rows.numel() and max(routes.own) < 1):
             return False
         return all(len(routes.matrix.sources(node)) <= _MOST_FUSED_SOURCES for node in self._nodes)
@@ -252,8 +253,7 @@ class LookaheadMixer(EncodedMixer):
         selections = receive_selections(dict(zip(self._nodes, own, strict=True)), arrivals, as_array(rows[0]))
         tables = tables_of(selections, rows.shape[1], self._rotation)
         for row, node in enumerate(self._nodes):
-            sent = float(as_tensor(selections[node][1]).square().sum(dtype=torch.float64))
-            lost = max(0.0, 1 - sent / whole) if 0 < (whole := float(self._squares[node])) < math.inf else 0.0
+            lost = _unselected_share(selections[node][1], float(self._squares[node]))
             # By node, so that no bit of the result depends on the placement.
             terms = [(node, 1.0), *sorted(routes.matrix.sources(node))]
             buffers = [*map(as_array, (rows[row], *vars(self._kept[node]).values()))]
@@ -279,8 +279,9 @@ class LookaheadMixer(EncodedMixer):
 
         for row, payload in enumerate(own):
             if payload is not None:
-                reading = unrotated(arrivals.codec.read(payload, as_array(rows[row])))
-                gains[row] = self._gain(_publish(reading, kept[row]))
+                reading = unrotated(sent := arrivals.codec.read(payload, as_array(rows[row])))
+                selected = sent.values if type(arrivals.codec) in _TOP_K else None
+                gains[row] = self._gain(_publish(reading, kept[row], selected))
                 take(reading, row, routes.own[row], 1.0)
                 for receiver, weight in routes.inside[row]:
                     take(reading, receiver, weight)
@@ -334,12 +335,26 @@ def _terms(routes: Routes, node: int, places: Mapping[int, int]) -> tuple[Array,
     return np.array([places[one] for one in nodes], np.int32), np.array(weights, np.float32)
 
 
-def _publish(sent: Reading, kept: _NodeState) -> float:
-    """Move the ``sent`` part of the residual to the public copy, and return l_i."""
+def _publish(sent: Reading, kept: _NodeState, selected: Array | None) -> float:
+    """Move the ``sent`` part of the residual to the public copy, and return l_i.
+
+    ``selected`` has the values of a top-k payload, from which l_i follows as in the fused passes.
+    """
     before = _squared_norm(kept.residual)
     sent.add(-1.0, as_array(kept.residual))
     sent.add(1.0, as_array(kept.public))
+    if selected is not None:
+        return _unselected_share(selected, before)
     return _squared_norm(kept.residual) / before if 0 < before < math.inf else 0.0
+
+
+def _unselected_share(values: Array, whole: float) -> float:
+    """Return top-k's l_i as 1 - ||q_i||^2 / ||d_i||^2, given the ``values`` of q_i and ``whole`` = ||d_i||^2.
+
+    It is exact if q_i is orthogonal to d_i - q_i. Quantised values nearly are, by their least-squares scale.
+    """
+    sent = float(as_tensor(values).square().sum(dtype=torch.float64))
+    return max(0.0, 1 - sent / whole) if 0 < whole < math.inf else 0.0
 
 
 def _squared_norm(x: Tensor) -> float:

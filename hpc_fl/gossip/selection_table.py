@@ -13,7 +13,6 @@ from hpc_fl.compression.arrays import as_array, as_tensor, module_of, move_all_l
 from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.reading import require
 from hpc_fl.compression.rotation import Rotation
-from hpc_fl.compression.sparse import sparse_parts
 from hpc_fl.gossip.encoded import IncomingPayloads
 
 Selections: TypeAlias = Mapping[int, tuple[Array, Array]]
@@ -22,13 +21,13 @@ Selections: TypeAlias = Mapping[int, tuple[Array, Array]]
 
 def receive_selections(own: Mapping[int, Payload], arrivals: IncomingPayloads, row: Array) -> Selections:
     """Read the hosted nodes' and the incoming payloads, or raise :class:`WireError` if one is invalid."""
-    selections = {node: sparse_parts(payload, row) for node, payload in own.items()}
+    readings = {node: arrivals.codec.read(payload, row) for node, payload in own.items()}
     for _, source, payload in arrivals.payloads():
         if payload is not None:
             with sent_by(source.rank):
                 require(payload.n == row.size, payload, f"{row.size} elements expected")
-                selections[source.node] = sparse_parts(payload, row)
-    return selections
+                readings[source.node] = arrivals.codec.read(payload, row)
+    return {node: (one.indices, one.values) for node, one in readings.items()}
 
 
 class SelectionTable:

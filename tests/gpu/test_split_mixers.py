@@ -9,7 +9,7 @@ import torch
 from split_buffers import MARKS, ODD, N, assert_split_saves_memory, codec_named, normal, on_host, unsplit
 
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.compression import BF16, OneBit, TopK
+from hpc_fl.compression import BF16, OneBit, QTopK, TopK
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.core.multidevice import layout_of
 from hpc_fl.core.telemetry import Ledger
@@ -49,6 +49,7 @@ OTHERS = {
     ),
     "lookahead, rotated": (TrainingMixers(TopK(ratio=0.1), "lookahead", rotates=True), ((0, 2), (1,))),
     "lookahead, top-k": (TrainingMixers(TopK(ratio=0.1), "lookahead"), ((0,), (1,))),
+    "lookahead, qtopk": (TrainingMixers(QTopK(64, 8), "lookahead", rotates=True), ((0,), (1,))),
     "pairwise": (partial(PairwiseMixer, timeout=60), ((0,), (1,))),
     "group leader": (TWO_GROUPS, ((0, 1, 2), (3,))),
     "group member": (TWO_GROUPS, ((3,), (0, 1, 2))),
@@ -82,8 +83,8 @@ def mixed(make, layout, placement=((0,), (1,)), rounds=2):
     return torch.cat(run_ranks(len(placement), rank))
 
 
-def assert_matches_cpu(make, layout, *placement):
-    found, expected = (mixed(make, one, *placement) for one in (layout, unsplit("cpu")))
+def assert_matches_cpu(make, layout, *options):
+    found, expected = (mixed(make, one, *options) for one in (layout, unsplit("cpu")))
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
 
 
@@ -100,7 +101,14 @@ def test_rows_match_the_cpu(method, name):
 @pytest.mark.parametrize("kind", OTHERS)
 def test_other_mixers_match_the_cpu(kind, layout):
     make, placement = OTHERS[kind]
-    assert_matches_cpu(make, layout, placement)
+    assert_matches_cpu(make, layout, placement, 3 if getattr(make, "rotates", False) else 2)
+
+
+@pytest.mark.standin
+def test_rotated_top_k_mixes_without_cupy():
+    make, placement = OTHERS["lookahead, rotated"]
+    with standin.without_cupy():
+        assert_matches_cpu(make, unsplit("cuda:1"), placement, 3)  # The third round rotates.
 
 
 @pytest.mark.standin

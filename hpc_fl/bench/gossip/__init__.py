@@ -5,7 +5,7 @@ time of a round.
 
 ``lab`` times exchanges on the virtual cluster against Horovod's allreduce and the link limit, and needs
 root and iproute2. ``small`` times 4 KB exchanges against ``MPI.Sendrecv``. ``stragglers`` times the way to an
-accuracy, ``kernels`` the 1-bit passes, and ``placement`` a ring on the virtual cluster.
+accuracy, ``kernels`` the fused passes, and ``placement`` a ring on the virtual cluster.
 """
 
 import os

@@ -1,10 +1,11 @@
-"""The costs of a gossip round: the 1-bit kernels, the estimate of the mean, and the placement."""
+"""The costs of a gossip round: the fused kernels, the estimate of the mean, and the placement."""
 
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import asdict
 from functools import partial
+from statistics import fmean
 from typing import Any, Final
 
 import torch
@@ -14,8 +15,8 @@ from hpc_fl.bench.processes import run_worker, worker
 from hpc_fl.bench.record import Record, interleave, timed
 from hpc_fl.bench.scaling.sweep.workload import NONE, Point, SweepWorkload
 from hpc_fl.cluster.netlab.lab import NetLab
-from hpc_fl.compression import OneBit
-from hpc_fl.compression.specs import SIGN_BLOCK
+from hpc_fl.compression import Codec, OneBit, QTopK, TopK
+from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.track import track
 from hpc_fl.engine.session import Session
@@ -24,16 +25,18 @@ from hpc_fl.gossip.lookahead import LookaheadMixer
 from hpc_fl.gossip.topology import Schedule, ring
 
 RESNET_18: Final = 11_200_000
+_TOP_K_ELEMENTS: Final = 4_200_000
 _RING: Final = 3
 """The fewest parties that give each two neighbours."""
 _PLACED: Final = Point("strong", 2, 16, 1_000_000, "identity", "auto", "ring", NONE)
 
 
 def kernel_records(n: int, times: int) -> Iterator[list[Record]]:
-    """Yield the processor times of a party's 1-bit exchange of n elements, and of the mean's estimate."""
+    """Yield the processor times of a party's exchange of n elements, and of the mean's estimate."""
     for _ in track({"kernels: one party's exchange": n}):
         yield [Record(**run_worker(measure_exchange, n, times))]
         yield [Record(**run_worker(measure_estimate, min(n, RESNET_18), times, where=2))]
+        yield [Record(**one) for one in run_worker(measure_top_k, min(n, _TOP_K_ELEMENTS), times)]
 
 
 def _processor_time(work: Callable[[], object], before: Callable[[], object] = lambda: None) -> float:
@@ -55,6 +58,28 @@ def measure_exchange(n: int, times: int) -> dict[str, Any]:
         mixing, adding = interleave(mix, add, times=times)
         title = "processor time of a party's 1-bit exchange on a ring"
         return asdict(Record.of(title, mixing / _RING, "torch.add", adding, 3.2, n=n))
+
+
+def measure_top_k(n: int, times: int) -> list[dict[str, Any]]:
+    """Time both top-k codecs against 1-bit on a ring that one rank hosts, and return the records as dicts."""
+    with worker(threads=1) as (transport, _):
+        updates, matrix = torch.randn(_RING, n), Schedule(ring(_RING)).matrix(0)
+
+        def timer(codec: Codec) -> Callable[[], float]:
+            mixer = LookaheadMixer(transport, Ledger(), (range(_RING),), codec, rotates=codec.selects)
+            mixer.agree(torch.zeros(n))
+            rows = torch.zeros(_RING, n)
+            rounds = [partial(mixer.mix, rows, matrix, round_) for round_ in range(3)]  # The third rotates.
+            return lambda: fmean(_processor_time(mix, lambda: rows.add_(updates)) for mix in rounds) / _RING
+
+        codecs = OneBit(block=SIGN_BLOCK), TopK(ratio=GOSSIP_RATIO), QTopK()
+        signs, plain, quantised = interleave(*map(timer, codecs), times=times)
+    return [
+        asdict(
+            Record.of(f"processor time of a party's {name} exchange", seconds, "1-bit", signs, target, n=n)
+        )
+        for name, seconds, target in (("top-k 5%", plain, 2.2), ("qtopk", quantised, None))
+    ]
 
 
 def measure_estimate(n: int, times: int) -> dict[str, Any]:

@@ -59,6 +59,7 @@ CODECS: Final[Mapping[str, Any]] = {
     "onebit": "onebit",
     "topk5": {"name": "topk", "ratio": 0.05},
     "topk1": {"name": "topk", "ratio": 0.01},
+    "qtopk": "qtopk",
 }
 GAINS: Final = {"dense with 1-bit's momentum": 0.25, "dense with top-k's momentum": 0.45}
 """The gain that lookahead derives from a codec's loss, for the baselines that lose nothing."""
@@ -69,7 +70,7 @@ ALONE: Final = "none"
 ALLREDUCE: Final = "allreduce"
 TARGETS: Final[Mapping[str, Mapping[str, float | None]]] = {
     ALONE: {},
-    "ring": {"onebit": 1.5, "topk5": 3.0, "topk1": None},
+    "ring": {"onebit": 1.5, "topk5": 3.0, "topk1": None, "qtopk": 3.0},
     "exponential": {"onebit": 1.5, "topk5": 3.0, "topk1": 7.0},
     "hypercube": {"onebit": 1.5, "topk5": 3.0, "topk1": 7.0},
     "one_peer_exponential": {"onebit": 6.0},

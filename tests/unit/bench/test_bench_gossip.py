@@ -290,3 +290,10 @@ def test_the_kernels_are_timed_against_an_addition():
     record = Record(**run_worker(costs.measure_exchange, 1001, 1, timeout=120))
     assert (record.n, record.yardstick, record.bar) == (1001, "torch.add", 3.2)
     assert record.seconds > 0
+
+
+@pytest.mark.slow
+def test_both_top_k_codecs_are_timed_against_one_bit():
+    plain, quantised = (Record(**one) for one in run_worker(costs.measure_top_k, 1001, 1, timeout=120))
+    assert (plain.bar, quantised.bar) == (2.2, None)
+    assert plain.yardstick_seconds == quantised.yardstick_seconds > 0

@@ -7,7 +7,7 @@ import torch
 from support.grids import FULL, full_only
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.compression import BF16, Identity, OneBit, RandomK, TopK
+from hpc_fl.compression import BF16, Identity, OneBit, QTopK, RandomK, TopK
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import NotFiniteError, TransportError
 from hpc_fl.gossip import mixing, topology
@@ -73,7 +73,7 @@ def test_fused_top_k_is_bitwise_identical_on_any_placement_and_after_a_resume(pl
 
 
 @pytest.mark.parametrize("graph", [topology.ring, topology.one_peer_exponential, topology.star])
-@pytest.mark.parametrize("codec", [SIGNS, TopK(ratio=0.05)], ids=["signs", "rotated top-k"])
+@pytest.mark.parametrize("codec", [SIGNS, TopK(ratio=0.05), QTopK(64, 8)], ids=["signs", "top-k", "qtopk"])
 @pytest.mark.parametrize(
     "n", [64, 77, 300, 512, 1301]
 )  # The rotation's last blocks may be short, or overlap.
@@ -248,3 +248,12 @@ def test_bf16_rows_in_segments_are_mixed_as_whole_ones(monkeypatch):
         assert torch.equal(rows, same)
         assert (excluded, sent["gossip"]) == (also, less["gossip"])
         assert sent["headers"] > 10 * less["headers"]
+
+
+def test_fused_qtopk_leaves_equal_rows_alone_although_its_payloads_are_empty():
+    schedule, rows = Schedule(topology.ring(3)), torch.ones(3, 777)
+    mixer = made(QTopK(), schedule, rotates=True)
+    mixer.agree(rows[0])
+    for round_ in range(3):
+        mixer.mix(rows, schedule.matrix(round_), round_)
+    assert torch.equal(rows, torch.ones(3, 777))
