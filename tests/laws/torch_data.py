@@ -14,6 +14,10 @@ from laws.training_laws import config
 TRAINING = {"epochs": 2, "batch_size": 4, "optimizer": {"lr": 0.1}}
 
 
+class _ReadLog(list):
+    """A plain list would count as a column of the data set whenever it had as many entries."""
+
+
 class Points(Dataset):
     """Samples of 5 features and 3 classes. The first feature is the sample's number, in hundredths."""
 
@@ -22,7 +26,7 @@ class Points(Dataset):
         self.targets = (numbers % 3).tolist()
         self.x = torch.from_numpy(np.random.default_rng(first).normal(size=(count, 5))).float()
         self.x[:, 0] = torch.from_numpy(numbers) / 100
-        self.noise, self.bad, self.read = noise, bad or {}, []
+        self.noise, self.bad, self.read = noise, bad or {}, _ReadLog()
 
     def __len__(self):
         return len(self.targets)
