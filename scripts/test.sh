@@ -98,17 +98,20 @@ run_quick_tests() {
 
 run_all_tests() {
     local waiting=(tests/system/test_{slurm,elastic_launch,elastic_scripts,failures,lead,netlab,run,train}.py)
-    # The tests of the CUDA kernels have no time limits, so they use the processor time that the others leave idle.
-    OMP_NUM_THREADS=1 start_tests 19 -o faulthandler_timeout=0 tests/simt
+    local mpi=(tests/system/test_{checkpoint_memory,cluster_doctor,examples,horovod,mpich,mpirun,probe,tutorial}.py)
+    local kernels=tests/unit/compression
     # Tests that mostly wait for daemons and timeouts run beside the single-process tests.
     start_tests 0 "${waiting[@]}"
     # Single-process tests run on all cores, with one thread each. The longest files come first.
-    OMP_NUM_THREADS=1 run_tests -n auto --dist loadfile --no-loadscope-reorder tests/parallel tests/unit
+    OMP_NUM_THREADS=1 run_tests -n auto --dist loadfile --no-loadscope-reorder tests/parallel tests/unit --ignore=$kernels
     finish_tests
     # The stand-in GPUs change torch for the whole process, so the device tests get their own. It fills the time in
     # which the other programs start, end or wait. More would slow the many short messages of their ranks.
     OMP_NUM_THREADS=1 start_tests 0 tests/gpu
-    run_tests tests/system "${waiting[@]/#/--ignore=}"
+    run_tests "${mpi[@]}"
+    # The kernels' tests have no time limits, so they use the processor time that the remaining programs leave idle.
+    OMP_NUM_THREADS=1 start_tests 10 -o faulthandler_timeout=0 tests/simt $kernels
+    run_tests tests/system "${waiting[@]/#/--ignore=}" "${mpi[@]/#/--ignore=}"
     finish_tests
     finish_tests
 }

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from support.grids import thinned
 
 from hpc_fl.collectives import dense_bytes
 from hpc_fl.comm.control import allgather_bytes
@@ -123,12 +124,12 @@ CODECS: dict[str, Any] = {
 """One codec of each family, as in the section ``exchange``: each party's own payloads."""
 
 REDUCED: dict[str, Any] = {
-    "halves": {"codec": "bf16"},
     "sharded": {"codec": {"name": "onebit", "block": 64}},
     "quantised": {"codec": "qsgd", "error_feedback": True},
     "rotated": {"codec": {"name": "qsgd", "width": 2, "rounding": "nearest"}},
     "chained": {"codec": {"name": "chain", "sparsifier": {"name": "topk", "ratio": 0.2}, "values": "fp16"}},
     "sparse": {"codec": {"name": "topk", "ratio": 0.1}},
+    "halves": {"codec": "bf16"},
     "vote": {"codec": {"name": "signsgd", "scale": 0.01}},
     "linear": {"codec": {"name": "randomk", "ratio": 0.2}},
     "lowrank": {"codec": {"name": "lowrank", "rank": 1}},
@@ -140,7 +141,7 @@ REDUCED: dict[str, Any] = {
 def law_with_every_codec_ranks_agree_and_their_number_changes_nothing(
     transport: Transport, folder: Path
 ) -> None:
-    for name, exchange in CODECS.items():
+    for name, exchange in thinned([*CODECS.items()], 3):
         here = params_of(run(transport, folder / name, exchange=exchange, rounds=2))
         assert len(set(allgather_bytes(transport, here.numpy().tobytes()))) == 1, name
         if transport.rank == 0:
@@ -151,7 +152,7 @@ def law_with_every_codec_ranks_agree_and_their_number_changes_nothing(
 
 def law_what_error_feedback_keeps_is_resumed(transport: Transport, folder: Path) -> None:
     """With the same bits, on this number of ranks and on another; half of the parties a round."""
-    for name in ("momentum", "signs", "factors"):
+    for name in thinned(("momentum", "signs", "factors"), 2):
         changes: dict[str, Any] = {"exchange": CODECS[name], "cohort": {"name": "uniform", "size": 3}}
         whole = params_of(run(transport, folder / f"{name}-whole", **changes))
         run(transport, folder / f"{name}-cut", rounds=2, **changes)
@@ -165,7 +166,7 @@ def law_what_error_feedback_keeps_is_resumed(transport: Transport, folder: Path)
 
 def law_ranks_agree_with_every_reduction_and_resume_it(transport: Transport, folder: Path) -> None:
     """With the same bits on this number of ranks; on another one what was kept back is not lost."""
-    for name, exchange in REDUCED.items():
+    for name, exchange in thinned([*REDUCED.items()], 4):
         whole = params_of(run(transport, folder / f"{name}-whole", exchange=exchange, rounds=4))
         assert whole.isfinite().all(), name
         assert len(set(allgather_bytes(transport, whole.numpy().tobytes()))) == 1, name

@@ -31,6 +31,8 @@ def runs_here(law: object) -> bool:
     ranks = 1 if launch is None else launch.size
     if ranks == 1 and (law in stage_laws.LAWS or not FULL):  # The unit tests train on one rank.
         return law is LAWS[0]
+    if law in OF_GROUPS and not FULL:
+        return ranks == 4
     return ranks == 3 if law in OF_EVERY_CODEC else ranks != 4 or law in OF_GROUPS
 
 

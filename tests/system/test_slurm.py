@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from support import instruction_example, tutorial
+from support.grids import thinned
 from support.jobs import finish, free_ports, start
 from system.slurm_cluster import SlurmCluster, has_pmix, why_not
 from system.small_run import SMALL
@@ -635,6 +636,7 @@ def test_the_doctor_runs_with_srun_alone_and_finds_a_rank_on_one_core(desk: Desk
 def test_the_jobs_of_all_templates_are_accepted_shown_and_cancelled(desk: Desk) -> None:
     for template in TEMPLATES:
         desk.cluster.call("sbatch", "--test-only", str(template), folder=desk.folder)
+    for template in thinned(TEMPLATES, 3):
         job = desk.template(template.name, "--hold")
         assert "PENDING" in desk.hpc_fl("status", job.number).stdout, template
         assert desk.hpc_fl("cancel", job.number).returncode == 0

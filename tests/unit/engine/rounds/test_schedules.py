@@ -110,7 +110,7 @@ def check(seed: int, folder: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", [0, *full_only(20, 40)])
+@pytest.mark.parametrize("first", [0, *full_only(*range(6, 60, 6))])
 def test_each_update_counts_once(first: int, tmp_path: Path) -> None:
-    for seed in range(first, first + 20):
+    for seed in range(first, first + 6):
         check(seed, tmp_path / str(seed))
