@@ -39,16 +39,14 @@ def _names(options: Iterable[str]) -> str:
 
 
 def _support_rows(columns: Sequence[Options]) -> list[list[str]]:
-    """Return one row for the options of a top-level section that have the same marks.
+    """Return one row for the options that have the same marks.
 
     Options that every column supports have no row.
     """
-    groups: dict[tuple[str, tuple[str, ...]], list[str]] = defaultdict(list)
+    groups: dict[tuple[str, ...], list[str]] = defaultdict(list)
     for option in sorted(_DECLARED - _DECLARED.intersection(*columns)):
-        section = re.split(r"[.=]", option)[0]
-        groups[section, tuple(_YES if option in column else "" for column in columns)].append(option)
-    ordered = sorted(groups, key=lambda group: (group[0], -group[1].count(_YES)))
-    return [[_names(groups[group]), *group[1]] for group in ordered]
+        groups[tuple(_YES if option in column else "" for column in columns)].append(option)
+    return [[_names(options), *marks] for marks, options in groups.items()]
 
 
 def _modes() -> str:

@@ -44,16 +44,16 @@ _NAMES: Final[dict[Any, str]] = {
     int: "integer",
     float: "number",
     str: "text",
-    bool: "true or false",
+    bool: "boolean",
     Path: "path",
 }
 _BOUNDS: Final = (("ge", ">="), ("gt", ">"), ("lt", "<"), ("le", "<="))
 _ONE_MEANING: Final = (
     keys("data", "verify")
-    | keys("strategy", "weighting staleness tau beta2")
+    | keys("strategy", "weighting lr staleness tau beta1 beta2")
     | keys("exchange.aggregator", "bucket attackers")
     | keys("exchange.codec", "k schedule personal")
-    | keys("exchange.topology", "rows")
+    | keys("exchange.topology", "rows degree")
     | keys("pace", "push pull")
 )
 """Keys that mean the same in every component, and so need one row. Equal types do not prove that."""
@@ -112,9 +112,9 @@ def _text(annotation: Any, metadata: list[Any]) -> str:
     """A type as a reader of the page would say it."""
     arguments = get_args(annotation)
     if list(_members(annotation)) and get_origin(annotation) is tuple:
-        return "list of sections, see below"
+        return "list of sections"
     if list(_members(annotation)):
-        return "section, see below" + (" or null" if type(None) in arguments else "")
+        return "section" + (" or null" if type(None) in arguments else "")
     if (annotation, *metadata) == _plain(FunctionName):
         return "`package.module:function`"
     return _GENERIC.get(get_origin(annotation), lambda _: _simple(annotation, metadata))(annotation)
@@ -126,7 +126,7 @@ _GENERIC: Final[dict[Any, Callable[[Any], str]]] = {
     Union: lambda a: " or ".join(_text(part, []) for part in get_args(a)),
     UnionType: lambda a: " or ".join(_text(part, []) for part in get_args(a)),
     tuple: lambda a: f"list of {_text(get_args(a)[0], [])}",
-    dict: lambda a: f"map of text to {_text(get_args(a)[1], [])}",
+    dict: lambda a: f"mapping to {_text(get_args(a)[1], [])}".removesuffix(" to anything"),
 }
 
 
@@ -162,7 +162,7 @@ def _default_of(field: FieldInfo) -> str:
     if isinstance(default, Named):
         return f"`{default.name}`"
     if isinstance(default, BaseModel):
-        return "see below"
+        return ""
     if isinstance(default, Path):
         return f"`{default}`"
     return f"`{json.dumps(default)}`"
