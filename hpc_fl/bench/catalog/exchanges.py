@@ -60,7 +60,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
             "strategies: the loss of each strategy with each codec on each graph, after 150 rounds; "
             "table: accuracy and bytes of allreduce and gossip; step: processor time of a round; "
             "adam: the loss of a decoder under gossip with AdamW; stragglers: time to an accuracy when "
-            "ranks sleep; kernels: processor time of 1-bit mixing; placement: neighbours on one rank."
+            "ranks sleep; kernels: processor time of fused mixing; placement: neighbours on one rank."
         )),
         "case": (
             "fedavg,fedavg-equal,ring,exponential,iid-fedavg,iid-exponential,skewed,skewed-plain,tracking,"
