@@ -56,7 +56,8 @@ def room_for(codec: Codec, n: int) -> int:
     """Return the most bytes of a payload besides its envelope: the body, and the meta of each tensor."""
     # The meta has a segment's length, or a matrix's rows and columns, in 8 bytes each.
     numbers = len(getattr(codec, "segments", None) or ()) + 2 * len(getattr(codec, "shapes", None) or ())
-    return codec.nbytes(n) + 8 * numbers
+    # A warm-up sends the most in its first round. MPI may write beyond a receive buffer that is too short.
+    return max(codec.nbytes(n), codec.at(0, 0).nbytes(n)) + 8 * numbers
 
 
 def other_ranks(transport: Transport) -> list[int]:

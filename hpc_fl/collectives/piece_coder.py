@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from hpc_fl.collectives.messages import PendingPayload
+from hpc_fl.collectives.messages import PendingPayload, room_for
 from hpc_fl.collectives.residual import Piece, Residual
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Payload
@@ -45,7 +45,7 @@ class PieceCoder:
 
     def expect(self, source: int, piece: Piece) -> PendingPayload:
         """Post the receive of a piece: a term of the own shard, or the sum of another shard."""
-        return PendingPayload.expect(self.transport, source, len(piece), self.codec.nbytes(len(piece)))
+        return PendingPayload.expect(self.transport, source, len(piece), room_for(self.codec, len(piece)))
 
     def encode(self, piece: Piece) -> Payload | None:
         """Return the payload of a piece of the buffer, or None if the piece is not finite."""

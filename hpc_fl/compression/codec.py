@@ -95,7 +95,10 @@ class Codec(Spec, ABC):
         """Return the payload's body size for ``n`` elements, or an upper bound if it depends on the data."""
 
     def at(self, round_: int, party_id: int) -> Self:
-        """Return this codec with the schedule and random stream of the given round and party."""
+        """Return this codec with the schedule and random stream of the given round and party.
+
+        No round's payload may exceed both :meth:`nbytes` of this codec and that of round 0.
+        """
         return self
 
     def encode(self, x: Buffer) -> Payload:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.messages import PendingPayload, send_payload, wait_for
+from hpc_fl.collectives.messages import PendingPayload, room_for, send_payload, wait_for
 from hpc_fl.comm.transport import Transport, exchange
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -93,7 +93,8 @@ class Activations:
             exchange(self.transport, [], list(zip(found, ranks, strict=True)), shorter="no")
         else:
             size, codec = like.numel(), self.codec
-            coming = [PendingPayload.expect(self.transport, rank, size, codec.nbytes(size)) for rank in ranks]
+            room = room_for(codec, size)
+            coming = [PendingPayload.expect(self.transport, rank, size, room) for rank in ranks]
             for flat, arrival in zip(found, coming, strict=True):
                 if (payload := arrival.payload()) is not None:
                     codec.decode(payload, flat)
