@@ -8,6 +8,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -158,6 +159,14 @@ def _no_flushes():
     """Skip this process's flushes to disk, which slow tiny runs and matter only after a power cut."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", lambda _: None)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _count_frozen_objects_once():
+    """Each elastic rank asks whether objects are frozen, and counting those of a test session is slow."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(gc, "get_freeze_count", cache(gc.get_freeze_count))
         yield
 
 
