@@ -45,7 +45,11 @@ def train(folder, local, *settings, ranks=1, model=mlp, dataset=ARRAYS, **more):
     ("ranks", "settings"),
     [
         (1, ["training.schedule={name: StepLR, step_size: 1}", "strategy=fedadam"]),
-        (4, ["exchange.codec={name: topk, k: 9}", "partition=dirichlet"]),
+        # The function is promised the global model, so only the built-in loop would start ahead.
+        (
+            4,
+            ["exchange.codec={name: topk, k: 9}", "exchange.delay_compensation=false", "partition=dirichlet"],
+        ),
         (2, ["exchange.topology=ring"]),
         (2, ["exchange.aggregator=median", "training.personal=['*bias']"]),
         (3, ["exchange.secure={}", "exchange.transforms=[{name: clip, norm: 1}]"]),
