@@ -1,5 +1,5 @@
 """Run under mpirun: trains a transformer of 10 million parameters by each collective, one after another.
-Prints a line of JSON for each run from rank 0. Argument: a folder for the runs.
+Prints a line of JSON for each run from rank 0. Arguments: a folder for the runs, and keys of CODECS.
 """
 
 import json
@@ -38,8 +38,8 @@ TRANSFORMER = {
 def main() -> None:
     transport = runtime.start()
     with runtime.guard(transport):
-        for name, codec in CODECS.items():
-            tree = {"name": "transformer", "exchange": {"codec": codec}, "telemetry": QUIET}
+        for name in sys.argv[2:]:
+            tree = {"name": "transformer", "exchange": {"codec": CODECS[name]}, "telemetry": QUIET}
             config = make_config(TRANSFORMER | tree | {"checkpoint": {"every": None, "best": False}})
             session = Session(config, transport, run_dir=Path(sys.argv[1]) / name)
             result = session.run()

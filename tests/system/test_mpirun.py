@@ -26,21 +26,18 @@ def test_all_parallel_tests_pass_on_three_ranks():
     assert_tests_pass(3, "tests/parallel", seconds=900, **{fork_server.VARIABLE: ""})
 
 
-@pytest.mark.slow
-def test_collectives_and_parties_of_two_ranks_pass_on_four_ranks():
-    collectives = COLLECTIVES if FULL else files_of("dense", "sparse")  # These depend on powers of two.
-    assert_tests_pass(4, *collectives, *files_of("training"), seconds=900)
+ON_OTHER_RANKS = {
+    # These collectives depend on powers of two, and a party of the training may have two ranks.
+    "four, in part": (4, *files_of("dense", "sparse", "training")),
+    "two": (2, "tests/parallel", "-m", "slow"),
+    "four": (4, "tests/parallel"),
+    "five": (5, *COLLECTIVES),
+    "seven": (7, *files_of("dense")),
+    "eight": (8, *COLLECTIVES),
+}
 
 
 @pytest.mark.slow
-@pytest.mark.full_grid
-@pytest.mark.parametrize(("ranks", "markers"), [(2, "slow"), (4, "")])
-def test_the_other_parallel_tests_pass_on_even_numbers_of_ranks(ranks, markers):
-    assert_tests_pass(ranks, "tests/parallel", "-m", markers, seconds=900)
-
-
-@pytest.mark.slow
-@pytest.mark.full_grid
-@pytest.mark.parametrize("ranks", [5, 7, 8])
-def test_collectives_pass_on_many_ranks(ranks):
-    assert_tests_pass(ranks, *(files_of("dense") if ranks == 7 else COLLECTIVES), seconds=900)
+@pytest.mark.parametrize("job", ["two", "four", "five", "seven", "eight"] if FULL else ["four, in part"])
+def test_parallel_tests_pass_on_other_numbers_of_ranks(job):
+    assert_tests_pass(*ON_OTHER_RANKS[job], seconds=900)
