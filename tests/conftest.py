@@ -171,6 +171,14 @@ def _count_frozen_objects_once():
 
 
 @pytest.fixture(scope="session", autouse=True)
+def _no_hidden_mpi():
+    """Keep a cluster's MPI on the user's path from adding a warning to every run in this process."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("hpc_fl.comm.mpi.library._WHEELS", ())
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def _no_trace_log():
     """pytest listens to every logger that does not propagate, for which torch would describe each trace."""
     import torch  # noqa: F401 - importing it configures the logger

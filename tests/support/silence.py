@@ -15,7 +15,7 @@ def only_expected_warnings(folder):
 
     This sees Python's warnings and the log of all processes, and the events of the runs in ``folder``.
     """
-    # This one is about the machine, on which the user may have loaded a cluster's MPI.
+    # A test's programs say this if the user has loaded a cluster's MPI.
     log, expected = folder.with_name(f"{folder.name}.warnings"), ["MPI comes from a wheel"]
     log.write_text("")
     with pytest.MonkeyPatch.context() as patch:

@@ -230,9 +230,7 @@ def test_training_pauses_while_the_disk_is_full(tmp_path, monkeypatch, module, n
     write, calls = getattr(module, name), iter(range(1000))
 
     def write_or_fail(*args):
-        # The number of events depends on the machine's warnings.
-        is_event = module is jsonl and args[0].name.endswith("events.jsonl")
-        if not is_event and next(calls) in (2, 3):
+        if next(calls) in (2, 3):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return write(*args)
 
