@@ -125,6 +125,10 @@ SPECIAL = {
     "arange": lambda start, step, out: start + step * np.arange(out.size),
     "take": lambda x, indices, _left, _count, _right, size, _out: x.reshape(size).take(indices, mode="wrap"),
     "scatter_update": _scatter,
+    "getitem_mask": lambda x, mask, _positions, out: x[mask].reshape(out.shape),
+    # A cumulative sum first adds up blocks of 512 elements.
+    "bsum_shfl": lambda x, out: np.add.reduceat(x, range(0, x.size, 512), dtype=out.dtype),
+    "scan_naive": lambda _block_sums, x, _out: x.cumsum(),
 }
 """CuPy's kernels whose arguments are not those of NumPy's function."""
 
