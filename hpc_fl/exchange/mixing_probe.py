@@ -21,6 +21,8 @@ from hpc_fl.training.evaluation.measure import ring_bytes
 
 _WIDTH: Final = 13
 """The length of a sketch. It is prime, so that it seldom divides the width of a layer."""
+_VECTOR: Final = 64 * _WIDTH
+"""torch sums rows of this length with vector instructions, and rows as short as a sketch without."""
 _EVERY: Final = 10
 """This many first rounds are measured, and then one in this many."""
 _ROUNDING: Final = 1e-6
@@ -92,7 +94,8 @@ def _sketch(rows: Tensor) -> Tensor:
     sketches = torch.zeros(len(rows), _WIDTH)
     for sketch, row in zip(sketches, rows, strict=True):
         for part in parts_of(row):
-            whole = len(part) - len(part) % _WIDTH
-            sketch.add_(part[:whole].view(-1, _WIDTH).sum(0).cpu())
-            sketch[: len(part) - whole] += part[whole:].cpu()
+            whole = len(part) - len(part) % _VECTOR
+            sums = part[:whole].view(-1, _VECTOR).sum(0)
+            sums[: len(part) - whole] += part[whole:]
+            sketch.add_(sums.view(-1, _WIDTH).sum(0).cpu())
     return sketches
