@@ -80,6 +80,7 @@ set_up() {
     printf 'setup: installing into %s (torch alone is 200 MB to 3 GB; once)\n' "$venv" >&2
     usable_venv || make_venv
     rm -f -- "$stamp"
+    [[ "$extra" != dev ]] || pip_install "$(grep '^pip==' constraints.txt)"
     # The tests import a small part of their large packages, and Python compiles that part on first use.
     local bytecode=--compile
     [[ "$extra" != dev ]] || bytecode=--no-compile
