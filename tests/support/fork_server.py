@@ -7,9 +7,10 @@ namespaces. The client forwards signals, and exits as the fork does.
 
 A fork differs from a fresh process in these ways, so tests that depend on them must not use the fixture:
 it has the server's modules, hash seed and resource limits; /proc shows the server as its ancestor; and a
-SIGSTOP to the client does not stop it.
+SIGSTOP to the client does not stop it. Except in a full run, its exit leaves the server's libraries intact.
 """
 
+import atexit
 import ctypes
 import fcntl
 import gc
@@ -23,6 +24,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import weakref
 from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
@@ -33,6 +35,8 @@ VARIABLE = "HPC_FL_FORK_SERVER"
 PRELOADED = (
     "torch", "torch._dynamo", "torch.distributed.run", "sklearn.datasets", "sklearn.model_selection",
     "dp_accounting", "hpc_fl.cli.app", "hpc_fl.engine.session", "hpc_fl.ddp", "hpc_fl.horovod",
+    "torch.distributed.fsdp", "torch.distributed.checkpoint", "matplotlib.figure",
+    "transformers.models.llama.modeling_llama", "peft",
 )  # fmt: skip
 _MOST_DESCRIPTORS = 200
 _SPARE_DESCRIPTORS = 500
@@ -47,6 +51,7 @@ def serving():
         listener.listen(128)
         # Thread pools do not survive a fork, so the server must not start any.
         variables = os.environ | {VARIABLE: "", "OMP_NUM_THREADS": "1"}
+        variables |= {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}  # read during the import
         command, shared = [sys.executable, __file__, str(listener.fileno())], [listener.fileno()]
         with subprocess.Popen(
             command, env=variables, stdin=subprocess.PIPE, pass_fds=shared, process_group=0
@@ -56,6 +61,31 @@ def serving():
                 yield f"{folder}/socket"
             finally:
                 server.kill()
+
+
+def _preload():
+    """Import the modules, and spare each fork the second that their teardown takes.
+
+    The job's exit handlers still run, and Python still finalises hpc_fl and all that the job has imported.
+    """
+    libraries = []
+    atexit.register(_leak_modules, libraries)  # registered first, so that it runs last
+    for name in PRELOADED:
+        import_module(name)
+    gc.freeze()
+    if os.environ.get("HPC_FL_FULL_GRIDS") == "1":
+        return
+    finalised = {*sys.stdlib_module_names, "hpc_fl", "__main__"}
+    libraries += [name for name in sys.modules if name.partition(".")[0] not in finalised]
+    for finaliser in list(weakref.finalize._registry):  # torch's would deregister each of its operators.
+        finaliser.atexit = False
+    # C's exit handlers run in reverse order, so this one skips only the destructors of what is loaded now.
+    libc = ctypes.CDLL(None)
+    libc.on_exit(libc._exit, None)
+
+
+def _leak_modules(names):
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object([sys.modules.pop(name, None) for name in names]))
 
 
 def _accept_in_a_fork(listener):
@@ -188,9 +218,7 @@ def _run(arguments):
 
 if __name__ == "__main__":
     _server = sys.modules["__main__"]  # keeps these functions alive once the job has its own __main__
-    for _name in PRELOADED:
-        import_module(_name)
-    gc.freeze()
+    _preload()
     _job = _fork_for(_accept_in_a_fork(socket.socket(fileno=int(sys.argv[1]))))
     _become(_job)
     _run(_job["arguments"][1:])
