@@ -123,6 +123,13 @@ def _devices(request, need):
     torch.cuda.set_device(0)
 
 
+@pytest.fixture(scope="module")
+def forked_on_standin(request):
+    """Act as `forked` only on the stand-in, because real CUDA does not survive a fork."""
+    if standin.installed():
+        request.getfixturevalue("forked")
+
+
 @pytest.fixture
 def sanitized():
     """On the stand-in, fail a test whose streams have a race, a stall or a cycle of collectives."""

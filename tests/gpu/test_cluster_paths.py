@@ -8,7 +8,7 @@ import pytest
 import standin
 import torch
 from standin import mpi
-from support import jobs
+from support import fork_server, jobs
 from support.gloo_ranks import run_gloo_ranks
 from system.small_run import SMALL
 
@@ -91,6 +91,7 @@ def test_the_doctor_finds_a_kernel_that_is_wrong_on_a_gpu(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("forked_on_standin")
 @pytest.mark.parametrize("launch", [jobs.torchrun, pytest.param(jobs.mpirun, marks=pytest.mark.full_grid)])
 def test_two_processes_pass_the_doctors_nccl_and_ddp_checks(launch, tmp_path):
     """On real GPUs, these are the real NCCL and DDP."""
@@ -109,7 +110,8 @@ def test_two_processes_pass_the_doctors_nccl_and_ddp_checks(launch, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.standin
-def test_ranks_that_share_a_gpu_while_another_idles_are_warned(tmp_path):
+def test_ranks_that_share_a_gpu_while_another_idles_are_warned(tmp_path, monkeypatch):
+    monkeypatch.delenv(fork_server.VARIABLE, raising=False)  # A fork would have the server's devices.
     command = [sys.executable, "-m", "hpc_fl", "train", "-n", "2", *SMALL, "rounds=1", "device=cuda:1"]
     code, output = jobs.run(command, tmp_path, CUDA_VISIBLE_DEVICES="0,1", COLUMNS="300")
     assert code == 0, output

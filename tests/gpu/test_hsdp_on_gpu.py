@@ -20,7 +20,7 @@ OVERLAPPING = [
 
 
 @pytest.fixture(scope="module")
-def ranks(tmp_path_factory):
+def ranks(tmp_path_factory, forked):
     """Return a function of a case's name and a device, which lists the ranks' results."""
     folder, job = tmp_path_factory.mktemp("sharded"), Path(__file__).with_name("sharded_job.py")
     code, output = run([sys.executable, job, folder], seconds=600, GLOO_SOCKET_IFNAME="lo")

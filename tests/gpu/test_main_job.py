@@ -12,7 +12,7 @@ EXCHANGES = ["topk-allreduce", "onebit-gossip", *(["onebit-allreduce", "topk-gos
 
 @pytest.mark.slow
 @pytest.mark.standin
-@pytest.mark.usefixtures("mpi")
+@pytest.mark.usefixtures("mpi", "forked")
 def test_a_model_too_large_for_one_gpu_trains_compressed_and_resumes_as_on_the_cpu(tmp_path):
     for phase in ("start", "resume"):
         code, output = mpirun(2, JOB, tmp_path, phase, *EXCHANGES, seconds=500)

@@ -8,7 +8,7 @@ import torch
 from parties_job import CASES, RANKS
 from support.jobs import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.standin, pytest.mark.gpus(2)]
+pytestmark = [pytest.mark.slow, pytest.mark.standin, pytest.mark.gpus(2), pytest.mark.usefixtures("forked")]
 
 
 def test_the_shards_are_those_of_the_cpu_without_races_and_within_the_memory_targets(tmp_path):

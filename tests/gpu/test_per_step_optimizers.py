@@ -154,7 +154,7 @@ def test_diloco_across_ddp_islands_on_gpus_matches_plain_islands_on_cpu():
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("mpi")
+@pytest.mark.usefixtures("mpi", "forked_on_standin")
 def test_horovod_interface_matches_cpu_under_mpirun():
     code, output = mpirun(2, Path(__file__).with_name("horovod_job.py"), seconds=400)
     assert code == 0, output

@@ -69,7 +69,7 @@ def test_tls_transport_with_cuda_tensors(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("mpi")
+@pytest.mark.usefixtures("mpi", "forked_on_standin")
 def test_mpi_transport_under_mpirun():
     program = [sys.executable, "-m", "mpi4py", "-m", "gpu.transport_ranks"]
     command = mpirun_command(2, program, options=["--timeout", "120"])
