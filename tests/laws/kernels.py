@@ -274,7 +274,8 @@ def _refused(subject: Subject, g: Floats, e: Floats | None) -> None:
     check_add_topk(subject, g, e, g.size // 2)
     check_add_threshold(subject, g, e, 0.5, keep="inplace")
     check_quantize(subject, g, e, 4, 64)
-    check_chunks(subject, g, e, (64, 8, 2))
+    # The kernel interpreter takes long for each chunk, whatever its size.
+    check_chunks(subject, g, e, (64 if g.size <= 1024 else 1024, 8, 2))
 
 
 Law = Callable[[Subject, int], None]
