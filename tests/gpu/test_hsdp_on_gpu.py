@@ -9,7 +9,7 @@ from sharded_job import CASES, LAYERS, RANKS
 from standin.sanitizer import cycle_in
 from support.jobs import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.standin, pytest.mark.gpus(2)]
+pytestmark = [pytest.mark.slow, pytest.mark.standin, pytest.mark.gpus(2), pytest.mark.usefixtures("forked")]
 OVERLAPPING = [
     name
     for name, case in CASES.items()
@@ -20,7 +20,7 @@ OVERLAPPING = [
 
 
 @pytest.fixture(scope="module")
-def ranks(tmp_path_factory, forked):
+def ranks(tmp_path_factory):
     """Return a function of a case's name and a device, which lists the ranks' results."""
     folder, job = tmp_path_factory.mktemp("sharded"), Path(__file__).with_name("sharded_job.py")
     code, output = run([sys.executable, job, folder], seconds=600, GLOO_SOCKET_IFNAME="lo")
