@@ -170,7 +170,9 @@ def _become(job):
     sys.stderr = sys.__stderr__ = _text_stream(2, unbuffered, line_buffering=True, errors="backslashreplace")
     torch.default_generator.seed()
     np.random.seed()  # noqa: NPY002
-    torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS") or len(os.sched_getaffinity(0))))
+    # Setting the number creates a pool. If the job forks again, torch's new threads race to replace it.
+    if (threads := int(os.environ.get("OMP_NUM_THREADS") or len(os.sched_getaffinity(0)))) > 1:
+        torch.set_num_threads(threads)
     _adopt_parent_of(job["client"])
     # The job may have a sitecustomize of its own. The mark tells ours not to hand the job over again.
     del sys.modules["sitecustomize"]

@@ -544,7 +544,6 @@ if __name__ == "__main__":
     FOLDER = Path(sys.argv[1])
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     replica._LEAST_BYTES = 1  # Each block gets a bucket.
-    torch.set_num_threads(1)
     sgd([nn.Parameter(torch.ones(1))]).step()  # These two import more modules, which the ranks then share.
     torch.compile(torch.nn.Tanh(), backend="eager")(torch.ones(1))
     gc.freeze()

@@ -113,7 +113,6 @@ def run_rank(rank):
 if __name__ == "__main__":
     FOLDER = Path(sys.argv[1])
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    torch.set_num_threads(1)
     sgd([torch.nn.Parameter(torch.ones(1))]).step()  # This imports more modules, which the ranks then share.
     gc.freeze()
     multiprocessing.start_processes(run_rank, (), RANKS, start_method="fork")
