@@ -283,6 +283,7 @@ def test_submitted_on_four_nodes_and_ended_after_a_round(desk: Desk) -> None:
     assert "in use by job" in desk.hpc_fl("submit", *SLOW, f"--run-dir={job.run}").stderr
     assert "to resume later: sbatch 'runs/it" in desk.hpc_fl("cancel", job.number).stdout
     assert job.ended() == ("FAILED", f"{EXIT_RESUME}:0"), job.output
+    assert desk.cluster.job(job.number)["Requeue"] == "0"  # Not even a preemption brings it back.
     assert (job.run / "checkpoints" / f"round-{job.rounds()[-1]:08d}").is_dir()
     assert "5 parties on 4 ranks" in job.output
     assert "stopped by SIGUSR1" in desk.hpc_fl("logs", str(job.run)).stdout
@@ -591,7 +592,35 @@ def test_a_job_that_is_cancelled_in_its_grace_time_ends(cluster: SlurmCluster, d
     assert urgent.ended()[0] == "COMPLETED"
     assert (job.ended()[0], cluster.job(job.number)["Restarts"]) == ("CANCELLED", "0"), job.output
     assert "requeues" not in job.output
+    assert "cancelled during the grace time" in job.output
     cluster.call("scontrol", "delete", "PartitionName=patient")
+
+
+def test_a_job_whose_grace_time_runs_out_requeues(cluster: SlurmCluster, desk: Desk) -> None:
+    """Under PreemptMode=CANCEL, only the job can requeue itself. The first signal reaches only its step."""
+    partition = "PartitionName=brief"
+    cluster.call("scontrol", "create", partition, "Nodes=n3", "GraceTime=2", "PreemptMode=CANCEL")
+    (desk.folder / "train.sh").write_text(
+        '[ -z "$SLURM_RESTART_COUNT" ] || exit 0; trap "touch warned" TERM; touch begun\n'
+        'while [ "$(squeue -h -j "$SLURM_JOB_ID" -o %T)" != COMPLETING ]; do sleep 0.2; done; exit 1'
+    )
+    (desk.folder / "job.sh").write_text(
+        "#!/bin/bash\nset -euo pipefail\nsource hpc_fl/cluster/slurm/requeue.sh\n"
+        "run_script srun bash train.sh\n"
+    )
+    job = desk.sbatch("-pbrief", "--requeue", "--open-mode=append", "job.sh")
+    job.until((desk.folder / "begun").exists, "the script has not begun")
+    urgent = "-purgent", "-wn3", "--nodes=1", "--ntasks=4", "--wrap=true"
+    first = desk.sbatch(*urgent)
+    job.until((desk.folder / "warned").exists, "not preempted")
+    # Slurm looks at the grace time at once for a new job, and otherwise only after 15 to 30 s.
+    cluster.call("scancel", first.number)
+    time.sleep(2)
+    assert desk.sbatch(*urgent).ended()[0] == "COMPLETED"
+    assert cluster.job(job.number)["Restarts"] == "1", job.output
+    assert "preempted, so the job requeues" in job.output
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    cluster.call("scontrol", "delete", partition)
 
 
 # Open MPI 5.0 can miss the exit of a rank while it still starts others, and then waits for ever.

@@ -208,7 +208,8 @@ def cancel_job(number: str, *, now: bool, trains: Callable[[SlurmJob], bool] = l
     """Cancel a job, an array task, or a whole array.
 
     Unless ``now`` is set, a running job that ``trains`` gets SIGTERM, on which ``job.sh`` stops it after the
-    current round. Any other job has no round to finish, and is cancelled at once.
+    current round. Any other job has no round to finish, and is cancelled at once. A running job can no
+    longer be requeued afterwards.
 
     Returns:
         Whether a job finishes its round first.
@@ -225,6 +226,9 @@ def cancel_job(number: str, *, now: bool, trains: Callable[[SlurmJob], bool] = l
     # Cancel by id: given one task, scancel --state=PENDING would cancel all pending tasks of the array.
     signalled = [job.number for job in active if job.state in _SIGNALLABLE_STATES and not now and trains(job)]
     cancelled = [job.number for job in active if job.number not in (*signalled, *suspended)]
+    # In a preemption's grace time, a job cannot always tell our signal from Slurm's, and would requeue.
+    if running := [job.number for job in active if job.state in _SIGNALLABLE_STATES]:
+        run_slurm_command("scontrol", "update", f"JobId={','.join(running)}", "Requeue=0")
     for options, numbers in (([], cancelled), (["--signal=TERM", "--batch"], signalled)):
         if numbers and (done := run_slurm_command("scancel", *options, *numbers)).returncode:
             raise HpcFlError(f"job {number} cannot be ended: {command_message(done)}")

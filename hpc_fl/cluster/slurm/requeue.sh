@@ -24,21 +24,31 @@ least() { sed -n "s/^\(.* \)\?$1=\([0-9][0-9]*\)\( .*\)\?$/\2/p" | sort -n | sed
 end_time() { show_job | least EndTime || true; }
 
 # A cancelled job shows as COMPLETING, as does one whose grace time is over. Only its earlier end tells them apart.
+# Slurm shows when the grace time will end only while the job runs, and the job looks only if it gets a signal.
 grace_end=''
+# The time limit cuts a grace time short.
+limit_end="$(end_time)"
 note_grace() {
     local job
     job="$(show_job)" || return 0
     [[ "$job" != *JobState=RUNNING*PreemptTime=[0-9]* ]] || grace_end="$(least EndTime <<<"$job")"
 }
+# Succeed only if the job has provably ended before its grace time was over.
 cancelled_in_grace() {
-    local job grace end
-    job="$(show_job)" && [[ "$job" == *JobState=COMPLETING*PreemptTime=[0-9]* && "$job" != *Reason=TimeLimit* ]] || return
-    if [[ -z "$grace_end" && "$(scontrol show config)" == *preempt/partition_prio* && "$job" =~ Partition=([^ ]+) ]]; then
-        grace="$(scontrol show partition "${BASH_REMATCH[1]}" | least GraceTime)"
-        grace_end=$(($(least PreemptTime <<<"$job") + ${grace:-0}))
+    local job config end began grace
+    job="$(show_job)" && end="$(least EndTime <<<"$job")" && [[ -n "$end" ]] || return 1
+    [[ "$job" == *JobState=COMPLETING*PreemptTime=[0-9]* && "$job" != *Reason=TimeLimit* ]] || return 1
+    if [[ -n "$grace_end" ]]; then return $((end >= grace_end)); fi
+    config="$(scontrol show config)" began="$(least PreemptTime <<<"$job")"
+    # Since 22.05, Slurm resets PreemptTime when the grace time is over, and then reads its clock again for EndTime.
+    if ((end - began <= 1)); then
+        began="$(least StartTime <<<"$job")" # The grace time cannot have begun earlier.
+    elif [[ "$config" =~ SLURM_VERSION\ +=\ ([0-9]+) ]] && ((BASH_REMATCH[1] >= 22)); then
+        return 0
     fi
-    end="$(least EndTime <<<"$job")"
-    [[ -n "$end" ]] && ((end < ${grace_end:-0}))
+    [[ "$config" == *preempt/partition_prio* && "$job" =~ Partition=([^ ]+) ]] || return 1
+    grace="$(scontrol show partition "${BASH_REMATCH[1]}" | least GraceTime)"
+    ((end < ${began:-0} + ${grace:-0})) && [[ -z "$limit_end" || "$end" -lt "$limit_end" ]]
 }
 
 # A signal interrupts wait. Bash remembers the exit code for a final wait.
@@ -55,25 +65,46 @@ note_usr1() {
 }
 note_term() { note_grace && preempted || cancelled=yes; }
 
+# Say why the job does not requeue itself ($2), and end it with the exit code $1.
+end_without_requeue() {
+    local restarts
+    restarts="$(show_job | least Restarts)" || true
+    if ((${restarts:-0} > ${SLURM_RESTART_COUNT:-0})); then # Such a job gets the signals of a cancelled one.
+        say "Slurm has already requeued the job" >&2
+    else
+        say "$2, so the job is not requeued" >&2
+    fi
+    exit "$1"
+}
+
 # End the job. An unfinished job is requeued if it was preempted, was told to by hand, or was stopped after making
 # progress. Crashes and cancellations are not requeued.
 #   $1  the ranks' exit code: 0 if they have finished, and $EXIT_RESUME if they were stopped
 #   $2  a function that succeeds if the job has made progress, and otherwise says what to do
 end_job() {
     local code="$1" made_progress="$2" reason
-    if ((code == 0 || code == EXIT_CONFIG)) || [[ -n "$cancelled" || "$(show_job)" == *JobState=CANCELLED* ]] ||
-        cancelled_in_grace; then
-        exit "$code"
+    if ((code == 0)); then
+        exit 0
+    elif ((code == EXIT_CONFIG)); then
+        end_without_requeue "$code" "exit code $code means a wrong configuration or command line"
+    elif [[ -n "$cancelled" && "$(show_job)" == *Reason=TimeLimit* ]]; then
+        end_without_requeue "$code" "the time limit came without a warning (sbatch --signal=B:USR1@120)"
+    elif [[ -n "$cancelled" || "$(show_job)" == *JobState=CANCELLED* ]]; then
+        end_without_requeue "$code" cancelled
+    elif cancelled_in_grace; then
+        end_without_requeue "$code" "cancelled during the grace time of a preemption"
     elif preempted; then # Many clusters kill the ranks at once, and Slurm would count that exit as a failure.
         reason=preempted
     elif ((code != EXIT_RESUME)); then
-        exit "$code"
+        end_without_requeue "$code" "the ranks failed with exit code $code"
     elif [[ -n "$by_hand" ]]; then
         reason="stopped by hand"
     else
         "$made_progress" >&2 || exit 1
         reason="stopped before the end"
     fi
+    [[ "$(show_job)" != *Requeue=0* ]] ||
+        end_without_requeue "$code" "$reason, but hpc-fl cancel or the lack of sbatch --requeue has set Requeue=0"
     say "$reason, so the job requeues (exit code $code is not a failure)"
     exec scontrol requeue "$job_id"
 }

@@ -148,31 +148,66 @@ def test_templates_for_own_scripts_follow_the_rule(run_job, template, steps, res
     assert ending == expected, output
 
 
-@pytest.mark.parametrize(
-    ("preemption", "signalled", "end", "requeues"),
-    [
-        ("qos", True, 105, False),
-        ("qos", True, 700, True),
-        ("qos", False, 105, True),
-        ("partition_prio", False, 700, True),
-    ],
-)
-def test_only_an_end_before_that_of_the_grace_time_is_a_cancellation(preemption, signalled, end, requeues):
+def _end_job(steps: str, code: int = 143, config: str = "") -> tuple[int | str, str]:
+    """End a job that started at 1000 and may run until 9000. The steps change Slurm's record of it."""
     job = f"""
         set -euo pipefail
         scontrol() {{
             case $2 in
-            job) echo "JobState=$state Reason=None EndTime=$ends Deadline=N/A PreemptTime=100 Partition=p" ;;
-            *) echo "PreemptType = preempt/{preemption} GraceTime=600" ;;
+            job) echo "JobState=$state Reason=$why Requeue=$requeue Restarts=$count"
+                 echo "StartTime=1000 EndTime=$ends PreemptTime=$preempt Partition=p" ;;
+            config) echo "{config}" ;;
+            partition) echo "GraceTime=600" ;;
             esac
         }}
-        exec() {{ exit 0; }}
-        SLURM_JOB_ID=7 state=RUNNING ends=700
+        exec() {{ exit 99; }}
+        SLURM_JOB_ID=7 state=RUNNING why=None requeue=1 count=0 ends=9000 preempt=None
         source {Path(BODY).with_name("requeue.sh")}
-        {"note_term" * signalled}
-        state=COMPLETING ends={end}
-        note_term
-        end_job 143 true
+        {steps}
+        end_job {code} true
     """
-    code, output = finish(start(["bash", "-c", job]))
-    assert code == (0 if requeues else 143), output
+    ending, output = finish(start(["bash", "-c", job]))
+    return REQUEUED if ending == 99 else ending, output
+
+
+@pytest.mark.parametrize("version", ["21.08.8", "22.05.8", "25.11.0"])
+@pytest.mark.parametrize("preemption", ["partition_prio", "qos"])
+@pytest.mark.parametrize("user_signal", [False, True])
+def test_only_an_end_before_that_of_the_grace_time_is_a_cancellation(version, preemption, user_signal):
+    """The records follow _job_check_grace_internal in Slurm's preempt.c, and job_signal in job_mgr.c."""
+    config = f"PreemptType = preempt/{preemption}\nSLURM_VERSION           = {version}"
+    resets = version >= "22.05"
+
+    def ending(began: int, preempt_time: int, end: int) -> int | str:
+        steps = f"preempt={began} ends={min(began + 600, 9000)}; {'note_usr1;' * user_signal}"
+        steps += f"state=COMPLETING preempt={preempt_time} ends={end}; note_term"
+        ending, output = _end_job(steps, config=config)
+        assert ("preempted, so" if ending == REQUEUED else "cancelled during the grace time") in output
+        return ending
+
+    for began, over in ((1000, 1600), (5000, 5600), (8900, 9000)):  # The time limit cuts the last one short.
+        for tick in (0, 1):
+            assert ending(began, over if resets else began, over + tick) == REQUEUED
+    knows_grace = user_signal or preemption == "partition_prio"
+    assert ending(5000, 5000, 5002) == (143 if knows_grace or resets else REQUEUED)
+    assert ending(1100, 1100, 1100) == (143 if knows_grace else REQUEUED)
+
+
+@pytest.mark.parametrize(
+    ("steps", "code", "reason"),
+    [
+        ("", 2, "a wrong configuration"),
+        ("", 137, "failed with exit code 137"),
+        ("note_term", 75, "cancelled, so"),
+        ("state=CANCELLED", 143, "cancelled, so"),
+        ("state=COMPLETING why=TimeLimit; note_term", 143, "the time limit came"),
+        ("state=COMPLETING count=1; note_term", 143, "Slurm has already requeued"),
+        ("SLURM_RESTART_COUNT=1 count=1; note_term", 143, "cancelled, so"),
+        ("requeue=0 preempt=5000; note_term", 75, "Requeue=0"),
+    ],
+)
+def test_a_job_that_does_not_requeue_says_why(steps, code, reason):
+    ending, output = _end_job(steps, code)
+    assert ending == code, output
+    (line,) = output.splitlines()
+    assert reason in line
