@@ -34,13 +34,21 @@ _LOCAL_RANK_AND_SIZE: Final = (
 
 
 def show_mpirun_ranks_to_lightning() -> None:
-    """Correct Slurm's variables, which Lightning reads first, and mpirun's ranks inherit from the job."""
+    """Correct Slurm's variables, which Lightning reads first.
+
+    The ranks on mpirun's own node inherit those of the job, and the others those of the job step in which
+    mpirun starts one daemon on each other node.
+    """
     launch = launched()
     local = next((names for names in _LOCAL_RANK_AND_SIZE if names[0] in os.environ), None)
-    if launch and not launch.needs_torch and launch.size > 1 and local and "SLURM_NTASKS" in os.environ:
-        local_rank, local_size = (int(os.environ[name]) for name in local)
+    if not (launch and not launch.needs_torch and launch.size > 1 and local):
+        return
+    local_rank, local_size = (int(os.environ[name]) for name in local)
+    nodes = launch.size // local_size
+    # SLURM_NTASKS makes Lightning follow Slurm. The daemons' step sets it even if the job does not.
+    if "SLURM_NTASKS" in os.environ or (nodes > 1 and "SLURM_JOB_ID" in os.environ):
         values = {"PROCID": launch.rank, "NTASKS": launch.size, "NODEID": launch.rank // local_size}
-        values |= {"LOCALID": local_rank, "NTASKS_PER_NODE": local_size}
+        values |= {"LOCALID": local_rank, "NTASKS_PER_NODE": local_size, "NNODES": nodes}
         os.environ.update({f"SLURM_{name}": str(value) for name, value in values.items()})
 
 

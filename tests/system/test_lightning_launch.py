@@ -1,5 +1,7 @@
 """Lightning under mpirun inside a batch job, whose variables every rank inherits."""
 
+import os
+
 import pytest
 from support.jobs import free_ports, mpirun
 
@@ -55,3 +57,28 @@ def test_each_rank_of_mpirun_has_its_own_place_and_trains(tmp_path):
     )
     assert code == 0, output
     assert [output.count(f"rank {rank}, local rank {rank}: 1.5") for rank in (0, 1)] == [2, 2], output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rank", range(6))
+@pytest.mark.parametrize("tasks", [{}, {"NTASKS": 6, "NTASKS_PER_NODE": 2}], ids=["nodes only", "tasks"])
+def test_the_ranks_of_three_nodes_agree_on_the_job(monkeypatch, tasks, rank):
+    """The variables are those of Slurm 22.05, where mpirun's srun starts a daemon on the last two nodes."""
+    from lightning.pytorch.plugins.environments import SLURMEnvironment
+
+    from hpc_fl.integrations.lightning import Compression
+
+    node, local_rank = divmod(rank, 2)
+    slurm = {"JOB_ID": 7, "JOB_NAME": "job", "NNODES": 3, "PROCID": 0, "LOCALID": 0, "NODEID": 0, **tasks}
+    if node:
+        slurm |= {"NNODES": 2, "NTASKS": 2, "NTASKS_PER_NODE": 1, "PROCID": node - 1, "NODEID": node - 1}
+    mpi = {"RANK": rank, "SIZE": 6, "LOCAL_RANK": local_rank, "LOCAL_SIZE": 2}
+    variables = {f"SLURM_{name}": str(value) for name, value in slurm.items()}
+    variables |= {f"OMPI_COMM_WORLD_{name}": str(value) for name, value in mpi.items()}
+    monkeypatch.setattr(os, "environ", variables)
+    Compression()
+    assert SLURMEnvironment.detect()
+    job = SLURMEnvironment()
+    job.validate_settings(num_devices=2, num_nodes=3)
+    assert (job.world_size(), job.global_rank()) == (6, rank)
+    assert (job.node_rank(), job.local_rank()) == (node, local_rank)
