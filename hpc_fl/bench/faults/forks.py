@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from hpc_fl.cluster.netlab.enter import enter_host
 from hpc_fl.cluster.netlab.lab import NetLab
-from hpc_fl.comm.launch.watchdog import is_running
+from hpc_fl.core.processes import is_running
 from hpc_fl.errors import EXIT_FAILURE, HpcFlError
 
 _POLL: Final = 0.02

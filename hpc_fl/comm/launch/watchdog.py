@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from hpc_fl.comm.launch.liveness import RollCall, format_ranks
+from hpc_fl.core.processes import is_running
 
 _LINGER_SECONDS: Final = 5.0
 _INIT_SECONDS: Final = 4.0
@@ -99,14 +100,6 @@ def children(pid: int) -> list[str] | None:
         return [child for task in tasks for child in (task / "children").read_text().split()]
     except OSError:  # it has just ended, or there is no such file
         return None
-
-
-def is_running(pid: str) -> bool:
-    """Return whether a process exists and is not a zombie."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except OSError:
-        return False
 
 
 def _rank_of_process(pid: str) -> int | None:

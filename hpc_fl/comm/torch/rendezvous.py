@@ -26,9 +26,10 @@ from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
 from hpc_fl.comm import stalls
 from hpc_fl.comm.launch.liveness import format_ranks
-from hpc_fl.comm.launch.watchdog import children, is_running
+from hpc_fl.comm.launch.watchdog import children
 from hpc_fl.comm.launchers import SRUN, TORCH_VARIABLES, TORCHRUN, Launch, launched, torch_launcher_process
 from hpc_fl.comm.torch import addresses
+from hpc_fl.core.processes import is_running
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import ConfigError, TransportError, TransportTimeout
 

@@ -11,8 +11,8 @@ from laws.training_laws import config
 from torch import nn
 
 import hpc_fl
-from hpc_fl.checkpoint import lock
 from hpc_fl.checkpoint.lock import LOCK, locked
+from hpc_fl.core import lock_file
 from hpc_fl.errors import ConfigError
 
 ELSEWHERE = {"place": "node7 pid:[1]", "pid": 1, "job": "123", "since": "yesterday", "token": "x"}
@@ -20,8 +20,8 @@ ELSEWHERE = {"place": "node7 pid:[1]", "pid": 1, "job": "123", "since": "yesterd
 
 @pytest.fixture(autouse=True)
 def _fast(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock, "BEAT", 0.1)
-    monkeypatch.setattr(lock, "SILENCE", 1.0)
+    monkeypatch.setattr(lock_file, "BEAT", 0.1)
+    monkeypatch.setattr(lock_file, "SILENCE", 1.0)
 
 
 def test_error_names_the_job_that_holds_the_lock(tmp_path: Path) -> None:
@@ -38,7 +38,7 @@ def test_error_names_the_job_that_holds_the_lock(tmp_path: Path) -> None:
 
 
 def test_a_holder_on_another_machine_is_watched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock, "SILENCE", 60.0)  # The first sign of life ends the wait.
+    monkeypatch.setattr(lock_file, "SILENCE", 60.0)  # The first sign of life ends the wait.
     path, over = tmp_path / LOCK, threading.Event()
     path.write_text(json.dumps(ELSEWHERE))
 
@@ -66,7 +66,7 @@ def test_lock_of_a_dead_holder_is_taken_over(tmp_path: Path, left: str) -> None:
     if left == "here":
         process = subprocess.Popen(["true"])
         process.wait()
-        left = json.dumps(lock._identity() | {"pid": process.pid})
+        left = json.dumps(lock_file.identity() | {"pid": process.pid})
     (tmp_path / LOCK).write_text(json.dumps(ELSEWHERE) if left == "elsewhere" else left)
     with locked(tmp_path):
         assert json.loads((tmp_path / LOCK).read_text())["pid"] == os.getpid()

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from hpc_fl.checkpoint import Snapshot, layout, lock
 from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.core import lock_file
 from hpc_fl.core.telemetry.jsonl import JsonlSink, read_jsonl
 from hpc_fl.elastic.commit import Commit, Content, Part, buddies, choose
 from hpc_fl.elastic.membership.base import Generation
@@ -124,12 +125,12 @@ def test_a_replica_follows_state_that_changes_in_place_appears_and_vanishes():
 
 
 def test_only_a_later_generation_of_the_same_run_takes_over_the_lock(tmp_path, monkeypatch):
-    monkeypatch.setattr(lock, "BEAT", 0.02)
+    monkeypatch.setattr(lock_file, "BEAT", 0.02)
     with lock.locked(tmp_path, ("run", 2)):
         for job in [("run", 1), ("other", 3)]:
             with pytest.raises(ConfigError, match="in use by another job"), lock.locked(tmp_path, job):
                 pass
-        monkeypatch.setattr(lock, "SILENCE", 1e9)
+        monkeypatch.setattr(lock_file, "SILENCE", 1e9)
         with lock.locked(tmp_path, ("run", 3)):
             assert json.loads((tmp_path / lock.LOCK).read_text())["run"] == ["run", 3]
 
