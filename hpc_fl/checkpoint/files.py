@@ -7,7 +7,6 @@ itself. The manifest is written last, so a folder without an intact manifest is 
 
 import hashlib
 import json
-import os
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -19,6 +18,7 @@ from torch import Tensor
 
 from hpc_fl.checkpoint import migrations
 from hpc_fl.checkpoint.lazy import byte_chunks
+from hpc_fl.core.filesystem import sync_file, sync_folder
 from hpc_fl.errors import CheckpointError
 
 MANIFEST: Final = "manifest.json"
@@ -67,8 +67,7 @@ def write_durably(path: Path, chunks: Iterable[bytes | memoryview]) -> FileRecor
             handle.write(chunk)
             digest.update(chunk)
             size += len(chunk)
-        handle.flush()
-        os.fsync(handle.fileno())
+        sync_file(handle)
     return FileRecord(digest.hexdigest(), size)
 
 
@@ -78,15 +77,6 @@ def replace_durably(path: Path, data: bytes) -> None:
     write_durably(temporary, [data])
     temporary.replace(path)
     sync_folder(path.parent)
-
-
-def sync_folder(path: Path) -> None:
-    """Sync the directory `path`, so that new files and renames in it are on disk. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileRecord:

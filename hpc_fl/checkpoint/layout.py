@@ -19,7 +19,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.checkpoint.files import sync_folder
+from hpc_fl.core.filesystem import sync_folder
 
 BEST: Final = "best.json"
 TIMED: Final = "timed"

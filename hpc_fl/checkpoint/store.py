@@ -33,7 +33,6 @@ from hpc_fl.checkpoint.files import (
     DamagedError,
     FileRecord,
     Manifest,
-    sync_folder,
     write_durably,
     write_tensors,
 )
@@ -44,6 +43,7 @@ from hpc_fl.checkpoint.tensor_file import open_tensors
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import CHECKPOINTS
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.filesystem import sync_folder
 from hpc_fl.errors import CheckpointError, ConfigError
 
 SERVER: Final = "server.safetensors"

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from hpc_fl.checkpoint.files import DTYPES, RESERVED_NAME, DamagedError, FileRecord
 from hpc_fl.checkpoint.lazy import LazyTensor
+from hpc_fl.core.filesystem import IfSupported
 from hpc_fl.core.slots import as_bytes
 
 _SMALL: Final = 1 << 13
@@ -125,16 +126,19 @@ def map_tensors(path: Path) -> dict[str, Tensor]:
     """Return a file's tensors as ordinary CPU tensors that take memory only once they are used.
 
     Each has its own storage in a private memory map. Writing to a tensor does not change the file, and the
-    tensors outlive the file's deletion. Raises the errors of :func:`open_tensors`.
+    tensors outlive the file's deletion. A file that cannot be mapped is read at once. Raises the errors of
+    :func:`open_tensors`.
     """
     opened = _OpenFile(path)
     entries = opened.entries()
-    memory = mmap.mmap(opened.file.fileno(), 0, flags=mmap.MAP_PRIVATE | _NORESERVE)
+    memory = None
+    with IfSupported():
+        memory = mmap.mmap(opened.file.fileno(), 0, flags=mmap.MAP_PRIVATE | _NORESERVE)
     tensors = {}
     for name, entry in entries.items():
-        if count := prod(entry.shape):
+        if (count := prod(entry.shape)) and memory is not None:
             flat = torch.frombuffer(memory, dtype=entry.dtype, count=count, offset=entry.offset)
             tensors[name] = flat.view(entry.shape)
         else:
-            tensors[name] = torch.empty(entry.shape, dtype=entry.dtype, device="cpu")
+            tensors[name] = opened.read(entry, 0, count).view(entry.shape)
     return tensors

@@ -12,6 +12,7 @@ from typing import Final
 import numpy as np
 
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.filesystem import expand_home
 from hpc_fl.errors import ConfigError, listed
 
 VARIABLE: Final = "HPC_FL_KEY"
@@ -66,7 +67,9 @@ def _response(key: bytes, rank: int, all_challenges: bytes) -> bytes:
 def _read_key(path: Path) -> tuple[bytes, str]:
     """Return (key, error message). It does not raise, because the other ranks still expect a response."""
     try:
-        key = path.expanduser().read_bytes().strip()
+        key = expand_home(path).read_bytes().strip()
+    except ConfigError as error:
+        return b"", f"comm.key: {error}"
     except OSError as error:
         return b"", f"comm.key: {path}: {error.strerror}"
     return key, "" if len(

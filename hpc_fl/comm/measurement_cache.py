@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import os
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,6 +11,7 @@ import numpy as np
 
 from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.filesystem import user_folder
 
 
 def max_over_ranks(transport: Transport, seconds: float) -> float:
@@ -21,12 +21,14 @@ def max_over_ranks(transport: Transport, seconds: float) -> float:
     return float(found[0])
 
 
-def cache_path(question: str) -> Path:
+def cache_path(question: str) -> Path | None:
     """Return the cache file ``$XDG_CACHE_HOME/hpc_fl/QUESTION.json`` (by default under ``~/.cache``).
 
-    Only rank 0's file is used. Delete it to measure again, for example after the network has changed.
+    Only rank 0's file is used. Delete it to measure again, for example after the network has changed. The
+    result is None if the user has neither that variable nor a home folder.
     """
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hpc_fl" / f"{question}.json"
+    folder = user_folder("XDG_CACHE_HOME", ".cache")
+    return folder and folder / "hpc_fl" / f"{question}.json"
 
 
 class CachedMeasurement:
@@ -49,7 +51,7 @@ class CachedMeasurement:
 
     def keep(self, answer: object) -> None:
         """Store a JSON-serialisable result for later runs. Only rank 0 writes, and it ignores I/O errors."""
-        if self._transport.rank:
+        if self._transport.rank or self.path is None:
             return
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
@@ -60,9 +62,9 @@ class CachedMeasurement:
             return
 
 
-def _read(path: Path) -> dict[str, Any]:
+def _read(path: Path | None) -> dict[str, Any]:
     try:
-        loaded = json.loads(path.read_text())
+        loaded = path and json.loads(path.read_text())
     except (OSError, ValueError):
         return {}
     return loaded if isinstance(loaded, dict) else {}

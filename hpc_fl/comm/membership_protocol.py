@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from hpc_fl.comm.inherited import claim, is_inherited
+from hpc_fl.core.filesystem import create_private
 from hpc_fl.errors import ConfigError
 
 TICKET_FILE: Final = "elastic.json"
@@ -96,8 +97,8 @@ class Ticket:
         content = {"address": self.address, "port": self.port, "secret": self.secret, "config": self.config}
         draft = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
         try:
-            with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-                json.dump(content, file)
+            with create_private(draft) as file:
+                file.write(json.dumps(content).encode())
             draft.replace(path)
         finally:
             draft.unlink(missing_ok=True)

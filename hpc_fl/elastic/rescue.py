@@ -20,14 +20,13 @@ from pathlib import Path
 from typing import Final
 
 import torch
-from safetensors import SafetensorError
-from safetensors.torch import load_file
 
 from hpc_fl.checkpoint import layout
 from hpc_fl.checkpoint.files import DamagedError, write_tensors
 from hpc_fl.checkpoint.migrations import COMMIT_FORMATS, FORMAT
 from hpc_fl.checkpoint.separate import FOLDER_RANKS
 from hpc_fl.checkpoint.store import read_folder, read_manifest
+from hpc_fl.checkpoint.tensor_file import map_tensors
 from hpc_fl.elastic.commit import Commit, Part
 
 RESCUE: Final = "rescue"
@@ -65,12 +64,12 @@ def read_rescues(run: Path, after_round: int, warn: Callable[[str], None]) -> li
             with path.open("rb") as file:
                 if hashlib.file_digest(file, "sha256").hexdigest() != path.stem.rpartition("-")[2]:
                     raise ValueError("its SHA-256 is not the one in its name")
-            tensors = load_file(path)
+            tensors = map_tensors(path)
             content = json.loads(tensors[_DESCRIPTION].numpy().tobytes())
             if content["format"] not in COMMIT_FORMATS:
                 raise ValueError(f"it has format {content['format']}")
             commits += [Commit.from_flat(one, tensors, at) for at, one in enumerate(content["commits"])]
-        except (OSError, SafetensorError, ValueError, KeyError, TypeError) as error:
+        except (OSError, DamagedError, ValueError, KeyError, TypeError) as error:
             warn(f"warning: {path} cannot be read and is skipped ({error})")
     for commit in commits:
         commit.order = 0, 0, commit.round  # Generations are numbered from 1 again after each resume.

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
+from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
@@ -28,7 +29,9 @@ def save_folder(folder: Path, models: Sequence[CompressedModel], counts: Sequenc
     folder.mkdir(parents=True, exist_ok=True)
     for number, model in enumerate(models):
         if model.state.sharded:
-            save({_KEY: model.state}, checkpoint_id=_sharded(folder, number))
+            # torch's fsync raises where it is unsupported, and torch.save syncs no file of the folder either.
+            writer = FileSystemWriter(_sharded(folder, number), sync_files=False)
+            save({_KEY: model.state}, storage_writer=writer)
         else:
             torch.save(model.state.state_dict(), folder / f"{_stem(number)}_{dist.get_rank()}.pt")
     if dist.get_rank() == 0:

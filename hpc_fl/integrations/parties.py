@@ -239,7 +239,8 @@ class PartyTraining:
 
 def _saved_as_leader(folder: Path, rank: int, step: int) -> bool | None:
     """Return whether a rank was the first of its party, or None if it has no intact file of this step."""
-    with suppress(Exception):  # torch.load raises whatever its unpickler meets.
-        saved = torch.load(folder / f"rank_{rank}.pt", "cpu", weights_only=True, mmap=True)
-        return "own" in saved if saved["step"] == step else None
+    for mmap in (True, False):  # Some file systems cannot map a file.
+        with suppress(Exception):  # torch.load raises whatever its unpickler meets.
+            saved = torch.load(folder / f"rank_{rank}.pt", "cpu", weights_only=True, mmap=mmap)
+            return "own" in saved if saved["step"] == step else None
     return None

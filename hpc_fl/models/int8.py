@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Final
 
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load, load_file
 from torch import Tensor
 
 _SCALE: Final = ".scale"
@@ -33,7 +33,12 @@ def quantize_int8(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 def load_weights(file: Path | str) -> dict[str, Tensor]:
     """Load a ``state_dict`` from a file that ``hpc-fl export`` wrote, dequantising int8 tensors."""
     path = Path(file)
-    state = torch.load(path, weights_only=True) if path.suffix == ".pt" else load_file(path)
+    try:
+        state = torch.load(path, weights_only=True) if path.suffix == ".pt" else load_file(path)
+    except OSError:  # load_file needs mmap, and its error has no errno. Any other cause recurs here.
+        if path.suffix == ".pt":
+            raise
+        state = load(path.read_bytes())
     int8 = [name for name, tensor in state.items() if tensor.dtype == torch.int8 and name + _SCALE in state]
     for name in int8:  # ordinary parameters may also be named "scale"
         state[name] = state[name] * state.pop(name + _SCALE)

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -29,6 +28,7 @@ from numpy.typing import NDArray
 from safetensors.numpy import load, save
 
 from hpc_fl.comm.measurement_cache import cache_path
+from hpc_fl.core.filesystem import sync_file, sync_folder
 from hpc_fl.errors import PrivacyError
 
 logger = logging.getLogger(__name__)
@@ -39,6 +39,7 @@ SumKey: TypeAlias = tuple[int, str]
 
 _MAX_RESULT_BYTES: Final = 1 << 30
 _DIGEST: Final = 32
+_NO_COPY: Final = "opened secure sums are recorded in the run folder only: %s"
 
 
 def run_id_in(run_folder: Path) -> bytes:
@@ -70,16 +71,18 @@ class OpenedLog:
 
     def __init__(self, run_folder: Path, rank: int, run_id: bytes) -> None:
         self._folder, self._rank = run_folder.absolute() / "opened", rank
-        self._copy: Path | None = cache_path(f"opened/{sha256(run_id).hexdigest()[:32]}").with_suffix(
-            ".jsonl"
-        )
+        copy = cache_path(f"opened/{sha256(run_id).hexdigest()[:32]}")
+        self._copy = copy and copy.with_suffix(".jsonl")
         self._members: dict[SumKey, list[str]] = {}
         self._appended = False
         for path in sorted(self._folder.glob("members-*.jsonl")):
             self._read_members(path)
         self._in_folder = set(self._members)
         self._elsewhere: dict[SumKey, Path] = {}
-        self._read_copy(self._copy)
+        if self._copy is None:
+            logger.warning(_NO_COPY, "there is no home folder; set XDG_CACHE_HOME")
+        else:
+            self._read_copy(self._copy)
 
     def _read_members(self, path: Path) -> None:
         # A last line without a newline was cut short by a crash, before its sum could be opened.
@@ -111,7 +114,7 @@ class OpenedLog:
             with self._copy.open("a") as file:
                 file.write(f"\n{json.dumps({**entry, 'folder': str(self._folder)})}")
         except OSError as error:
-            logger.warning("opened secure sums are recorded in the run folder only: %s", error)
+            logger.warning(_NO_COPY, error)
             self._copy = None
 
     def members(self, key: SumKey) -> list[str] | None:
@@ -129,14 +132,9 @@ class OpenedLog:
                 file.seek(0)
                 file.truncate(file.read().rfind(b"\n") + 1)
             file.write(json.dumps(entry).encode() + b"\n")
-            file.flush()
-            os.fsync(file.fileno())
+            sync_file(file)
         for folder in () if self._appended else (self._folder, self._folder.parent):
-            descriptor = os.open(folder, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            sync_folder(folder)
         self._members[key], self._appended = list(members), True
         self._in_folder.add(key)
         self._write_copy(entry)

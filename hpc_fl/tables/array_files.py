@@ -10,6 +10,7 @@ from zlib import error as ZlibError  # noqa: N812 - it is an exception
 
 import numpy as np
 
+from hpc_fl.core.filesystem import IfSupported
 from hpc_fl.data.arrays import from_arrays
 from hpc_fl.data.source import Array, Dataset
 from hpc_fl.errors import DataError
@@ -93,7 +94,8 @@ def _load_member(path: Path, archive: ZipFile, info: ZipInfo) -> Array:
         if info.compress_type == ZIP_STORED and read_header is not None:
             shape, fortran, dtype = read_header(file)
             if not fortran and not dtype.hasobject and 0 not in shape:
-                return np.memmap(path, dtype, "r", _content_start(path, info) + file.tell(), shape)
+                with IfSupported():
+                    return np.memmap(path, dtype, "r", _content_start(path, info) + file.tell(), shape)
     with archive.open(info) as file:
         content: Array = np.lib.format.read_array(file, allow_pickle=False)
         return content

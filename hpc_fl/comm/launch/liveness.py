@@ -123,7 +123,12 @@ def leave_report(code: int, text: str) -> bool:
     draft = Path(f"{path}.{os.getpid()}")
     try:
         draft.write_text(f"{code}\n{text}")
-        os.link(draft, path)  # atomic, and fails if a report exists
+        try:
+            os.link(draft, path)  # atomic, and fails if a report exists
+        except OSError:
+            if report_left():
+                return False
+            draft.replace(path)  # Without hard links, the last of two simultaneous reports is kept.
     except OSError:
         return False
     return True

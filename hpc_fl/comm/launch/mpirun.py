@@ -26,6 +26,7 @@ from hpc_fl.comm.launch.job import MpirunJob
 from hpc_fl.comm.launch.liveness import RollCall
 from hpc_fl.comm.launch.variables import user_variables
 from hpc_fl.comm.launch.watchdog import children
+from hpc_fl.core.filesystem import provide_home
 from hpc_fl.errors import ConfigError
 
 SSH_VARIABLE: Final = "HPC_FL_SSH"
@@ -76,7 +77,11 @@ def in_step_of_srun() -> bool:
 
 
 def find_mpirun() -> Path:
-    """Return the mpirun next to this Python, or else the first on PATH, or else raise ConfigError."""
+    """Return the mpirun next to this Python, or else the first on PATH, or else raise ConfigError.
+
+    This also sets HOME if it is unset, for mpirun and its ranks.
+    """
+    provide_home()
     beside = Path(sys.executable).parent / "mpirun"
     found = beside if os.access(beside, os.X_OK) else shutil.which("mpirun")
     if found is None:

@@ -1,16 +1,19 @@
 """metrics.jsonl and events.jsonl: one JSON object per line, readable while the run is in progress."""
 
+from __future__ import annotations
+
 import json
 import math
 import mmap
-import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, fields
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, TextIO
+from typing import Any, BinaryIO, Final, TextIO
 
+from hpc_fl.core.filesystem import IfSupported, sync_file
 from hpc_fl.core.telemetry.events import Event, RoundFinished, RoundPassed
 from hpc_fl.errors import HpcFlError
 
@@ -136,8 +139,7 @@ def replace_lines(path: Path, content: Iterable[bytes]) -> None:
     try:
         with temporary.open("wb") as file:
             file.writelines(content)
-            file.flush()
-            os.fsync(file.fileno())
+            sync_file(file)
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)
@@ -166,7 +168,7 @@ def _keep_by_tail(path: Path, last_round: int) -> Iterator[bytes]:
         except (ValueError, AttributeError):  # The disk was full.
             return last_round + 1
 
-    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as text:
+    with path.open("rb") as file, _mapped_or_read(file) as text:
         end = text.rfind(b"\n") + 1
         while end:
             start = text.rfind(b"\n", 0, end - 1) + 1
@@ -176,6 +178,12 @@ def _keep_by_tail(path: Path, last_round: int) -> Iterator[bytes]:
         yield from chunks_of(path, end)
         file.seek(end)
         yield from (line for line in file if line.endswith(b"\n") and round_of(line) is None)
+
+
+def _mapped_or_read(file: BinaryIO) -> AbstractContextManager[mmap.mmap | bytes]:
+    with IfSupported():
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    return nullcontext(file.read())
 
 
 def _lines(path: Path) -> Iterator[tuple[str, dict[str, Any]]]:

@@ -9,12 +9,15 @@ from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 from hashlib import blake2b
 from io import BytesIO
 from pathlib import Path
+from secrets import token_hex
 from socket import gethostname
 from tempfile import TemporaryFile
 from typing import IO, Any, Final
 
 import numpy as np
 
+from hpc_fl.core.filesystem import IfSupported, create_private, sync_file, user_folder
+from hpc_fl.core.lock_file import exclusive
 from hpc_fl.data.source import Array
 from hpc_fl.errors import DataError
 
@@ -43,16 +46,14 @@ def cached_bytes(kind: str, key: object, write: Callable[[IO[bytes]], None], ori
     Raises:
         DataError: If the memory or the disk space does not suffice.
     """
-    folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hpc_fl" / kind
-    path, source = folder / _digest([origin or key]) / _digest(key), origin[0] if origin else kind
+    cache, source = user_folder("XDG_CACHE_HOME", ".cache"), origin[0] if origin else kind
+    folder = (cache or Path("~/.cache")) / "hpc_fl" / kind
+    path = folder / _digest([origin or key]) / _digest(key)
     try:
+        if cache is None:
+            raise FileNotFoundError("there is no home folder")
         if not _is_complete(path):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            with path.with_suffix(".lock").open("a") as lock:
-                flock(lock, LOCK_EX)
-                if not _is_complete(path):
-                    _remove_outdated(path)
-                    _publish(path, write)
+            _fill(path, write)
         return _mapped(path)[:-_OFFSET_BYTES]
     except MemoryError as error:
         raise DataError(f"there is too little memory to convert {source}. Give the job more.") from error
@@ -62,7 +63,7 @@ def cached_bytes(kind: str, key: object, write: Callable[[IO[bytes]], None], ori
         with TemporaryFile() as file:
             write(file)
             file.flush()
-            mapped = np.memmap(file, np.uint8, "r")
+            mapped = map_or_read(file)
     except (OSError, MemoryError) as error:
         raise DataError(
             f"{source} cannot be converted: {problem}, nor can a temporary file ({error!r}). Set "
@@ -95,14 +96,39 @@ def cached_rows(
     return mapped[:end].view(no_rows.dtype).reshape(-1, *no_rows.shape[1:]), stored
 
 
+def map_or_read(file: Path | IO[bytes]) -> Array:
+    """Return a file's bytes as a read-only memory map, or as a copy if its file system cannot map it."""
+    with IfSupported():
+        return np.memmap(file, np.uint8, "r")
+    if isinstance(file, Path):
+        return np.fromfile(file, np.uint8)
+    file.seek(0)
+    return np.frombuffer(file.read(), np.uint8)
+
+
+def _fill(path: Path, write: Callable[[IO[bytes]], None]) -> None:
+    """Write the file, unless another process does so first."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.with_suffix(".lock").open("a") as lock:
+        # flock spares the other ranks the polling of the lock file, but may be missing or local to a host.
+        with suppress(OSError):
+            flock(lock, LOCK_EX)
+        with exclusive(path.with_suffix(".holder")):
+            if not _is_complete(path):
+                _remove_outdated(path)
+                _publish(path, write)
+
+
 def _digest(key: object) -> str:
     return blake2b(repr((_FORMAT, key)).encode(), digest_size=16).hexdigest()
 
 
 def _mapped(path: Path) -> Array:
     """Map a file, and hold this host's ``.reader`` lock on it for as long as the map lives."""
-    mapped = np.memmap(path, np.uint8, "r")
-    with suppress(OSError):  # The cache may be read-only.
+    mapped = map_or_read(path)
+    if not isinstance(mapped, np.memmap):
+        return mapped
+    with suppress(OSError):  # The cache may be read-only, or lack flock.
         reader = os.open(path.with_suffix(f".{gethostname()}.reader"), os.O_RDONLY | os.O_CREAT, 0o600)
         weakref.finalize(mapped.base, os.close, reader)
         flock(reader, LOCK_SH)
@@ -112,7 +138,8 @@ def _mapped(path: Path) -> Array:
 def _remove_outdated(path: Path) -> None:
     """Remove the other versions in the folder of ``path``, unless a job still needs their files.
 
-    A map outlives the removal of its file, but under NFS only on the host that removes the file.
+    A map outlives the removal of its file, but under NFS only on the host that removes the file. Without
+    flock, the readers are unknown and nothing is removed.
     """
     for version in {file.name.partition(".")[0] for file in path.parent.glob("[!.]*")} - {path.name}:
         files = [*path.parent.glob(f"{version}*")]
@@ -125,19 +152,19 @@ def _remove_outdated(path: Path) -> None:
 
 
 def _publish(path: Path, write: Callable[[IO[bytes]], None]) -> None:
-    # The next attempt overwrites what a killed process has left. Some file systems lock only within a host.
-    partial = path.with_suffix(f".{gethostname()}.partial")
+    # A writer that was taken for dead may still be writing, so each has a file of its own.
+    partial = path.with_suffix(f".{token_hex(8)}.partial")
     try:
-        partial.touch(0o600)  # Other users may be unable to read the original files.
-        with partial.open("wb") as file:
+        with create_private(partial) as file:  # Other users may be unable to read the original files.
             write(file)
             file.write(file.seek(0, os.SEEK_END).to_bytes(_OFFSET_BYTES))
-            file.flush()
-            os.fsync(file.fileno())
+            sync_file(file)
         if not _is_complete(path):
             partial.replace(path)
     finally:
-        partial.unlink(missing_ok=True)
+        for leftover in path.parent.glob(f"{path.name}.*.partial"):  # also those of killed processes
+            with suppress(OSError):
+                leftover.unlink()
 
 
 def _is_complete(path: Path) -> bool:

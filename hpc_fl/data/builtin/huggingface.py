@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from hpc_fl.core.filesystem import expand_home
 from hpc_fl.data.builtin.cache import cached_rows, file_versions
 from hpc_fl.data.builtin.images import scaled_pixels
 from hpc_fl.data.builtin.leaf import ALPHABET, characters
@@ -88,7 +89,7 @@ def _load(
         return _inputs(table, columns["input"], order, colour=colour)
 
     files = file_versions(Path(one["filename"]) for one in table.cache_files)
-    key, local = (files, [one._fingerprint for one in splits.values()]), Path(path).expanduser()
+    key, local = (files, [one._fingerprint for one in splits.values()]), expand_home(path)
     origin = local.resolve() if local.exists() else str(path), subset, columns, holdout, random_rows
     try:
         x, found = cached_rows("huggingface", key, partial(convert, colour=False), origin)
@@ -176,7 +177,7 @@ def _open(path: str, subset: str | None, *, with_test: bool) -> dict[str, Any]:
     """Return the training split by its name, followed by the test split if there is one."""
     if find_spec("datasets") is None:
         raise DataError("data: huggingface needs the package datasets: pip install 'hpc_fl[huggingface]'")
-    datasets, local = import_module("datasets"), Path(path).expanduser()
+    datasets, local = import_module("datasets"), expand_home(path)
     try:
         if any((local / marker).exists() for marker in ("dataset_dict.json", "state.json")):
             found = datasets.load_from_disk(str(local))

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from hpc_fl.data.builtin.cache import map_or_read
 from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.source import Array, ArraySource, ConcatSource, Dataset, Float32Array
 from hpc_fl.errors import DataError
@@ -235,7 +236,7 @@ def _map_bytes(path: Path) -> Bytes:
     """Memory-map a file read-only as bytes. Raise DataError if it is empty."""
     if path.stat().st_size == 0:
         raise DataError(f"{path} is empty: download it again")
-    return np.memmap(path, np.uint8, "r")
+    return map_or_read(path)
 
 
 def scaled_pixels(images: Array) -> Float32Array:

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from hpc_fl.core.filesystem import expand_home
 from hpc_fl.data.builtin.cache import cached_rows, file_versions
 from hpc_fl.data.builtin.text import IGNORED
 from hpc_fl.data.builtin.windows import is_shuffled, passages_in_order, passages_of_shuffled
@@ -50,7 +51,7 @@ def leaf(root: str | Path, *, sequences: bool = False) -> Dataset:
     Raises:
         DataError: If a folder has no samples, or a file cannot be read. The message names the file.
     """
-    return _load(Path(root).expanduser(), sequences, joins_shuffled=True)
+    return _load(expand_home(root), sequences, joins_shuffled=True)
 
 
 def _load(root: Path, sequences: bool, *, joins_shuffled: bool) -> Dataset:

@@ -1,12 +1,19 @@
 """Shared plotting helpers: colours, axes, legends, downsampling, and SVG or PNG output."""
 
 import io
+import os
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, Final
 
+from hpc_fl.core.filesystem import user_folder
 from hpc_fl.errors import ConfigError, HpcFlError
+
+# Older versions of matplotlib fail to import without a home. Given a folder that they cannot create, all
+# versions use a temporary one.
+if None in (user_folder("XDG_CONFIG_HOME", ".config"), user_folder("XDG_CACHE_HOME", ".cache")):
+    os.environ.setdefault("MPLCONFIGDIR", os.devnull)
 
 try:
     from matplotlib import rc_context

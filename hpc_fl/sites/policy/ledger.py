@@ -7,12 +7,13 @@ import json
 import secrets
 import time
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from hpc_fl.checkpoint.files import replace_durably
+from hpc_fl.core.lock_file import exclusive
 from hpc_fl.errors import ConfigError
 from hpc_fl.privacy.account import decode_calls, encode_calls
 from hpc_fl.privacy.accounting import epsilon_of
@@ -42,7 +43,7 @@ class BudgetLedger:
         Raises:
             ConfigError: If the file is damaged, or cannot be read or written.
         """
-        with self._locked() as sessions:
+        with self._locked() as (sessions, _):
             return self._epsilon(sessions)
 
     def charge(self, calls: Calls, *, force: bool = False) -> bool:
@@ -58,14 +59,17 @@ class BudgetLedger:
         Raises:
             ConfigError: If the file is damaged, or cannot be read or written.
         """
-        with self._locked() as sessions:
+        with self._locked() as (sessions, is_still_locked):
             sessions[self._session] = {"run": self._run, "calls": encode_calls(calls)}
             epsilon = self._epsilon(sessions)
             if not (force or epsilon <= self.epsilon):
                 return False
             content = {"epsilon": epsilon, "delta": self.delta, "sessions": sessions}
-            replace_durably(self.path, json.dumps(content, indent=1).encode())
-        return True
+            if is_still_locked():
+                replace_durably(self.path, json.dumps(content, indent=1).encode())
+                return True
+        # This process was suspended, and another session may have charged the budget since the file was read.
+        return self.charge(calls, force=force)
 
     def _epsilon(self, sessions: dict[str, Any]) -> float:
         total: Counter[Event] = Counter()
@@ -80,12 +84,15 @@ class BudgetLedger:
         return epsilon_of(total, self.delta)
 
     @contextmanager
-    def _locked(self) -> Iterator[dict[str, Any]]:
-        """Lock the ledger against other processes, and yield its sessions."""
+    def _locked(self) -> Iterator[tuple[dict[str, Any], Callable[[], bool]]]:
+        """Lock the ledger against other processes, and yield its sessions and a check of the lock."""
         try:
             with self.path.with_name(f"{self.path.name}.lock").open("a") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)
-                yield json.loads(self.path.read_text())["sessions"] if self.path.exists() else {}
+                with suppress(OSError):  # Earlier releases know only flock, which some mounts lack.
+                    fcntl.flock(lock, fcntl.LOCK_EX)
+                with exclusive(self.path.with_name(f"{self.path.name}.holder")) as is_still_locked:
+                    sessions = json.loads(self.path.read_text())["sessions"] if self.path.exists() else {}
+                    yield sessions, is_still_locked
         except OSError as error:
             raise ConfigError(
                 f"{self.path} cannot be used ({error.strerror}); set the policy's ledger to a writable file"

@@ -11,6 +11,7 @@ from pydantic import Field, model_validator
 from hpc_fl.config.load import make_section, read_yaml
 from hpc_fl.config.numbers import Text
 from hpc_fl.config.section import Section
+from hpc_fl.core.filesystem import expand_home
 from hpc_fl.core.limits import Count, Positive
 from hpc_fl.errors import ConfigError
 
@@ -98,7 +99,7 @@ def load_policy(path: Path | str) -> Policy:
     except ConfigError as error:
         raise ConfigError("\n".join(f"{path}: {line}" for line in str(error).splitlines())) from error
     base = Path(glob.escape(str(folder)))
-    files = policy.files and tuple(str(base / Path(pattern).expanduser()) for pattern in policy.files)
+    files = policy.files and tuple(str(base / expand_home(pattern)) for pattern in policy.files)
     return policy.model_copy(
-        update={"files": files, "ledger": policy.ledger and folder / policy.ledger.expanduser()}
+        update={"files": files, "ledger": policy.ledger and folder / expand_home(policy.ledger)}
     )

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final
 
+from hpc_fl.core.filesystem import create_private, sync_file
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -150,10 +150,9 @@ def write_private(path: Path, content: bytes) -> None:
     """Replace ``path`` atomically with a file that only its owner can read. Raises ConfigError."""
     temporary = path.with_name(f".{path.name}.{token_hex(4)}")
     try:
-        with os.fdopen(os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "wb") as file:
+        with create_private(temporary) as file:
             file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
+            sync_file(file)
         temporary.replace(path)
     except OSError as error:
         if temporary.exists():

@@ -8,11 +8,12 @@ import re
 import ssl
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Final
 
+from hpc_fl.core.lock_file import exclusive
 from hpc_fl.errors import ConfigError, few
 from hpc_fl.sites.tls.certificates import (
     AUTHORITY,
@@ -118,12 +119,14 @@ def _locked(folder: Path) -> Iterator[None]:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     except OSError as error:
         raise ConfigError(f"--keys: {folder} cannot be read ({error.strerror})") from error
-    try:
-        with suppress(OSError):  # Some network file systems cannot lock a folder.
+    with ExitStack() as stack:
+        stack.callback(os.close, descriptor)
+        try:
             fcntl.flock(descriptor, fcntl.LOCK_EX)
+        except OSError:  # Some network file systems cannot lock a folder.
+            with suppress(OSError):  # A folder that takes no lock file takes no new record either.
+                stack.enter_context(exclusive(folder / ".lock"))
         yield
-    finally:
-        os.close(descriptor)
 
 
 def _issue(folder: Path, names: Sequence[str], keys: dict[str, IssuedKey]) -> list[Path]:

@@ -18,7 +18,7 @@ from hpc_fl.errors import CheckpointError
 def test_low_disk_space_warns_or_raises(
     free: int, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1000, free=free))
     notes: list[str] = []
 
     def rank(transport: object) -> None:

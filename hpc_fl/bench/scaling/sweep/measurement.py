@@ -1,7 +1,6 @@
 """The job that measures one point of a sweep."""
 
 import json
-import os
 import tempfile
 import time
 from contextlib import closing, nullcontext
@@ -25,6 +24,7 @@ from hpc_fl.comm import runtime
 from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, dump_config, load_config
+from hpc_fl.core.filesystem import user_folder
 from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.core.telemetry.spans import PHASES
 from hpc_fl.engine.session import Session
@@ -43,8 +43,9 @@ def measure_point(point: Point, config: Config, rounds: int, accuracy: int, scra
     """
     is_virtual = point.link != NONE
     variables = {"OMP_NUM_THREADS": str(config.comm.threads)}  # NumPy's BLAS ignores torch's setting.
-    if not is_virtual:  # The user's cache has their downloads, but also timings of another network.
-        variables["XDG_CACHE_HOME"] = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
+    # The user's cache has their downloads, but also timings of another network.
+    if not is_virtual and (cache := user_folder("XDG_CACHE_HOME", ".cache")):
+        variables["XDG_CACHE_HOME"] = str(cache)
     with (
         tempfile.TemporaryDirectory(prefix=".scaling-", dir=scratch.resolve()) as folder,
         NetLab(point.ranks, point.link) if is_virtual and point.ranks > 1 else nullcontext() as lab,
