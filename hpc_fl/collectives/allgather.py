@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,8 +12,6 @@ from hpc_fl.comm.phases import Phases
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.core.telemetry.ledger import Ledger
 
-_PIECE: Final = 1 << 30
-"""The maximum size of one MPI message in bytes. Longer messages are split."""
 _LENGTH: Final = 8
 """Bytes of the length announcement that precedes a message."""
 
@@ -65,12 +63,8 @@ class Allgather:
         transport.allgather(np.array([len(mine)], np.int64), lengths)
         messages = [np.empty(length, np.uint8) for length in lengths.tolist()]
         messages[transport.rank] = mine
-        receives = [
-            transport.irecv(piece, rank, shorter="no")
-            for rank in other_ranks(transport)
-            for piece in _pieces(messages[rank])
-        ]
-        sends = [transport.isend(p, rank) for rank in other_ranks(transport) for p in _pieces(mine)]
+        receives = [transport.irecv(messages[rank], rank, shorter="no") for rank in other_ranks(transport)]
+        sends = [transport.isend(mine, rank) for rank in other_ranks(transport)]
         headers = len(mine) - payload_bytes + _LENGTH
         self._ledger.add("allgather", allgather_bytes_sent(payload_bytes, transport.size))
         self._ledger.add("headers", allgather_bytes_sent(headers, transport.size))
@@ -82,7 +76,3 @@ class Allgather:
         yield from fence(self._transport, self._ledger)
         gathering.wait()
         return gathering.messages
-
-
-def _pieces(buffer: NDArray[Any]) -> list[NDArray[Any]]:
-    return [buffer[start : start + _PIECE] for start in range(0, len(buffer), _PIECE)]

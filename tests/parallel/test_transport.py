@@ -6,8 +6,10 @@ import numpy as np
 import pytest
 import torch
 from laws.membership_laws import law_a_revoked_group_can_be_replaced
+from laws.size_laws import SIZE_LAWS
 from laws.transport_laws import LAWS, split_in_two, staged_tensors
 from mpi4py import MPI
+from support.mpi_counts import counts_up_to
 
 from hpc_fl.comm.mpi import operations
 from hpc_fl.comm.mpi.transport import MpiTransport
@@ -37,21 +39,20 @@ def test_law_with_staged_tensors(law: Law, transport: Transport) -> None:
         law(transport)
 
 
-def test_buffers_above_the_mpi_count_limit_are_split(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reductions and broadcasts above MPI's count limit are split, and other collectives are rejected."""
-    monkeypatch.setattr(operations, "MAX_ELEMENTS", 3)
-    transport = MpiTransport(MPI.COMM_WORLD)
-    for buf in (np.arange(10.0).reshape(2, 5), torch.arange(10.0)):
-        transport.allreduce(buf)
-        transport.iallreduce(buf).wait()
-        assert buf.reshape(-1).tolist() == [i * transport.size**2 for i in range(10)]
-        if transport.rank > 0:
-            buf[...] = 0
-        transport.broadcast(buf)
-        assert buf.reshape(-1).tolist() == [i * transport.size**2 for i in range(10)]
-        with pytest.raises(TransportError, match="split it"):
-            transport.allgather(np.zeros(10), np.empty(10 * transport.size))
-    transport.close()
+@pytest.mark.parametrize("timeout", [None, 100.0])
+@pytest.mark.parametrize("law", SIZE_LAWS)
+def test_law_beyond_the_count_of_mpi(law: Law, timeout: float | None) -> None:
+    with counts_up_to(5) as comm:
+        transport = MpiTransport(comm, timeout)
+        law(transport)
+        with staged_tensors(split_in_two):
+            law(transport)
+        transport.close()
+
+
+def test_the_check_of_counts_notices_a_larger_call() -> None:
+    with counts_up_to(5) as comm, pytest.raises(AssertionError, match="Bcast of 6 elements"):
+        comm.Dup().Bcast((np.zeros(6), MPI.DOUBLE))
 
 
 @pytest.mark.parametrize("make", [np.arange, torch.arange])
@@ -100,6 +101,13 @@ def test_messages_that_do_not_fit_are_errors(transport: Transport) -> None:
     total = np.ones(1)
     transport.allreduce(total)
     assert total[0] == transport.size
+
+
+def test_a_closed_transport_does_not_pretend_to_communicate() -> None:
+    transport = MpiTransport(MPI.COMM_WORLD)
+    transport.close()
+    with pytest.raises(TransportError, match="is closed"):
+        transport.allgather(np.zeros(1), np.zeros(transport.size))
 
 
 def test_an_unknown_error_is_not_reported_as_rank_failure() -> None:

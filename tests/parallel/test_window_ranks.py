@@ -3,9 +3,11 @@
 import os
 from collections.abc import Callable
 
+import numpy as np
 import pytest
 from laws import window_laws
 from mpi4py import MPI
+from support.mpi_counts import Checked, counts_up_to
 
 from hpc_fl.comm.mpi import window as mpi_window
 from hpc_fl.comm.mpi.transport import MpiTransport
@@ -24,6 +26,19 @@ def test_law_as_if_on_many_machines(
     """Writers announce themselves."""
     monkeypatch.setattr(mpi_window, "_same_machine", lambda comm: frozenset([comm.Get_rank()]))
     law(transport)
+
+
+def test_a_write_may_exceed_the_count_of_mpi(transport: Transport) -> None:
+    window, values = transport.window(20), np.arange(17, dtype=np.float32)
+    after, before = ((transport.rank + step) % transport.size for step in (1, -1))
+    with counts_up_to(5):
+        window._win = Checked(window._win)
+        window.put(values + transport.rank, after, offset=2)
+        window.accumulate(values, after, offset=2)
+    transport.barrier()
+    with window.locked() as own:
+        assert own.tolist() == [0, 0, *(2 * values + before), 0]
+    window.close()
 
 
 def test_law_over_mpi_with_a_time_limit() -> None:

@@ -6,6 +6,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 import torch
+from laws.size_laws import SIZE_LAWS
 from laws.transport_laws import (
     LAWS,
     MAKERS,
@@ -131,19 +132,19 @@ def test_parts_may_be_empty_everywhere(transport: Transport) -> None:
     assert total.tolist() == [transport.size]
 
 
-def test_large_buffers_are_chunked(transport: HorovodTransport, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reductions and broadcasts of more elements than an operation counts; other calls are refused."""
-    monkeypatch.setattr(operations, "MAX_ELEMENTS", 3)
-    for buf in (np.arange(10.0).reshape(2, 5), torch.arange(10.0, dtype=torch.float64)):
-        transport.allreduce(buf)
-        transport.iallreduce(buf).wait()
-        assert values(buf) == [i * transport.size**2 for i in range(10)]
-        if transport.rank > 0:
-            buf[...] = 0
-        transport.broadcast(buf)
-        assert values(buf) == [i * transport.size**2 for i in range(10)]
-        with pytest.raises(TransportError, match="split it"):
-            transport.allgather(buf, np.zeros(10 * transport.size))
+@pytest.mark.parametrize("law", SIZE_LAWS)
+def test_law_beyond_the_count_of_mpi(
+    law, transport: HorovodTransport, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    submit = HorovodTransport._submit
+
+    def checked(self, what, call, tensor, *arguments, **options):
+        assert tensor.numel() <= 5, what
+        return submit(self, what, call, tensor, *arguments, **options)
+
+    monkeypatch.setattr(operations, "MAX_ELEMENTS", 5)
+    monkeypatch.setattr(HorovodTransport, "_submit", checked)
+    law(transport)
 
 
 def test_counts_that_differ_between_ranks_are_an_error(transport: Transport) -> None:

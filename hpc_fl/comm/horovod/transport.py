@@ -20,7 +20,7 @@ from hpc_fl.comm.horovod.engine import (
     horovod_error,
     start_horovod,
 )
-from hpc_fl.comm.mpi.operations import Messages, TooLarge, pieces
+from hpc_fl.comm.mpi import operations
 from hpc_fl.comm.staging import on_host, stages_device_buffers
 from hpc_fl.comm.transport import (
     Buffer,
@@ -49,8 +49,8 @@ class HorovodTransport:
 
     Horovod runs allgather(v), broadcast, alltoall(v) and the reductions of 32- and 64-bit floats and signed
     integers. Its allgather and alltoall allocate their output, which costs one more copy. Everything else
-    uses `mpi`: point-to-point messages, gather, barrier, agree, windows, other reductions and 16-byte
-    elements.
+    uses `mpi`: point-to-point messages, gather, barrier, agree, windows, other reductions, 16-byte
+    elements, and copies of more elements than one call can count.
 
     Splitting the full group creates Horovod process sets, which are kept until the root transport closes.
     Horovod creates process sets only with all ranks and in ascending rank order, so `split` returns an MPI
@@ -72,7 +72,7 @@ class HorovodTransport:
         hvd = start_horovod(comm)
         sets = {tuple(range(mpi.size)): hvd.global_process_set}
         self.direct_device = bool(hvd.nccl_built())
-        self.timeout, self._messages = timeout, Messages(direct_device=self.direct_device)
+        self.timeout, self._messages = timeout, operations.Messages(direct_device=self.direct_device)
         # An operation can stay in Horovod's queue across a restart, so names must differ between starts.
         prefix = f"hpc_fl-{broadcast_bytes(mpi, os.urandom(4)).hex()}"
         self._init_group(hvd, mpi, tuple(range(mpi.size)), sets, prefix)
@@ -123,8 +123,8 @@ class HorovodTransport:
         operation = getattr(self._hvd, _OPS[op])
         try:
             self._messages.reduced(buf)
-        except TooLarge:
-            return RequestGroup([self.iallreduce(piece, op) for piece in pieces(buf)])
+        except operations.TooLarge:
+            return RequestGroup([self.iallreduce(piece, op) for piece in operations.pieces(buf)])
         if buffers.dtype_name(buf) not in _REDUCED:
             return self._mpi.iallreduce(buf, op)
         return self._submit(
@@ -144,7 +144,9 @@ class HorovodTransport:
         if self.size & (self.size - 1):
             raise TransportError(f"adasum: {self.size} ranks, but Horovod needs a power of two")
         with on_host(buf) as host:
-            self._messages.reduced(host)
+            self._messages.moved(host, written=True)
+            if buffers.elements(host) >= 2**31:  # In pieces, the dot products would be others.
+                raise buffers.unusable_buffer_error(buf, "Horovod's Adasum cannot count it; pass each layer")
             if buffers.dtype_name(host) not in ("float32", "float64"):
                 raise buffers.unusable_buffer_error(
                     buf, "Adasum takes 32- and 64-bit floats; convert it, e.g. to float32"
@@ -162,7 +164,7 @@ class HorovodTransport:
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         buffers.gather_counts(send, recv, counts, self.rank, self.size)
         part, whole = self._as_integers(send), self._as_integers(recv, written=True)
-        if part is None or whole is None:
+        if part is None or whole is None or sum(counts) > operations.MAX_ELEMENTS:
             self._mpi.allgatherv(send, recv, counts)
         else:
             self._submit(
@@ -178,7 +180,8 @@ class HorovodTransport:
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
         source, target = self._as_integers(send), self._as_integers(recv, written=True)
-        if source is None or target is None:
+        most = max(sum(send_counts), sum(recv_counts))
+        if source is None or target is None or not operations.fits_everywhere(self._mpi, most):
             self._mpi.alltoallv(send, send_counts, recv, recv_counts)
             return
 
@@ -195,13 +198,8 @@ class HorovodTransport:
     @stages_device_buffers
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
         buffers.check_rank(root, self.size, "root")
-        try:
-            words = self._as_integers(buf, written=self.rank != root)
-        except TooLarge:
-            for piece in pieces(buf):
-                self.broadcast(piece, root)
-            return
-        if words is None:
+        words = self._as_integers(buf, written=self.rank != root)
+        if words is None or len(words) > operations.MAX_ELEMENTS:
             self._mpi.broadcast(buf, root)
         else:
             source = self._members[root]

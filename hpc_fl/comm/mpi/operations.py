@@ -29,12 +29,14 @@ from hpc_fl.comm.buffers import (
 )
 from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.transport import (
+    Addressed,
     Buffer,
     CallCounters,
     Counts,
     Persistent,
     RepeatedAllreduce,
     Shorter,
+    Transport,
     wait_until,
 )
 from hpc_fl.errors import DeadRanksError, TransportError
@@ -46,8 +48,12 @@ _MOVED: Final = {1: MPI.BYTE, 2: MPI.UINT16_T, 4: MPI.UINT32_T, 8: MPI.UINT64_T,
 _CACHE_SIZE: Final = 1024
 _abandoned: Final[list[object]] = []
 """Requests whose wait failed or timed out. They are kept alive because MPI may still use their buffers."""
-MAX_ELEMENTS: Final = 2**31 - 1
-"""MPI's largest count. Larger allreduces and broadcasts are chunked, and other collectives raise."""
+MAX_ELEMENTS: Final = 2**30
+"""The most elements of one MPI call. The transport cuts larger buffers.
+
+MPI's counts are 32-bit integers. This is half their range, because Open MPI 5 rounds a count up to whole
+segments in such an integer, and then broadcasts only the first segment between nodes.
+"""
 RANK_FAILURE_ERRORS: Final = {MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED} - {
     MPI.ERR_UNKNOWN
 }
@@ -55,7 +61,7 @@ RANK_FAILURE_ERRORS: Final = {MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, 
 
 
 class TooLarge(TransportError):  # noqa: N818 - reads as the event
-    """More elements than one MPI call can count."""
+    """A buffer must be reduced in :func:`pieces`. The transports catch this."""
 
 
 class Messages:
@@ -67,7 +73,7 @@ class Messages:
         self._moved: dict[object, Message] = {}
 
     def reduced(self, buf: Buffer) -> Message:
-        """Return the mpi4py message for a buffer that is reduced in place."""
+        """Return the mpi4py message for a buffer that is reduced in place. Raises TooLarge."""
         if not isinstance(buf, np.ndarray):
             return self._tensor(buf, self._reduced)
         datatype = _TYPED.get(buf.dtype)
@@ -81,23 +87,15 @@ class Messages:
             return self._tensor(buf, self._moved)
         dtype, flags = buf.dtype, buf.flags
         usable = flags.carray if written else flags.c_contiguous
-        if not usable or dtype.kind not in NUMERIC_KINDS or buf.size > MAX_ELEMENTS:
+        if not usable or dtype.kind not in NUMERIC_KINDS:
             raise self._buffer_error(buf, written=written)
         return buf, _MOVED[dtype.itemsize]
 
     def addressed(self, buf: Buffer, *, written: bool = False) -> Message:
-        """Return :meth:`moved` for a send or a receive, which may exceed MPI's largest count."""
-        try:
-            return self.moved(buf, written=written)
-        except TooLarge:
-            array: Any = buf
-            _, datatype = self.moved(array.reshape(-1)[:1], written=written)
-            memory = (
-                array
-                if isinstance(buf, np.ndarray)
-                else MPI.buffer.fromaddress(array.data_ptr(), array.nbytes)
-            )
-            return memory, _joined(datatype.Get_size(), elements(buf))
+        """Return :meth:`moved` for a send or a receive, which stays one message however long it is."""
+        memory, datatype = message = self.moved(buf, written=written)
+        n = elements(buf)
+        return message if n <= MAX_ELEMENTS else (memory, _joined(datatype.Get_size(), n))
 
     def _tensor(self, tensor: Any, cache: dict[object, Message]) -> Message:
         try:
@@ -112,10 +110,9 @@ class Messages:
         self, key: tuple[int, int, object], tensor: Any, cache: dict[object, Message]
     ) -> Message:
         address, elements, dtype = key
-        reduced = cache is self._reduced
-        if elements > MAX_ELEMENTS:
-            raise self._buffer_error(tensor, reduced=reduced)
-        if reduced:
+        if cache is self._reduced:
+            if elements > MAX_ELEMENTS:
+                raise self._buffer_error(tensor, reduced=True)
             check_reducible(tensor)
             datatype = _TYPED[np.dtype(str(dtype).removeprefix("torch."))]
         else:
@@ -142,9 +139,7 @@ class Messages:
             check_reducible(buf)
         if isinstance(buf, np.ndarray) and not buf.flags.aligned:
             return unusable_buffer_error(buf, "its memory is not aligned; pass x.copy()")
-        return TooLarge(
-            str(unusable_buffer_error(buf, "an MPI message holds at most 2**31 - 1 elements; split it"))
-        )
+        return TooLarge(f"one allreduce takes at most {MAX_ELEMENTS} elements")
 
 
 @cache
@@ -163,6 +158,19 @@ def pieces(buf: Buffer) -> Iterator[Buffer]:
     flat = buf.reshape(-1)
     for start in range(0, elements(buf), MAX_ELEMENTS):
         yield flat[start : start + MAX_ELEMENTS]
+
+
+def fits_everywhere(transport: Transport, n: int) -> bool:
+    """Return whether one MPI call can count each rank's `n` elements (collective)."""
+    transport.allreduce(most := np.array([n], np.int64), "max")
+    return bool(most[0] <= MAX_ELEMENTS)
+
+
+def pieces_by_rank(buf: Buffer, counts: Counts) -> Addressed:
+    """Return the pieces of a buffer that holds `counts[r]` elements of rank r, each with its rank."""
+    flat, ends = buf.reshape(-1), accumulate(counts)
+    parts = [flat[end - count : end] for count, end in zip(counts, ends, strict=True)]
+    return [(piece, rank) for rank, part in enumerate(parts) for piece in pieces(part)]
 
 
 def with_displacements(message: Message, counts: Counts) -> Message:
@@ -294,11 +302,13 @@ def persistent(
         finally:
             calls.under_way = None
 
-    def close() -> None:
-        while requests:
-            requests.pop().Free()
+    return Persistent(run, partial(_free, requests))
 
-    return Persistent(run, close)
+
+def _free(requests: list[MPI.Prequest]) -> None:
+    """Free persistent requests and empty the list, unless MPI has ended and so freed them."""
+    while requests and not MPI.Is_finalized():
+        requests.pop().Free()
 
 
 def repeated(comm: MPI.Comm, timeout: float | None, request: MPI.Prequest) -> RepeatedAllreduce:
@@ -318,4 +328,4 @@ def repeated(comm: MPI.Comm, timeout: float | None, request: MPI.Prequest) -> Re
 
     done = convert_errors(request.Test)
     wait = convert_errors(request.Wait) if timeout is None else lambda: wait_until(done, timeout, "allreduce")
-    return RepeatedAllreduce(convert_errors(request.Start), done, wait, request.Free)
+    return RepeatedAllreduce(convert_errors(request.Start), done, wait, partial(_free, [request]))

@@ -4,7 +4,7 @@ import os
 import threading
 from array import array
 from collections.abc import Callable
-from typing import Final, NoReturn
+from typing import Final, NoReturn, cast
 from weakref import WeakSet
 
 from mpi4py import MPI
@@ -14,6 +14,7 @@ from hpc_fl.comm.buffers import (
     Operations,
     check_alltoall,
     check_rank,
+    elements,
     equal_parts,
     gather_counts,
     is_device_buffer,
@@ -34,6 +35,7 @@ from hpc_fl.comm.transport import (
     RequestGroup,
     Shorter,
     Transport,
+    exchange,
     wait_until,
 )
 from hpc_fl.errors import TransportError
@@ -48,10 +50,17 @@ If a second thread receives a message of the agreement meanwhile, Open MPI 5.0 q
 """
 
 
+def _refuse_closed(*_: object, **__: object) -> NoReturn:
+    raise TransportError("the transport is closed, as train leaves it; pass transport.dup() to keep yours")
+
+
 class MpiTransport(Transport):
     """A Transport over an MPI communicator. Every rank must construct it.
 
     MPI errors are raised as TransportError. Under ULFM, the error names the ranks that died.
+
+    Buffers may have any size. A gather or an alltoall that MPI cannot count is sent as messages with MPI's
+    highest tag, which callers must not use.
 
     A CUDA-aware MPI gets CUDA tensors directly, except in nonblocking collectives, where Open MPI does not
     support them. All other device buffers are staged. The latency-critical methods catch DeviceBufferError
@@ -206,55 +215,78 @@ class MpiTransport(Transport):
             return StagedTransport(self).repeated_allreduce(buf, op)
         try:
             request = self.comm.Allreduce_init(_IN_PLACE, self._reduced(buf), _OPS[op])
-        except (NotImplementedError, MPI.Exception):  # it is new in MPI 4
+        except (NotImplementedError, MPI.Exception, operations.TooLarge):  # it is new in MPI 4
             return super().repeated_allreduce(buf, op)
         return operations.repeated(self.comm, self.timeout, request)
 
     @stages_device_buffers
     def allgather(self, send: Buffer, recv: Buffer) -> None:
-        self._collective("allgather", "Allgather", self._moved(send), self._gather_target(send, recv))
-
-    def _gather_target(self, send: Buffer, recv: Buffer) -> operations.Message:
-        """Return the message for `recv` in a gather in which every rank sends as much as `send` holds."""
-        n = gather_counts(send, recv, None, self.rank, self.size)[0]
-        memory, datatype = self._moved(recv, written=True)
-        return memory, n, datatype
+        counts = gather_counts(send, recv, None, self.rank, self.size)
+        source, (memory, datatype) = self._moved(send), self._moved(recv, written=True)
+        if counts[0] * self.size > operations.MAX_ELEMENTS:
+            self.allgatherv(send, recv, counts)
+        else:
+            self._collective("allgather", "Allgather", source, (memory, counts[0], datatype))
 
     @stages_device_buffers
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         gather_counts(send, recv, counts, self.rank, self.size)
         parts = self._moved(send), operations.with_displacements(self._moved(recv, written=True), counts)
-        self._collective("allgather", "Allgatherv", *parts)
+        if sum(counts) > operations.MAX_ELEMENTS:
+            sends = [(piece, rank) for rank in range(self.size) for piece in operations.pieces(send)]
+            self._as_messages(sends, operations.pieces_by_rank(recv, counts))
+        else:
+            self._collective("allgather", "Allgatherv", *parts)
 
     @stages_device_buffers
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
         check_rank(root, self.size, "root")
-        if self.rank == root and recv is None:
+        source, n, target = self._moved(send), elements(send), None
+        if self.rank != root:
+            recv = None
+        elif recv is None:
             raise TransportError("gather: the root must pass a receive buffer")
-        whole = None if recv is None or self.rank != root else self._gather_target(send, recv)
-        self._collective(f"gather to rank {root}", "Gather", self._moved(send), whole, root)
+        else:
+            gather_counts(send, recv, None, self.rank, self.size)
+            memory, datatype = self._moved(recv, written=True)
+            target = memory, n, datatype
+        if n * self.size > operations.MAX_ELEMENTS:
+            receives = [] if recv is None else operations.pieces_by_rank(recv, [n] * self.size)
+            self._as_messages([(piece, root) for piece in operations.pieces(send)], receives)
+        else:
+            self._collective(f"gather to rank {root}", "Gather", source, target, root)
 
     @stages_device_buffers
     def alltoall(self, send: Buffer, recv: Buffer) -> None:
-        equal_parts(send, recv, self.size)
-        self._collective("alltoall", "Alltoall", self._moved(send), self._moved(recv, written=True))
+        counts = equal_parts(send, recv, self.size)
+        if counts[0] * self.size > operations.MAX_ELEMENTS:
+            self.alltoallv(send, counts, recv, counts)
+        else:
+            self._collective("alltoall", "Alltoall", self._moved(send), self._moved(recv, written=True))
 
     @stages_device_buffers
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         check_alltoall(send, send_counts, recv, recv_counts, self.size)
-        source, target = self._moved(send), self._moved(recv, written=True)
-        parts = (
-            operations.with_displacements(source, send_counts),
-            operations.with_displacements(target, recv_counts),
-        )
-        self._collective("alltoall", "Alltoallv", *parts)
+        source = operations.with_displacements(self._moved(send), send_counts)
+        target = operations.with_displacements(self._moved(recv, written=True), recv_counts)
+        if operations.fits_everywhere(self, max(sum(send_counts), sum(recv_counts))):
+            self._collective("alltoall", "Alltoallv", source, target)
+        else:
+            sends = operations.pieces_by_rank(send, send_counts)
+            self._as_messages(sends, operations.pieces_by_rank(recv, recv_counts))
+
+    def _as_messages(self, sends: Addressed, receives: Addressed) -> None:
+        """Run a collective as messages between its ranks, because MPI cannot count to its last offset."""
+        self.calls.collectives += 1
+        # Each rank begins with its successor, so that they do not all send to rank 0 first.
+        staggered = sorted(sends, key=lambda one: (one[1] - self.rank - 1) % self.size)
+        exchange(self, staggered, receives, cast("int", MPI.COMM_WORLD.Get_attr(MPI.TAG_UB)), "no")
 
     @stages_device_buffers
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
         check_rank(root, self.size, "root")
-        try:
-            message = self._moved(buf, written=self.rank != root)
-        except operations.TooLarge:
+        message = self._moved(buf, written=self.rank != root)
+        if elements(buf) > operations.MAX_ELEMENTS:
             for piece in operations.pieces(buf):
                 self.broadcast(piece, root)
         else:
@@ -329,6 +361,8 @@ class MpiTransport(Transport):
     def close(self) -> None:
         if self.comm == MPI.COMM_NULL or MPI.Is_finalized():
             return
+        # On a freed communicator, a collective of mpi4py can return without an error and without a result.
+        self._moved = self._reduced = self._addressed = _refuse_closed
         try:
             self.comm.Free()
         except MPI.Exception as error:

@@ -7,7 +7,7 @@ import pytest
 import torch
 from laws import exchange_laws, payload_laws
 
-from hpc_fl.collectives import Allgather, Gathering, allgather
+from hpc_fl.collectives import Allgather, Gathering
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Identity, OneBit
@@ -70,9 +70,7 @@ def test_an_outbox_that_is_not_cleared_gives_the_sum_of_a_cleared_one(
     assert totals[0] == ([] if np.isfinite(first) else [0])
 
 
-def test_long_messages_are_cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(allgather, "_PIECE", 5)
-
+def test_the_ranks_may_gather_messages_of_different_lengths() -> None:
     def ranks_hear_each_other(transport: Transport) -> None:
         gathering = Allgather(transport, Ledger()).start(bytes(range(7 * transport.rank)), 0)
         gathering.wait()

@@ -83,16 +83,18 @@ def train(run, model, parties, test, folder):
     config = hpc_fl.make_config(settings | ({"partition": "natural"} if run.data == "arrays" else {}))
 
     def rank(transport, *, resume):
+        if resume and transport.rank == 0:
+            _, *later = sorted((folder / "checkpoints").glob("round-*"))
+            assert later
+            for checkpoint in later:
+                shutil.rmtree(checkpoint)
+        transport.barrier()
         own = {"model": partial(copy.deepcopy, model), "dataset": as_dataset(run.data, parties, test)}
         result = hpc_fl.train(config, **own, transport=transport, run_dir=folder, resume=resume)
         return result.model.state_dict()
 
     states = run_ranks(run.ranks[0], partial(rank, resume=False), timeout=300)
     if resumes:
-        _, *later = sorted((folder / "checkpoints").glob("round-*"))
-        assert later
-        for checkpoint in later:
-            shutil.rmtree(checkpoint)
         states += run_ranks(run.ranks[1], partial(rank, resume=True), timeout=300)
     return states
 
