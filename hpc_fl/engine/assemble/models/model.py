@@ -11,13 +11,16 @@ from inspect import signature
 from math import prod
 from typing import Final
 
+import numpy as np
 import torch
 from torch import nn
 
 from hpc_fl import data, models
 from hpc_fl.collectives.agreement import handshake
+from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import INITIAL_MODEL
+from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.section import Custom
@@ -32,7 +35,7 @@ from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.parts import component, empty_batch, personal_patterns
-from hpc_fl.errors import ConfigError, ModelError
+from hpc_fl.errors import ConfigError, ModelError, TransportError
 from hpc_fl.models import hidden_matrices
 from hpc_fl.models.checks import TrialResult, require_no_device_map, trial_forward
 from hpc_fl.models.deferred import build_deferred, host_memory_reason, materialize
@@ -250,20 +253,32 @@ def initial_values(module: nn.Module, transport: Transport) -> Iterator[tuple[st
 
 
 def _values_of_rank_zero(tensors: Sequence[torch.Tensor], transport: Transport) -> Iterator[torch.Tensor]:
-    """Yield rank 0's value of each tensor. One that all ranks have, as in a pretrained model, is not sent."""
+    """Yield rank 0's value of each tensor. One that all ranks have, as in a pretrained model, is not sent.
+
+    Raises TransportError on every rank, after the last tensor, if one has arrived with other values.
+    """
     if transport.size == 1:
         yield from tensors
         return
     transport = declare(transport, INITIAL_MODEL)
     digests = [sha256(as_bytes(materialize(one)).cpu().numpy().data).digest() for one in tensors]
     notes = handshake(transport, {"tensors of the model": len(tensors)}, note=b"".join(digests)).notes
+    is_whole = True
     for place, (tensor, digest) in enumerate(zip(tensors, digests, strict=True)):
-        if all(note[32 * place :][:32] == digest for note in notes):
+        by_rank = [note[32 * place :][:32] for note in notes]
+        if all(theirs == digest for theirs in by_rank):
             yield tensor
             continue
         received = as_bytes(materialize(tensor)).cpu()
         transport.broadcast(received)
+        is_whole &= transport.rank == 0 or sha256(received.numpy().data).digest() == by_rank[0]
         yield received.view(tensor.dtype).view(tensor.shape) if transport.rank else tensor
+    if len(set(notes)) > 1 and (damaged := np.flatnonzero(allgather_integers(transport, not is_whole))).size:
+        raise TransportError(
+            f"the initial model arrived damaged on {format_ranks(damaged.tolist())}: {transport.name} did "
+            "not deliver what rank 0 sent. Use another MPI library or comm.transport, or build the model "
+            "with the same values on every rank, so that nothing is sent."
+        )
 
 
 def _muon_parameters(config: Config, module: nn.Module, batch: Batch, call: ModelCall) -> frozenset[str]:
