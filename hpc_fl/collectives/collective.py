@@ -11,6 +11,7 @@ from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 import torch
 from torch import Tensor
 
+from hpc_fl.comm import exits
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import TransportError, TransportTimeout
 
@@ -110,6 +111,7 @@ class CollectiveQueue:
         """Queue ``job`` and return its handle."""
         if self._pool is None:
             self._pool = ThreadPoolExecutor(1, self._name)
+            exits.COLLECTIVE_QUEUES.add(self)
         self._last = future = self._pool.submit(with_thread_context(job))
         return Running(future, self._name)
 

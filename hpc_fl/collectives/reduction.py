@@ -257,11 +257,13 @@ def transport_of(comm: Ranks) -> Transport:
         return over_process_group(comm)
     if not is_communicator(comm):
         return with_staging(cast("Transport", comm))
+    from hpc_fl.comm.mpi.library import watch_for_finalize
     from hpc_fl.comm.mpi.transport import MpiTransport
     from hpc_fl.comm.stall_detector import start_stall_detector
 
     communicator = cast("MPI.Comm", comm)
     runtime.warn_if_alone(communicator)
+    watch_for_finalize()
     if communicator.Get_size() > 1:
         start_stall_detector(communicator)
     return MpiTransport(communicator)

@@ -1,4 +1,4 @@
-"""A rank's exit code, and the hooks that run if the other ranks keep running.
+"""A rank's exit code, and the hooks that run if the other ranks keep running or a script ends MPI.
 
 A rank stays alive at its exit until all ranks exit, as MPI requires. Its launcher therefore sees no exit
 code, and Python does not tell exit handlers the code either. Only the standard library is imported.
@@ -6,8 +6,10 @@ code, and Python does not tell exit handlers the code either. Only the standard 
 
 import os
 import sys
+import threading
 from collections.abc import Callable
 from typing import Any, Final, NoReturn
+from weakref import WeakSet
 
 from hpc_fl.errors import EXIT_FAILURE
 
@@ -15,6 +17,14 @@ ALONE_AFTER: Final = 5.0
 """Seconds within which ranks that exit for the same reason have all done so."""
 WHEN_ALONE: Final[list[Callable[[], None]]] = []
 """Functions that run once, when this rank has waited that long at its exit."""
+COLLECTIVE_QUEUES: Final[WeakSet[Any]] = WeakSet()
+"""The ``CollectiveQueue`` objects that may have collectives in flight."""
+BEFORE_MPI_ENDS: Final[list[Callable[[], object]]] = []
+"""Exit handlers that use MPI, and so run in this order when a script calls ``MPI.Finalize()``."""
+MPI_ENDS: Final = threading.Event()
+"""Set after those functions. Any later call of MPI would abort the job."""
+MPI_THREADS: Final[WeakSet[threading.Thread]] = WeakSet()
+"""The threads that poll MPI until ``MPI_ENDS`` is set."""
 _listeners: Final[list[tuple[int, Callable[[int], object]]]] = []
 
 
@@ -28,6 +38,22 @@ def exits_alone() -> None:
     """Run those functions of :data:`WHEN_ALONE` that have not run yet."""
     while WHEN_ALONE:
         WHEN_ALONE.pop()()
+
+
+def stop_using_mpi() -> None:
+    """Finish this rank's communication, and stop its threads.
+
+    The order is that of Python's exit, because other ranks may exit without calling ``MPI.Finalize()``.
+    """
+    try:
+        for queue in list(COLLECTIVE_QUEUES):
+            queue.close()
+        for finish in BEFORE_MPI_ENDS:
+            finish()
+    finally:
+        MPI_ENDS.set()
+        for thread in list(MPI_THREADS):
+            thread.join(ALONE_AFTER)  # It may wait for a rank that has stopped answering.
 
 
 class _Exit(SystemExit):

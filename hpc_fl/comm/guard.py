@@ -17,6 +17,7 @@ from io import StringIO
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from hpc_fl.comm.exits import MPI_ENDS
 from hpc_fl.comm.launch.job_notes import job_asks_to_stop
 from hpc_fl.comm.launch.liveness import ROLL_FOLDER, leave_report, let_mpirun_read
 from hpc_fl.core.telemetry.log import log_displayed
@@ -70,7 +71,7 @@ def guard(transport: "Transport", *, survives: bool = False) -> Iterator[None]:
     try:
         yield
     except BaseException as error:
-        if survives and isinstance(error, DeadRanksError):
+        if MPI_ENDS.is_set() or (survives and isinstance(error, DeadRanksError)):
             raise
         leave_job(transport, agreement, error)
     finally:
@@ -79,14 +80,14 @@ def guard(transport: "Transport", *, survives: bool = False) -> Iterator[None]:
 
 
 def end_job_on_uncaught_errors(transport: "Transport") -> None:
-    """Treat uncaught exceptions as :func:`guard` does, until this process exits.
+    """Treat uncaught exceptions as :func:`guard` does, until this process exits or ends MPI.
 
     Nothing else may use `transport` for collectives.
     """
     process = os.getpid()
 
     def uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        if os.getpid() != process:  # a forked child is not a rank
+        if os.getpid() != process or MPI_ENDS.is_set():  # this process is not, or no longer, a rank
             sys.__excepthook__(kind, error, trace)
             return
         # init_process_group wraps this hook in one that buffers stderr until the hook returns.
@@ -201,8 +202,9 @@ def print_failure(lines: str, code: int) -> None:
 
 def thread_failed(transport: "Transport", args: threading.ExceptHookArgs) -> None:
     """Handle a thread's uncaught exception, as `threading.excepthook`, by printing it and ending the job."""
-    if issubclass(args.exc_type, SystemExit):
-        return  # as usual in Python, this ends only the thread
+    if issubclass(args.exc_type, SystemExit) or MPI_ENDS.is_set():
+        threading.__excepthook__(args)  # as usual in Python, this ends only the thread
+        return
     error = args.exc_value if args.exc_value is not None else args.exc_type()
     report_error(transport, error)
     code = exit_code_of(error)

@@ -273,8 +273,10 @@ def open_mpi_defaults() -> dict[str, str]:
 
 
 def _over_mpi(comm: "MPI.Comm", timeout: float | None) -> "Transport":
+    from hpc_fl.comm.mpi.library import watch_for_finalize
     from hpc_fl.comm.mpi.transport import MpiTransport
 
+    watch_for_finalize()
     return MpiTransport(comm, timeout)
 
 

@@ -1,7 +1,7 @@
 """Detection of stalled MPI ranks, of ranks that exited early, and of a launcher that has died.
 
-The ranks send the reports of :mod:`hpc_fl.comm.stalls` to rank 0. A rank that exits keeps reporting until all
-ranks exit. MPI_Finalize would block for as long.
+The ranks send the reports of :mod:`hpc_fl.comm.stalls` to rank 0. A rank that exits or ends MPI keeps
+reporting until all ranks do. MPI_Finalize would block for as long.
 """
 
 import atexit
@@ -44,6 +44,8 @@ class StallDetector:
         self.state = RankState()
         self.over = threading.Event()
         self._sent: list[MPI.Request] = []
+        self._dead: list[int] | None = None
+        self._listening = self.transport.concurrent
         self._reports = Reports(self.transport.size, WARN_AFTER)
         # On one communicator, a failing rank's vote would meet the barrier of a rank that has exited.
         end_job_on_uncaught_errors(self.transport.dup())
@@ -51,17 +53,21 @@ class StallDetector:
         self.thread.start()
 
     def _watch(self) -> None:
-        listening, heard = self.transport.concurrent, None
         while not self.over.wait(CHECK_INTERVAL):
-            exit_if_orphaned(self._parent)
-            with AGREEMENT_LOCK:
-                if self.transport.concurrent and (dead := _dead_ranks(self.transport.comm)) != heard:
-                    report_dead_ranks(heard := dead or [])
-                try:
-                    if listening:
-                        self._report()
-                except MPI.Exception:  # a rank has died, and MPI tells the ranks that wait for it
-                    listening = False
+            self.check()
+
+    def check(self) -> None:
+        """Exit if the launcher has died, and report the dead ranks and this rank's state."""
+        exit_if_orphaned(self._parent)
+        with AGREEMENT_LOCK:
+            if self.transport.concurrent and (dead := _dead_ranks(self.transport.comm)) != self._dead:
+                self._dead = dead or []
+                report_dead_ranks(self._dead)
+            try:
+                if self._listening:
+                    self._report()
+            except MPI.Exception:  # a rank has died, and MPI tells the ranks that wait for it
+                self._listening = False
 
     def _report(self) -> None:
         """Send this rank's state to rank 0 if it changed. On rank 0, also receive and check the reports."""
@@ -111,18 +117,26 @@ def _wait_at_exit() -> None:
     own = [detector for detector in _detectors if detector.process == os.getpid()]
     if not own or MPI.Is_finalized():
         return
+    _detectors.clear()  # An exit handler of the script may still call MPI.Finalize().
     for detector in own:
+        # This thread takes over, because MPICH no longer guards against a second one inside MPI_Finalize.
+        detector.over.set()
+        detector.thread.join()
         detector.state.ended = True
     with suppress(MPI.Exception):  # a rank has died: its launcher knows
         # Skip communicators with a dead rank, for which Open MPI would print an error.
         barriers = [
             comm.Ibarrier() for comm in (detector.transport.comm for detector in own) if not _dead_ranks(comm)
         ]
-        alone_from = time.monotonic() + exits.ALONE_AFTER
+        began = checked = time.monotonic()
         while not MPI.Request.Testall(barriers):
-            if time.monotonic() > alone_from:
+            if (now := time.monotonic()) > began + exits.ALONE_AFTER:
                 exits.exits_alone()
+            if now > checked + CHECK_INTERVAL:
+                checked = now
+                for detector in own:
+                    detector.check()
             time.sleep(_POLL_SECONDS)
-    for detector in own:
-        detector.over.set()
-        detector.thread.join()
+
+
+exits.BEFORE_MPI_ENDS.insert(0, _wait_at_exit)  # It runs first, as at the exit.

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from hpc_fl.collectives.collective import with_thread_context
 from hpc_fl.collectives.dense.algorithm import keep_alive_on_error
+from hpc_fl.comm import exits
 from hpc_fl.comm.transport import Request, RequestGroup, Transport, backoff_delays, wait_until
 from hpc_fl.comm.window import Exclusive
 from hpc_fl.compression.arrays import all_finite
@@ -80,6 +81,7 @@ class AveragingService:
         run = with_thread_context(self._run)
         self._thread = threading.Thread(target=run, name="pairwise service", daemon=True)
         self._thread.start()
+        exits.MPI_THREADS.add(self._thread)
 
     @contextmanager
     def locked(self) -> Iterator[Tensor]:
@@ -135,7 +137,7 @@ class AveragingService:
 
     def _serve(self) -> None:
         rest = backoff_delays(_LONGEST_NAP)
-        while self._requests:
+        while self._requests and not exits.MPI_ENDS.is_set():
             arrived = [peer for peer, request in self._requests.items() if request.done()]
             for peer in arrived:
                 if self._headers[peer][0] == DONE:

@@ -11,7 +11,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from hpc_fl.comm import runtime
+from hpc_fl.comm import exits, runtime
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.membership_protocol import Ticket
 from hpc_fl.comm.mpi import library
@@ -149,6 +149,18 @@ class HorovodWorld:
         else:
             group.close()
 
+    def close(self) -> None:
+        """Wait for the other ranks, unless one has failed, and free the engines and the transport."""
+        group, failed = self.group, hasattr(sys, "last_value")  # Python sets it for an uncaught exception.
+        with suppress(HorovodInternalError, TransportError):  # a rank has died: there is nobody to wait for
+            for engine in self.engines.values() if group is None or not (failed or group.broken) else ():
+                engine.close()
+            if group is None:
+                self.transport.close()
+        if group is not None:
+            group.end(failed=failed)
+            self.abandon()
+
     def abandon(self, *, free: bool = False) -> None:
         """Stop the engines without waiting for other ranks, and with ``free`` release their resources."""
         for engine in self.engines.values():
@@ -284,15 +296,8 @@ def shutdown() -> None:
         return
     _Current.world = None
     _write_timeline(ending)
-    group, failed = ending.group, hasattr(sys, "last_value")  # Python sets it for an uncaught exception.
-    with suppress(HorovodInternalError, TransportError):  # a rank has died: there is nobody to wait for
-        for engine in ending.engines.values() if group is None or not (failed or group.broken) else ():
-            engine.close()
-        if group is None:
-            ending.transport.close()
-    if group is not None:
-        group.end(failed=failed)
-        ending.abandon()
+    if not exits.MPI_ENDS.is_set():
+        ending.close()
     for members in ending.sets.values():
         if members is not global_process_set:
             members.process_set_id = None
@@ -309,7 +314,16 @@ def restart(transport: Transport) -> None:
     world().call = before.call
 
 
+def _close_before_mpi() -> None:
+    """End all communication. The script can still ask for its rank, as for the work that follows."""
+    if (ending := _Current.world) is not None:
+        ending.close()
+        for engine in ending.engines.values():
+            engine.abandon("the script has called MPI.Finalize(); make all collectives before that")
+
+
 atexit.register(shutdown)
+exits.BEFORE_MPI_ENDS.append(_close_before_mpi)
 
 
 def is_initialized() -> bool:

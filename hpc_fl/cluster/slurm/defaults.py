@@ -9,6 +9,7 @@ from pydantic import Field
 
 from hpc_fl.config.load import make_section, read_yaml
 from hpc_fl.config.section import Section
+from hpc_fl.core.filesystem import user_folder
 from hpc_fl.errors import ConfigError
 
 _SHELL: Final = ("prolog", "launcher", "python")
@@ -48,9 +49,9 @@ def read_cluster_defaults(path: Path | None = None) -> ClusterDefaults:
     ``$NAME`` is expanded from the current environment, except in the bash values. Raises ConfigError, naming
     the file and the key, for an invalid value.
     """
-    home = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
-    path = path or home / "hpc_fl" / "slurm.yaml"
-    if not path.exists():
+    home = user_folder("XDG_CONFIG_HOME", ".config")
+    path = path or (home and home / "hpc_fl" / "slurm.yaml")
+    if path is None or not path.exists():
         return ClusterDefaults()
     try:
         tree = {k: v if k in _SHELL else _expand_variables(k, v) for k, v in read_yaml(path).items()}

@@ -37,6 +37,7 @@ for argument in "$@"; do
         set -- --elastic-backend store "$@"
     fi
 done
+export HOME="${HOME:-/dev/null}" # Open MPI does not start without it.
 # mpirun must belong to mpi4py's MPI library, which is a wheel's if one is installed next to Python.
 mpirun="$(dirname -- "${python[0]}")/mpirun"
 [[ -x "$mpirun" ]] || mpirun=mpirun

@@ -1,4 +1,4 @@
-"""The MPI library that mpi4py loads into this process: its file, and its support for GPUs."""
+"""The MPI library that mpi4py loads into this process: its start and end, its file, and its GPU support."""
 
 import logging
 import os
@@ -6,11 +6,15 @@ import re
 import site
 import sys
 from ctypes import CDLL
+from functools import cache
 from glob import glob
 from pathlib import Path
 from typing import Final
 
+from hpc_fl.comm.exits import stop_using_mpi
+from hpc_fl.core.filesystem import provide_home
 from hpc_fl.core.versions import version_of
+from hpc_fl.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
@@ -30,9 +34,13 @@ _LIBRARY: Final = re.compile(r"/.*/libmpi(?!_gtl)(?:ch)?(?:_\w+)?\.so[.\d]*$", r
 
 
 def initialise() -> None:
-    """Initialise MPI, with a warning and without GPU support where Cray MPICH would abort for lack of GTL."""
+    """Initialise MPI, with a warning and without GPU support where Cray MPICH would abort for lack of GTL.
+
+    Raises ConfigError if the script has ended MPI, or wants to start it and has not.
+    """
     import mpi4py
 
+    provide_home()
     deferred = (
         os.environ.get(_CRAY_SWITCH) == "1" and "mpi4py.MPI" not in sys.modules and mpi4py.rc.initialize
     )
@@ -40,13 +48,26 @@ def initialise() -> None:
         mpi4py.rc(initialize=False, finalize=mpi4py.rc.finalize is not False)
     from mpi4py import MPI
 
-    if deferred and not MPI.Is_initialized():
-        if lacks_gtl := _is_cray() and _GTL not in _mapped_files():
-            os.environ[_CRAY_SWITCH] = "0"
-        level = os.environ.get("MPI4PY_RC_THREAD_LEVEL") or mpi4py.rc.thread_level
-        MPI.Init_thread(getattr(MPI, f"THREAD_{level.upper()}"))
-        if lacks_gtl and MPI.COMM_WORLD.Get_rank() == 0:
-            logger.warning("%s=1 is ignored: %s", _CRAY_SWITCH, _NO_GTL)
+    if MPI.Is_finalized():
+        raise ConfigError("MPI cannot start again after MPI.Finalize(); call that after the last training")
+    if MPI.Is_initialized():
+        return
+    if not deferred:
+        raise ConfigError("mpi4py.rc.initialize is off, so MPI is not running; call MPI.Init_thread() first")
+    if lacks_gtl := _is_cray() and _GTL not in _mapped_files():
+        os.environ[_CRAY_SWITCH] = "0"
+    level = os.environ.get("MPI4PY_RC_THREAD_LEVEL") or mpi4py.rc.thread_level
+    MPI.Init_thread(getattr(MPI, f"THREAD_{level.upper()}"))
+    if lacks_gtl and MPI.COMM_WORLD.Get_rank() == 0:
+        logger.warning("%s=1 is ignored: %s", _CRAY_SWITCH, _NO_GTL)
+
+
+@cache
+def watch_for_finalize() -> None:
+    """Stop using MPI when the script calls ``MPI.Finalize()``, which first deletes COMM_SELF's attributes."""
+    from mpi4py import MPI
+
+    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: stop_using_mpi()), None)
 
 
 def supports_gpus() -> bool:

@@ -9,7 +9,7 @@ rank's own calls, which gives them a timeout. Over TCP, `accumulate` moves the b
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import suppress
@@ -19,7 +19,8 @@ import numpy as np
 import numpy.typing as npt
 from mpi4py import MPI
 
-from hpc_fl.comm.mpi.operations import failure
+from hpc_fl.comm import exits
+from hpc_fl.comm.mpi.operations import failure, pieces
 from hpc_fl.comm.window import Floats, Window
 from hpc_fl.errors import TransportError, TransportTimeout
 
@@ -68,10 +69,11 @@ class MpiWindow(Window):
         self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._work, name=f"rank {self.rank} window", daemon=True)
         self._thread.start()
+        exits.MPI_THREADS.add(self._thread)
 
     def _work(self) -> None:
-        """Run queued MPI calls, and drive MPI's progress between them, until None is queued."""
-        while True:
+        """Run queued MPI calls, and drive MPI's progress between them, until None is queued or MPI ends."""
+        while not exits.MPI_ENDS.is_set():
             try:
                 job = self._jobs.get(timeout=0 if self._writers else _POLL_SECONDS)
             except queue.Empty:
@@ -110,15 +112,17 @@ class MpiWindow(Window):
             raise failure(self._comm, what, error) from None
 
     def _write(self, values: Floats, target: int, offset: int, *, add: bool) -> None:
-        where = (offset, values.size, MPI.FLOAT)
-
         def write() -> None:
             self._announce(target, _BEGIN)
             self._win.Lock(target, MPI.LOCK_EXCLUSIVE)
-            if add:
-                self._win.Accumulate((values, MPI.FLOAT), target, where, MPI.SUM)
-            else:
-                self._win.Put((values, MPI.FLOAT), target, where)
+            start = offset
+            for piece in cast("Iterator[Floats]", pieces(values)):
+                where = (start, piece.size, MPI.FLOAT)
+                if add:
+                    self._win.Accumulate((piece, MPI.FLOAT), target, where, MPI.SUM)
+                else:
+                    self._win.Put((piece, MPI.FLOAT), target, where)
+                start += piece.size
             self._win.Unlock(target)
             self._announce(target, _END)
 
