@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from hpc_fl.comm.exits import MPI_ENDS
 from hpc_fl.comm.launch.job_notes import job_asks_to_stop
 from hpc_fl.comm.launch.liveness import ROLL_FOLDER, leave_report, let_mpirun_read
+from hpc_fl.core.activity import note_activity
 from hpc_fl.core.telemetry.log import log_displayed
 from hpc_fl.errors import (
     EXIT_CONFIG,
@@ -41,6 +42,8 @@ _FLUSH_SECONDS: Final = 0.3
 
 BEFORE_REPORT: Final[list[Callable[[int], None]]] = []
 """Functions that get the exit code before a rank prints its error, and return only if it failed first."""
+ELASTIC_LOOPS: Final[set[int]] = set()
+"""The ids of the objects, such as an ElasticDiLoCo, whose training continues if this rank drops out."""
 
 
 @contextmanager
@@ -92,10 +95,26 @@ def end_job_on_uncaught_errors(transport: "Transport") -> None:
             return
         # init_process_group wraps this hook in one that buffers stderr until the hook returns.
         with redirect_stderr(sys.__stderr__ if isinstance(sys.stderr, StringIO) else sys.stderr):
+            if ROLL_FOLDER in os.environ and drops_out(error):  # Our launcher notices if all drop out.
+                sys.__excepthook__(kind, error, trace)
+                kill_this_rank()
             leave_job(transport, transport, error)
 
     sys.excepthook = uncaught
     threading.excepthook = lambda args: thread_failed(transport, args)
+
+
+def drops_out(error: BaseException) -> bool:
+    """Return whether an uncaught exception has interrupted elastic training, and so ends only this rank."""
+    in_training = ELASTIC_LOOPS or any(hasattr(one, "left_elastic_call") for one in (error, error.__cause__))
+    return bool(in_training) and isinstance(error, Exception) and not isinstance(error, ConfigError)
+
+
+def kill_this_rank() -> None:
+    """Drop out of a job under ULFM, which reports only deaths by a signal to the other ranks."""
+    note_activity("after its error")
+    let_mpirun_read()
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 def leave_job(transport: "Transport", agreement: "Transport", error: BaseException) -> NoReturn:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.guard import drops_out
 from hpc_fl.comm.membership_protocol import Rules
 from hpc_fl.comm.transport import Transport
 from hpc_fl.elastic.membership.base import Generation, Membership, RunEndedError
@@ -118,17 +119,17 @@ class ScriptMembership(Membership):
     def stop(self) -> str | None:
         return self.store.stop
 
-    def end(self, *, failed: bool) -> None:
+    def end(self, error: BaseException | None) -> None:
         """Leave at the end of the script, and end the run unless the other workers still train.
 
         Args:
-            failed: Whether an uncaught exception ends the script. As under MPI, that ends the job.
+            error: The script's uncaught exception, if any. It ends the job, unless this worker drops out.
         """
         if self.closed:
             return
-        if failed:
+        if error is not None and not drops_out(error):
             self.store.end_run(EXIT_FAILURE)
-        elif not self._finished_together() and not self.interrupted:
+        elif error is None and not self._finished_together() and not self.interrupted:
             self.store.end_run(EXIT_OK)
         self.close()
 

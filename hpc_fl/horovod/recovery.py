@@ -79,6 +79,7 @@ class ElasticCall(Generic[T]):
                 group.store.idle = True
         if error is None:
             return self._result
+        vars(error)["left_elastic_call"] = True  # If the script does not catch it, guard.drops_out applies.
         if group is not None:
             group.interrupted = True
             if isinstance(error, RunEndedError):
@@ -157,7 +158,9 @@ class ElasticCall(Generic[T]):
             source = 0 if choice is None else choice.holders[0]
             # Handlers load from rank 0, so the source is rank 0 of a temporary world.
             self._restart(transport.split(0, int(transport.rank != source)) if source else transport)
-            if not is_first:
+            if choice and len(choice.holders) < transport.size and hasattr(self._state, "_share_gradients"):
+                self._state._share_gradients(keep_own=transport.rank in choice.holders)
+            if choice or not is_first:
                 self._state.restore()
             if source:
                 self._state.sync()

@@ -151,14 +151,14 @@ class HorovodWorld:
 
     def close(self) -> None:
         """Wait for the other ranks, unless one has failed, and free the engines and the transport."""
-        group, failed = self.group, hasattr(sys, "last_value")  # Python sets it for an uncaught exception.
+        group, error = self.group, getattr(sys, "last_value", None)  # Python keeps an uncaught exception.
         with suppress(HorovodInternalError, TransportError):  # a rank has died: there is nobody to wait for
-            for engine in self.engines.values() if group is None or not (failed or group.broken) else ():
+            for engine in self.engines.values() if group is None or not (error or group.broken) else ():
                 engine.close()
             if group is None:
                 self.transport.close()
         if group is not None:
-            group.end(failed=failed)
+            group.end(error)
             self.abandon()
 
     def abandon(self, *, free: bool = False) -> None:

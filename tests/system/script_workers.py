@@ -110,12 +110,14 @@ def horovod_ending(slot, ending):
             sys.exit(0)
         if slot == 1 and ending == "dies in the function":
             os.kill(os.getpid(), signal.SIGKILL)
-        if slot == 1 and ending == "raises":
+        if (slot == 1 and ending == "one raises") or ending == "all raise":
             raise ValueError("a bug in the script")
 
     train(state)
     if slot == 1 and ending == "dies afterwards":
         os.kill(os.getpid(), signal.SIGKILL)
+    if slot == 1 and ending == "raises afterwards":
+        raise ValueError("a bug in the script")
     note(slot, sizes=state.sizes)
 
 

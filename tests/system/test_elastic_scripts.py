@@ -202,7 +202,6 @@ def test_a_frozen_horovod_rank_0_returns_as_a_newcomer(launch):
         ("dies in the function", [0, -signal.SIGKILL, 0], "worker1"),
         ("dies afterwards", [0, -signal.SIGKILL, 0], ""),
         ("all exit", [0, 0, 0], ""),
-        ("raises", [1, 1, 1], "ValueError: a bug in the script"),
         ("needs pickle", [EXIT_CONFIG] * 3, "state.ratios[0] is a Fraction"),
     ],
 )
@@ -214,6 +213,23 @@ def test_no_ending_of_a_horovod_script_leaves_a_worker_waiting(launch, ending, c
     assert not codes[0] or job.output().count(said) == 1
     assert job.values(0, "sizes") == ([[2, 2, 2]] if ending.startswith("dies") else [])
     assert ending.startswith("dies") or not job.values(2, "sizes")
+
+
+@pytest.mark.parametrize(
+    ("ending", "codes", "code"), [("one raises", [0, 1], 0), ("raises afterwards", [0, 1], 1)]
+)
+def test_an_exception_ends_the_job_only_outside_the_elastic_function(launch, ending, codes, code):
+    job = launch("horovod_ending", 2, ending=ending)
+    assert (job.codes(0, 1), job.code()) == (codes, code), job.output()
+    assert job.output().count("ValueError: a bug in the script") == 1
+
+
+def test_no_spare_keeps_a_job_waiting_whose_workers_have_all_raised(launch):
+    job = launch("horovod_ending", 2, spares=1, rules={"min_ranks": 2}, ending="all raise")
+    for slot, code in enumerate(job.codes(0, 1)):
+        job.coordinator.exited(slot, code)
+    assert job.code() == 1, job.output()
+    assert "ValueError: a bug in the script" in job.output()
 
 
 def test_diloco_matches_a_recomputation_after_a_kill_a_spare_and_a_joiner(launch):

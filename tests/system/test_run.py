@@ -133,6 +133,56 @@ def test_survivors_of_a_killed_rank_keep_training(tmp_path: Path) -> None:
     assert re.search(r"accuracy (0.9\d\d|1.000) after 6 epochs, at the end on 2 ranks", output), output
 
 
+RAISING = """
+    import sys, torch, hpc_fl.horovod as hvd
+    from hpc_fl.optimizers import ElasticDiLoCo
+    interface, who = sys.argv[1:]
+    hvd.init()
+    worker = hvd.rank()
+
+    def work(step):
+        if step == 2 + worker and (who == "all" or (who == "one" and worker == 0)):
+            raise MemoryError("no room")
+
+    @hvd.elastic.run
+    def train(state):
+        while state.step < 6:
+            work(state.step)
+            hvd.barrier()
+            state.step += 1
+            state.commit()
+        return hvd.size()
+
+    if interface == "horovod":
+        size = train(hvd.elastic.ObjectState(step=0))
+    else:
+        hvd.shutdown()
+        torch.manual_seed(0)
+        outer = ElasticDiLoCo(torch.nn.Linear(1, 1), every=1)
+        try:
+            while outer.steps < 6:
+                work(outer.steps)
+                outer.step()
+            outer.finish()
+            size = len(outer.islands)
+        finally:
+            outer.close()
+    if who == "afterwards" and worker == 0:
+        raise MemoryError("no room")
+    print("finished with", size)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("who", ["one", "all", "afterwards"])
+@pytest.mark.parametrize("interface", ["horovod", "diloco"])
+def test_a_rank_that_raises_in_training_drops_out_under_ulfm(interface, who, tmp_path: Path) -> None:
+    (tmp_path / "script.py").write_text(dedent(RAISING))
+    code, output = run([*CLI, "-n", "2", "--elastic", "python", "script.py", interface, who], tmp_path)
+    assert "MemoryError: no room" in output
+    assert (code, "finished with 1" in output) == ((0, True) if who == "one" else (1, False)), output
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
 def test_signals_reach_the_script(signum: signal.Signals, tmp_path: Path) -> None:

@@ -61,6 +61,7 @@ class Group:
         announcement: The newest generation and its state.
         end: The exit code and the reason, if the run cannot continue.
         unfounded: The slots whose processes were lost before the first generation.
+        has_errors: Whether a worker has exited with the code of an uncaught exception.
         refused: Workers to be sent away, with the reason for each. The caller removes the entries.
     """
 
@@ -70,6 +71,7 @@ class Group:
         self.end: tuple[int, str] | None = None
         self.unfounded: set[int] = set()
         self.refused: dict[int, str] = {}
+        self.has_errors = False
         self._ranks, self._rules, self._say, self._spares = ranks, rules, say, spares
         self._now = self._progress = 0.0
         self._first_contact = inf
@@ -218,7 +220,7 @@ class Group:
             self._say(f"{lack}; waiting up to {rules.wait:g} s for more (elastic.wait)")
         if stop := self.announcement.stop:
             self.end = EXIT_RESUME, f"{lack}; stopped by {stop}"
-        elif not self.peers:
+        elif not self.peers or (self.has_errors and all(one.spare for one in self.peers.values())):
             self.end = EXIT_FAILURE, "all workers have exited"
         elif self._now - (self._short_since or self._now) > rules.wait:
             self.end = EXIT_RESUME, f"{lack}; no others have come within {rules.wait:g} s"

@@ -5,17 +5,14 @@ MPI knows for certain which ranks have died, so any number of survivors may cont
 
 from __future__ import annotations
 
-import os
-import signal
 from contextlib import suppress
 from typing import NoReturn
 
 from hpc_fl.comm.control import allgather_integers
-from hpc_fl.comm.launch.liveness import let_mpirun_read
+from hpc_fl.comm.guard import kill_this_rank
 from hpc_fl.comm.membership_protocol import Rules
 from hpc_fl.comm.threads.transport import InProcessTransport
 from hpc_fl.comm.transport import Transport
-from hpc_fl.core.activity import note_activity
 from hpc_fl.elastic.membership.base import Generation, Membership, RunEndedError
 from hpc_fl.errors import EXIT_RESUME, DeadRanksError
 
@@ -67,9 +64,7 @@ class UlfmMembership(Membership):
         if isinstance(self._transport, InProcessTransport):
             self._transport.leave()
         else:
-            note_activity("after its error")
-            let_mpirun_read()
-            os.kill(os.getpid(), signal.SIGKILL)  # MPI reports only deaths by a signal to the other ranks.
+            kill_this_rank()
         raise SystemExit(code)
 
     def finish(self, code: int = 0) -> None:

@@ -15,6 +15,7 @@ from torch import Tensor
 from hpc_fl.checkpoint.store import Snapshot
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.guard import ELASTIC_LOOPS
 from hpc_fl.comm.membership_protocol import Ticket
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.core.state import party_substates
@@ -50,7 +51,7 @@ class ElasticDiLoCo(DiLoCo):
 
     Each island is one process. Recovery happens inside :meth:`step` and :meth:`finish`: an interrupted outer
     step is repeated with the survivors, whose models, inner optimisers and data positions stay as they are. A
-    lost island's error-feedback residual is dropped.
+    lost island's error-feedback residual is dropped. An uncaught exception loses only its own island.
 
     In a joiner or spare, the constructor returns once the worker has entered the group, with the global
     model, the outer momentum and ``steps`` of the others. **The loop must therefore run on** ``steps``, and
@@ -94,6 +95,7 @@ class ElasticDiLoCo(DiLoCo):
         """Whether this island has the generation's final model, and whether it has left the run."""
         self._membership = self._enter()
         self._recover()
+        ELASTIC_LOOPS.add(id(self))
 
     def _enter(self) -> Membership:
         if (ticket := Ticket.from_environment()) is None:
@@ -331,6 +333,7 @@ class ElasticDiLoCo(DiLoCo):
             raise ConfigError("ElasticDiLoCo: finish() was called after the run's end. Call it once.")
         with suppress(_FinishedError):
             self._finish()
+        ELASTIC_LOOPS.discard(id(self))
         self._leave()
 
     def _merge_or_wait(self, steps: int, *, own_model: int) -> int:
