@@ -11,11 +11,12 @@ from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import torch
-from torch import nn
+from torch import Tensor, nn, optim
 
 from hpc_fl.elastic.scripts import RunStopped as RunStopped  # noqa: PLC0414
 from hpc_fl.elastic.scripts import describe_tensors
 from hpc_fl.horovod.encoding import Encoder
+from hpc_fl.horovod.gossip import parameters_of
 from hpc_fl.horovod.objects import broadcast_optimizer_state, broadcast_parameters, broadcast_state
 from hpc_fl.horovod.places import rank, size
 from hpc_fl.horovod.recovery import ElasticCall
@@ -122,7 +123,7 @@ SamplerStateHandler = StateHandler  # Horovod's name
 Registry: TypeAlias = list[tuple[type, type[StateHandler]]]
 _registry: Final[Registry] = [
     (nn.Module, ModelStateHandler),
-    (torch.optim.Optimizer, OptimizerStateHandler),
+    (optim.Optimizer, OptimizerStateHandler),
 ]
 
 
@@ -148,19 +149,23 @@ def handler_of(value: object) -> StateHandler | None:
     return StateHandler(value) if by_state else None
 
 
+def _unapplied_copy(gradient: Tensor | None) -> Tensor | None:
+    """Return a copy of a gradient, or None if it is unchanged since a step, or an untouched placeholder."""
+    applied = getattr(gradient, "applied_version", 0 if hasattr(gradient, "is_placeholder") else None)
+    return None if gradient is None or gradient._version == applied else gradient.detach().clone()
+
+
 class ObjectState:
     """Training state that can be rolled back to the last :meth:`commit`.
 
     Each keyword argument becomes an attribute. Objects with a ``state_dict`` are saved through it, and the
-    others are deep-copied. They may refer to each other.
+    others, which may refer to them, are deep-copied. Gradients that are being accumulated are saved too.
     """
 
     def __init__(self, **objects: Any) -> None:
-        found = {name: handler_of(value) for name, value in objects.items() if value is not None}
+        found = {name: handler_of(value) for name, value in objects.items()}
         self._handlers = {name: handler for name, handler in found.items() if handler is not None}
-        self._copied = [name for name, handler in found.items() if handler is None]
-        if uses_store():  # A newcomer needs such a value too, once it is set.
-            self._copied += [name for name in objects if name not in (*found, "model", "optimizer")]
+        self._copied = {name: objects[name] for name, handler in found.items() if handler is None}
         self._reset_callbacks: list[Callable[[], None]] = []
         for name, value in objects.items():
             object.__setattr__(self, name, value)
@@ -172,6 +177,9 @@ class ObjectState:
 
     def __setattr__(self, name: str, value: Any) -> None:
         super().__setattr__(name, value)
+        if name in ("model", "optimizer") and name in self._copied and (handler := handler_of(value)):
+            self._handlers[name] = handler  # The script trains this very object, so no copy may replace it.
+            del self._copied[name]
         if name != "_handlers" and name in self._handlers:
             self._handlers[name].set_value(value)
 
@@ -183,7 +191,11 @@ class ObjectState:
         """Take an in-memory snapshot of all objects."""
         for handler in self._handlers.values():
             handler.save()
-        self._saved = self._copy({name: getattr(self, name) for name in self._copied})
+        self._copied = self._copy({name: getattr(self, name) for name in self._copied})
+        values = [self._handlers[name].value for name in sorted(self._handlers)]
+        parameters = [p for one in values if isinstance(one, nn.Module) for p in one.parameters()]
+        parameters += [p for one in values if isinstance(one, optim.Optimizer) for p in parameters_of(one)]
+        self._gradients = {one: _unapplied_copy(one.grad) for one in dict.fromkeys(parameters)}
 
     def _shared(self) -> dict[str, Any]:
         """Return, by name, the objects that must not be copied: handled ones and their parameters."""
@@ -247,7 +259,14 @@ class ObjectState:
         """Roll all objects back to the last snapshot."""
         for handler in self._handlers.values():
             handler.restore()
-        vars(self).update(self._copy(self._saved))
+        vars(self).update(self._copy(self._copied))
+        for parameter, gradient in self._gradients.items():
+            parameter.grad = None if gradient is None else gradient.to(parameter, copy=True)
+
+    def _share_gradients(self, *, keep_own: bool) -> None:
+        """Put rank 0's saved gradients in the snapshots of ranks without the newest commit (collective)."""
+        gradients = broadcast_state(list(self._gradients.values()), "the accumulated gradients")
+        self._gradients.update(() if keep_own else zip(self._gradients, gradients, strict=False))
 
     def sync(self) -> None:
         """Load all objects from rank 0, and save them. Every rank must call this."""
@@ -270,7 +289,7 @@ class TorchState(ObjectState):
     """An :class:`ObjectState` with a ``model``, an ``optimizer`` and any further objects."""
 
     def __init__(
-        self, model: nn.Module | None = None, optimizer: torch.optim.Optimizer | None = None, **objects: Any
+        self, model: nn.Module | None = None, optimizer: optim.Optimizer | None = None, **objects: Any
     ) -> None:
         super().__init__(model=model, optimizer=optimizer, **objects)
 
@@ -290,8 +309,8 @@ def run(func: Callable[..., T]) -> Callable[..., T]:
         func: The training function. Its first argument is an :class:`ObjectState`.
 
     Returns:
-        A function with the same arguments and result. It passes on the exceptions of ``func``, and raises
-        :class:`RunStopped` if the launcher or too many workers are lost.
+        A function with the same arguments and result. It passes on the exceptions of ``func``, which end only
+        this worker, and raises :class:`RunStopped` if the launcher or too many workers are lost.
     """
 
     @wraps(func)

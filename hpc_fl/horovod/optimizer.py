@@ -321,6 +321,8 @@ class _Wrapper(Optimizer):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         self._given._opt_called = True
+        for gradient in (one.grad for one in parameters_of(self) if one.grad is not None):
+            vars(gradient)["applied_version"] = gradient._version  # An elastic commit need not copy it.
         return super().step(closure)
 
     def load_state_dict(self, state_dict: Any) -> None:

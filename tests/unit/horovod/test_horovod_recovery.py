@@ -159,3 +159,70 @@ def test_an_optimiser_steps_after_two_broadcasts_of_its_state():
         return torch.equal(model.weight, before)
 
     assert on_ranks(2, work) == [True, True]
+
+
+def test_values_that_start_as_none_are_committed_restored_and_synchronised():
+    def work():
+        state, model = hvd.elastic.TorchState(best=None), nn.Linear(1, 1, bias=False)
+        state.best = 0.4
+        state.restore()
+        assert state.best is None
+        state.model, state.best = model, hvd.rank() + 1
+        nn.init.constant_(model.weight, state.best)
+        state.sync()
+        state.best = nn.init.zeros_(model.weight)
+        state.restore()
+        return state.best, model.weight.item(), state.model is model, state.optimizer
+
+    assert on_ranks(2, work) == [(1, 1.0, True, None)] * 2
+
+
+@pytest.mark.parametrize("compression", ["none", "fp16"])
+@pytest.mark.parametrize(("lost_at", "lagging"), [(2, False), (3, False), (2, True), (3, True)])
+def test_gradients_return_to_the_commit_also_in_an_accumulation(survive, compression, lost_at, lagging):
+    """Steps have two passes. A lagging rank misses the last commit, and gets the gradients of rank 0."""
+
+    def work(transport):
+        model, outside = nn.Linear(1, 1, bias=False), nn.Parameter(torch.zeros(1))
+        nn.init.zeros_(model.weight)
+        first, second = (
+            hvd.DistributedOptimizer(
+                torch.optim.SGD([one], lr=1), None, getattr(hvd.Compression, compression), 2
+            )
+            for one in (model.weight, outside)
+        )
+
+        @hvd.elastic.run
+        def train(state):
+            while state.passes < 4:
+                if hvd.size() == 3 and state.passes == lost_at:
+                    hvd.barrier()
+                    if transport.rank == 2:
+                        transport.leave()
+                        raise Killed
+                (-(2**state.passes) * (model.weight + outside).sum()).backward()
+                state.passes += 1
+                if hvd.size() == 3 and state.passes > lost_at:
+                    hvd.barrier()
+                for optimizer in (first, second) if state.passes % 2 == 0 else ():
+                    optimizer.step()
+                    optimizer.zero_grad()
+                if not (lagging and transport.rank == 1 and state.passes == lost_at):
+                    state.commit()
+
+        train(hvd.elastic.TorchState(model, first, second=second, passes=0))
+        return model.weight.item(), outside.item()
+
+    assert survive(3, work, {}) == [pytest.approx((15, 15), abs=0.02)] * 2 + [DEAD]
+
+
+def test_a_commit_keeps_no_copy_of_gradients_that_a_step_has_applied():
+    def work():
+        model = nn.Linear(1, 1)
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1))
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        hvd.elastic.TorchState(model, optimizer).restore()
+        return model.weight.grad
+
+    assert on_ranks(2, work) == [None, None]
