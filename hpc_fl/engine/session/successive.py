@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import gc
-import random
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from typing import Any, Final
 
-import numpy as np
-import torch
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.errors import few
+from hpc_fl.training.determinism import restored_generators
 
 
 class SuccessiveRuns:
@@ -38,8 +35,7 @@ class SuccessiveRuns:
             gc.collect()
         with GLOBAL_GENERATORS:
             if not self._active:
-                for restore in _generator_restorers():
-                    self._generators.callback(restore)
+                self._generators.enter_context(restored_generators())
             self._active += 1
         try:
             yield
@@ -86,24 +82,3 @@ class SuccessiveRuns:
 
 
 RUNS: Final = SuccessiveRuns()
-
-
-def _generator_restorers() -> Iterator[Callable[[], object]]:
-    """Yield the functions that give the global generators their present states again."""
-    yield partial(random.setstate, random.getstate())
-    yield partial(np.random.set_state, np.random.get_state(legacy=False))  # noqa: NPY002
-    for generator in (torch.default_generator, *torch.cuda.default_generators):
-        yield partial(generator.set_state, generator.get_state())
-    if not torch.cuda.default_generators:
-        yield partial(_restore_pending_seeds, dict(vars(torch.cuda._lazy_seed_tracker)))
-
-
-def _restore_pending_seeds(pending: dict[str, Any]) -> None:
-    """Restore the seeds queued for CUDA's initialisation, or apply them if that has happened."""
-    tracker = torch.cuda._lazy_seed_tracker
-    vars(tracker).update(pending)
-    if torch.cuda.default_generators:
-        for generator in torch.cuda.default_generators:
-            generator.seed()  # CUDA starts with random seeds.
-        for apply_seed, _ in filter(None, tracker.get_calls()):
-            apply_seed()

@@ -20,6 +20,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
+from hpc_fl.training.determinism import restored_generators
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, step_count
 from hpc_fl.training.executors.batched import (
     VmapExecutor,
@@ -88,7 +89,7 @@ def measure_fastest_executor(
     results.
 
     Args:
-        model: The model. Its values are restored after the trials.
+        model: The model. Its values, its buffers and the global generators are restored after the trials.
         store: The hosted parties' samples.
         work: The local training to time.
         transport: The ranks.
@@ -115,8 +116,11 @@ def measure_fastest_executor(
             logging.INFO,
             "measuring which executor is faster here: some seconds, minutes for a large model; once",
         )
-    threads, received = _ThreadTrial(transport, torch.get_num_threads(), sparing), model.values.clone()
-    choice = _measure(model, received, store, work, threads, cohort, rounds, other_masks)
+    threads = _ThreadTrial(transport, torch.get_num_threads(), sparing)
+    received, local_state = model.values.clone(), model.local_state()
+    with restored_generators():
+        choice = _measure(model, received, store, work, threads, cohort, rounds, other_masks)
+    model.load_local_state(local_state)
     model.load(received)
     kept.keep(asdict(choice))
     return choice
@@ -242,9 +246,11 @@ def _with_steps(work: LocalWork, steps: int) -> LocalWork:
 
 def measure_steps_per_second(model: FlatModel, store: PartyStore, work: LocalWork) -> float:
     """Measure this rank's local steps per second with the loop executor, or infinity if it hosts no party."""
-    received = model.values.clone()
+    received, local_state = model.values.clone(), model.local_state()
     executor = LoopExecutor(model, store, _with_steps(work, _TRIAL_STEPS), LocalBuffers(model))
-    seconds = _time_executor(executor, store.party_ids[:_TRIAL_PARTIES], received)[1]
+    with restored_generators():
+        seconds = _time_executor(executor, store.party_ids[:_TRIAL_PARTIES], received)[1]
+    model.load_local_state(local_state)
     model.load(received)
     return 1 / seconds if seconds else math.inf
 

@@ -225,7 +225,7 @@ def step_bytes(model: FlatModel, work: LocalWork, loaded: PartyStore, batch_size
     def loss(count: int) -> Tensor:
         return batch_loss(work.loss, model(first_rows(loaded.x, count)), first_rows(loaded.y, count))
 
-    with preserved_generators(model.device), batchable_attention(model.device):
+    with preserved_generators(), batchable_attention(model.device):
         return step_memory(model.module.train(), loss, batch_size)
 
 

@@ -26,7 +26,7 @@ from hpc_fl.core.forward import logits_of
 from hpc_fl.core.rng import GLOBAL_GENERATORS, Int64Array, Words
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError
-from hpc_fl.training.determinism import default_generators
+from hpc_fl.training.determinism import default_generators, restored_generators
 from hpc_fl.training.executors.dropout import Draw, GroupMasks, given_masks, without_padding
 from hpc_fl.training.executors.rewrite import Descent, replayable, simplify
 from hpc_fl.training.objectives.losses import Loss, batch_loss
@@ -288,7 +288,7 @@ def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor, masks: S
             replay.
     """
     model.module.train()
-    with preserved_generators(model.device):
+    with preserved_generators():
         model(x.clone())  # lets modules create their lazy attributes first
         kept = [dict(vars(module)) for module in model.module.modules()]
         rng_before = _rng_states(model.device)
@@ -314,16 +314,16 @@ def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor, masks: S
 def draws_random_numbers(model: FlatModel, x: Tensor) -> bool:
     """Return whether a forward pass in training mode draws from a global generator."""
     model.module.train()
-    with preserved_generators(model.device):
+    with preserved_generators():
         before = _rng_states(model.device)
         model(x.clone())
         return _rng_states(model.device) != before
 
 
 @contextmanager
-def preserved_generators(device: torch.device) -> Iterator[None]:
-    """Restore torch's generators after the block, during which no other thread's rank seeds them."""
-    with GLOBAL_GENERATORS, torch.random.fork_rng([device] if device.type == "cuda" else []):
+def preserved_generators() -> Iterator[None]:
+    """Restore the global generators after the block, during which no other thread's rank seeds them."""
+    with GLOBAL_GENERATORS, restored_generators():
         yield
 
 

@@ -1,10 +1,12 @@
 """The automatic choice of executor: measured only if worthwhile, equal on all ranks, and cached."""
 
 import json
+import random
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from laws.training_laws import run
@@ -180,3 +182,26 @@ def test_resumed_run_keeps_the_chosen_thread_count(
 def test_threads_that_the_user_has_set_stay() -> None:
     assert choose(nn.Linear(6, 4), solo(), rounds=1).threads is None
     assert torch.get_num_threads() == 2
+
+
+class DrawsEverywhere(nn.Linear):
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return super().forward(x) * (random.random() + np.random.rand() + torch.rand(()))  # noqa: NPY002
+
+
+@pytest.mark.parametrize("timing", ["executor", "speed"])
+@pytest.mark.parametrize("norm", [nn.BatchNorm1d, nn.Identity])
+def test_a_timing_leaves_no_trace_in_buffers_or_generators(timing: str, norm: type[nn.Module]) -> None:
+    module, store = nn.Sequential(norm(6), DrawsEverywhere(6, 4)), store_of(4)
+    model = FlatModel(module)
+
+    def state() -> tuple[object, ...]:
+        tensors = [tensor.tolist() for tensor in (*module.state_dict().values(), torch.get_rng_state())]
+        return tensors, random.getstate(), repr(np.random.get_state())  # noqa: NPY002
+
+    before = state()
+    if timing == "executor":
+        auto.measure_fastest_executor(model, store, WORK, solo(), cohort=4, rounds=10**6, own_hooks=True)
+    else:
+        auto.measure_steps_per_second(model, store, WORK)
+    assert state() == before
