@@ -250,6 +250,8 @@ class ProgressSink:
         totals = self._totals
         seconds = self._seconds_per_round(event, now)
         left, recovered = event.rounds - event.round, self._started is not None and self._started.recovered
+        # The first round alone predicts nothing, because it includes start-up costs such as vmap's traces.
+        predicts = left > 0 and self._origin is not None and event.round > self._origin[1]
         sent = event.metrics["bytes_so_far"] if recovered else totals.bytes_total
         return [
             self._format_score("accuracy", "accuracy"),
@@ -263,7 +265,7 @@ class ProgressSink:
             if totals.simulated and not sent
             else f"sent {format_bytes(sent)}",
             f"{format_seconds(seconds)}/round" if seconds or event.metrics else "",
-            f"ETA {format_clock(seconds * left)}" if left > 0 and (seconds or event.metrics) else "",
+            f"ETA {format_clock(seconds * left)}" if predicts else "",
             f"left out {totals.left_out:,} updates" if totals.left_out else "",
         ]
 

@@ -220,3 +220,13 @@ def test_axis_units_suit_the_largest_value() -> None:
     assert time_unit(100) == (1.0, "s")
     assert time_unit(7200) == (60.0, "min")
     assert time_unit(86_400) == (3600.0, "h")
+
+
+def test_the_start_up_costs_of_the_first_round_are_in_no_eta() -> None:
+    clock = Clock()
+    progress, out = sink(False, clock)
+    progress.handle(finished(1, round_seconds=50.0))
+    assert "ETA" not in out.getvalue()
+    clock.now = 100.0
+    progress.handle(finished(201))
+    assert "ETA 0:06:40" in out.getvalue()
