@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from hpc_fl.cli.help import GroupedCommands
-from hpc_fl.errors import ConfigError
+from hpc_fl.errors import ConfigError, StoppedRunWarning
 
 if TYPE_CHECKING:
     from hpc_fl.config import Config
@@ -38,11 +39,11 @@ def _show_version(wanted: bool) -> None:
 
 @app.callback()
 def _common(
-    version: Annotated[
+    _version: Annotated[
         bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Print the version.")
     ] = False,
 ) -> None:
-    pass
+    warnings.simplefilter("ignore", StoppedRunWarning)  # Its advice is for Python scripts.
 
 
 Settings = Annotated[
@@ -107,6 +108,8 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
             stored = folder.kept_config().model_dump(mode="json")
             if (launch := launched()) is not None and launch.needs_torch:
                 stored["comm"]["transport"] = "auto"  # The stored choice was made for another launcher.
+            if stored["training"]["executor"] == "vmap":  # A resume keeps vmap, unless the overrides split.
+                stored["training"]["executor"] = "auto"
             # The stored elastic settings apply only if the overrides ask for an elastic run again.
             plain = apply_overrides(stored | {"elastic": {}}, overrides)
             return apply_overrides(stored, overrides) if plain.elastic.enabled else plain

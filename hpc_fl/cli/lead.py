@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import logging
 import os
+import shlex
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -48,7 +50,7 @@ def lead(
     Each site runs hpc-fl site and needs no open port. The lead relays their messages.
     """
     from hpc_fl.comm.guard import StopSignals
-    from hpc_fl.engine.rundir import new_folder
+    from hpc_fl.engine.rundir import new_folder, unfinished_run
     from hpc_fl.privacy.packages import require_packages
     from hpc_fl.sites.policy import load_policy
     from hpc_fl.sites.policy.review import SiteRules
@@ -69,6 +71,9 @@ def lead(
             "key of these names is revoked."
         )
     address = parse_address(listen, "--listen")
+    if run_dir is None and (earlier := unfinished_run(config)):
+        command = shlex.join(["hpc-fl", *sys.argv[1:], "--resume", "--run-dir", str(earlier.path)])
+        typer.echo(f"starting a new run, but {earlier.path} is unfinished. To resume that instead: {command}")
     folder, signals = run_dir or new_folder(config).path, StopSignals()
     fewest = max(2 if config.exchange.secure is None else _MIN_SECURE_SITES, sites_needed())
     hub = LeadHub(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -100,4 +101,6 @@ def train_over(
     if result.site_report is not None:
         typer.echo(f"this site's own report: {result.site_report}")
     if result.outcome.stopped:
+        more = () if RESTARTED in os.environ else restart_args  # A restart has added them already.
+        typer.echo(f"hpc-fl: to resume: {shlex.join(['hpc-fl', *sys.argv[1:], *more])}", err=True)
         raise typer.Exit(EXIT_RESUME)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import time
-import warnings
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -23,9 +23,11 @@ from hpc_fl.cli.app import (
 )
 from hpc_fl.cli.help import examples
 from hpc_fl.cli.layout import Backend, ElasticBackend, Exports, Hostfile, Hosts, Layout, Spare, Spares, reject
+from hpc_fl.comm.launch.liveness import REPORT_FILE
 from hpc_fl.comm.launch.python import module_command
 from hpc_fl.comm.launch.variables import export, portable_variables
-from hpc_fl.errors import EXIT_CONFIG, EXIT_OK, EXIT_RESUME, ConfigError, StoppedRunWarning
+from hpc_fl.comm.membership_protocol import TICKET_VARIABLE, Ticket
+from hpc_fl.errors import EXIT_CONFIG, EXIT_OK, EXIT_RESUME, ConfigError
 
 if TYPE_CHECKING:
     from hpc_fl.config import Config
@@ -112,11 +114,14 @@ class _Request:
         """Return the command of one rank."""
         options = [] if self.run_dir is None else ["--run-dir", str(self.run_dir)]
         options += ["--resume"] if self.resume else []
-        options += ["--elastic"] if self.config.elastic.enabled else []
         options += [] if self.join is None else ["--join", str(self.join)]
         options += ["--spare"] if self.spare else []
-        options += [] if self.policy is None else ["--policy", str(self.policy)]
-        return [*module_command(), "train", *self.settings, *options]
+        return [*module_command(), "train", *self.settings, *options, *self.lasting_options()]
+
+    def lasting_options(self) -> list[str]:
+        """Return the options that a resume must repeat, because the run folder does not restore them."""
+        elastic = ["--elastic"] if self.config.elastic.enabled else []
+        return elastic if self.policy is None else [*elastic, "--policy", str(self.policy)]
 
     def show(self, command: str) -> int:
         """Print the configuration and the launch command, for ``--dry-run``."""
@@ -147,7 +152,6 @@ def _sweep(
 
 def _joiner_config(settings: list[str], run: Path) -> Config:
     """Load the given configuration file, or else the run's configuration from its ticket, with overrides."""
-    from hpc_fl.comm.membership_protocol import Ticket
     from hpc_fl.config.load import apply_overrides
 
     tree = Ticket.read(run).config
@@ -165,7 +169,6 @@ def _start(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
     """Check the request, and run it in this process, under mpirun or on the store backend."""
     from hpc_fl.comm import runtime
     from hpc_fl.comm.launch.hosts import slurm_nodes
-    from hpc_fl.comm.membership_protocol import Ticket
     from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
     from hpc_fl.config.compatibility.transport import require_torch_support
     from hpc_fl.sites.policy import load_policy
@@ -221,17 +224,17 @@ def _over_store(request: _Request, layout: Layout) -> int:
     job = StoreJob(request.program(), places, ranks, rules, interface, variables=layout.variables())
     if request.dry_run:
         return request.show(job.describe())
-    began = time.time()
+    began, words = time.time(), [*layout.words(), *request.lasting_options()]
     code = run_job(job)
     if code not in (EXIT_OK, EXIT_CONFIG) and (folder := started_since(config, request.run_dir, began)):
-        typer.echo(f"hpc-fl: to resume: {resume_command(folder, [*layout.words(), '--elastic'])}", err=True)
+        typer.echo(f"hpc-fl: to resume: {resume_command(folder, words)}", err=True)
     return code
 
 
 def _under_mpirun(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
     from hpc_fl.comm import runtime
     from hpc_fl.comm.launch import mpirun
-    from hpc_fl.engine.rundir import resume_hint
+    from hpc_fl.engine.rundir import resume_command, resume_hint, started_since
 
     config, elastic, options = request.config, request.config.elastic.enabled, layout.mpirun_hosts()
     # cohort.first counts arrivals in an MPI window, which Open MPI warns may hang after a rank dies.
@@ -243,10 +246,12 @@ def _under_mpirun(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
         command = mpirun.mpirun_command(layout.ranks, request.program(), ulfm=ulfm, options=options)
         return request.show(shlex.join(command))
     runtime.check_installed(config.comm.transport)
-    began = time.time()
+    began, words = time.time(), [*layout.words(), *request.lasting_options()]
     code = mpirun.launch(layout.ranks, request.program(), ulfm=ulfm, options=options, survives=elastic)
-    if code not in (EXIT_OK, EXIT_CONFIG, EXIT_RESUME):
-        typer.echo(resume_hint(config, request.run_dir, layout.words(), began), err=True, nl=False)
+    if code == EXIT_RESUME and (folder := started_since(config, request.run_dir, began)):
+        typer.echo(f"hpc-fl: to resume: {resume_command(folder, words)}", err=True)
+    elif code not in (EXIT_OK, EXIT_CONFIG):
+        typer.echo(resume_hint(config, request.run_dir, words, began), err=True, nl=False)
     return code
 
 
@@ -258,9 +263,9 @@ def _train_here(request: _Request) -> int:
 
         quiet_torch()
     with lasting_imports():
+        from hpc_fl.engine.rundir import RunDir, resume_command
         from hpc_fl.engine.session import train as run
 
-    warnings.simplefilter("ignore", StoppedRunWarning)  # The run's summary and the exit code say so.
     result = run(
         request.config,
         run_dir=request.run_dir,
@@ -270,4 +275,8 @@ def _train_here(request: _Request) -> int:
         join=request.join,
         spare=request.spare,
     )
+    launcher_advises = request.join is not None or REPORT_FILE in os.environ or TICKET_VARIABLE in os.environ
+    if result.outcome.stopped and result.rank == 0 and result.run_dir is not None and not launcher_advises:
+        command = resume_command(RunDir(result.run_dir), request.lasting_options())
+        typer.echo(f"hpc-fl: to resume: {command}", err=True)
     return EXIT_RESUME if result.outcome.stopped else EXIT_OK

@@ -14,7 +14,7 @@ import re
 import shlex
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import reduce
 from operator import getitem
 from pathlib import Path
@@ -36,6 +36,7 @@ from hpc_fl.config.data import counts_parties, unset_division
 from hpc_fl.config.load import read_yaml, yaml_text
 from hpc_fl.config.overrides import set_key
 from hpc_fl.config.stored import earlier_reading, keep_earlier_defaults, upgrade_config
+from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile
 from hpc_fl.core.versions import versions
 from hpc_fl.errors import ConfigError, HpcFlError
 
@@ -281,7 +282,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     """Return the configuration with which to resume the run in ``folder``.
 
     Automatic choices, such as the executor or the codec, keep their stored values, so that the result is
-    bitwise identical to an uninterrupted run.
+    bitwise identical to an uninterrupted run. Only a split replaces the executor, because it needs ``loop``.
 
     Args:
         folder: The run folder. If it holds no run, ``config`` is returned unchanged.
@@ -306,14 +307,16 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
         if new.get(path[-1], legacy_value) in (None, []) and was.get(path[-1]) == legacy_value:
             new[path[-1]] = legacy_value
     requested["evaluate"]["every"] = config.evaluate.every or _kept_exact(stored["evaluate"]["every"])
+    splits = config.parallel.total > 1 or config.parallel.shards > stored["parallel"]["shards"]
+    if config.training.executor == "loop" or (config.training.executor == "auto" and splits):
+        stored["training"]["executor"] = "loop"  # The loop can take over from every other executor.
     if config.training.executor == "auto":
         requested["training"]["executor"] = stored["training"]["executor"]
         requested["comm"]["threads"] = requested["comm"]["threads"] or stored["comm"]["threads"]
     requested["parallel"]["microbatches"] = config.parallel.microbatches or stored["parallel"]["microbatches"]
     if config.comm.move_parties is None:
         requested["comm"]["move_parties"] = stored["comm"]["move_parties"]
-    if config.training.speeds is None:  # measured at the beginning, if at all
-        requested["training"]["speeds"] = stored["training"]["speeds"]
+    requested["training"]["speeds"] = requested["training"]["speeds"] or stored["training"]["speeds"]
     if config.training.dp is not None and config.training.dp.multiplier is None and stored["training"]["dp"]:
         requested["training"]["dp"]["multiplier"] = stored["training"]["dp"]["multiplier"]  # calibrated once
     requested["exchange"] |= _chosen_exchange(config, stored["exchange"])
@@ -408,6 +411,17 @@ def started_since(config: Config, run_dir: Path | None, began: float) -> RunDir 
     except ConfigError:  # it failed before it had a folder
         return None
     return folder if folder.config.exists() and folder.config.stat().st_mtime >= began else None
+
+
+def unfinished_run(config: Config) -> RunDir | None:
+    """Return the newest run with the configured name, if it has local data and has not completed."""
+    with suppress(HpcFlError, OSError):  # There is no such run, or its files are damaged.
+        folder = newest_run(config.runs, config.name)
+        events = JsonlFile(folder.path / EVENTS_FILE)
+        ends = [one.get("reason", "") for one in events if one.get("event") in ("RunStarted", "RunFinished")]
+        if ends and not ends[-1].startswith("completed") and folder.kept_config().data.local:
+            return folder
+    return None
 
 
 def resume_command(folder: RunDir, options: Sequence[str]) -> str:

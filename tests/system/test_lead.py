@@ -73,6 +73,12 @@ class Study:
         """All are to end in order, and to say that there is more to do."""
         self.lead.terminate()
         assert [job.wait(LIMIT) for job in self.jobs] == [EXIT_RESUME] * len(self.jobs), self.said.read_text()
+        said = self.said.read_text()
+        assert "train(..." not in said
+        assert re.search(
+            rf"to resume: hpc-fl lead run.yaml .* --resume --run-dir lead \S+ \S+:{self.port}\n", said
+        )
+        assert "to resume: hpc-fl site --lead " in (self.folder / "site-north.txt").read_text()
 
     def __enter__(self) -> "Study":
         return self

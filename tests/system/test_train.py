@@ -66,6 +66,8 @@ def test_a_stopped_run_is_resumed(tmp_path: Path, signum: signal.Signals) -> Non
     code, output = finish(process, 60)
     assert code == EXIT_RESUME, output
     stopped_at = read_jsonl(tmp_path / "run" / "metrics.jsonl")[-1]["round"]
+    assert output.count("to resume") == 1
+    assert "to resume: hpc-fl train -n 2 --run-dir run --resume\n" in output
     code, output = finish(
         start(tmp_path, "--resume", "--run-dir", "run", "-n", "3", f"rounds={stopped_at + 2}")
     )
