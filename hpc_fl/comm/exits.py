@@ -20,7 +20,7 @@ WHEN_ALONE: Final[list[Callable[[], None]]] = []
 COLLECTIVE_QUEUES: Final[WeakSet[Any]] = WeakSet()
 """The ``CollectiveQueue`` objects that may have collectives in flight."""
 BEFORE_MPI_ENDS: Final[list[Callable[[], object]]] = []
-"""Exit handlers that use MPI, and so run in this order when a script calls ``MPI.Finalize()``."""
+"""Exit handlers that use MPI, and so also run, the last first, in ``MPI.Finalize()``."""
 MPI_ENDS: Final = threading.Event()
 """Set after those functions. Any later call of MPI would abort the job."""
 MPI_THREADS: Final[WeakSet[threading.Thread]] = WeakSet()
@@ -48,7 +48,7 @@ def stop_using_mpi() -> None:
     try:
         for queue in list(COLLECTIVE_QUEUES):
             queue.close()
-        for finish in BEFORE_MPI_ENDS:
+        for finish in reversed(BEFORE_MPI_ENDS):
             finish()
     finally:
         MPI_ENDS.set()

@@ -139,4 +139,4 @@ def _wait_at_exit() -> None:
             time.sleep(_POLL_SECONDS)
 
 
-exits.BEFORE_MPI_ENDS.insert(0, _wait_at_exit)  # It runs first, as at the exit.
+exits.BEFORE_MPI_ENDS.append(_wait_at_exit)

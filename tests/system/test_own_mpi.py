@@ -1,6 +1,7 @@
 """A script may start and end MPI itself, and go on working afterwards."""
 
 import pytest
+from support import fork_server
 from support.jobs import mpirun
 
 pytestmark = [pytest.mark.usefixtures("mpi", "forked"), pytest.mark.every_case]
@@ -52,9 +53,9 @@ SCRIPTS = {
 }
 
 
-def run(text, folder, ranks=2):
+def run(text, folder, **variables):
     (folder / "script.py").write_text(text)
-    return mpirun(ranks, "script.py", folder=folder, seconds=120)
+    return mpirun(2, "script.py", folder=folder, seconds=120, **variables)
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
@@ -84,6 +85,14 @@ def test_an_unusual_mpi_finalize_ends_the_job_for_its_own_reason(ending, tmp_pat
     assert code == right_code, output
     assert said in output
     assert "was called after" not in output
+
+
+@pytest.mark.parametrize("first", ["runtime.start()", "import hpc_fl.horovod"])
+def test_one_rank_may_end_mpi_while_another_exits(first, tmp_path):
+    """Both must wait in the same order, which follows the imports. A fork would have imported Horovod."""
+    script = f"{TRANSPORT}{first}\nimport hpc_fl.horovod as hvd\nhvd.init()\nif hvd.rank(): MPI.Finalize()"
+    code, output = run(script, tmp_path, **{fork_server.VARIABLE: ""})
+    assert code == 0, output
 
 
 def test_a_script_that_wants_to_start_mpi_is_told_to_do_so(tmp_path):
