@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -19,10 +19,11 @@ from torch import Tensor
 from hpc_fl.checkpoint.lazy import copy_into, materialize
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.multidevice import concatenate, place_like
-from hpc_fl.core.state import PartyStates
+from hpc_fl.core.state import PartyStates, State
 from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
 from hpc_fl.engine.rounds.placement import model_placement
 from hpc_fl.engine.rounds.registry import RoundState
+from hpc_fl.engine.rounds.regrouping import group_numbers, has_outdated_copies
 from hpc_fl.engine.rounds.rounds import FinishedRound, Rounds
 from hpc_fl.exchange import ExchangeResult, GossipExchange, Transforms
 from hpc_fl.exchange.gossip import LocalTotals
@@ -34,6 +35,11 @@ from hpc_fl.strategies.decentralised import MODEL, Decentralised, LocalWorkResul
 from hpc_fl.training.context import round_of, with_round
 from hpc_fl.training.evaluation.evaluate import ConsensusEvaluator, Scores
 from hpc_fl.training.executor import LocalWork, Trained
+
+_REGROUPED: Final = (
+    "the groups of the hierarchical topology follow the ranks and have changed, so the state of the "
+    "compression was reset. The parties keep their models."
+)
 
 
 @dataclass(frozen=True)
@@ -103,6 +109,7 @@ class GossipRounds(Rounds):
         self._rollback = self.registry.rollback
         self.exchange.agree({MODEL: model.values[: model.shared]})
         self._gone: frozenset[int] = frozenset()
+        self._stored_groups: Tensor | None = None
         self._measured: Mapping[str, Any] = {}
         self._drift = {party: DriftWatch(self._report_drift) for party in self.hosted}
         self._register_state()
@@ -124,7 +131,9 @@ class GossipRounds(Rounds):
         kept = {party: own.kept for party, own in self._own.items()}
         placement = model_placement(model, self.strategy.host_state)
         registry.add_party_dict("strategy", kept, placement, in_place=True, rollback=True)
-        registry.add_parties("exchange", exchange.state, exchange.restore)
+        if groups := exchange.schedule.groups:
+            registry.add_shared("groups", lambda: {"numbers": group_numbers(groups)}, self._restore_groups)
+        registry.add_parties("exchange", exchange.state, self._restore_exchange)
         registry.add_parties(
             "drift", lambda: {party: one.state() for party, one in self._drift.items()}, self._restore_drift
         )
@@ -147,6 +156,17 @@ class GossipRounds(Rounds):
         else:  # The state of an elastic run's commit lacks the mean.
             self.mean_model.models_changed()
             self.mean_model.exact(self._models())
+
+    def _restore_groups(self, state: State) -> None:
+        self._stored_groups = state.get("numbers")
+
+    def _restore_exchange(self, states: PartyStates) -> None:
+        present = frozenset(range(len(self.samples))) - self._gone
+        if has_outdated_copies(self.exchange, self._stored_groups, states, present):
+            self.exchange.reset()
+            self.warnings.append(_REGROUPED)
+        else:
+            self.exchange.restore(states)
 
     def _restore_gone(self, parties: Tensor) -> None:
         self._gone = frozenset(materialize(parties).tolist())

@@ -19,7 +19,8 @@ def hierarchical(groups: Iterable[Sequence[int]], between: Callable[[int], Topol
 
     Args:
         groups: The nodes of each group, such as the ranks of each machine.
-        between: Builds the topology between groups from their number, for example :func:`ring`.
+        between: Builds the topology between groups from their number, for example :func:`ring`. If the
+            groups differ in size, its edges go both ways.
 
     Returns:
         A topology over all nodes.
@@ -41,8 +42,10 @@ def hierarchical(groups: Iterable[Sequence[int]], between: Callable[[int], Topol
     outer = between(len(parts))
 
     def graph(round_: int) -> Graph:
-        leaders = outer.graph(round_)
-        blocks = [(g, g) for g in range(len(parts))] + sorted(leaders.edges)
+        edges = outer.graph(round_).edges
+        if len(set(map(len, parts))) > 1:  # Only undirected edges can keep the mean of unequal groups.
+            edges |= {(h, g) for g, h in edges}
+        blocks = [(g, g) for g in range(len(parts))] + sorted(edges)
         require_edges_fit("hierarchical", len(nodes), sum(len(parts[g]) * len(parts[h]) for g, h in blocks))
         pairs = (pair for g, h in blocks for pair in product(parts[g], parts[h]))
         return Graph(len(nodes), frozenset((j, i) for j, i in pairs if j != i))
