@@ -137,8 +137,9 @@ class Transport(Protocol):
     def irecv(self, buf: Buffer, source: int, tag: int = 0, shorter: Shorter = "any") -> Request:
         """Start a nonblocking `recv`. Receives with the same source and tag complete in posting order.
 
-        If the message may be longer than `buf`, compare the lengths first: from 4 KB on, Open MPI 5.0.11
-        writes past the end of `buf` before it reports the error.
+        If the message may be longer than `buf`, compare the lengths first. From 4 KB on, Open MPI 5.0.11
+        copies the sender's length straight into `buf`, and reports the error only afterwards. A probe would
+        see the length, but then no receive could be posted before its message arrives.
         """
 
     def persistent(

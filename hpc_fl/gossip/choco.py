@@ -92,6 +92,10 @@ class ChocoMixer(EncodedMixer):
     def measures_step(self) -> bool:
         return self._requested_step is None
 
+    @property
+    def _has_copies(self) -> bool:
+        return bool(self._kept)
+
     def _prepare(self, rows: Tensor, routes: Routes, round_: int) -> Codec:
         n = rows.shape[1]
         self._require_public_copies(n, self._matrix, routes.matrix)

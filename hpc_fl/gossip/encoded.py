@@ -110,7 +110,14 @@ class EncodedMixer(Mixer):
 
     def _agree_on_rows(self, rows: Tensor) -> None:
         """In the first call, ensure that no rank's payload exceeds its receive buffer on another."""
-        self._agree_once({"codec": self.codec, "elements of a row": rows.shape[1]})
+        self._agree_once(
+            {"codec": self.codec, "elements of a row": rows.shape[1]}, has_copies=self._has_copies
+        )
+
+    @property
+    def _has_copies(self) -> bool:
+        """Whether the mixer holds public copies of its nodes, which their neighbours then rely on."""
+        return False
 
     def _prepare(self, rows: Tensor, routes: Routes, round_: int) -> Codec:
         """Set up state, raise any error that can be detected before sending, and return this call's codec."""

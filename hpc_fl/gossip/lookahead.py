@@ -140,6 +140,10 @@ class LookaheadMixer(EncodedMixer):
         self._squares: dict[int, Tensor] = {}
         """||d_i||^2 of each node, between the fused passes of top-k."""
 
+    @property
+    def _has_copies(self) -> bool:
+        return bool(self._kept)
+
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
         self._squares = {}
         fuses = self._can_fuse(rows, routes)

@@ -123,14 +123,19 @@ class Mixer(ABC):
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
         """Mix the rows in place and return the hosted nodes that were excluded as non-finite."""
 
-    def _agree_once(self, facts: Mapping[str, object]) -> bool:
+    def _agree_once(self, facts: Mapping[str, object], *, has_copies: bool = False) -> bool:
         """Return whether ``facts`` equal those of the first call.
 
         The first call compares them across ranks, and raises :class:`TransportError` everywhere on a
-        mismatch.
+        mismatch, or if only some of the ranks that host nodes start with public copies.
         """
         if self._agreed is None:
-            handshake(self._transport, {"collective": f"{self.name} gossip", **facts})
+            call, mark = {"collective": f"{self.name} gossip", **facts}, 1 + has_copies if self._nodes else 0
+            if handshake(self._transport, call, mark=mark).marks >= {1, 2}:
+                raise TransportError(
+                    f"{self.name} gossip: only some ranks have public copies. Load a state on every rank or "
+                    "on none, and only with the graph that saved it."
+                )
             self._ledger.add("headers", allgather_bytes_sent(RECORD_BYTES, self._transport.size))
             self._agreed = facts
         return facts == self._agreed
