@@ -3,10 +3,9 @@
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, replace
-from typing import Final
+from functools import partial
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from hpc_fl.collectives.call import CollectiveCall
@@ -14,7 +13,7 @@ from hpc_fl.collectives.collective import Collective, Reduced
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.dense.algorithm import Algorithm, DenseAllreduce, floats
 from hpc_fl.collectives.dense.auto import AutoDense
-from hpc_fl.collectives.dense.halves import Halves
+from hpc_fl.collectives.dense.halves import DTYPES, Halves
 from hpc_fl.collectives.dense.hierarchical import HierarchicalAllreduce
 from hpc_fl.collectives.dense.shared_mean import SharedMean
 from hpc_fl.collectives.dense.short_mean import SHORT, ShortMean
@@ -28,19 +27,12 @@ from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.phases import Phases, complete
 from hpc_fl.comm.staging import on_host, uses_nccl
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import BF16, FP16, Codec, Identity
+from hpc_fl.compression import Codec
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import NotFiniteError
 
 MakeCollective = Callable[[Transport, Ledger], Collective]
-_DENSE: Final[dict[type[Codec], MakeCollective]] = {
-    Identity: AutoDense,
-    FP16: lambda transport, ledger: Halves(transport, ledger, "fp16"),
-    BF16: lambda transport, ledger: Halves(transport, ledger, "bf16"),
-}
-"""The dense allreduce for each codec. The 16-bit codecs only change the wire format."""
-_HALVES: Final[dict[type[Codec], torch.dtype]] = {FP16: torch.float16, BF16: torch.bfloat16}
 
 
 @dataclass(eq=False)
@@ -62,8 +54,9 @@ class Summed(Compressed):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._on_group = isinstance(self._transport, GroupTransport)
-        default = DenseAllreduce if self._on_group else _DENSE.get(type(self.codec), AutoDense)
-        self._make = self.dense or default
+        half = self.codec.half_format  # It only changes the wire format.
+        default: MakeCollective = partial(Halves, kind=half) if half else AutoDense
+        self._make = self.dense or (DenseAllreduce if self._on_group else default)
         self._dense: Collective | None = None
         self._short: ShortMean | None = None
         # Another collective may mask the buffers, and a site's gate admits only the declared messages.
@@ -107,7 +100,7 @@ class Summed(Compressed):
         return reduced
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
-        if type(self.codec) in _HALVES and self.dense is None and self._plan(x, call).rows:
+        if self.codec.half_format and self.dense is None and self._plan(x, call).rows:
             return (yield from self._reduce_halves_in_rows(x, call))
         rank, shared = self._transport.rank, self._shared_mean(x)
         if shared is None:
@@ -125,7 +118,7 @@ class Summed(Compressed):
         left_out = self._not_finite(not takes_part or all_finite(x)) if call.checks is None else ()
         if takes_part and call.checks is not None:
             call.checks.flags.append(not_finite(x))
-        yield from sum_halves(link, x, call.shares(left_out)[link.rank], _HALVES[type(self.codec)])
+        yield from sum_halves(link, x, call.shares(left_out)[link.rank], DTYPES[self.codec.half_format])
         if call.checks is None:
             link.checks.wait()
         return left_out

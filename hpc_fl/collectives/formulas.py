@@ -6,7 +6,7 @@ As in docs/algorithms/collectives.md, each of P ranks selects k of n elements, a
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Final
+from typing import Final, cast
 
 from hpc_fl.collectives.cluster_model import ClusterModel, Kernel, Work
 from hpc_fl.collectives.dense.algorithm import dense_bytes
@@ -116,8 +116,7 @@ def _linear(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
 
 
 def _lowrank(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
-    codec, n = plan.codec, plan.n
-    assert isinstance(codec, LowRank)
+    codec, n = cast(LowRank, plan.codec), plan.n
     computing = (kernel.encode + kernel.decode) * n
     return Work(4 * (world.ranks - 1), lowrank_bytes(codec, n, world.ranks), computing, "ring")
 

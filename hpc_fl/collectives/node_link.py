@@ -16,7 +16,7 @@ from hpc_fl.collectives.nodes import warn_once
 from hpc_fl.collectives.plan import NEED_WHOLE_BUFFERS, Network, plan_reduction
 from hpc_fl.collectives.rows import bytes_leaving_node
 from hpc_fl.collectives.sparse.choice import AUTO
-from hpc_fl.compression import Codec, Identity, OneBit, Threshold
+from hpc_fl.compression import Codec, OneBit
 from hpc_fl.compression.sections import codec_for
 
 MOST_SHARE: Final = 0.505
@@ -62,7 +62,7 @@ class NodeLink(Network):
 
 def has_known_saving(codec: Codec) -> bool:
     """Return whether a codec compresses, to a size that is known before it sees the data."""
-    return not isinstance(getattr(codec, "sparsifier", codec), Identity | Threshold)
+    return not codec.sends_float32 and getattr(codec, "sparsifier", codec).has_known_size
 
 
 def warn_of_small_saving(reduction: Compressed, n: int, device: torch.device) -> None:

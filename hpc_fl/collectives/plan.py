@@ -30,7 +30,7 @@ from hpc_fl.collectives.sparse.choice import (
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import BF16, FP16, QSGD, Chunks, Codec, OneBit, QTopK, SignSGD, Threshold, TopK
+from hpc_fl.compression import QSGD, Chunks, Codec, OneBit, SignSGD, Threshold, TopK
 from hpc_fl.compression.backends.signature import MAX_N
 from hpc_fl.compression.sections import codec_for
 from hpc_fl.compression.sparse import Sparse
@@ -95,8 +95,7 @@ class Plan(NamedTuple):
 
 def prefers_two_levels(codec: Codec, levels: int | None) -> bool:
     """Return whether ``levels`` asks for two. None does if the codec's bytes grow with the ranks."""
-    by_default = type(codec) in (OneBit, TopK, Chunks, QTopK) or codec.rounds_to_nearest
-    return levels == 2 or (levels is None and by_default)
+    return levels == 2 or (levels is None and codec.prefers_two_levels)
 
 
 def allows_two_levels(ranks: int, per_node: int, collective: str = "") -> bool:
@@ -132,7 +131,7 @@ def plan_reduction(
     if prefers_two_levels(codec, levels) and allows_two_levels(network.ranks, network.per_node, collective):
         width = -(-n // network.per_node)
         network, codec, n = network.in_two_levels(), codec_for(codec, 0, width, n), width
-    if collective != "sparse" or isinstance(codec, Chunks):
+    if collective != "sparse" or codec.selects_in_chunks:
         return Plan(network, codec, n, _sends_rows(codec, n, network, collective))
     assert isinstance(codec, Sparse)
     is_top_k = type(codec) is TopK  # A subclass may encode in another way, so it has no rows.
@@ -157,7 +156,7 @@ def plan_reduction(
 def _sends_rows(codec: Codec, n: int, network: Network, collective: str) -> bool:
     kind = type(codec)
     if collective == "halves":
-        return kind in (FP16, BF16) and (network.on_gpus or network.on_group)
+        return codec.half_format is not None and (network.on_gpus or network.on_group)
     if collective not in ("sharded", "vote") or not 0 < n <= MAX_N - network.ranks * codec.grain:
         return False
     on_host = network.placement is Placement.HOST and not network.on_gpus

@@ -11,6 +11,7 @@ from hpc_fl.compression import QSGD, Payload
 from hpc_fl.compression.arrays import as_array, module_of, move_like
 from hpc_fl.compression.backends import backend_of, on_device
 from hpc_fl.compression.qsgd import nearest_parts
+from hpc_fl.compression.reading import require_id
 
 
 class RoundedCoder(PieceCoder):
@@ -28,6 +29,7 @@ class RoundedCoder(PieceCoder):
         own, sums = as_array(piece.of(self.x)), as_array(local.of(self.sums))
         for rank, payload in terms:
             with sent_by(rank):
+                require_id(payload, self.codec.id, self.codec.name)
                 parts.append(nearest_parts(payload, self.codec.width, sums))
         with on_device(sums):
             scales, codes = map(module_of(sums).stack, zip(*parts, strict=True))

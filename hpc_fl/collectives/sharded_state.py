@@ -13,7 +13,6 @@ from torch import Tensor
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.residual import RESIDUAL, Residual
-from hpc_fl.compression import QSGD
 from hpc_fl.core.multidevice import MultiDeviceTensor, layout_of
 
 SERVER: Final = "server"
@@ -42,7 +41,7 @@ class ShardedState(Compressed):
 
     def _set_residuals_apart(self) -> None:
         """Keep restored residuals out of the input if the codec tells the two apart."""
-        apart = isinstance(self.codec, QSGD) and self.codec.adapts_levels and self._transport.size > 1
+        apart = self.codec.adapts_levels and self._transport.size > 1
         for residual in filter(None, (self._residual, self._server)):
             residual.apart = apart
 

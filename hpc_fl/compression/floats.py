@@ -121,7 +121,7 @@ class Half(Codec):
     def compress(self, x: Array) -> Payload:
         narrow = module_of(x).empty(x.size, self.part)
         if isinstance(x, np.ndarray):
-            cpu().to_halves(x, 1.0, None, self.id == Bf16Spec.id, narrow.view(np.uint16), None)
+            cpu().to_halves(x, 1.0, None, self.half_format == "bf16", narrow.view(np.uint16), None)
             return Payload(self.id, x.size, (narrow,))
         for piece, source in _pieces(x):
             target, clamped = self.floats(narrow[piece]), source.clamp(-self.largest, self.largest)
@@ -139,7 +139,7 @@ class Half(Codec):
         require(finite, payload, "a value is not finite")
         if not isinstance(like, np.ndarray):
             return _device_reading(narrow, cls.floats)
-        return _host_reading(bits, bf16=cls.id == Bf16Spec.id)
+        return _host_reading(bits, bf16=cls.half_format == "bf16")
 
     @staticmethod
     @abstractmethod

@@ -117,7 +117,7 @@ class QSGD(QsgdSpec, KernelCodec):
 
 def nearest_parts(payload: Payload, width: int, like: Array) -> list[Array]:
     """Return the scales and codes of nearest rounding, on the device of ``like``, or raise WireError."""
-    is_nearest = payload.codec == QSGD.id and payload.meta == (width,) and width in _WIDTHS
+    is_nearest = payload.meta == (width,) and width in _WIDTHS
     require(is_nearest, payload, f"meta {payload.meta[:8]}, but a width of 2 to 8 bits expected")
     blocks, code_bytes = nearest_sizes(payload.n, width)
     site = validation_site(payload, like)

@@ -1,6 +1,7 @@
 """The registry of built-in codecs, and decoding by the codec id in a payload's header."""
 
 from collections.abc import Iterable, Sequence
+from dataclasses import MISSING, fields
 from pkgutil import resolve_name
 from typing import Final
 
@@ -35,12 +36,14 @@ def named_codec(
         return given
     if given not in CODECS:
         raise CodecError(f"codec: got {given!r}, expected a codec or one of {', '.join(CODECS)}")
-    if given == "threshold":
-        raise CodecError("codec: 'threshold' has no default for eps. Pass hpc_fl.compression.Threshold(eps).")
-    options = default_options(given, {}, gossips=gossips)
-    if given == "lowrank":
-        options["shapes"] = tuple(map(tuple, shapes))
-    return None if given == "identity" else CODECS[given](**options)
+    kind, options = CODECS[given], default_options(given, {}, gossips=gossips)
+    for option in fields(kind):
+        if option.name == "shapes":
+            options["shapes"] = tuple(map(tuple, shapes))
+        elif option.default is MISSING:
+            call = f"hpc_fl.compression.{kind.__name__}({option.name})"
+            raise CodecError(f"codec: {given!r} has no default for {option.name}. Pass {call}.")
+    return None if kind.sends_float32 else kind(**options)
 
 
 def decode(payload: Payload, out: Buffer) -> None:

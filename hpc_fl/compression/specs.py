@@ -22,6 +22,10 @@ GRAIN: Final = 8
 """The number of elements whose codes fill whole bytes at any bit width."""
 Segments = tuple[int, ...]
 """Segment lengths that sum to n. In a configured run they are the sizes of the model's tensors."""
+USUAL_RATIO: Final = 0.01
+GOSSIP_RATIO: Final = 0.05
+"""The default ``ratio`` of a sparsifier, and that of top-k under gossip."""
+_FINE_RATIO: Final = 0.25
 
 
 @dataclass(frozen=True)
@@ -35,6 +39,15 @@ class Spec(ValidatedOptions):
         linear: Whether the sum of payloads decodes to the sum of the decoded buffers.
         selects: Whether the codec is a sparsifier, whose unsent elements decode to 0.
         lossy: Whether the compression error is large enough to harm training.
+        coarse: Whether so much of each update waits in the residual that momentum needs delay compensation.
+            None means that the codec does not say. The oscillation guard then watches server momentum.
+        sends_float32: Whether the payload is the buffer itself.
+        half_format: The 16-bit format in which a dense allreduce may sum the buffers, if any.
+        scales_signs: Whether it sends every sign with a mean magnitude, which delays nearly every element.
+        selects_in_chunks: Whether it sends quantised values of equally many elements in each :attr:`grain`.
+        adapts_levels: Whether a block gets geometric levels if its magnitudes are spread widely.
+        has_known_size: Whether the payload's size hardly depends on the data.
+        prefers_two_levels: Whether a node's ranks sum exactly by default, since more senders cost more bytes.
         uses_kernels: Whether the codec calls the compression kernels, which need CuPy on a GPU.
         collectives: The collectives that support the codec, the default first. :attr:`carried_by` also takes
             the options into account.
@@ -51,6 +64,14 @@ class Spec(ValidatedOptions):
     linear: ClassVar[bool] = False
     selects: ClassVar[bool] = False
     lossy: ClassVar[bool] = False
+    coarse: ClassVar[bool | None] = None
+    sends_float32: ClassVar[bool] = False
+    half_format: ClassVar[Literal["fp16", "bf16"] | None] = None
+    scales_signs: ClassVar[bool] = False
+    selects_in_chunks: ClassVar[bool] = False
+    adapts_levels: ClassVar[bool] = False
+    has_known_size: ClassVar[bool] = True
+    prefers_two_levels: ClassVar[bool] = False
     uses_kernels: ClassVar[bool] = True
     collectives: ClassVar[tuple[str, ...]] = ("sharded", "allgather")
     mixers: ClassVar[tuple[str, ...]] = ("direct", "choco", "squeeze")
@@ -109,35 +130,36 @@ class Spec(ValidatedOptions):
         unfit = {"direct": self.needs_feedback, "choco": not self.contracts}
         return tuple(one for one in self.mixers if not unfit.get(one))
 
+    def relative_variance(self, n: int) -> float:
+        """Return an unbiased codec's bound on E|Q(x) - x|^2 / |x|^2 for n elements, or 0 without one."""
+        return 0.0
 
-@dataclass(frozen=True)
+
 class IdentitySpec(Spec):
     """Uncompressed float32."""
 
     name, made_by, id, size = "identity", "floats:Identity", 0, "4n"
-    uses_kernels = False
-    linear = True
+    uses_kernels = coarse = False
+    linear = sends_float32 = True
     unbiased = contracts = True
     collectives = ("dense", "allgather")
     mixers = ("dense",)
 
 
-@dataclass(frozen=True)
 class Fp16Spec(Spec):
     """IEEE half precision, 2 bytes per element."""
 
     name, made_by, id, size = "fp16", "floats:FP16", 1, "2n"
-    uses_kernels = False
+    uses_kernels, coarse, half_format = False, False, "fp16"
     collectives = ("halves", "allgather")
     mixers = ("direct", "squeeze")
 
 
-@dataclass(frozen=True)
 class Bf16Spec(Spec):
     """bfloat16, 2 bytes per element."""
 
     name, made_by, id, size = "bf16", "floats:BF16", 2, "2n"
-    uses_kernels = False
+    uses_kernels, coarse, half_format = False, False, "bf16"
     collectives = ("halves", "allgather")
 
 
@@ -149,6 +171,7 @@ class SparsitySpec(Spec):
     k: NonNegativeInt | None = None
 
     selects = lossy = True
+    gossip_ratio: ClassVar[float] = USUAL_RATIO
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -158,6 +181,10 @@ class SparsitySpec(Spec):
             )
         if self.k is not None and (getattr(self, "segments", None) or getattr(self, "schedule", None)):
             raise CodecError(f"{self.name}: segments and schedule need ratio, not k")
+
+    @property
+    def coarse(self) -> bool:  # type: ignore[override]
+        return (self.ratio or 0) < _FINE_RATIO
 
     def amount(self, n: int) -> int:
         """Return the number of elements to send out of n: ``k``, or ``ratio * n`` rounded and at least 1.
@@ -185,6 +212,8 @@ class TopKSpec(SparsitySpec):
     schedule: WarmUp | None = None
 
     name, made_by, id, size = "topk", "sparse:TopK", 3, "4k + I(k)"
+    prefers_two_levels = True
+    gossip_ratio = GOSSIP_RATIO  # The usual ratio loses several points of accuracy.
     collectives = ("sparse", "allgather")
 
 
@@ -210,6 +239,9 @@ class RandomKSpec(SparsitySpec):
     def contracts(self) -> bool:
         return not self.unbiased
 
+    def relative_variance(self, n: int) -> float:
+        return n / self.amount(n) - 1 if self.unbiased else 0.0
+
 
 @dataclass(frozen=True)
 class ThresholdSpec(Spec):
@@ -218,7 +250,7 @@ class ThresholdSpec(Spec):
     eps: NotNegative
 
     name, made_by, id, size = "threshold", "sparse:Threshold", 5, "4k + I(k)"
-    selects = lossy = True
+    selects, lossy, coarse, has_known_size = True, True, True, False
     collectives = ("sparse", "allgather")
     mixers = ("squeeze",)
 
@@ -234,7 +266,7 @@ class OneBitSpec(Spec):
     block: Annotated[int, Field(ge=1, lt=2**31)] | None = None
 
     name, made_by, id, size = "onebit", "signs:OneBit", 6, "ceil(n/8) + 4S"
-    lossy = True
+    lossy = coarse = scales_signs = prefers_two_levels = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -249,6 +281,7 @@ class SignSgdSpec(Spec):
     scale: Positive = 1.0
 
     name, made_by, id, size = "signsgd", "signs:SignSGD", 7, "ceil(n/8) + 4"
+    coarse = True
     collectives = ("vote", "allgather")
     mixers = ()
 
@@ -268,6 +301,7 @@ class QsgdSpec(Spec):
     rounding: Literal["stochastic", "nearest", "adaptive"] = field(default="stochastic", kw_only=True)
 
     name, made_by, id, size = "qsgd", "qsgd:QSGD", 8, "w ceil(n/8) + 4 ceil(n/B)"
+    coarse = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -289,9 +323,10 @@ class QsgdSpec(Spec):
     def rounds_to_nearest(self) -> bool:
         return self.rounding != "stochastic"
 
+    needs_feedback = prefers_two_levels = rounds_to_nearest
+
     @property
-    def adapts_levels(self) -> bool:
-        """Whether a block gets geometric levels if its magnitudes are spread widely."""
+    def adapts_levels(self) -> bool:  # type: ignore[override]
         return self.rounding == "adaptive"
 
     @property
@@ -303,16 +338,16 @@ class QsgdSpec(Spec):
         return not self.rounds_to_nearest
 
     @property
-    def needs_feedback(self) -> bool:
-        return self.rounds_to_nearest
-
-    @property
     def grain(self) -> int:
         return self.block if self.rounds_to_nearest else GRAIN
 
     @property
     def contracts(self) -> bool:
         return self.contraction(self.block) is not None
+
+    def relative_variance(self, n: int) -> float:
+        levels = 2 ** (self.width - 1) - 1
+        return (math.sqrt(1 + min(self.block, n) / levels**2) - 1) / 2 if self.unbiased else 0.0
 
     def contraction(self, n: int) -> float | None:
         levels, b = (1 << (self.width - 1)) - 1, min(self.block, n)
@@ -345,7 +380,7 @@ class LowRankSpec(Spec):
 
     name, made_by, id, size = "lowrank", "lowrank:LowRank", 10, "4r(m + q) a matrix, 4 for each other element"
     uses_kernels = False
-    lossy = True
+    lossy = coarse = True
     collectives = ("lowrank", "allgather")
 
 
@@ -357,7 +392,7 @@ class ChainSpec(Spec):
     values: Fp16Spec | Bf16Spec | OneBitSpec | SignSgdSpec | QsgdSpec = QsgdSpec()
 
     name, made_by, id, size = "chain", "chain:Chain", 11, "the values' bytes + I(k)"
-    selects = lossy = True
+    selects = lossy = coarse = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -387,7 +422,7 @@ class ChunksSpec(Spec):
     bits: Annotated[int, Field(ge=1, le=8)] = 2
 
     name, made_by, id, formula = "chunks", "chunks:Chunks", 12, "ceil(bk/8) + 4 ceil(n/C) + R(k)"
-    selects = lossy = True
+    selects = lossy = coarse = selects_in_chunks = prefers_two_levels = True
     collectives: ClassVar[tuple[str, ...]] = ("sharded", "allgather", "sparse")
 
     def __post_init__(self) -> None:
@@ -421,34 +456,13 @@ SPECS: Final[dict[str, type[Spec]]] = {
     if isinstance(one, type) and issubclass(one, Spec) and "id" in vars(one)
 }
 """The specifications of all built-in codecs, by configuration name."""
-USUAL_RATIO: Final = 0.01
-GOSSIP_RATIO: Final = 0.05
-"""The default ``ratio`` of a sparsifier, and that of top-k under gossip."""
-_COARSE: Final = (
-    "onebit",
-    "signsgd",
-    "topk",
-    "randomk",
-    "threshold",
-    "ternary",
-    "chain",
-    "chunks",
-    "qtopk",
-    "lowrank",
-)
-_FINE_RATIO: Final = 0.25
 
 
 def default_options(name: str, given: Mapping[str, object], *, gossips: bool = False) -> dict[str, Any]:
     """Return the options that a codec gets beside those ``given``, when it is chosen by its name."""
-    if name == "onebit" and not {"block", "segments"} & given.keys():
+    kind = SPECS.get(name, Spec)
+    if kind.scales_signs and not {"block", "segments"} & given.keys():
         return {"block": SIGN_BLOCK}  # One scale for a whole buffer loses too much.
-    if issubclass(SPECS.get(name, Spec), SparsitySpec) and "ratio" not in given and given.get("k") is None:
-        # Under gossip, top-k's usual ratio loses several points of accuracy.
-        return {"ratio": GOSSIP_RATIO if gossips and name == "topk" else USUAL_RATIO}
+    if issubclass(kind, SparsitySpec) and "ratio" not in given and given.get("k") is None:
+        return {"ratio": kind.gossip_ratio if gossips else USUAL_RATIO}
     return {}
-
-
-def is_coarse(codec: object) -> bool:
-    """Return whether this is a built-in codec that leaves so large a residual that it delays an update."""
-    return getattr(codec, "name", "") in _COARSE and (getattr(codec, "ratio", None) or 0) < _FINE_RATIO

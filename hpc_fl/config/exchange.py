@@ -240,6 +240,11 @@ class ExchangeSection(Section):
         return next((one for one in self.transforms if isinstance(one, NoiseSection)), None)
 
     @property
+    def compresses(self) -> bool:
+        """Whether the codec sends anything but plain float32. A user's codec is taken to do so."""
+        return not self.codec.spec.sends_float32
+
+    @property
     def method(self) -> str:
         """The gossip method, with ``auto`` resolved to the codec's default, which lookahead may replace."""
         if self.gossip.method in get_args(GossipRule):

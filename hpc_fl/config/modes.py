@@ -12,7 +12,7 @@ from enum import StrEnum
 from typing import Final
 
 from hpc_fl.config import options as o
-from hpc_fl.config.options import Options, choices
+from hpc_fl.config.options import Options, strategies
 
 
 @dataclass(frozen=True)
@@ -94,33 +94,33 @@ _GLOBAL_MODEL: Final = (
 _ON_TIME: Final = (
     _GLOBAL_MODEL
     | _ANY_EXECUTOR
-    | o.AVERAGING
-    | o.DRIFT_CORRECTING
-    | o.MODEL_SHARING
-    | choices("strategy", "diloco ditto fedsgd custom")
+    | strategies(lambda one: one.family != "gossip" and "synchronous" in one.paces)
     | o.DRAWN_COHORTS
     | o.MAJORITY_RULES
     | o.OWN_ELEMENTS
-    | {"cohort=clustered", "training.solver=cocoa", o.NOISE, o.SECURE}
+    | {"strategy=custom", "cohort=clustered", "training.solver=cocoa", o.NOISE, o.SECURE}
 )
 """For modes in which every update that counts was computed from the current global model."""
 
-_STALE_ROUNDS: Final = _GLOBAL_MODEL | o.AVERAGING | o.MAJORITY_RULES | {"strategy=custom"}
-_LATE_NEXT: Final = _STALE_ROUNDS | {"cohort.first", "cohort.late", "strategy=fedsgd"}
+_AVERAGING: Final = strategies(lambda one: one.family == "averaging")
+_STALE_ROUNDS: Final = _GLOBAL_MODEL | _AVERAGING | o.MAJORITY_RULES | {"strategy=custom"}
+_LATE_NEXT: Final = _STALE_ROUNDS | o.keys("cohort", "first late") | strategies(lambda one: one.gradient_only)
 _ASYNCHRONOUS: Final = (
     _GLOBAL_MODEL
     | o.PUSH_PULL
-    | o.ASYNCHRONOUS_STRATEGIES
+    | strategies(lambda one: "asynchronous" in one.paces)
     | o.MAJORITY_RULES
-    | {"pace=asynchronous", "strategy=admm"}
+    | {"pace=asynchronous"}
 )
 _SSP: Final = (
     (_GLOBAL_MODEL - {"simulate.attack=a_little"})  # A single update has no spread to hide in.
     | o.PUSH_PULL
-    | choices("strategy", "fedavg fedprox admm")
+    | strategies(lambda one: "ssp" in one.paces)
     | {"pace=ssp"}
 )
 _VIRTUAL: Final = _ANY_EXECUTOR | {"simulate"}
+_OUTER_OPTIMIZERS: Final = strategies(lambda one: one.family == "outer_optimizer")
+_PLAIN_MEAN: Final = strategies(lambda one: one.only_averages)
 
 DECLARATIONS: Final[Mapping[Mode, Declaration]] = {
     Mode.SYNCHRONOUS: Declaration(
@@ -166,7 +166,7 @@ DECLARATIONS: Final[Mapping[Mode, Declaration]] = {
     Mode.VIRTUAL_LATE_NEXT: Declaration(
         "simulate, cohort.late: next, and cohort.first or cohort.within",
         "a round closes early on a simulated clock and late updates count in a later round",
-        _LATE_NEXT | _VIRTUAL | o.DEADLINES | o.DRAWN_COHORTS | {"cohort=clustered", "strategy=diloco"},
+        _LATE_NEXT | _VIRTUAL | o.DEADLINES | o.DRAWN_COHORTS | _OUTER_OPTIMIZERS | {"cohort=clustered"},
     ),
     Mode.VIRTUAL_ASYNCHRONOUS: Declaration(
         "simulate, and pace: asynchronous or strategy fedasync or fedbuff",
@@ -185,7 +185,8 @@ DECLARATIONS: Final[Mapping[Mode, Declaration]] = {
         | _FOREGROUND
         | _ALLREDUCE
         | o.DRAWN_COHORTS
-        | {"strategy=diloco", "exchange.error_feedback.local", "parallel.party_ranks", "data.online"},
+        | _OUTER_OPTIMIZERS
+        | {"exchange.error_feedback.local", "parallel.party_ranks", "data.online"},
     ),
     Mode.GOSSIP: Declaration(
         "exchange.topology",
@@ -194,14 +195,14 @@ DECLARATIONS: Final[Mapping[Mode, Declaration]] = {
         | _UNBROKEN_ROUNDS
         | _ANY_EXECUTOR
         | o.MIXING
-        | o.DECENTRALISED
+        | strategies(lambda one: one.family == "gossip")
         | o.DRAWN_COHORTS
-        | choices("strategy", "fedavg custom")
-        | {"parallel.party_ranks", "data.online"},
+        | _PLAIN_MEAN
+        | {"strategy=custom", "parallel.party_ranks", "data.online"},
     ),
     Mode.VERTICAL: Declaration(
         "partition: vertical",
         "parties hold different features of the same samples and send only activations",
-        _EVERY_MODE | {"partition=vertical", "strategy=fedavg", o.NOISE},
+        _EVERY_MODE | _PLAIN_MEAN | {"partition=vertical", o.NOISE},
     ),
 }

@@ -4,7 +4,7 @@ An option is a dotted configuration key, such as ``training.dp``, that counts as
 default. For a key in :data:`CHOICES`, each value is an option of its own, such as ``strategy=fedavg``. The
 arguments of a component, such as ``strategy.mu``, belong to the component.
 
-Classify a new key or component in one of three ways. Until then it is rejected in every mode.
+Strategies classify themselves. Any other new key or component is rejected in every mode, until you do this:
 
 - Add it to :data:`UNRESTRICTED` if it is handled outside of the round loop.
 - Add it to :data:`PARAMETERS` if it only tunes another option.
@@ -14,8 +14,10 @@ Classify a new key or component in one of three ways. Until then it is rejected 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, TypeAlias
+
+from hpc_fl.strategies.specs import SPECS, StrategySpec
 
 Options: TypeAlias = frozenset[str]
 
@@ -28,6 +30,11 @@ def keys(section: str, names: str) -> Options:
 def choices(key: str, names: str) -> Options:
     """Return the options ``key=name`` for the space-separated ``names``."""
     return frozenset(f"{key}={name}" for name in names.split())
+
+
+def strategies(declares: Callable[[type[StrategySpec]], object]) -> Options:
+    """Return the options ``strategy=name`` of the built-in strategies whose specification passes a test."""
+    return frozenset(f"strategy={name}" for name, spec in SPECS.items() if declares(spec))
 
 
 CHOICES: Final = frozenset(
@@ -79,21 +86,9 @@ HALF_PRECISION: Final = choices("training.dtype", "bfloat16 float16")
 UNEVEN_STEPS: Final = keys("training", "steps_by stragglers")
 CONCURRENT_EXECUTORS: Final = choices("training.executor", "vmap hogwild")
 PRUNING: Final = choices("training.prune", "magnitude structured lottery")
-SOLVERS: Final = choices("training.solver", "svrg cocoa")
 MODEL_PARALLELISM: Final = keys("parallel", "stages party_ranks")
 LOCAL_FUNCTION: Final = "training.local"
 REPEATED_SAMPLES: Final = choices("partition", "sample features") | {"data.augment"}
-
-# Strategies.
-AVERAGING: Final = choices("strategy", "fedavg fedavgm fedprox fedadagrad fedadam fedyogi")
-DRIFT_CORRECTING: Final = choices("strategy", "scaffold fednova feddyn admm easgd")
-MODEL_SHARING: Final = choices("strategy", "ensemble distil")
-DECENTRALISED: Final = choices("strategy", "dpsgd sgp d2 gradient_tracking quasi_global noloco adpsgd")
-ASYNCHRONOUS_STRATEGIES: Final = choices("strategy", "fedasync fedbuff")
-ANY_LOCAL_STEPS: Final = ASYNCHRONOUS_STRATEGIES | choices(
-    "strategy", "fedavg fedavgm fedadagrad fedadam fedyogi diloco ensemble dpsgd sgp noloco adpsgd"
-)
-"""The strategies that use only a party's trained model, however its steps were taken."""
 
 # Cohorts and timing.
 DRAWN_COHORTS: Final = choices("cohort", "all uniform weighted poisson fixed")

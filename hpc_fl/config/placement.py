@@ -23,8 +23,7 @@ MOVABLE: Final = (
     | o.PRUNING
     | o.REPEATED_SAMPLES
     | keys("training", "accumulate autocast balance_classes stragglers solver=svrg")
-    | o.AVERAGING
-    | choices("strategy", "fedsgd fednova")
+    | o.strategies(lambda one: one.family in ("averaging", "gradient", "drift_correcting") and not one.keeps)
     | o.DRAWN_COHORTS
     | choices("cohort", "clustered power_of_choice")
     | o.SUMMED_COMPRESSION

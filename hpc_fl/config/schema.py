@@ -19,7 +19,6 @@ from hpc_fl.config.strategies import FedAvg, Strategy
 from hpc_fl.config.timing import Attack, Pace, Simulate
 from hpc_fl.config.training import Cnn, Model, Training
 from hpc_fl.core.limits import MOST_ROUNDS, Count, NotNegative, Parts, Positive, Share
-from hpc_fl.strategies.specs import DiLoCoSpec
 
 
 class Evaluate(Section):
@@ -272,7 +271,7 @@ class RunSchema(Section):
     @property
     def streams(self) -> bool:
         """Whether the model is sent in fragments, or with a delay, while the parties train."""
-        options = self.strategy.options() if issubclass(self.strategy.spec, DiLoCoSpec) else {}
+        options = self.strategy.options()
         return bool(options.get("fragments", 1) > 1 or options.get("delay", 0))
 
     @property
@@ -288,7 +287,7 @@ class RunSchema(Section):
         # A robust mean is not a sum, and sites send only the messages that they have reviewed. An elastic run
         # learns that it has to stop only after the round's record, which must then be exact.
         needs_exact = exchange.gossip.radius is not None or self.data.local or self.elastic.enabled
-        by_default = exchange.codec.name != "identity" and not asks_for_exact
+        by_default = exchange.compresses and not asks_for_exact
         wanted = by_default if evaluate.estimate is None else evaluate.estimate
         return wanted and self.mode is Mode.GOSSIP and not needs_exact
 

@@ -1,16 +1,19 @@
 """Classifies every configuration key by who decides its value at a site.
 
-A new key must be added to :data:`SCOPES`. A key that names something to open is ``FILE``, and one that names
-a place to write or send to is ``OWN``.
+A new key must be added to :data:`SCOPES`, unless it is a codec's or a strategy's option. A key that names
+something to open is ``FILE``, and one that names a place to write or send to is ``OWN``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import fields
 from enum import Enum
 from typing import Any, Final
 
+from hpc_fl.compression.specs import SPECS as CODECS
 from hpc_fl.config.options import keys
+from hpc_fl.strategies.specs import SPECS as STRATEGIES
 
 
 class Scope(Enum):
@@ -24,6 +27,10 @@ class Scope(Enum):
 
 
 _MODEL: Final = "name args hidden channels kernel padding dropout norm width depth heads tied top embedding"
+_CODEC: Final = {one.name for spec in CODECS.values() for one in fields(spec)}
+_STRATEGY: Final = {one.name: one.type for spec in STRATEGIES.values() for one in fields(spec)}
+_STRATEGY_FILES: Final = {f"strategy.{name}" for name, kind in _STRATEGY.items() if kind in (str, str | None)}
+"""An option of free text may name something to open."""
 _SPARSIFIER: Final = "name ratio k segments schedule.rounds schedule.start personal eps"
 _QUANTISER: Final = "name segments block scale width rounding"
 
@@ -43,14 +50,10 @@ _SHARED: Final = (
     | keys("parallel", "stages party_ranks devices shards microbatches schedule checkpointing balance cuts")
     | keys("parallel", "deferred_batchnorm")
     | keys("cohort", "name first within late size rate candidates threshold memory rounds")
-    | keys(
-        "strategy", "name args weighting lr momentum nesterov fragments delay blend mu option alpha rho l1"
-    )
-    | keys("strategy", "combine steps temperature weight_decay staleness buffer compensate beta1 beta2 tau")
-    | keys("strategy", "overlap decay pull")
+    | keys("strategy", " ".join(["name args", *_STRATEGY])) - _STRATEGY_FILES
     | keys("exchange", "collective levels warmup delay_compensation overlap dense.algorithm secure.bits")
     | keys("exchange.aggregator", "name args bucket trim attackers norm radius steps")
-    | keys("exchange.codec", f"{_SPARSIFIER} {_QUANTISER} args unbiased rank size keep bits")
+    | keys("exchange.codec", " ".join([_SPARSIFIER, "args", *_CODEC - {"schedule", "sparsifier", "values"}]))
     | keys("exchange.codec.sparsifier", _SPARSIFIER)
     | keys("exchange.codec.values", _QUANTISER)
     | keys("exchange.error_feedback", "enabled decay momentum masking local")
@@ -87,18 +90,14 @@ _OWN: Final = (
     | keys("comm", "key interface")
     | keys("telemetry", "audit tensorboard mlflow wandb")
 )
-_FILES: Final = keys("data", "test root path tokenizer") | {
-    "exchange.topology.path",
-    "simulate.trace",
-    "strategy.shared",
-}
+_FILES: Final = keys("data", "test root path tokenizer") | {"exchange.topology.path", "simulate.trace"}
 
 SCOPES: Final[Mapping[str, Scope]] = {
     **dict.fromkeys(_SHARED, Scope.SHARED),
     **dict.fromkeys(_PRIVACY, Scope.PRIVACY),
     **dict.fromkeys(_LOCAL, Scope.LOCAL),
     **dict.fromkeys(_OWN, Scope.OWN),
-    **dict.fromkeys(_FILES, Scope.FILE),
+    **dict.fromkeys(_FILES | _STRATEGY_FILES, Scope.FILE),
 }
 """The scope of each key that is not a section."""
 

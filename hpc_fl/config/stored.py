@@ -148,7 +148,7 @@ def _resets(config: RunSchema) -> Iterator[tuple[str, object]]:
         yield from _cocoa_resets(config)
     if config.student and config.training.optimizer.name == "LBFGS":
         yield "student", None  # Its first step ended such a run.
-    if config.strategy.name == "adpsgd" and exchange.gossip.radius is not None:
+    if config.strategy.spec.pairwise and exchange.gossip.radius is not None:
         yield "exchange.gossip.radius", None
     if attack is not None:
         vertical = mode is Mode.VERTICAL and (attack.name == "nan" or config.data.local)

@@ -9,7 +9,7 @@ from pydantic import create_model
 
 from hpc_fl.config.numbers import Text
 from hpc_fl.config.section import Custom, Named, one_of
-from hpc_fl.strategies.specs import SPECS, GossipSpec, StrategySpec
+from hpc_fl.strategies.specs import SPECS, StrategySpec
 
 
 class StrategySection(Named):
@@ -17,12 +17,17 @@ class StrategySection(Named):
 
     spec: ClassVar[type[StrategySpec]] = StrategySpec
 
+    @property
+    def is_plain_mean(self) -> bool:
+        """Whether the strategy only averages, with its default options."""
+        return self.spec.only_averages and self == type(self)(name=self.name)
+
 
 class CustomStrategy(Custom, StrategySection):
     """An algorithm from the user's own code."""
 
 
-def _section(kind: type[StrategySpec]) -> Any:
+def _section(kind: type[Any]) -> Any:
     """Build the section class whose keys are a strategy's options, with their limits and defaults."""
     types: dict[Any, Any] = {str | None: Text | None}
     keys: dict[str, Any] = {one.name: (types.get(one.type, one.type), one.default) for one in fields(kind)}
@@ -34,7 +39,6 @@ def _section(kind: type[StrategySpec]) -> Any:
 
 SECTIONS: Final[dict[str, Any]] = {name: _section(kind) for name, kind in SPECS.items()}
 FedAvg: Final[Any] = SECTIONS["fedavg"]
-DECENTRALISED: Final = tuple(name for name, kind in SPECS.items() if issubclass(kind, GossipSpec))
 
 if TYPE_CHECKING:
     Strategy = StrategySection

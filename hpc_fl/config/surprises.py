@@ -36,7 +36,7 @@ def surprising_rates(config: Config) -> dict[str, Optimizer]:
     """Return the optimisers other than SGD that train at a default rate which is not torch's, by key."""
     training = config.training
     is_replaced = training.schedule is not None and "max_lr" in training.schedule.options()
-    if config.strategy.name == "fedsgd" or (is_replaced and not _other_rates(training)):
+    if config.strategy.spec.gradient_only or (is_replaced and not _other_rates(training)):
         return {}
     return {
         key: one

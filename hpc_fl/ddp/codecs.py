@@ -10,7 +10,7 @@ from pydantic import TypeAdapter, ValidationError
 from hpc_fl.collectives.reduction import REDUCTIONS
 from hpc_fl.compression import Codec, Identity
 from hpc_fl.compression.registry import CODECS
-from hpc_fl.compression.specs import LowRankSpec, SparsitySpec, Spec
+from hpc_fl.compression.specs import SparsitySpec, Spec
 from hpc_fl.config import codecs as sections
 from hpc_fl.errors import CodecError
 
@@ -71,7 +71,7 @@ def _for_model(spec: Spec, n: int) -> Codec:
         if not 0 < spec.k <= n:
             raise CodecError(f"{spec.name}: k = {spec.k} given; 1 to the model's {n} elements expected")
         changes |= {"k": None, "ratio": spec.k / n}
-    if isinstance(spec, LowRankSpec):
+    if "lowrank" in spec.collectives and "shapes" in options:
         changes["shapes"] = _NO_SHAPES
     if isinstance(spec, Codec):
         return replace(spec, **changes) if changes else spec

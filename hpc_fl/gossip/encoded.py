@@ -19,12 +19,13 @@ from hpc_fl.collectives.messages import PendingPayload, progress, room_for, send
 from hpc_fl.collectives.rows import rows_device
 from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Request, Transport
-from hpc_fl.compression import Codec, Payload, RandomK
+from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import all_finite, as_array, module_of
 from hpc_fl.compression.backends import on_device
 from hpc_fl.compression.backends.tensor_array import TensorArray
 from hpc_fl.compression.floats import Half
 from hpc_fl.compression.reading import Reading, require_id
+from hpc_fl.compression.specs import SparsitySpec
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, NotFiniteError, TransportError
 from hpc_fl.gossip.columns import SEGMENT
@@ -195,7 +196,7 @@ class DirectMixer(EncodedMixer):
         super().__init__(transport, ledger, placement, codec, 1.0)
 
     def _prepare(self, rows: Tensor, routes: Routes, round_: int) -> Codec:
-        if isinstance(self.codec, RandomK) and (n := rows.shape[1]):
+        if isinstance(self.codec, SparsitySpec) and self.codec.linear and (n := rows.shape[1]):
             self.step = self.codec.amount(n) / n  # A full step would overshoot by n / k, and diverge.
         return self.codec
 

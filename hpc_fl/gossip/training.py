@@ -13,7 +13,7 @@ from typing import ClassVar, Final, NamedTuple, Protocol
 from torch.optim import SGD, Optimizer
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import Codec, OneBit
+from hpc_fl.compression import Codec
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.gossip.choco import ChocoMixer
 from hpc_fl.gossip.encoded import EncodedMixer, Step
@@ -153,7 +153,7 @@ class GossipRun:
 
     @property
     def sends_signs(self) -> bool:
-        return isinstance(self.codec, OneBit)
+        return getattr(self.codec, "scales_signs", False)  # A duck-typed codec may declare nothing.
 
     @property
     def is_undirected(self) -> bool:

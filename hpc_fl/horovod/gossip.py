@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import FP16, Chunks, Codec
+from hpc_fl.compression import FP16, Codec
 from hpc_fl.core.slots import as_bytes
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.topology import exponential, one_peer_exponential, ring, torus
@@ -103,7 +103,7 @@ class ParameterMixer:
             # Gossip's step size falls with the codec's squared error, which geometric levels would enlarge.
             compression = compression.using(compression.method.evenly_spaced())
         self.method = compression.method if isinstance(compression, Compensated) else None
-        if self.method is not None and isinstance(self.method.codec, Chunks):
+        if self.method is not None and self.method.codec.selects:
             raise ValueError(
                 "compression: with a topology, compensated() needs 1 bit per element or more, but its ratio "
                 "allows only chunks. Use ratio=0.04 or more."

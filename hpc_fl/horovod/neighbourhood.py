@@ -44,18 +44,14 @@ _STEPS_DIFFER: Final = (
 class _GradientSigns(OneBit):
     """The 1-bit codec of mixed gradients, where the part that is not sent stays in the sender's gradient."""
 
-    @property
-    def needs_feedback(self) -> bool:
-        return False
+    needs_feedback = False
 
 
 @dataclass(frozen=True)
 class _GradientLevels(QSGD):
     """The quantiser of mixed gradients, which needs no error feedback for the same reason."""
 
-    @property
-    def needs_feedback(self) -> bool:
-        return False
+    needs_feedback = False
 
 
 def _for_gradients(codec: Codec) -> tuple[Codec, int]:

@@ -24,7 +24,6 @@ from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hpc_fl.compression.specs import is_coarse
 from hpc_fl.errors import ModelError
 from hpc_fl.optimizers.dtensors import is_dtensor, local_part
 from hpc_fl.optimizers.method import DEFAULT_RATIO, LEAST_RATIO, Method
@@ -97,8 +96,8 @@ def correctable_momentum(optimizer: Optimizer) -> float:
 
 def needs_correction(codec: object, optimizer: Optimizer) -> bool:
     """Return whether the steps of ``optimizer`` are corrected under a codec that the script has chosen."""
-    is_delayed = is_coarse(codec) and getattr(codec, "needs_feedback", False)
-    return is_delayed and correctable_momentum(optimizer) > 0
+    is_delayed = getattr(codec, "coarse", False) and getattr(codec, "needs_feedback", False)
+    return bool(is_delayed) and correctable_momentum(optimizer) > 0
 
 
 class DelayCompensation:

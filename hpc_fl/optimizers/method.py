@@ -73,8 +73,7 @@ class Method:
                 f"{LEAST_RATIO} to 1. To send less, use hpc_fl.optimizers.DiLoCo."
             )
         codec = next(one for one in _codecs() if _fits(one, ratio))
-        has_choice = isinstance(codec, QSGD) and codec.adapts_levels
-        return replace(cls._of(codec, _room_beside(codec, ratio)), follows_optimizer=has_choice)
+        return replace(cls._of(codec, _room_beside(codec, ratio)), follows_optimizer=codec.adapts_levels)
 
     def for_optimizer(self, given: object) -> Self:
         """Return this method with the rounding that suits an optimiser, a wrapper of one, or a list of them.
@@ -115,10 +114,10 @@ class Method:
     @classmethod
     def _of(cls, codec: Codec, small_share: float) -> Self:
         """Return a codec's method. Only the sparse one uses ``small_share``."""
-        if isinstance(codec, Chunks):
+        if codec.selects:
             # An element of a sparse gradient waits several steps. The decay keeps stale parts unsent.
             return cls(codec, 0.9, 5.0, small_share)
-        return cls(codec, lookahead=SIGN_LOOKAHEAD) if isinstance(codec, OneBit) else cls(codec)
+        return cls(codec, lookahead=SIGN_LOOKAHEAD) if codec.coarse else cls(codec)
 
     def evenly_spaced(self) -> Self:
         """Return this method with nearest in place of adaptive rounding, as earlier releases chose it."""
@@ -190,8 +189,8 @@ def _codecs() -> Iterator[Codec]:
 
 
 def _fits(codec: Codec, ratio: float) -> bool:
-    bits = 32 * ratio / (_QUANTISER_HEADROOM if isinstance(codec, QSGD) else _HEADROOM)
-    return _bits_of(codec) <= (_CHUNKS_SHARE * bits if isinstance(codec, Chunks) else bits)
+    bits = 32 * ratio / (_QUANTISER_HEADROOM if codec.rounds_to_nearest else _HEADROOM)
+    return _bits_of(codec) <= (_CHUNKS_SHARE * bits if codec.selects else bits)
 
 
 def _room_beside(codec: Codec, ratio: float) -> float:
@@ -201,5 +200,5 @@ def _room_beside(codec: Codec, ratio: float) -> float:
 
 def _bits_of(codec: Codec) -> float:
     """Return the most bits that ``codec`` sends per element."""
-    n = codec.size if isinstance(codec, Chunks) else _WHOLE_BLOCKS
+    n = codec.grain if codec.selects_in_chunks else _WHOLE_BLOCKS
     return 8 * codec.nbytes(n) / n

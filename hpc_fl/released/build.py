@@ -20,7 +20,7 @@ from hpc_fl.gossip.topology import Schedule
 from hpc_fl.training.cohort import Cohort
 
 
-def _named(home: Any, names: str) -> dict[str, Callable[..., Any]]:
+def _named(home: Any, names: str) -> dict[str, Any]:
     return {name: getattr(home, name) for name in names.split()}
 
 
@@ -36,15 +36,8 @@ STRATEGIES: Final = {
     one.lower(): getattr(strategies, one)
     for one in ("FedAvg", "FedAvgM", "FedSGD", "FedAdagrad", "FedAdam", "FedYogi")
 }
-GOSSIP: Final[dict[str, Callable[..., strategies.Decentralised]]] = {
-    "fedavg": lambda **_: strategies.DPSGD(),
-    "dpsgd": strategies.DPSGD,
-    "sgp": strategies.SGP,
-    "d2": strategies.D2,
-    "gradient_tracking": strategies.GradientTracking,
-    "quasi_global": strategies.QuasiGlobal,
-    "adpsgd": strategies.ADPSGD,
-}
+_GOSSIP: Final = _named(strategies, "DPSGD SGP D2 GradientTracking QuasiGlobal ADPSGD").values()
+GOSSIP: Final = {"fedavg": lambda **_: strategies.DPSGD(), **{one.name: one for one in _GOSSIP}}
 
 
 def make_cohort(config: Config, partition: data.Partition) -> Cohort:

@@ -42,38 +42,10 @@ if TYPE_CHECKING:
     from hpc_fl.strategies.strategy import Strategy
 
 __all__ = [
-    "ADMM",
-    "ADPSGD",
-    "D2",
-    "DPSGD",
-    "EASGD",
-    "MODEL",
-    "SGP",
-    "Decentralised",
-    "DiLoCo",
-    "Distil",
-    "Ditto",
-    "Ensemble",
-    "FedAdagrad",
-    "FedAdam",
-    "FedAsync",
-    "FedAvg",
-    "FedAvgM",
-    "FedBuff",
-    "FedDyn",
-    "FedNova",
-    "FedProx",
-    "FedSGD",
-    "FedYogi",
-    "GradientTracking",
-    "LocalWorkResult",
-    "NoLoCo",
-    "Own",
-    "QuasiGlobal",
-    "Scaffold",
-    "Strategy",
-    "buffers_of",
-    "schedule_of",
-]
+    "ADMM", "ADPSGD", "D2", "DPSGD", "EASGD", "MODEL", "SGP", "Decentralised", "DiLoCo", "Distil", "Ditto",
+    "Ensemble", "FedAdagrad", "FedAdam", "FedAsync", "FedAvg", "FedAvgM", "FedBuff", "FedDyn", "FedNova",
+    "FedProx", "FedSGD", "FedYogi", "GradientTracking", "LocalWorkResult", "NoLoCo", "Own", "QuasiGlobal",
+    "Scaffold", "Strategy", "buffers_of", "schedule_of",
+]  # fmt: skip
 
 __getattr__, __dir__ = lazy_exports(__name__)

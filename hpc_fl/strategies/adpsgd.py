@@ -6,7 +6,6 @@ version without rounds, see :class:`hpc_fl.optimizers.AsynchronousOptimizer`.
 """
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 from hpc_fl.strategies.decentralised import Decentralised
 from hpc_fl.strategies.specs import AdpsgdSpec
@@ -15,5 +14,3 @@ from hpc_fl.strategies.specs import AdpsgdSpec
 @dataclass(frozen=True)
 class ADPSGD(AdpsgdSpec, Decentralised):
     """AD-PSGD: pairwise averaging with neighbours in an undirected topology, with one party per rank."""
-
-    pairwise: ClassVar[bool] = True

@@ -35,7 +35,6 @@ class D2(D2Spec, Decentralised):
     ``rest`` (n,), the low bits that are not mixed.
     """
 
-    lazy: ClassVar[bool] = True
     sums_mixing: ClassVar[bool] = True
 
     def init(self, own: Own) -> None:

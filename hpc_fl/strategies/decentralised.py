@@ -18,6 +18,7 @@ from hpc_fl.errors import TopologyError
 from hpc_fl.gossip.topology import Rule, Schedule, Topology, push_sum
 from hpc_fl.gossip.topology.rounding import with_exact_sums
 from hpc_fl.strategies.legacy import DecentralisedNames
+from hpc_fl.strategies.specs import StrategySpec
 from hpc_fl.training.context import Round
 from hpc_fl.training.executor import StepHook
 
@@ -65,17 +66,13 @@ class Own:
         return self.mixed[MODEL]
 
 
-class Decentralised(DecentralisedNames):
+class Decentralised(StrategySpec, DecentralisedNames):
     """The base class of gossip strategies. By default a party adds its local update, then mixes its model.
 
     Attributes:
         overlap: Whether copies of the models are mixed while the parties train. :meth:`after_mixing` must
             then combine the mixed copy with what :meth:`before_mixing` stored.
         round: The current round.
-        directed: Whether the strategy works with column-stochastic weights (push-sum). Otherwise it needs
-            doubly stochastic weights.
-        lazy: Whether it mixes with (I + W) / 2, which has no negative eigenvalues, instead of W.
-        pairwise: Whether it averages with one neighbour at a time, instead of applying the mixing matrix.
         needs_exact_mean: Whether mixing must preserve the mean of the models. If not, compressed gossip uses
             lookahead by default, which keeps the models much closer.
         follows_mixing: Whether its momentum follows the moves of the mixing. That amplifies the trend
@@ -87,18 +84,11 @@ class Decentralised(DecentralisedNames):
 
     overlap: bool = False
     round = Round()
-    directed: ClassVar[bool] = False
-    lazy: ClassVar[bool] = False
-    pairwise: ClassVar[bool] = False
     needs_exact_mean: ClassVar[bool] = True
     follows_mixing: ClassVar[bool] = False
     repeats_mixing: ClassVar[bool] = False
     sums_mixing: ClassVar[bool] = False
     tracks_gradients: ClassVar[bool] = False
-    host_state: ClassVar[tuple[str, ...]] = ()
-    """Patterns (:mod:`fnmatch`) that name state to keep in host memory on a GPU. All other state is restored
-    to the model's devices.
-    """
 
     def travels(self, n: int) -> Mapping[str, int]:
         """Return the name and length of each further buffer to mix, for a model of n elements.

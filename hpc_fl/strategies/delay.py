@@ -10,11 +10,8 @@ from math import inf, isinf
 from typing import Final, NamedTuple
 
 from hpc_fl.compression import Codec
-from hpc_fl.compression.specs import Spec, is_coarse
+from hpc_fl.compression.specs import Spec
 from hpc_fl.exchange.oscillation import OscillationGuard
-from hpc_fl.strategies.diloco import DiLoCo
-from hpc_fl.strategies.fedavgm import FedAvgM
-from hpc_fl.strategies.momentum import stable_lookahead
 from hpc_fl.strategies.strategy import Strategy
 
 _EXTRAPOLATION: Final = 2.0
@@ -67,8 +64,8 @@ PER_STEP: Final = Interface("gradients", "step", SCRIPT.named_codec, 'codec=QSGD
 
 def momentum_of(strategy: Strategy) -> float:
     """Return the momentum of the server step, which a delay can drive into an oscillation."""
-    found = getattr(strategy, "momentum", None), getattr(strategy, "beta1", None)
-    # In a user's strategy, these names may mean anything.
+    # Users' strategies from before step_momentum rely on these names, which may also mean anything else.
+    found = strategy.step_momentum(), getattr(strategy, "momentum", None), getattr(strategy, "beta1", None)
     return next((one for one in found if isinstance(one, int | float) and one), 0.0)
 
 
@@ -89,27 +86,26 @@ class FeedbackDelay:
     @property
     def is_long(self) -> bool:
         """Whether so large a part of each update waits that momentum needs the correction."""
-        return self.has_residuals and is_coarse(self.codec)
+        return self.has_residuals and bool(getattr(self.codec, "coarse", None))
 
     @property
-    def _codec_name(self) -> str:
-        return getattr(self.codec, "name", "")
+    def is_unknown(self) -> bool:
+        """Whether updates wait in a residual, and the codec does not declare whether it is coarse."""
+        return self.has_residuals and getattr(self.codec, "coarse", None) is None
 
     def extrapolation(self, strategy: Strategy, *, local_is_adaptive: bool) -> float:
         """Return the rounds by which the server step of ``strategy`` should extrapolate."""
         if not self.is_long:
             return 0.0
         # 1-bit delays nearly every element, and an adaptive optimiser bounds its steps, so none overshoots.
-        if (self._codec_name == "onebit" and local_is_adaptive) or not isinstance(strategy, FedAvgM):
-            return _EXTRAPOLATION
-        nesterov = isinstance(strategy, DiLoCo) and strategy.nesterov
-        return min(_EXTRAPOLATION, stable_lookahead(strategy.lr, strategy.momentum, nesterov=nesterov))
+        is_safe = local_is_adaptive and getattr(self.codec, "scales_signs", False)
+        return min(_EXTRAPOLATION, inf if is_safe else strategy.longest_lookahead())
 
     def guard(
         self, momentum: float, warn: Callable[[str], object], *, always: bool = False
     ) -> OscillationGuard | None:
         """Return a new guard for one exchange if ``momentum`` can oscillate, or ``always``."""
-        if not (always or (self.is_long and momentum)):
+        if not (always or ((self.is_long or self.is_unknown) and momentum)):
             return None
         sends, period, _, remedy = self.interface
         text = (
@@ -117,6 +113,8 @@ class FeedbackDelay:
             f"residuals are now damped in each {period}, which can cost accuracy. Lower the learning rate, "
             f"or use {remedy}."
         )
+        if self.is_unknown and not always:
+            text += " If your codec loses as much as 1-bit, declare coarse = True in its class."
         sparse = getattr(self.codec, "selects", False)
         options = _SPARSE_UPDATES if sparse and period != PER_STEP.period else {}
         return OscillationGuard(lambda: warn(text), sparse=sparse, **options)
@@ -127,13 +125,13 @@ class FeedbackDelay:
         """Yield a warning for the kinds of run that lose over 3 points in ``hpc-fl bench compression``."""
         if not self.is_long:
             return
-        local = "Adam" if local_is_adaptive else "SGD"
+        codec, local = getattr(self.codec, "name", ""), "Adam" if local_is_adaptive else "SGD"
         keeping = [name for name, losers in _LOSERS.items() if (strategy, local) not in losers]
         better = " or ".join(map(self.interface.named_codec.format, keeping)) or self.interface.four_bits
         advice = f"cost {strategy} with local {local} over 3 points in our benchmark. Use {better}"
-        if (strategy, local) in _LOSERS.get(self._codec_name, ()):
-            yield f"{self._codec_name} {advice}."
-        ratio = getattr(self.codec, "ratio", None) if self._codec_name == "topk" else None
+        if (strategy, local) in _LOSERS.get(codec, ()):
+            yield f"{codec} {advice}."
+        ratio = getattr(self.codec, "ratio", None) if codec == "topk" else None
         if ratio is None or ratio >= _HARMLESS_RATIO:
             return
         enough = _TOP_K_ROUNDS_AHEAD if starts_ahead else _TOP_K_ROUNDS

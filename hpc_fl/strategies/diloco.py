@@ -9,12 +9,8 @@ negative of the paper's outer gradient:
 
 from dataclasses import dataclass
 
-from torch import Tensor
-
 from hpc_fl.strategies.fedavgm import FedAvgM
-from hpc_fl.strategies.momentum import momentum_step
 from hpc_fl.strategies.specs import DiLoCoSpec
-from hpc_fl.strategies.strategy import ServerState
 
 
 @dataclass(frozen=True)
@@ -30,13 +26,6 @@ class DiLoCo(DiLoCoSpec, FedAvgM):
         blend: The weight of a party's own values when a result is merged into its model.
     """
 
-    def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
-        momentum_step(
-            params,
-            update,
-            state["momentum"],
-            lr=self.lr,
-            beta=self.momentum,
-            lookahead=self.round.lookahead,
-            nesterov=self.nesterov,
-        )
+    @property
+    def _is_nesterov(self) -> bool:
+        return self.nesterov

@@ -20,5 +20,8 @@ class FedAvg(FedAvgSpec, Strategy):
         lr: The server learning rate. 1 is plain averaging.
     """
 
+    def step_gain(self, unsent: Tensor, weight: float, state: ServerState, share: float) -> Tensor | float:
+        return share * self.lr
+
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         params.add_(update, alpha=self.lr)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from hpc_fl.strategies.momentum import momentum_step
+from hpc_fl.strategies.momentum import momentum_step, stable_lookahead
 from hpc_fl.strategies.specs import FedAvgMSpec
 from hpc_fl.strategies.strategy import ServerState, Strategy
 
@@ -23,10 +23,22 @@ class FedAvgM(FedAvgMSpec, Strategy):
         momentum: The momentum coefficient.
     """
 
+    @property
+    def _is_nesterov(self) -> bool:
+        return False
+
+    def step_momentum(self) -> float:
+        return self.momentum
+
+    def step_gain(self, unsent: Tensor, weight: float, state: ServerState, share: float) -> Tensor | float:
+        return share * (self.lr / (1 - self.momentum))
+
+    def longest_lookahead(self) -> float:
+        return stable_lookahead(self.lr, self.momentum, nesterov=self._is_nesterov)
+
     def init(self, trainable: int, device: torch.device) -> ServerState:
         return {"momentum": torch.zeros(trainable, device=device)}
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
-        momentum_step(
-            params, update, state["momentum"], lr=self.lr, beta=self.momentum, lookahead=self.round.lookahead
-        )
+        m, ahead, nesterov = state["momentum"], self.round.lookahead, self._is_nesterov
+        momentum_step(params, update, m, lr=self.lr, beta=self.momentum, lookahead=ahead, nesterov=nesterov)

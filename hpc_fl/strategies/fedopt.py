@@ -21,6 +21,9 @@ from hpc_fl.strategies.strategy import ServerState, Strategy
 class _Adaptive(AdaptiveSpec, Strategy):
     """An adaptive server optimiser whose state is the moments ``m`` and ``v``, (trainable,) each."""
 
+    def step_momentum(self) -> float:
+        return self.beta1
+
     def init(self, trainable: int, device: torch.device) -> ServerState:
         return {
             "m": torch.zeros(trainable, device=device),
@@ -40,8 +43,19 @@ class _Adaptive(AdaptiveSpec, Strategy):
         """Update the second moment ``v`` in place, given the squared mean update."""
 
 
+class _Forgetting(_Adaptive):
+    """An adaptive server optimiser whose second moment takes in 1 - ``beta2`` of each squared update."""
+
+    beta2: float
+
+    def step_gain(self, unsent: Tensor, weight: float, state: ServerState, share: float) -> Tensor | float:
+        # The residual will enter the second moment as it arrives, which bounds the step that it causes.
+        v = unsent.square_().mul_((1 - self.beta2) / weight**2).add_(state["v"])
+        return v.sqrt_().add_(self.tau).reciprocal_().mul_(share * self.lr)
+
+
 @dataclass(frozen=True)
-class FedAdam(FedAdamSpec, _Adaptive):
+class FedAdam(FedAdamSpec, _Forgetting):
     """Adam as the server optimiser, without bias correction: v <- beta2 v + (1 - beta2) d^2."""
 
     def second_moment(self, v: Tensor, square: Tensor) -> None:
@@ -49,7 +63,7 @@ class FedAdam(FedAdamSpec, _Adaptive):
 
 
 @dataclass(frozen=True)
-class FedYogi(FedYogiSpec, _Adaptive):
+class FedYogi(FedYogiSpec, _Forgetting):
     """Yogi as the server optimiser: v <- v - (1 - beta2) d^2 sign(v - d^2), so a large v decays slowly."""
 
     def second_moment(self, v: Tensor, square: Tensor) -> None:

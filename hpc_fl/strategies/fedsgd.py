@@ -7,7 +7,6 @@ Synchronous SGD, 2016. With g the weighted mean of the gradients of one batch pe
 """
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -27,7 +26,8 @@ class FedSGD(FedSgdSpec, Strategy):
         weight_decay: The L2 penalty, which is added to the mean gradient.
     """
 
-    gradient_only: ClassVar[bool] = True
+    def step_momentum(self) -> float:
+        return self.momentum
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
         return {"momentum": torch.zeros(trainable, device=device)} if self.momentum else {}

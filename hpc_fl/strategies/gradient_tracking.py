@@ -37,8 +37,7 @@ class GradientTracking(GradientTrackingSpec, Decentralised):
     """
 
     host_state: ClassVar[tuple[str, ...]] = (_STEPS,)
-    needs_exact_mean: ClassVar[bool] = False
-    tracks_gradients: ClassVar[bool] = True
+    needs_exact_mean, tracks_gradients = False, True
 
     def travels(self, n: int) -> Mapping[str, int]:
         return {_TRACKER: n}

@@ -9,7 +9,7 @@ neighbours of the round:
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import ClassVar, Final
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -34,9 +34,7 @@ class NoLoCo(NoLoCoSpec, Decentralised):
         pull: The strength of the pull towards the neighbours' mean.
     """
 
-    needs_exact_mean: ClassVar[bool] = False
-    follows_mixing: ClassVar[bool] = True
-    repeats_mixing: ClassVar[bool] = True
+    needs_exact_mean, follows_mixing, repeats_mixing = False, True, True
 
     def travels(self, n: int) -> Mapping[str, int]:
         return {_UPDATE: n}

@@ -9,7 +9,7 @@ x_i' the new model and r = learning rate times local steps:
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Final
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -34,8 +34,7 @@ class QuasiGlobal(QuasiGlobalSpec, Decentralised):
         decay: The decay mu of the momentum buffer per round. The paper sets it equal to beta.
     """
 
-    needs_exact_mean: ClassVar[bool] = False
-    follows_mixing: ClassVar[bool] = True
+    needs_exact_mean, follows_mixing = False, True
 
     def init(self, own: Own) -> None:
         own.kept[_MOMENTUM] = torch.zeros_like(own.model)

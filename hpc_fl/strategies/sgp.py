@@ -9,7 +9,6 @@ its model, u_i its local update:
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import ClassVar
 
 from torch import Tensor
 
@@ -24,8 +23,7 @@ class SGP(SgpSpec, Decentralised):
     A party's model buffer holds the de-biased z, and holds the numerator x only during the mixing.
     """
 
-    directed: ClassVar[bool] = True
-    needs_exact_mean: ClassVar[bool] = False
+    needs_exact_mean = False
 
     def travels(self, n: int) -> Mapping[str, int]:
         return {MASS: 1}

@@ -5,7 +5,7 @@ This module imports neither NumPy nor torch, so that validating a configuration 
 """
 
 from dataclasses import dataclass
-from typing import ClassVar, Final, Literal
+from typing import Any, ClassVar, Final, Literal
 
 from hpc_fl.core.limits import Count, Fraction, NonNegativeInt, NotNegative, Positive, Share
 
@@ -14,33 +14,64 @@ Weighting = Literal["samples", "equal", "tokens"] | tuple[Positive, ...] | dict[
 
 Numbers are listed in the order of the parties, or mapped to from the parties' names or ids.
 """
+Family = Literal[
+    "averaging", "drift_correcting", "outer_optimizer", "gradient", "personalised", "ensemble",
+    "distillation", "asynchronous", "gossip", "custom",
+]  # fmt: skip
 
 
-@dataclass(frozen=True)
 class StrategySpec:
     """The options of a strategy, as dataclass fields, and its properties, as class variables.
 
     Attributes:
         name: The strategy's name in a configuration.
         made_by: Its class, as ``module:Class`` within this package.
+        family: The kind of algorithm, which decides the modes that run it and the engine's parts for it.
+        only_averages: Whether it is the plain mean at its defaults, so that it needs no server.
+        any_local_steps: Whether it uses only a party's trained model, however the steps were taken.
+        gradient_only: Whether a party takes one batch and sends minus its gradient.
+        steps_ahead: Whether parties may start ahead of the global model (:mod:`.step_ahead`). A user's
+            strategy has to declare this itself, and does not inherit it from a built-in one.
         corrects: Whether it modifies local gradients, so that they are not those of the loss alone.
         by_share: Whether its server step needs each party's share of the total weight.
+        sums_updates: Whether the server's state and each party's add up all of that party's updates.
+        pulls_by_rho: Whether each party pulls the global model by ``rho`` times the local learning rate.
         whole_models: Whether it needs parties' whole models, each on one rank.
         no_momentum: The reason why the local optimiser must have no momentum, or "" if it may.
+        adds_local_momentum: Whether it adds its own momentum to the local steps, which must be plain SGD's.
         paces: The supported synchronisation modes, with the default first.
         keeps_optimizer: Whether local optimiser state persists across rounds.
         keeps: The number of model-sized buffers that it stores for each party.
+        temporaries: The model-sized buffers per rank and per training party that its updates need briefly.
+        host_state: Patterns (:mod:`fnmatch`) that name state to keep in host memory on a GPU. All other state
+            is restored to the model's devices.
+        directed: Whether it gossips with column-stochastic weights (push-sum), not doubly stochastic ones.
+        lazy: Whether it mixes with (I + W) / 2, which has no negative eigenvalues, instead of a symmetric W.
+        pairwise: Whether it averages with one neighbour at a time, instead of applying the mixing matrix.
     """
 
     name: ClassVar[str]
     made_by: ClassVar[str]
+    family: ClassVar[Family] = "custom"
+    only_averages: ClassVar[bool] = False
+    any_local_steps: ClassVar[bool] = False
+    gradient_only: ClassVar[bool] = False
+    steps_ahead: ClassVar[bool] = False
     corrects: ClassVar[bool] = False
     by_share: ClassVar[bool] = False
+    sums_updates: ClassVar[bool] = False
+    pulls_by_rho: ClassVar[bool] = False
     whole_models: ClassVar[bool] = False
     no_momentum: ClassVar[str] = ""
+    adds_local_momentum: ClassVar[bool] = False
     paces: ClassVar[tuple[str, ...]] = ("synchronous",)
     keeps_optimizer: ClassVar[bool] = False
     keeps: ClassVar[int] = 0
+    temporaries: ClassVar[tuple[float, float]] = (0, 0)
+    host_state: ClassVar[tuple[str, ...]] = ()
+    directed: ClassVar[bool] = False
+    lazy: ClassVar[bool] = False
+    pairwise: ClassVar[bool] = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +88,8 @@ class FedAvgSpec(GlobalModelSpec):
     lr: Positive = 1.0
 
     name, made_by = "fedavg", "fedavg:FedAvg"
+    family: ClassVar[Family] = "averaging"
+    only_averages = any_local_steps = steps_ahead = True
     paces: ClassVar[tuple[str, ...]] = ("synchronous", "ssp")
 
 
@@ -68,6 +101,8 @@ class FedAvgMSpec(GlobalModelSpec):
     momentum: Fraction = 0.9
 
     name, made_by = "fedavgm", "fedavgm:FedAvgM"
+    family: ClassVar[Family] = "averaging"
+    any_local_steps = steps_ahead = True
 
 
 @dataclass(frozen=True)
@@ -80,7 +115,7 @@ class DiLoCoSpec(FedAvgMSpec):
     delay: NonNegativeInt = 0
     blend: Fraction = 0.0
 
-    name, made_by = "diloco", "diloco:DiLoCo"
+    name, made_by, family = "diloco", "diloco:DiLoCo", "outer_optimizer"
     keeps_optimizer = True
 
 
@@ -91,6 +126,7 @@ class FedProxSpec(FedAvgSpec):
     mu: NotNegative = 0.01
 
     name, made_by = "fedprox", "fedprox:FedProx"
+    only_averages = any_local_steps = steps_ahead = False
     corrects = True
 
 
@@ -100,9 +136,10 @@ class ScaffoldSpec(FedAvgSpec):
 
     option: Literal[1, 2] | None = None
 
-    name, made_by = "scaffold", "scaffold:Scaffold"
-    keeps = 1
-    corrects = by_share = True
+    name, made_by, family = "scaffold", "scaffold:Scaffold", "drift_correcting"
+    only_averages = any_local_steps = steps_ahead = False
+    keeps, temporaries = 1, (2, 0)
+    corrects = by_share = sums_updates = True
     paces = ("synchronous",)
 
 
@@ -112,8 +149,8 @@ class FedNovaSpec(FedAvgMSpec):
 
     momentum: Fraction = 0.0
 
-    name, made_by = "fednova", "fednova:FedNova"
-    by_share = True
+    name, made_by, family = "fednova", "fednova:FedNova", "drift_correcting"
+    by_share, any_local_steps, steps_ahead = True, False, False
 
 
 @dataclass(frozen=True)
@@ -122,9 +159,9 @@ class FedDynSpec(GlobalModelSpec):
 
     alpha: Positive = 0.1
 
-    name, made_by = "feddyn", "feddyn:FedDyn"
+    name, made_by, family = "feddyn", "feddyn:FedDyn", "drift_correcting"
     keeps = 1
-    corrects = by_share = True
+    corrects = by_share = sums_updates = True
 
 
 @dataclass(frozen=True)
@@ -134,9 +171,9 @@ class AdmmSpec(GlobalModelSpec):
     rho: Positive = 0.1
     l1: NotNegative = 0.0
 
-    name, made_by = "admm", "admm:ADMM"
-    keeps = 1
-    corrects = by_share = True
+    name, made_by, family = "admm", "admm:ADMM", "drift_correcting"
+    keeps, temporaries = 1, (2, 0)
+    corrects = by_share = sums_updates = True
     paces = ("synchronous", "ssp", "asynchronous")
 
 
@@ -146,9 +183,9 @@ class EasgdSpec(GlobalModelSpec):
 
     rho: Positive = 1.0
 
-    name, made_by = "easgd", "easgd:EASGD"
-    keeps = 1
-    by_share = True
+    name, made_by, family = "easgd", "easgd:EASGD", "drift_correcting"
+    keeps, temporaries = 1, (4, 1)
+    by_share = pulls_by_rho = True
 
 
 @dataclass(frozen=True)
@@ -157,9 +194,9 @@ class EnsembleSpec(GlobalModelSpec):
 
     combine: Literal["mean", "vote"] = "mean"
 
-    name, made_by = "ensemble", "ensemble:Ensemble"
-    keeps = 1
-    whole_models = True
+    name, made_by, family = "ensemble", "ensemble:Ensemble", "ensemble"
+    keeps, temporaries = 1, (1, 1)
+    whole_models = any_local_steps = True
 
 
 @dataclass(frozen=True)
@@ -170,8 +207,9 @@ class DistilSpec(FedAvgSpec):
     temperature: Positive = 1.0
     shared: str | None = None
 
-    name, made_by = "distil", "distil:Distil"
-    whole_models = True
+    name, made_by, family = "distil", "distil:Distil", "distillation"
+    only_averages = any_local_steps = steps_ahead = False
+    whole_models, temporaries = True, (5, 0)
     paces = ("synchronous",)
 
 
@@ -181,8 +219,9 @@ class DittoSpec(FedAvgSpec):
 
     mu: NotNegative = 0.1
 
-    name, made_by = "ditto", "ditto:Ditto"
-    keeps = 1
+    name, made_by, family = "ditto", "ditto:Ditto", "personalised"
+    only_averages = any_local_steps = steps_ahead = False
+    keeps, temporaries = 1, (0.75, 1)
     corrects = whole_models = True
     paces = ("synchronous",)
 
@@ -195,7 +234,8 @@ class FedSgdSpec(GlobalModelSpec):
     momentum: Fraction = 0.0
     weight_decay: NotNegative = 0.0
 
-    name, made_by = "fedsgd", "fedsgd:FedSGD"
+    name, made_by, family = "fedsgd", "fedsgd:FedSGD", "gradient"
+    gradient_only = True
 
 
 Ages = Literal["constant", "hinge", "polynomial"]
@@ -209,7 +249,8 @@ class FedAsyncSpec(GlobalModelSpec):
     alpha: Share = 0.6
     staleness: Ages = "polynomial"
 
-    name, made_by = "fedasync", "fedasync:FedAsync"
+    name, made_by, family = "fedasync", "fedasync:FedAsync", "asynchronous"
+    any_local_steps = True
     paces = ("asynchronous",)
 
 
@@ -222,7 +263,8 @@ class FedBuffSpec(GlobalModelSpec):
     staleness: Ages = "polynomial"
     compensate: NotNegative = 0.0
 
-    name, made_by = "fedbuff", "fedbuff:FedBuff"
+    name, made_by, family = "fedbuff", "fedbuff:FedBuff", "asynchronous"
+    any_local_steps = True
     paces = ("asynchronous",)
 
 
@@ -233,6 +275,8 @@ class AdaptiveSpec(GlobalModelSpec):
     lr: Positive = 0.01
     beta1: Fraction = 0.9
     tau: Positive = 1e-3
+
+    family, any_local_steps = "averaging", True
 
 
 @dataclass(frozen=True)
@@ -251,6 +295,7 @@ class FedAdamSpec(AdaptiveSpec):
     beta2: Fraction = 0.99
 
     name, made_by = "fedadam", "fedopt:FedAdam"
+    steps_ahead = True
 
 
 @dataclass(frozen=True)
@@ -260,11 +305,14 @@ class FedYogiSpec(AdaptiveSpec):
     beta2: Fraction = 0.99
 
     name, made_by = "fedyogi", "fedopt:FedYogi"
+    steps_ahead = True
 
 
 @dataclass(frozen=True)
 class GossipSpec(StrategySpec):
     """The base specification of gossip strategies, which mix the parties' models over a topology."""
+
+    family = "gossip"
 
 
 @dataclass(frozen=True)
@@ -274,23 +322,23 @@ class DpsgdSpec(GossipSpec):
     overlap: bool = False
 
     name, made_by = "dpsgd", "dpsgd:DPSGD"
+    any_local_steps = True
 
 
-@dataclass(frozen=True)
 class SgpSpec(GossipSpec):
     """Stochastic gradient push: for directed graphs of any kind."""
 
     name, made_by = "sgp", "sgp:SGP"
+    any_local_steps = directed = True
 
 
-@dataclass(frozen=True)
 class D2Spec(GossipSpec):
     """Exact diffusion: gossip that is not biased by non-IID data."""
 
     name, made_by = "d2", "d2:D2"
+    lazy, temporaries = True, (1, 1)
 
 
-@dataclass(frozen=True)
 class GradientTrackingSpec(GossipSpec):
     """Every party follows an estimate of the mean gradient; twice the bytes."""
 
@@ -307,7 +355,7 @@ class QuasiGlobalSpec(GossipSpec):
     decay: Fraction = 0.9
 
     name, made_by = "quasi_global", "quasi_global:QuasiGlobal"
-    no_momentum = "which takes its place"
+    no_momentum, adds_local_momentum = "which takes its place", True
 
 
 @dataclass(frozen=True)
@@ -319,17 +367,17 @@ class NoLoCoSpec(GossipSpec):
     pull: Positive = 1.0
 
     name, made_by = "noloco", "noloco:NoLoCo"
-    keeps_optimizer = True
+    keeps_optimizer = any_local_steps = True
 
 
-@dataclass(frozen=True)
 class AdpsgdSpec(GossipSpec):
     """Average with one neighbour at a time, in no order; one party a rank."""
 
     name, made_by = "adpsgd", "adpsgd:ADPSGD"
+    any_local_steps = pairwise = True
 
 
-SPECS: Final[dict[str, type[StrategySpec]]] = {
+SPECS: Final[dict[str, type[Any]]] = {
     one.name: one
     for one in list(vars().values())
     if isinstance(one, type) and issubclass(one, StrategySpec) and "made_by" in vars(one)

@@ -14,8 +14,7 @@ from typing import Final
 
 from torch import Tensor
 
-from hpc_fl.strategies import FedAdam, FedYogi, Strategy
-from hpc_fl.strategies.strategy import ServerState
+from hpc_fl.strategies.strategy import ServerState, Strategy
 
 _SHARE: Final = 0.15
 """A share of 1 is far worse on non-IID data, and 0.05 too little."""
@@ -25,11 +24,8 @@ _MOST_SHIFT: Final = 1.5
 
 def write_shift(out: Tensor, unsent: Tensor, weight: float, strategy: Strategy, state: ServerState) -> None:
     """Write 0.15 G e to ``out``. e is the residual ``unsent`` over its rank's share of the ``weight``."""
-    if isinstance(strategy, FedAdam | FedYogi):
-        # The residual will enter the second moment as it arrives, which bounds the step that it causes.
-        out.copy_(unsent).square_().mul_((1 - strategy.beta2) / weight**2).add_(state["v"])
-        out.sqrt_().add_(strategy.tau).reciprocal_().mul_(_SHARE * strategy.lr)
-        out.clamp_(max=_MOST_SHIFT).mul_(unsent).div_(weight)
+    gain = strategy.step_gain(out.copy_(unsent), weight, state, _SHARE)
+    if isinstance(gain, Tensor):
+        out.copy_(gain).clamp_(max=_MOST_SHIFT).mul_(unsent).div_(weight)
     else:
-        gain = getattr(strategy, "lr", 1.0) / (1 - getattr(strategy, "momentum", 0.0))
-        out.copy_(unsent).mul_(min(_SHARE * gain, _MOST_SHIFT) / weight)
+        out.copy_(unsent).mul_(min(gain, _MOST_SHIFT) / weight)

@@ -1,12 +1,13 @@
 """The interface of strategies with a global model: a party step, a server step, and their state.
 
 There is no server process. Every rank runs the server step on the same aggregate. To add a strategy, subclass
-:class:`Strategy`. To name it in a configuration, give it a specification in :mod:`hpc_fl.strategies.specs`.
+:class:`Strategy`, which may declare the properties of :class:`hpc_fl.strategies.specs.StrategySpec`.
 """
 
 from abc import ABC
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from math import inf
 from typing import ClassVar
 
 import numpy as np
@@ -17,7 +18,7 @@ from torch import Tensor
 from hpc_fl.core.state import PartyStates, State
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.strategies.legacy import AgreedNames
-from hpc_fl.strategies.specs import Weighting
+from hpc_fl.strategies.specs import StrategySpec, Weighting
 from hpc_fl.training.context import Round
 from hpc_fl.training.executor import Received, StepHook, Trained
 
@@ -27,7 +28,7 @@ Scalars also appear in each round's record.
 """
 
 
-class Averaging(AgreedNames, ABC):
+class Averaging(StrategySpec, AgreedNames, ABC):
     """The base class of strategies that average the parties' updates.
 
     Attributes:
@@ -35,7 +36,6 @@ class Averaging(AgreedNames, ABC):
             Averaged statistics (BatchNorm) are sent separately and do not concern the strategy.
         paired: The sent buffers that change both the party's state and the server's. If the exchange alters
             them, :meth:`reconcile` is called.
-        gradient_only: Whether a party takes one batch and sends minus its gradient.
         from_start: Whether an update is relative to the model that the party started from, rather than to the
             current global model.
         personal: Patterns of the parameters that each party keeps for itself.
@@ -45,13 +45,8 @@ class Averaging(AgreedNames, ABC):
 
     travels: ClassVar[tuple[str, ...]] = ("update",)
     paired: ClassVar[tuple[str, ...]] = ()
-    gradient_only: ClassVar[bool] = False
     from_start: ClassVar[bool] = False
     personal: ClassVar[tuple[str, ...]] = ()
-    host_state: ClassVar[tuple[str, ...]] = ()
-    """Patterns (:mod:`fnmatch`) that name state to keep in host memory on a GPU. All other state is restored
-    to the model's devices.
-    """
     weighting: Weighting = "samples"
     round = Round()
 
@@ -67,6 +62,18 @@ class Averaging(AgreedNames, ABC):
     def discount(self, staleness: int) -> float:
         """Return the factor by which :meth:`report` scales an update that is ``staleness`` versions old."""
         return 1.0
+
+    def step_momentum(self) -> float:
+        """Return the server step's momentum, which the delay of error feedback can make oscillate."""
+        return 0.0
+
+    def step_gain(self, unsent: Tensor, weight: float, state: ServerState, share: float) -> Tensor | float:
+        """Return ``share`` of the server's gain for the update ``unsent / weight``. It may overwrite that."""
+        return share
+
+    def longest_lookahead(self) -> float:
+        """Return the rounds by which the server step can extrapolate without overshooting."""
+        return inf
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
         """Return the server state before the first round."""

@@ -27,7 +27,7 @@ def lossless_pattern(codec: Codec) -> Tensor:
     x = torch.randn(_N, generator=torch.Generator().manual_seed(0))
     if isinstance(codec, TopK):
         return x * (torch.arange(_N) % 401 == 0)
-    return x.sign() if isinstance(codec, OneBit) else x
+    return x.sign() if codec.scales_signs else x
 
 
 def require_close(found: Tensor | None, expected: Tensor | None, tolerance: float = 1e-4) -> None:

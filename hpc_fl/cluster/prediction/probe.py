@@ -4,7 +4,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import MISSING, fields, replace
 from typing import Final
 
 import numpy as np
@@ -13,6 +13,7 @@ import torch
 from hpc_fl.cluster.prediction.machine import ASSUMED, Estimate, KernelSpeed, LinkSpeed, Machine
 from hpc_fl.cluster.prediction.round_clock import RoundClock
 from hpc_fl.collectives.cluster_model import ClusterModel
+from hpc_fl.collectives.cost import CANDIDATES
 from hpc_fl.collectives.formulas import work_of
 from hpc_fl.collectives.intranode import host_names
 from hpc_fl.collectives.probe import bandwidths, kernels, latencies
@@ -22,9 +23,11 @@ from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.runtime import available_cores
 from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import BF16, FP16, QSGD, Chunks, Codec, OneBit, QTopK, RandomK, Ternary, TopK
-from hpc_fl.compression.chain import Chain
+from hpc_fl.compression import BF16, Codec, OneBit, TopK
+from hpc_fl.compression.registry import CODECS
+from hpc_fl.compression.specs import SPECS
 from hpc_fl.config import Config
+from hpc_fl.config.codecs import SECTIONS
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.core.versions import git_commit
 from hpc_fl.engine.assemble import make_context
@@ -32,16 +35,14 @@ from hpc_fl.engine.assemble import make_context
 _REPEATS: Final = 7
 _TIMES: Final = 4
 _RATIO: Final = 0.01
-_EXTRA_CODECS: Final = (
-    FP16(),
-    QSGD(),
-    RandomK(_RATIO),
-    Ternary(_RATIO),
-    Chain(TopK(_RATIO), QSGD()),
-    Chunks(),
-    QTopK(),
+_EXTRA_CODECS: Final[tuple[Codec, ...]] = tuple(
+    SECTIONS[name]().make(CODECS, (1,))
+    for name, spec in SPECS.items()
+    if spec.collectives[0] not in ("dense", "lowrank")
+    and all(one.codec != name for one in CANDIDATES)
+    and all(one.default is not MISSING for one in fields(spec))
 )
-"""The codecs to measure in addition to the candidates of ``codec: auto``."""
+"""The codecs to measure beside the candidates of ``codec: auto``: those that need no option or shapes."""
 _REDUCED_CODECS: Final = (BF16(), OneBit(), TopK(_RATIO), *_EXTRA_CODECS)
 _ELEMENTS: Final = 1 << 21
 """The size of a timed reduction: 8 MB, which exceeds a core's private cache."""

@@ -33,7 +33,7 @@ from hpc_fl.compression.backends import cpu
 from hpc_fl.core.telemetry.ledger import Ledger
 
 Bits = NDArray[np.uint16]
-_DTYPES: Final = {"fp16": torch.float16, "bf16": torch.bfloat16}
+DTYPES: Final[dict[str | None, torch.dtype]] = {"fp16": torch.float16, "bf16": torch.bfloat16}
 _AHEAD_ON_ONE_MACHINE: Final = 2
 """Segments in flight where no network has to be kept busy. So few stay in the cache."""
 
@@ -80,7 +80,7 @@ class Halves(Ring):
     ) -> None:
         self.name = f"ring-{kind}"
         super().__init__(transport, ledger, segment=segment, ahead=ahead)
-        self._bf16, self._staging = kind == "bf16", ChunkedStaging(transport, _DTYPES[kind])
+        self._bf16, self._staging = kind == "bf16", ChunkedStaging(transport, DTYPES[kind])
         on_one_machine = transport.local_size == transport.size
         self._in_flight = min(ahead, _AHEAD_ON_ONE_MACHINE) if on_one_machine else ahead
         self._slots = np.empty((self._in_flight, 2, segment), np.uint16)

@@ -54,7 +54,7 @@ class QuantisedSum(Compressed):
 
     @classmethod
     def carries(cls, codec: Codec) -> bool:
-        return isinstance(codec, Chunks)
+        return codec.selects_in_chunks
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         message, nbytes = b"", 0  # A rank sends nothing if it has no weight, or its buffer is not finite.

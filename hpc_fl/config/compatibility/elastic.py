@@ -36,7 +36,7 @@ def _problems(config: RunSchema, *, ulfm: bool) -> Iterator[str]:
     if transport not in ("auto", own):
         backend = "ULFM" if ulfm else "store"
         yield f"comm.transport is {transport}, but the {backend} backend needs {own}. Set it to auto."
-    if config.exchange.topology is not None and config.strategy.name == "adpsgd":
+    if config.exchange.topology is not None and config.strategy.spec.pairwise:
         yield rank_per_party_problem(config)
     if config.data.local and config.mode not in (Mode.SYNCHRONOUS, Mode.DEADLINE):
         yield (

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from hpc_fl.compression.specs import ChunksSpec, IdentitySpec
 from hpc_fl.config.aggregators import Counting, Robust
 from hpc_fl.config.exchange import ErrorFeedbackSection
 from hpc_fl.config.modes import Mode
@@ -44,7 +43,7 @@ def check_collective(config: RunSchema) -> Iterator[str]:
             "uncompressed warm-up. Remove exchange.warmup."
         )
     yield from _check_levels(config)
-    if collective == "sparse" and isinstance(codec.spec, ChunksSpec):
+    if collective == "sparse" and codec.spec.selects_in_chunks:
         if exchange.sparse.global_k or exchange.sparse.scheme not in ("auto", "exact", "gather"):
             yield (
                 f"exchange.sparse: given with exchange.codec: {codec.name}, whose payloads are always "
@@ -93,7 +92,7 @@ def check_error_feedback(config: RunSchema) -> Iterator[str]:
     exchange = config.exchange
     feedback, codec = exchange.error_feedback, exchange.codec
     got = f"exchange.error_feedback: got true with exchange.codec: {codec.name}"
-    if feedback.enabled and isinstance(codec.spec, IdentitySpec):
+    if feedback.enabled and not exchange.compresses:
         yield f"{got}, which is lossless and leaves no residual. Remove exchange.error_feedback."
     if feedback.enabled and codec.spec.lossy and codec.spec.unbiased:
         yield f"{got} and exchange.codec.unbiased: true, which would correct the loss twice. Use one of them."
@@ -120,7 +119,7 @@ def check_own_elements(config: RunSchema) -> Iterator[str]:
     if not exchange.own_elements:
         return
     got, spec = f"{exchange.own_elements}: got true with", strategy.spec
-    if spec.by_share or spec.whole_models or isinstance(strategy, Custom) or strategy.name == "fedsgd":
+    if spec.by_share or spec.whole_models or isinstance(strategy, Custom) or spec.gradient_only:
         yield f"{got} strategy: {strategy.name}, which manages the parties' models itself. Use fedavg."
     if f"cohort={cohort}" in UPDATE_BASED_COHORTS:
         yield f"{got} cohort: {cohort}, which compares whole updates. Use another cohort."

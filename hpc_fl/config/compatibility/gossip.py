@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 from hpc_fl.config.exchange import CHANGING, DIRECTED
 from hpc_fl.config.schema import RunSchema
-from hpc_fl.config.strategies import FedAvg
 
 
 def check_mixing(config: RunSchema) -> Iterator[str]:
@@ -46,7 +45,7 @@ def check_mixing(config: RunSchema) -> Iterator[str]:
             f"differences (exchange.gossip.method: {name}) need neighbours that recur in order. Use "
             "one_peer_exponential or ring, or a codec such as bf16."
         )
-    if has_copies and (config.cohort.name != "all" or config.strategy.name == "sgp"):
+    if has_copies and (config.cohort.name != "all" or config.strategy.spec.directed):
         yield (
             f"exchange.codec: got {codec.name!r} (exchange.gossip.method: {name}) with cohort: "
             f"{config.cohort.name} and strategy: {config.strategy.name}, but compressed differences need all "
@@ -60,34 +59,34 @@ def check_gossip_strategy(config: RunSchema) -> Iterator[str]:
     exchange, strategy, weights = config.exchange, config.strategy.name, config.exchange.gossip.weights
     if exchange.topology is None:
         return
-    topology = exchange.topology.name
-    if strategy == "fedavg" and config.strategy != FedAvg():
+    topology, spec = exchange.topology.name, config.strategy.spec
+    if spec.only_averages and not config.strategy.is_plain_mean:
         yield (
             f"strategy: got fedavg with lr or weighting and exchange.topology: {topology}, where there is no "
             "server step. Remove these keys; plain fedavg runs as dpsgd."
         )
-    if weights != "auto" and (strategy in ("sgp", "adpsgd") or topology == "base"):
+    if weights != "auto" and (spec.directed or spec.pairwise or topology == "base"):
         owner = "exchange.topology: base" if topology == "base" else f"strategy: {strategy}"
         yield f"exchange.gossip.weights: got {weights!r} with {owner}, which has its own weights. Use auto."
-    if strategy == "sgp" and topology == "hierarchical":
+    if spec.directed and topology == "hierarchical":
         yield (
-            "strategy.name: got 'sgp' with exchange.topology: hierarchical, whose weights preserve the mean "
-            "without push-sum. Use dpsgd."
+            f"strategy.name: got {strategy!r} with exchange.topology: hierarchical, whose weights preserve "
+            "the mean without push-sum. Use dpsgd."
         )
-    if strategy == "d2" and topology in DIRECTED:
+    if spec.lazy and topology in DIRECTED:
         yield (
-            f"exchange.topology: got {topology!r} with strategy: d2, which needs symmetric weights. Use an "
-            "undirected topology, such as ring, torus or hypercube."
+            f"exchange.topology: got {topology!r} with strategy: {strategy}, which needs symmetric weights. "
+            "Use an undirected topology, such as ring, torus or hypercube."
         )
-    if strategy == "adpsgd" and exchange.gossip.radius is not None:
+    if spec.pairwise and exchange.gossip.radius is not None:
         yield (
-            f"exchange.gossip.radius: got {exchange.gossip.radius} with strategy: adpsgd, whose pairwise "
-            "averaging does not clip. Use dpsgd, or remove exchange.gossip.radius."
+            f"exchange.gossip.radius: got {exchange.gossip.radius} with strategy: {strategy}, whose "
+            "pairwise averaging does not clip. Use dpsgd, or remove exchange.gossip.radius."
         )
     pairwise = topology not in (*DIRECTED, *CHANGING, "hierarchical") and config.cohort.name == "all"
-    if strategy == "adpsgd" and not (pairwise and exchange.method == "dense"):
+    if spec.pairwise and not (pairwise and exchange.method == "dense"):
         yield (
-            f"strategy.name: got 'adpsgd' with exchange.topology: {topology}, exchange.codec: "
+            f"strategy.name: got {strategy!r} with exchange.topology: {topology}, exchange.codec: "
             f"{exchange.codec.name} and cohort: {config.cohort.name}. Use a static undirected topology such "
             "as ring, codec identity and cohort all."
         )

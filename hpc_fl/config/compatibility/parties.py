@@ -10,7 +10,6 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.config.privacy import ClipSection
 from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.section import Custom
-from hpc_fl.config.strategies import FedAvg
 
 _BY_COLUMNS: Final = ("features", "vertical")
 
@@ -101,7 +100,7 @@ def check_vertical(config: RunSchema) -> Iterator[str]:
             "exchange.transforms: got clip.per_segment with partition: vertical, but activations have no "
             "segments. Remove per_segment."
         )
-    if config.strategy != FedAvg():
+    if not config.strategy.is_plain_mean:
         yield (
             f"strategy: got {config.strategy.model_dump(exclude_defaults=True)} with partition: vertical, "
             "where no updates are averaged. Remove strategy."

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from math import comb
 from typing import Final
 
-from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.cohort import PoissonSection
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.modes import Mode
@@ -22,7 +21,7 @@ def check_secure_aggregation(config: RunSchema) -> Iterator[str]:
     if secure is None:
         return
     got = "exchange.secure: given with"
-    if exchange.carrier not in ("dense", "linear") or isinstance(exchange.codec, CustomCodec):
+    if exchange.carrier not in ("dense", "linear") or exchange.codec.name not in ("identity", "randomk"):
         yield (
             f"{got} exchange.codec: {exchange.codec.name} and exchange.collective: {exchange.collective}, "
             "which reveal more than a sum. Use codec identity or randomk, and collective auto."

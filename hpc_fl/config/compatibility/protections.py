@@ -2,6 +2,7 @@
 
 Each guarantee holds only if nothing else reveals what the feature hides, so these are allow-lists: a new
 option is rejected together with a privacy feature until somebody has shown that the guarantee still holds.
+They name each strategy, because a declaration would be inherited.
 """
 
 from __future__ import annotations
@@ -53,8 +54,7 @@ _ANY_PROTECTION: Final = (
     | o.PRUNING
     | o.CLIPPING
     | o.SUMMED_COMPRESSION
-    | o.AVERAGING
-    | choices("strategy", "diloco fedsgd")
+    | choices("strategy", "fedavg fedavgm fedprox fedadagrad fedadam fedyogi diloco fedsgd")
     | choices("cohort", "all uniform poisson fixed")
     | keys("comm", "servers balance")
     | {"cohort.within", "simulate", "stop", "privacy.epsilon", "data.online", "evaluate.holdout"}
@@ -68,14 +68,13 @@ SECURE_AGGREGATION: Final = Protection(
     _ANY_PROTECTION
     | _OTHER_GRADIENTS
     | _SAMPLE_BASED_COHORTS
-    | o.DRIFT_CORRECTING
-    | choices("strategy", "ditto custom")
+    | choices("strategy", "scaffold fednova feddyn admm easgd ditto custom")
     | {"training.personal", "training.solver=cocoa", "parallel.party_ranks", "cohort.first", "student"}
     | {o.NOISE, o.DP_SGD},
     {
         **dict.fromkeys(o.BOUNDING_RULES | o.MAJORITY_RULES, "the rule has to see every party's update"),
         **dict.fromkeys(o.UPDATE_BASED_COHORTS, "the cohort is chosen from each party's update"),
-        **dict.fromkeys(o.MODEL_SHARING, "every rank receives the parties' models"),
+        **dict.fromkeys(choices("strategy", "ensemble distil"), "every rank receives the parties' models"),
         **dict.fromkeys(o.OWN_ELEMENTS, "every rank learns which party sent which elements"),
         "cohort=power_of_choice": "the cohort is chosen from each party's loss",
         "exchange.dense.algorithm": "masked sums use their own collective",
@@ -107,9 +106,8 @@ DP_SGD: Final = Protection(
     _ANY_PROTECTION
     | _SAMPLE_BASED_COHORTS
     | o.UPDATE_BASED_COHORTS
-    | o.DECENTRALISED
-    | o.ASYNCHRONOUS_STRATEGIES
-    | choices("strategy", "fednova scaffold")
+    | choices("strategy", "dpsgd sgp d2 gradient_tracking quasi_global noloco adpsgd")
+    | choices("strategy", "fedasync fedbuff fednova scaffold")
     | choices("pace", "asynchronous ssp")
     | keys("cohort", "first late")
     | o.PUSH_PULL
@@ -132,7 +130,7 @@ LOCAL_FUNCTION: Final = Protection(
     o.LOCAL_FUNCTION,
     "your own local training",
     "the function takes the local steps, which hpc_fl can then neither change nor rely on",
-    o.LOCAL_STEPS | o.HALF_PRECISION | o.REPEATED_SAMPLES | o.ANY_LOCAL_STEPS
+    o.LOCAL_STEPS | o.HALF_PRECISION | o.REPEATED_SAMPLES | o.strategies(lambda one: one.any_local_steps)
     | o.DRAWN_COHORTS | o.UPDATE_BASED_COHORTS | o.DEADLINES | o.PUSH_PULL
     | o.CLIPPING | o.SUMMED_COMPRESSION | o.REDUCTIONS | o.OWN_ELEMENTS | o.MIXING
     | o.BOUNDING_RULES | o.MAJORITY_RULES | o.LOCAL_ATTACKS | o.UPDATE_ATTACKS

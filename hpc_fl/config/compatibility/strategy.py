@@ -17,26 +17,26 @@ def check_local_optimizer(config: RunSchema) -> Iterator[str]:
             f"training.optimizer.line_search_fn: given with strategy: {strategy.name}, which corrects the "
             "gradient but not the loss that a line search compares. Remove line_search_fn."
         )
-    if strategy.name == "scaffold" and options["option"] == 2 and optimizer.name != "SGD":
+    if options.get("option") == 2 and optimizer.name != "SGD":
         yield (
             f"strategy.option: got 2 with training.optimizer.name: {optimizer.name}, whose steps are not "
             "proportional to the gradient. Use option 1, or SGD."
         )
     at_once = getattr(config.cohort, "size", config.parties)
-    if strategy.name == "easgd" and options["rho"] > (most := 1 / (at_once * optimizer.lr)):
+    if strategy.spec.pulls_by_rho and options["rho"] > (most := 1 / (at_once * optimizer.lr)):
         yield (
             f"strategy.rho: got {options['rho']:g} with {at_once} parties and training.optimizer.lr: "
             f"{optimizer.lr:g}, so the global model would overshoot them. Use at most {most:.3g}."
         )
-    if strategy.name == "distil" and optimizer.name == "LBFGS":
+    if strategy.spec.family == "distillation" and optimizer.name == "LBFGS":
         yield (
-            "training.optimizer.name: got 'LBFGS' with strategy: distil, which changes the batch in every "
-            "step. Use SGD or Adam."
+            f"training.optimizer.name: got 'LBFGS' with strategy: {strategy.name}, which changes the batch "
+            "in every step. Use SGD or Adam."
         )
-    if strategy.name == "quasi_global" and optimizer.name != "SGD":
+    if strategy.spec.adds_local_momentum and optimizer.name != "SGD":
         yield (
-            f"training.optimizer.name: got {optimizer.name!r} with strategy: quasi_global, which derives its "
-            "momentum from plain gradient steps. Use SGD."
+            f"training.optimizer.name: got {optimizer.name!r} with strategy: {strategy.name}, which derives "
+            "its momentum from plain gradient steps. Use SGD."
         )
     if (momentum := optimizer.options().get("momentum")) and strategy.spec.no_momentum:
         yield (
@@ -48,18 +48,18 @@ def check_local_optimizer(config: RunSchema) -> Iterator[str]:
 def check_party_models(config: RunSchema) -> Iterator[str]:
     """Yield an error if a setting conflicts with how the strategy treats each party's model."""
     strategy, training = config.strategy, config.training
-    if training.personal and (strategy.spec.whole_models or strategy.name == "fedsgd"):
+    if training.personal and (strategy.spec.whole_models or strategy.spec.gradient_only):
         why = "needs each party's whole model" if strategy.spec.whole_models else "takes no local steps"
         yield (
             f"training.personal: got {list(training.personal)} with strategy: {strategy.name}, which {why}. "
             "Remove training.personal."
         )
-    if training.keep_optimizer and strategy.name == "ditto":
+    if training.keep_optimizer and strategy.spec.family == "personalised":
         yield (
-            "training.keep_optimizer: got true with strategy: ditto, in which each party trains two models. "
-            "Remove training.keep_optimizer."
+            f"training.keep_optimizer: got true with strategy: {strategy.name}, in which each party trains "
+            "two models. Remove training.keep_optimizer."
         )
-    if strategy.name != "ensemble":
+    if strategy.spec.family != "ensemble":
         return
     if training.prune is not None:
         yield (

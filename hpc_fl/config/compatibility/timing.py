@@ -23,9 +23,9 @@ def check_push_pull(config: RunSchema) -> Iterator[str]:
     push, pull = config.sends_apart["push"], config.sends_apart["pull"]
     if max(push, pull) == 1:
         return
-    strategy, training = config.strategy, config.training
+    strategy, training, options = config.strategy, config.training, config.strategy.options()
     got = f"pace.push, pace.pull: got {push}, {pull} with"
-    if strategy.name not in ("fedbuff", "fedavg", "fedprox") or strategy.options().get("compensate"):
+    if not (strategy.spec.family == "averaging" or "buffer" in options) or options.get("compensate"):
         yield (
             f"{got} strategy: {strategy.name}, which needs the one model that an update started from. Use "
             "fedbuff without compensate, or fedavg or fedprox under pace: ssp."
@@ -55,7 +55,7 @@ def check_fragments(config: RunSchema) -> Iterator[str]:
                 f"{steps or 'null'}. Set training.steps to at least {max(fragments, delay + 1)}, so that "
                 "each fragment has a step and the delay is shorter than a round."
             )
-    elif config.strategy.name == "diloco" and options["blend"]:
+    elif options.get("blend"):
         yield (
             f"strategy.blend: got {options['blend']:g} with strategy.delay: 0, so there is no local progress "
             "to blend in. Set a delay, or remove strategy.blend."

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from hpc_fl.config import options as o
 from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.section import Custom
-from hpc_fl.config.strategies import FedAvg
 from hpc_fl.config.torch_names import MATRIX_WISE, WARMUP_COSINE, check_options
 from hpc_fl.config.training import ResNet18, Training
 
@@ -79,7 +77,7 @@ def _hogwild_obstacles(config: RunSchema) -> Iterator[str]:
     options = {key: value for key, value in optimizer.options().items() if key != "lr" and value}
     if optimizer.name != "SGD" or options or config.keeps_optimizer:
         yield f"it needs plain SGD, and training.optimizer is {optimizer.name} with {options or 'its state'}"
-    if strategy.spec.corrects or strategy.name == "fedsgd" or isinstance(strategy, Custom):
+    if strategy.spec.corrects or strategy.spec.gradient_only or isinstance(strategy, Custom):
         yield f"strategy {strategy.name} changes the local steps"
     if config.training.solver is not None:
         yield "training.solver replaces the local steps"
@@ -123,17 +121,15 @@ def check_optimizer(config: RunSchema) -> Iterator[str]:
 
 
 def _group_problems(config: RunSchema) -> Iterator[str]:
-    name, strategy = config.training.optimizer.name, config.strategy.name
-    if name in ("Muon", "LBFGS") or strategy == "fedsgd":
-        yield f"{'fedsgd' if strategy == 'fedsgd' else name} has no parameter groups. Remove one of them."
+    name, strategy, spec = config.training.optimizer.name, config.strategy.name, config.strategy.spec
+    if name in ("Muon", "LBFGS") or spec.gradient_only:
+        yield f"{strategy if spec.gradient_only else name} has no parameter groups. Remove one of them."
     for options in config.training.optimizer_groups.values():
         try:
             check_options("torch.optim", name, options)
         except ValueError as error:
             yield str(error)
-        if options.keys() - {"weight_decay"} and f"strategy={strategy}" not in o.ANY_LOCAL_STEPS | {
-            "strategy=fedprox"
-        }:
+        if options.keys() - {"weight_decay"} and not (spec.any_local_steps or spec.family == "averaging"):
             yield (
                 f"got {options} with strategy: {strategy}, which assumes one step size for all parameters. "
                 "Set only weight_decay, or use another strategy."
@@ -151,7 +147,7 @@ def check_solver(config: RunSchema) -> Iterator[str]:
     conflicts = {
         f"parallel.stages: {config.parallel.total}": config.parallel.total > 1,
         "training.optimizer: LBFGS": training.optimizer.name == "LBFGS",
-        "strategy: fedsgd": strategy.name == "fedsgd",
+        f"strategy: {strategy.name}": strategy.spec.gradient_only,
     }
     for setting in (setting for setting, given in conflicts.items() if given):
         yield f"{got} {setting}, but both decide how local steps are taken. Remove one of them."
@@ -169,7 +165,8 @@ def _cocoa_conflicts(config: RunSchema) -> Iterator[str]:
     if exchange.secure is not None and exchange.secure.bits < 32:
         yield f"exchange.secure.bits: {exchange.secure.bits}, which rounds its exact steps. Use 32"
     plain = Training(solver=training.solver, **training.model_dump(include=_TOLERATED_BY_COCOA))
-    if config.strategy != FedAvg() or exchange.carrier != "dense" or exchange.transforms or training != plain:
+    is_mean = config.strategy.is_plain_mean and exchange.carrier == "dense" and not exchange.transforms
+    if not is_mean or training != plain:
         yield (
             "settings that change its exact solutions, which must be added up as they are. Use strategy: "
             "fedavg with its defaults, no codec, no transforms and no other keys of training"
@@ -210,7 +207,7 @@ def check_party_ranks(config: RunSchema) -> Iterator[str]:
         return
     conflicts = {
         "training.optimizer: LBFGS": training.optimizer.name == "LBFGS",
-        f"strategy: {strategy.name}": strategy.spec.whole_models or strategy.name == "adpsgd",
+        f"strategy: {strategy.name}": strategy.spec.whole_models or strategy.spec.pairwise,
         "exchange.transforms": config.exchange.transforms,
         config.exchange.own_elements: config.exchange.own_elements,
         "training.personal": training.personal,

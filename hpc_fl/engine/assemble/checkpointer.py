@@ -28,7 +28,6 @@ from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.frozen_weights import FrozenWeights, frozen_keys
 from hpc_fl.engine.rounds import Rounds, RoundState
 from hpc_fl.errors import listed
-from hpc_fl.strategies import Ensemble
 from hpc_fl.strategies.streams import split_into_fragments
 
 
@@ -60,8 +59,9 @@ class Checkpointer:
         self._spread = context.stages is not None and any(allgather_json(self._world, spread))
         self._model_file: Path | None = None
         self._host_tensors: dict[str, Tensor] = {}
+        family = getattr(rounds, "strategy", config.strategy.spec).family
         # These runs end with another module than the one that they train.
-        assembles = config.mode is Mode.VERTICAL or isinstance(getattr(rounds, "strategy", None), Ensemble)
+        assembles = config.mode is Mode.VERTICAL or family == "ensemble"
         self._frozen = FrozenWeights(context, {} if assembles else frozen_keys(context))
         self._has_stored_frozen = False
 

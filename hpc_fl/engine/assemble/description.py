@@ -14,7 +14,6 @@ from hpc_fl.comm.mpi.library import hidden_mpi_warning
 from hpc_fl.comm.runtime import is_torch
 from hpc_fl.config import Config
 from hpc_fl.config.aggregators import Robust
-from hpc_fl.config.strategies import DECENTRALISED
 from hpc_fl.core.slots import running_statistics
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
@@ -61,7 +60,7 @@ def describe_run(context: RunContext) -> dict[str, str]:
 
 
 def _describe_topology(schedule: Schedule, config: Config) -> str:
-    if config.exchange.codec.name != "identity":  # The gap bounds only uncompressed mixing.
+    if config.exchange.compresses:  # The gap bounds only uncompressed mixing.
         return f"{schedule.name} (spectral gap {schedule.spectral_gap():.3g})"
     rounds = schedule.rounds_to_consensus()
     promise = "no promise of consensus" if rounds is None else f"1/1000 of the distance in {rounds} rounds"
@@ -177,7 +176,7 @@ def _on_optimizer(context: RunContext) -> Iterator[str]:
 
 
 def _on_exchange(context: RunContext) -> Iterator[str]:
-    exchange, strategy = context.config.exchange, context.config.strategy.name
+    exchange, strategy = context.config.exchange, context.config.strategy
     if codec_is_idle(context.config, context.transport.size):
         yield (
             f"one rank: nothing is sent, so {exchange.codec.name} encodes nothing; "
@@ -192,13 +191,13 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
             f"warning: exchange.aggregator: {rule.name} leaves out none of {updates} updates (bucket: "
             f"{rule.bucket}), so it is the plain mean, which a single Byzantine party can corrupt"
         )
-    if isinstance(rule, Robust) and not rule.compares_updates and strategy in ("scaffold", "feddyn", "admm"):
+    if isinstance(rule, Robust) and not rule.compares_updates and strategy.spec.sums_updates:
         yield (
-            f"warning: exchange.aggregator: {rule.name} bounds each round, but {strategy} accumulates a "
-            "party's updates, so a persistent attacker gains influence. The median does not allow that."
+            f"warning: exchange.aggregator: {rule.name} bounds each round, but {strategy.name} accumulates "
+            "a party's updates, so a persistent attacker gains influence. The median does not allow that."
         )
-    if context.schedule is not None and strategy not in DECENTRALISED:
-        yield f"{strategy} without a server is D-PSGD: all parties have equal weight, whatever their size"
+    if context.schedule is not None and strategy.spec.family != "gossip":
+        yield f"{strategy.name} without a server is D-PSGD: parties have equal weight, whatever their size"
     if context.schedule is not None:
         yield from context.schedule.notes
         yield from gossip_notices(context.exchange_context(), context.schedule)

@@ -22,7 +22,6 @@ from hpc_fl.config.data import unset_division
 from hpc_fl.config.exchange import FromFile
 from hpc_fl.config.functions import import_function as import_function  # noqa: PLC0414 - re-exported
 from hpc_fl.config.section import Custom, Named
-from hpc_fl.config.strategies import DECENTRALISED
 from hpc_fl.data.local import FirstReading
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.addons.loader import load_built_in
@@ -159,7 +158,7 @@ def make_decentralised(config: Config) -> strategies.Decentralised:
     Raises:
         ConfigError: If the user's own strategy is not a :class:`Decentralised`.
     """
-    if config.strategy.name not in DECENTRALISED and not isinstance(config.strategy, Custom):
+    if config.strategy.spec.family not in ("gossip", "custom"):
         return strategies.DPSGD()  # The configuration allows only plain fedavg here.
     strategy: strategies.Decentralised = component(config.strategy, "strategy")()
     _require_strategy_type(strategy, strategies.Decentralised, config.strategy, "no exchange.topology")
@@ -182,7 +181,7 @@ def _by_size(config: Config, size: int, sizes: Int64Array) -> RandomCohort:
     Their fixed point does not depend on who is drawn.
     """
     strategy, solver = config.strategy, config.training.solver
-    paired = (strategy.spec.by_share and strategy.name != "fednova") or (solver and solver.name == "cocoa")
+    paired = (strategy.spec.by_share and strategy.spec.keeps) or (solver and solver.name == "cocoa")
     by_samples = strategy.options().get("weighting", "samples") != "equal"
     return RandomCohort(config.parties, size, config.seed, sizes, unbiased=by_samples and not paired)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import PARTY_MODELS, SELECTION_SCORES
@@ -50,7 +50,6 @@ from hpc_fl.privacy.opened import OpenedSums
 from hpc_fl.privacy.sampling import SecretCohort
 from hpc_fl.strategies import MODEL, DiLoCo, Distil, Strategy
 from hpc_fl.strategies.dual import Dual
-from hpc_fl.strategies.scaffold import Scaffold
 from hpc_fl.strategies.streams import Fragment, Streams, split_into_fragments
 from hpc_fl.training.context import Round, with_round
 from hpc_fl.training.evaluation.evaluate import ConsensusEvaluator, Evaluator
@@ -79,12 +78,11 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
     if context.config.mode is not Mode.VERTICAL:  # Its parties exchange activations instead of updates.
         warn_of_full_link(context.exchange_context(), prints=context.world.rank == 0)
     context.parties.register_state(rounds.registry)
-    exchange = context.config.exchange
     if context.config.keeps_optimizer:
         rounds.registry.expect_party_state("optimizer")
     if context.config.training.local is not None:  # The function may keep state that no registry sees.
         rounds.registry.expect_party_state("function")
-    if exchange.codec.name != "identity" and exchange.keeps is not False:
+    if context.config.exchange.compresses and context.config.exchange.keeps is not False:
         rounds.registry.expect_party_state("exchange")
     if isinstance(context.drawn, SecretCohort) and context.drawn.rate is None:
         context.record.party_state = rounds.registry.party_components
@@ -102,8 +100,9 @@ def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
         return _gossip(context, measured)
     strategy = make_strategy(context.config)
     # A user's subclass of DiLoCo can stream too, which the configuration cannot know.
-    if isinstance(strategy, DiLoCo) and (strategy.fragments > 1 or strategy.delay):
-        return _streaming(context, strategy, measured)
+    outer = cast(DiLoCo, strategy)
+    if strategy.family == "outer_optimizer" and (outer.fragments > 1 or outer.delay):
+        return _streaming(context, outer, measured)
     return _global_model(context, strategy, measured)
 
 
@@ -179,13 +178,12 @@ def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums
     if config.exchange.secure is not None and config.data.local:
         every, keep = config.checkpoint.every, config.checkpoint.keep
         yield OpenedRounds(opened, present_parties(context), None if every is None else every * keep)
-    if isinstance(strategy, Scaffold | Dual) and allows_absent_sites(config):
-        lossless = config.exchange.codec.name == "identity"
+    if strategy.sums_updates and allows_absent_sites(config):
+        lossless = not config.exchange.compresses
         yield StateRestart(context.parties.sizes.tolist(), lossless, prints=context.transport.rank == 0)
-    if isinstance(strategy, Distil):
-        yield make_distillation(
-            strategy, model, context.work, context.parties, context.transport, context.ledger, context.spans
-        )
+    if strategy.family == "distillation":
+        parts = context.work, context.parties, context.transport, context.ledger, context.spans
+        yield make_distillation(cast(Distil, strategy), model, *parts)
     if config.training.prune is not None:
         yield make_pruning(config.training.prune, model, stale_starts=config.mode.trains_in_background)
     if isinstance(context.executor, Cocoa):

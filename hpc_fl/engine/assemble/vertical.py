@@ -34,7 +34,7 @@ def make_vertical(context: RunContext, shared: dict[str, Any]) -> VerticalRounds
     assert parties.test is not None
     first = next(rank for rank, hosted in enumerate(parties.placement) if 0 in hosted)
     recipe = None if linked is None else linked.own_recipe
-    dense = section.codec.name == "identity"
+    dense = not section.compresses
     transforms, mechanism = _protection(context.exchange_context())
     return VerticalRounds(
         parties=context.config.parties,

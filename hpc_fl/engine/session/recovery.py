@@ -215,7 +215,7 @@ class Recovery:
             return None
         attempt, drops = self._elastic.attempt, context.config.elastic.residuals == "drop"
         # Replicas of the inner state would undo the savings of a lossy codec.
-        drops_inner = context.config.exchange.codec.name != "identity" and not before.replicates_inner_state
+        drops_inner = context.config.exchange.compresses and not before.replicates_inner_state
 
         def droppable(name: str) -> bool:
             return drops and (rounds.is_residual(name) or (drops_inner and rounds.is_inner_state(name)))

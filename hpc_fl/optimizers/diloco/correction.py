@@ -35,7 +35,8 @@ class Correction:
         was_corrected: Whether a state that does not name its method was corrected.
 
     Attributes:
-        matters: Whether the codec is coarse. Otherwise there is nothing to agree on or to save.
+        is_coarse: Whether the codec is coarse. Otherwise only a guard that has raised an alarm is saved.
+        matters: Whether the codec is or may be coarse. Otherwise there is nothing to agree on.
     """
 
     def __init__(
@@ -48,11 +49,12 @@ class Correction:
     ) -> None:
         self._server, self._switch, self._was_corrected = server, switch, was_corrected
         self._delay = FeedbackDelay(codec, codec is not None, SCRIPT)
-        self.matters = self._delay.is_long
         has_feedback = bool(getattr(codec, "needs_feedback", False))
+        self.is_coarse = self._delay.is_long
+        self.matters = self.is_coarse or (has_feedback and self._delay.is_unknown)
         self._is_on = (switch is None or bool(switch)) and has_feedback
         # torch.distributed.checkpoint refuses an earlier checkpoint that lacks any entry of a new state.
-        self._is_saved = self.matters and (has_feedback or was_corrected)
+        self._is_saved = self.is_coarse and (has_feedback or was_corrected)
         self._local_lr, self._is_adaptive = 0.0, False
         self._has_begun, self._last_warning = False, ""
 
@@ -99,7 +101,8 @@ class Correction:
 
     def guard_state(self, number: int) -> dict[str, Tensor]:
         """Return the entries of :meth:`state` for a fragment's guard. The first one's have no prefix."""
-        state = guard.state() if (guard := self._exchanges[number].guard) else {}
+        guard = self._exchanges[number].guard
+        state = guard.state() if guard and (self.is_coarse or guard.detected) else {}
         return flatten_state({f"guard.{number}": state}) if number else state
 
     def state(self) -> dict[str, Tensor]:
@@ -121,7 +124,7 @@ class Correction:
         """Continue from a :meth:`state`, or from a state of an earlier release."""
         saved = state[_STATE].tolist() if _STATE in state else (self._was_corrected, 0.0, False)
         was_on, self._local_lr, self._is_adaptive = bool(saved[0]), saved[1], bool(saved[2])
-        if self._switch is None:
+        if self._switch is None and self.is_coarse:
             if not was_on and _STATE not in state and self._exchanges[0].guard and self._across.island.first:
                 self._warn(
                     "the saved state continues as it began, with a momentum that error feedback can make "

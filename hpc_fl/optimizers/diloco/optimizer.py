@@ -135,7 +135,7 @@ class DiLoCo(OuterLoop):
         correction = Correction(
             self._strategy, self._codec if is_correctable else None, self.delay_compensation
         )
-        self._prepare(shard, correction, saves_work=correction.matters)
+        self._prepare(shard, correction, saves_work=correction.is_coarse)
         if self.state is None:
             shard.fragments(self.fragments, shard.parameters)  # It raises if there are too few parameters.
 

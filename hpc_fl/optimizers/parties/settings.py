@@ -1,6 +1,6 @@
 """The codec, the strategy and the graph of a federation, with the defaults that ``train`` gives them."""
 
-from collections.abc import Mapping
+from pkgutil import resolve_name
 from typing import Final, TypeAlias
 
 from hpc_fl import strategies
@@ -8,17 +8,9 @@ from hpc_fl.compression import Codec, Identity, OneBit
 from hpc_fl.compression.registry import CODECS, named_codec
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.gossip import topology as graphs
+from hpc_fl.strategies.specs import SPECS
 
 AnyStrategy: TypeAlias = strategies.Strategy | strategies.Decentralised
-_SERVERS: Final[Mapping[str, type[AnyStrategy]]] = {
-    "fedavg": strategies.FedAvg,
-    "fedavgm": strategies.FedAvgM,
-    "fedadam": strategies.FedAdam,
-    "fedyogi": strategies.FedYogi,
-    "fedadagrad": strategies.FedAdagrad,
-}
-_GOSSIP: Final[Mapping[str, type[AnyStrategy]]] = {"dpsgd": strategies.DPSGD, "sgp": strategies.SGP}
-"""These two tables hold the strategies that leave the local loop unchanged. The first is the default."""
 _GRAPHS: Final = (
     "ring", "directed_ring", "star", "complete", "hypercube", "exponential", "one_peer_exponential",
     "one_peer_hypercube", "base", "random_matching", "grid", "torus", "random_regular", "erdos_renyi",
@@ -40,8 +32,14 @@ def codec_of(given: Codec | str | None, *, gossips: bool) -> Codec | None:
 
 
 def strategy_of(given: AnyStrategy | str | None, *, gossips: bool) -> AnyStrategy:
-    """Return the strategy for an object or a name."""
-    table = _GOSSIP if gossips else _SERVERS
+    """Return the strategy for an object or a name. The default is the first that suits a script's loop."""
+    table: dict[str, type[AnyStrategy]] = {
+        name: resolve_name(f"{strategies.__name__}.{spec.made_by}")
+        for name, spec in SPECS.items()
+        if spec.family == ("gossip" if gossips else "averaging")
+        and spec.any_local_steps
+        and not (spec.keeps_optimizer or spec.pairwise)
+    }
     if given is None or (isinstance(given, str) and given in table):
         return table[given or next(iter(table))]()
     if isinstance(given, str) or type(given) not in table.values() or getattr(given, "overlap", False):

@@ -4,6 +4,7 @@ All such options are declared here, and each is rejected by name before training
 """
 
 from collections.abc import Mapping
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -16,7 +17,7 @@ from hpc_fl.data.source import BatchSource, Source
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.errors import ConfigError
-from hpc_fl.strategies import Distil, Ensemble, Strategy
+from hpc_fl.strategies import Distil, Strategy
 
 
 def options_needing_tensors(config: Config) -> list[str]:
@@ -40,10 +41,9 @@ def options_needing_random_access(config: Config) -> list[str]:
             "training.balance_classes": training.balance_classes,
             "training.steps_by without training.speeds": bool(training.steps_by and training.speeds is None),
             "cohort: power_of_choice": config.cohort.name == "power_of_choice",
-            f"strategy: {config.strategy.name} with full gradients": bool(
-                strategy and strategy.whole_gradient
-            ),
-            "strategy: distil without strategy.shared": isinstance(strategy, Distil) and not strategy.shared,
+            f"strategy: {config.strategy.name} with full gradients": strategy.whole_gradient,
+            "strategy: distil without strategy.shared": strategy.family == "distillation"
+            and not cast(Distil, strategy).shared,
             "student": config.student is not None,
         }
     )
@@ -78,9 +78,9 @@ def require_supported_batches(
         collated: Whether a ``collate_fn`` makes the batches, so that their shapes may vary.
         classes_first: Whether a cross-entropy takes the classes from the logits' second dimension.
     """
-    strategy, inputs = _strategy(config), example.inputs
-    distilling = _chosen({"strategy: distil": isinstance(strategy, Distil), "student": bool(config.student)})
-    combining = [*distilling, *_chosen({"strategy: ensemble": isinstance(strategy, Ensemble)})]
+    family, inputs = _strategy(config).family, example.inputs
+    distilling = _chosen({"strategy: distil": family == "distillation", "student": bool(config.student)})
+    combining = [*distilling, *_chosen({"strategy: ensemble": family == "ensemble"})]
     stacks = isinstance(inputs, Tensor) and (inputs.is_floating_point() or not collated) and not call.shifted
     stacks = stacks and example.rows == len(example)
     unmet = {
@@ -108,5 +108,5 @@ def _solver(config: Config) -> str | None:
     return None if config.training.solver is None else config.training.solver.name
 
 
-def _strategy(config: Config) -> Strategy | None:
-    return make_strategy(config) if config.exchange.topology is None else None
+def _strategy(config: Config) -> Strategy:
+    return make_strategy(config) if config.exchange.topology is None else Strategy()

@@ -25,7 +25,6 @@ from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.group import implemented_hooks
 from hpc_fl.engine.rounds.visits import state_that_training_reads
 from hpc_fl.errors import ConfigError
-from hpc_fl.strategies import DiLoCo, Distil, Ensemble
 from hpc_fl.training.division import Division
 from hpc_fl.training.executor import LocalWork
 
@@ -99,7 +98,7 @@ def local_obstacle(
     if model is not None and (kept := state_that_training_reads(model)):
         return f"each party keeps its own {kept[0]}"
     strategy = make_strategy(config)  # The configuration cannot know the base class of a user's strategy.
-    if strategy.paired or isinstance(strategy, DiLoCo | Distil | Ensemble):
+    if strategy.paired or strategy.family in ("outer_optimizer", "distillation", "ensemble"):
         return f"{type(strategy).__name__} ties parties to ranks"
     return None if config.comm.move_parties else _doubt(parties, callbacks)
 

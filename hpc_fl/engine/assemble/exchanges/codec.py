@@ -13,8 +13,10 @@ from hpc_fl.compression.backends.choice import cuda
 from hpc_fl.compression.backends.cupy_launcher import import_cupy, why_no_cupy
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.compression.registry import CODECS, needs_cupy
+from hpc_fl.compression.specs import Spec
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.codecs import CodecSection
+from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.section import Custom
 from hpc_fl.core.flat import FlatModel, Segment
 from hpc_fl.core.multidevice import HostFallbackWarning
@@ -73,6 +75,18 @@ def build_codec(section: CodecSection, segments: Sequence[Segment], seed: int) -
     return codec
 
 
+def declared_codec(section: CodecSection) -> Spec:
+    """Return what the codec declares. A user's codec is built for that, and a duck-typed one says nothing."""
+    with _as_config_error():
+        codec = component(section, "exchange.codec")() if isinstance(section, Custom) else None
+    return codec if isinstance(codec, Codec) else section.spec
+
+
+def uses_feedback(section: ExchangeSection, codec: Spec) -> bool:
+    """Return whether the codec gets error feedback. The section cannot tell if a user's is unbiased."""
+    return not codec.unbiased if section.keeps is None else section.keeps
+
+
 def with_own_codec_collective(config: Config, ranks: int) -> Config:
     """Resolve ``exchange.collective: auto`` to the collective that a user's codec prefers.
 
@@ -84,8 +98,7 @@ def with_own_codec_collective(config: Config, ranks: int) -> Config:
     undecided = isinstance(section.codec, Custom) and section.collective == "auto"
     if not undecided or section.topology is not None or ranks == 1:
         return config
-    with _as_config_error():
-        codec = component(section.codec, "exchange.codec")()
+    codec = declared_codec(section.codec)
     if not isinstance(codec, Codec) or not codec.carried_by:
         return config
     if config.parallel.splits and codec.carried_by[0] != "sharded":  # The others cannot use host copies.

@@ -8,6 +8,7 @@ from typing import Any
 
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry.log import print_and_log
+from hpc_fl.engine.assemble.exchanges.codec import declared_codec, uses_feedback
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.strategies import Strategy
 from hpc_fl.strategies.delay import TRAIN, FeedbackDelay, momentum_of
@@ -19,9 +20,9 @@ def codec_is_idle(config: Config, ranks: int) -> bool:
 
 
 def delay_of(config: Config, ranks: int) -> FeedbackDelay:
-    section = config.exchange
-    has_residuals = bool(section.keeps) and section.topology is None and not codec_is_idle(config, ranks)
-    return FeedbackDelay(section.codec.spec, has_residuals, TRAIN)
+    section, codec = config.exchange, declared_codec(config.exchange.codec)
+    is_in_use = section.topology is None and not codec_is_idle(config, ranks)
+    return FeedbackDelay(codec, is_in_use and uses_feedback(section, codec), TRAIN)
 
 
 def _is_adaptive(config: Config) -> bool:

@@ -23,7 +23,7 @@ from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.core.flat import STATISTICS, Segment
 from hpc_fl.engine.assemble.exchanges.aggregation import make_aggregator, make_statistics_rule
-from hpc_fl.engine.assemble.exchanges.codec import make_codec
+from hpc_fl.engine.assemble.exchanges.codec import declared_codec, make_codec, uses_feedback
 from hpc_fl.engine.assemble.exchanges.delay import compensation_options
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.paired import (
@@ -72,12 +72,6 @@ def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = Fals
         raise ConfigError(f"exchange.error_feedback with exchange.codec: {codec.name}: {error}") from error
 
 
-def uses_feedback(section: ExchangeSection, codec: Codec) -> bool:
-    """Return whether the codec gets error feedback."""
-    # The configuration cannot tell whether a user's codec is unbiased.
-    return not codec.unbiased if section.keeps is None else section.keeps
-
-
 def sparse_scheme(section: ExchangeSection) -> str:
     """Return the sparse sum's scheme. With one level, no choice may depend on where the ranks run."""
     return "exact" if section.sparse.scheme == "auto" and section.levels == 1 else section.sparse.scheme
@@ -110,7 +104,7 @@ def make_exchange(
         "layouts": layouts,
         "device": model.device,
         "spans": context.spans,
-        "sparse": config.exchange.codec.spec.selects,
+        "sparse": declared_codec(config.exchange.codec).selects,
     }
     if tracked := tracked_buffers(config, strategy):
         damping = damping_of(context, parameters)
@@ -223,7 +217,7 @@ def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> colle
         options = {"collective": collectives.Sharded}
     options["levels"] = section.levels
     options["decay"] = 1.0 if paired else section.error_feedback.decay
-    feedback = uses_feedback(section, codec) or (paired and section.codec.name != "identity")
+    feedback = uses_feedback(section, codec) or (paired and section.compresses)
     compressed = collectives.reduction(
         context.transport, codec, feedback=feedback, mean=False, ledger=context.ledger, **options
     )

@@ -27,7 +27,7 @@ from hpc_fl.gossip.training import (
     momentum_lasts,
     warnings_of,
 )
-from hpc_fl.strategies import MODEL, Decentralised, GradientTracking
+from hpc_fl.strategies import MODEL, Decentralised
 from hpc_fl.strategies.decentralised import MASS
 
 MakeMixer = Callable[[Transport, Ledger, Placement], Mixer]
@@ -153,7 +153,7 @@ def _check_clipping(context: ExchangeContext, strategy: Decentralised, schedule:
             f"exchange.gossip.radius: {name} mixes {schedule.name} by push-sum, whose weights do not match "
             "clipped models. Use dpsgd on an undirected or regular topology, or remove the radius."
         )
-    if isinstance(strategy, GradientTracking) and not schedule.symmetric:
+    if strategy.tracks_gradients and not schedule.symmetric:
         raise ConfigError(
             f"exchange.gossip.radius: on the directed topology {schedule.name} a sender cannot know what its "
             f"neighbour clipped, so the corrections of {name} no longer sum to zero. Use an undirected "

@@ -12,7 +12,6 @@ from hpc_fl.comm.runtime import is_torch
 from hpc_fl.comm.staging import reduces_device_memory, takes_device_memory
 from hpc_fl.comm.threads.transport import InProcessTransport
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression.specs import ChunksSpec
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.transport import options_that_need_mpi
 from hpc_fl.config.exchange import ExchangeSection
@@ -58,6 +57,6 @@ def _nccl_sends(exchange: ExchangeSection) -> bool:
     if exchange.secure is not None or exchange.carrier == "allgather":
         return False
     if exchange.carrier == "sparse":
-        on_host = exchange.sparse.global_k or isinstance(exchange.codec.spec, ChunksSpec)
+        on_host = exchange.sparse.global_k or exchange.codec.spec.selects_in_chunks
         return exchange.sparse.scheme not in ("doubling", "regions") and not on_host
     return exchange.dense.algorithm in ("auto", "mpi")

@@ -22,8 +22,8 @@ from hpc_fl.compression import Codec
 from hpc_fl.config import Config
 from hpc_fl.config.load import apply_overrides
 from hpc_fl.core.telemetry.log import print_and_log
-from hpc_fl.engine.assemble.exchanges.codec import build_codec
-from hpc_fl.engine.assemble.exchanges.exchange import sparse_scheme, uses_feedback
+from hpc_fl.engine.assemble.exchanges.codec import build_codec, uses_feedback
+from hpc_fl.engine.assemble.exchanges.exchange import sparse_scheme
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.paired import paired_buffers
 from hpc_fl.engine.assemble.parts import make_strategy
@@ -49,7 +49,7 @@ def warn_of_full_link(context: ExchangeContext, *, prints: bool) -> None:
         prints: Whether this rank shows the warning.
     """
     config, model, transport = context.config, context.model, context.transport
-    if transport.local_size == transport.size or config.exchange.codec.name == "identity":
+    if transport.local_size == transport.size or not config.exchange.compresses:
         return
     counts = {transport.local_size}
     if gate_of(transport) is None:  # Sites do not describe their machines to each other.

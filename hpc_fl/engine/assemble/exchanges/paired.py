@@ -7,16 +7,15 @@ exactly what the server does. Where an update can change on its way, the exchang
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import sqrt
 from typing import Final
 
-from hpc_fl.compression import QSGD, RandomK
+from hpc_fl.compression import Codec
 from hpc_fl.config import Config
 from hpc_fl.core.flat import Segment
-from hpc_fl.engine.assemble.exchanges.codec import build_codec
+from hpc_fl.engine.assemble.exchanges.codec import build_codec, declared_codec
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.errors import ConfigError
-from hpc_fl.strategies import Distil, Strategy
+from hpc_fl.strategies import Strategy
 
 _COHORTS_OF_DIFFERENCES: Final = ("lazy", "ornstein_uhlenbeck")
 _MOST_VARIANCE: Final = 1.25
@@ -33,12 +32,10 @@ def tracked_buffers(config: Config, strategy: Strategy) -> tuple[str, ...]:
     """Return the buffers whose applied rows are needed and can differ from the reported ones."""
     section = config.exchange
     altered = bool(section.transforms) or section.aggregator.name != "mean"
-    if isinstance(strategy, Distil):  # The teachers are the parties' models as the server accepted them.
+    if strategy.family == "distillation":  # The teachers are the models that the server has accepted.
         return ("update",) if altered or config.attack is not None else ()
     feedback, secure = section.error_feedback, section.secure
-    delivers_all = section.codec.name == "identity" or (
-        section.keeps and feedback.decay == 1 and not feedback.momentum
-    )
+    delivers_all = not section.compresses or (section.keeps and feedback.decay == 1 and not feedback.momentum)
     rounded = secure is not None and secure.bits < 32
     return paired_buffers(config, strategy) if altered or rounded or not delivers_all else ()
 
@@ -52,7 +49,7 @@ def damping_of(context: ExchangeContext, segments: Sequence[Segment]) -> float:
     section = context.config.exchange
     encodes = section.carrier == "allgather" or section.secure is not None or context.transport.size > 1
     variance = _variance(context, segments) if encodes else 0.0
-    return 1 / (1 + variance) if variance > _MOST_VARIANCE or section.codec.name == "randomk" else 1.0
+    return 1 / (1 + variance) if variance > _MOST_VARIANCE or declared_codec(section.codec).linear else 1.0
 
 
 def retained_residual(context: ExchangeContext, segments: Sequence[Segment]) -> float:
@@ -65,8 +62,7 @@ def retained_residual(context: ExchangeContext, segments: Sequence[Segment]) -> 
     """
     section = context.config.exchange
     if not context.config.comm.servers:
-        exact = section.codec.name == "identity"
-        return 1.0 if exact else section.error_feedback.decay if section.keeps else 0.0
+        return 1.0 if not section.compresses else section.error_feedback.decay if section.keeps else 0.0
     if _variance(context, segments) > _MOST_VARIANCE:
         raise ConfigError(
             f"comm.servers: strategy {context.config.strategy.name} needs error feedback on the servers, "
@@ -77,12 +73,6 @@ def retained_residual(context: ExchangeContext, segments: Sequence[Segment]) -> 
 
 
 def _variance(context: ExchangeContext, segments: Sequence[Segment]) -> float:
-    """Return a bound on E|Q(x) - x|^2 / |x|^2 for a built-in unbiased codec, and 0 for any other."""
-    config, n = context.config, sum(segment.stop - segment.start for segment in segments)
-    if config.exchange.codec.name not in ("qsgd", "randomk"):
-        return 0.0
-    codec = build_codec(config.exchange.codec, segments, config.seed)
-    if isinstance(codec, QSGD) and codec.unbiased:
-        levels = 2 ** (codec.width - 1) - 1
-        return (sqrt(1 + min(codec.block, n) / levels**2) - 1) / 2
-    return n / codec.amount(n) - 1 if isinstance(codec, RandomK) and codec.unbiased else 0.0
+    n = sum(segment.stop - segment.start for segment in segments)
+    codec = build_codec(context.config.exchange.codec, segments, context.config.seed)
+    return codec.relative_variance(n) if isinstance(codec, Codec) else 0.0

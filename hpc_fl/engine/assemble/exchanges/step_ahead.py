@@ -9,10 +9,12 @@ from hpc_fl.config import options as o
 from hpc_fl.config.compatibility.settings import restricted_settings
 from hpc_fl.config.modes import Mode
 from hpc_fl.engine.assemble.exchanges.delay import delay_of
+from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.exchange import Exchange, ReducedExchange
+from hpc_fl.strategies import Strategy
 
 _ALLOWED: Final = (
-    o.choices("strategy", "fedavg fedavgm fedadam fedyogi diloco")
+    o.strategies(lambda one: one.steps_ahead)
     | o.LOCAL_STEPS
     | o.WHOLE_MODEL_STEPS
     | o.UNEVEN_STEPS
@@ -36,8 +38,13 @@ def may_step_ahead(config: Config, ranks: int) -> bool:
     """Return whether a run's options allow it. Under the sharded collective, as for 1-bit, it diverges."""
     exchange = config.exchange
     is_wanted = exchange.carrier == "sparse" and exchange.delay_compensation is not False
-    is_plain = config.mode is Mode.SYNCHRONOUS and not config.data.local and delay_of(config, ranks).is_long
-    return is_wanted and is_plain and all(one.option in _ALLOWED for one in restricted_settings(config))
+    is_plain = is_wanted and config.mode is Mode.SYNCHRONOUS and not config.data.local
+    unlisted = {one.option for one in restricted_settings(config)} - _ALLOWED
+    if is_plain and unlisted == {"strategy=custom"}:
+        # What the strategy inherits from a built-in one stands in a specification, and does not count.
+        own = (vars(kind) for kind in type(make_strategy(config)).__mro__ if issubclass(kind, Strategy))
+        unlisted = set() if next((one["steps_ahead"] for one in own if "steps_ahead" in one), 0) else unlisted
+    return is_plain and not unlisted and delay_of(config, ranks).is_long
 
 
 def start_ahead(config: Config, exchange: Exchange, *, own_hooks: bool) -> Compressed | None:

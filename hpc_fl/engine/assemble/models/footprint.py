@@ -38,17 +38,6 @@ _PROBE: Final = 8
 _MOST_NODES: Final = 512
 """A graph of this size stands for larger ones, which take long to build and get the same gossip method."""
 
-_STRATEGY_TEMPORARIES: Final = {
-    "scaffold": (2, 0),
-    "admm": (2, 0),
-    "easgd": (4, 1),
-    "ditto": (0.75, 1),
-    "distil": (5, 0),
-    "d2": (1, 1),
-    "ensemble": (1, 1),
-}
-"""Copies per rank and per training party while a strategy forms or applies its updates."""
-
 _MIXER_STATE: Final[dict[str | None, int]] = {"lookahead": 4, "choco": 2, "squeeze": 1}
 """Copies per party that a gossip method holds of each buffer that it mixes."""
 
@@ -148,7 +137,7 @@ class RunBuffers:
             config.rounds == 1
             or config.streams
             or config.exchange.warmup
-            or config.strategy.name == "ensemble"
+            or config.strategy.spec.family == "ensemble"
         ):
             return 1 + self._shared
         everybody = self._active == self.hosted and config.cohort.name == "all"
@@ -213,7 +202,7 @@ class RunBuffers:
             copies += self.hosted  # Residuals are kept per party.
         if config.cohort.name in ("lazy", "ornstein_uhlenbeck"):
             copies += 1 + self.hosted
-        if config.strategy.name == "scaffold" and getattr(make_strategy(config), "option", None) == 1:
+        if config.strategy.options().get("option") == 1:
             copies += self._active
         if config.training.prune is not None:
             copies += 0.25 + (config.training.prune.name == "lottery")
@@ -222,11 +211,11 @@ class RunBuffers:
     def _rollback(self) -> float:
         """Count the earlier party state that is kept until the round's updates have been accepted."""
         config = self.config
-        if config.rounds == 1 or config.strategy.name == "ensemble":
+        if config.rounds == 1 or config.strategy.spec.family == "ensemble":
             return 0
         optimizer = self._optimizer_state * config.keeps_optimizer + 1 - self._shared
         if self._gossip:  # Each party is accepted as soon as it has trained.
-            hooked = config.strategy.spec.corrects or config.strategy.name == "quasi_global"
+            hooked = config.strategy.spec.corrects or config.strategy.spec.adds_local_momentum
             return optimizer + self._gossip_buffers[1] * hooked
         return self._active * (optimizer + config.strategy.spec.keeps)
 
@@ -237,8 +226,7 @@ class RunBuffers:
 
     def _round_temporaries(self) -> float:
         config, exchange = self.config, self.config.exchange
-        tables = (_STRATEGY_TEMPORARIES, config.strategy.name), (_COHORT_TEMPORARIES, config.cohort.name)
-        pairs = (table.get(name, (0, 0)) for table, name in tables)
+        pairs = config.strategy.spec.temporaries, _COHORT_TEMPORARIES.get(config.cohort.name, (0, 0))
         local = sum(per_rank + self._active * per_party for per_rank, per_party in pairs)
         prune = config.training.prune
         pruning = 4 if prune is not None and prune.name != "structured" else 0
@@ -281,10 +269,12 @@ class RunBuffers:
     @property
     def _flat_gradient(self) -> bool:
         """Whether the gradients are moved into a flat buffer before each optimiser step."""
+        spec = self.config.strategy.spec
         return (
             self.config.training.clip_norm is not None
-            or self.config.strategy.spec.corrects
-            or self.config.strategy.name in ("fedsgd", "quasi_global", "distil")
+            or any(
+                (spec.corrects, spec.gradient_only, spec.adds_local_momentum, spec.family == "distillation")
+            )
             or any(one.dtype != torch.float32 for one in self._trained.values())
         )
 
@@ -294,7 +284,7 @@ class RunBuffers:
 
     @property
     def _secure_sparse(self) -> bool:
-        return self.config.exchange.secure is not None and self.config.exchange.codec.name == "randomk"
+        return self.config.exchange.secure is not None and self.config.exchange.compresses
 
     @property
     def _grouped(self) -> bool:
@@ -399,7 +389,7 @@ class RunBuffers:
     @cached_property
     def _payload(self) -> float:
         """The size of one payload, or 0 if the configuration does not determine it."""
-        if self._codec is None or self._codec.name == "threshold":
+        if self._codec is None or not self._codec.has_known_size:
             return 0
         return self._codec.nbytes(sum(map(prod, self.built.shared_shapes))) / (4 * self._elements)
 

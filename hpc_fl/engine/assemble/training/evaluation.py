@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from inspect import signature
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from hpc_fl.comm.gate.kinds.scores import METRIC_STATES
 from hpc_fl.comm.threads.transport import solo
@@ -186,14 +186,14 @@ def score_model(context: RunContext, model: FlatModel, loss: Loss) -> Scores:
 def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: UserMetrics | None) -> Evaluator:
     """Build the evaluator of a global model, or of an ensemble. Every rank must call this."""
     targets = targets_of(context.parties.recipe, context.work.loss) if context.model.call.plain else ()
-    if not isinstance(strategy, Ensemble):
+    if strategy.family != "ensemble":
         return make_evaluator(Evaluator, context, metrics, targets=targets)
     if context.parties.test is None:
         raise ConfigError(
             "strategy: ensemble is measured on held-out samples that all ranks have: set data.test"
         )
-    loss = standard_loss(evaluation_loss(context.work.loss))
-    if strategy.combine == "vote" and loss is not LOSSES["cross_entropy"]:
+    loss, combine = standard_loss(evaluation_loss(context.work.loss)), cast(Ensemble, strategy).combine
+    if combine == "vote" and loss is not LOSSES["cross_entropy"]:
         raise ConfigError(
             "strategy.combine: got 'vote', which needs cross-entropy over classes in the logits' last "
             "dimension; expected mean"
@@ -206,7 +206,7 @@ def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: User
             f"for {ranks} ranks on a machine with {format_bytes(memory)}: take fewer parties, or strategy: "
             "distil"
         )
-    options = {"placement": context.parties.placement, "combine": strategy.combine}
+    options = {"placement": context.parties.placement, "combine": combine}
     return make_evaluator(EnsembleEvaluator, context, metrics, **options)
 
 

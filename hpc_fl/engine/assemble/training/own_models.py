@@ -21,7 +21,7 @@ _SMALLEST_PART: Final = 256
 def is_personalised(context: RunContext) -> bool:
     """Return whether the parties are meant to end with different models."""
     config = context.config
-    if config.mode is Mode.VERTICAL or config.streams or config.strategy.name == "ensemble":
+    if config.mode is Mode.VERTICAL or config.streams or config.strategy.spec.family == "ensemble":
         return False
     if personal_patterns(config) or "local" in config.training.buffers.values():
         return True
