@@ -36,7 +36,7 @@ from hpc_fl.engine.notices import (
     MixingWatch,
     ReplicationWatch,
     gather_causes,
-    logit_notices,
+    logit_warnings,
     round_notices,
 )
 from hpc_fl.engine.round_clock import Due, RoundClock
@@ -343,6 +343,8 @@ class Federation:
         """Gather the ranks' measurements of the last round into one record, and emit it on rank 0."""
         own = self.records.measure()
         (record,) = self.records.gather(self.round, [(cohort, mixed, own)], scores)
+        if scores is not None and self._scores_logits and self._complete:
+            self.rounds.warnings += logit_warnings(self._transport, scores, is_local=self._config.data.local)
         self._emit(
             self.round, FinishedRound(cohort, mixed, self.rounds.causes, self.rounds.measured()), own, record
         )
@@ -363,8 +365,6 @@ class Federation:
         while self.rounds.warnings:
             self._recorder.emit(Notice(f"warning: {self.rounds.warnings.pop(0)}"))
         watched = [notice for watch in self._watches for notice in watch.notices(record)]
-        if self._scores_logits and (rounds_done == self.last or "reached" in record):
-            watched += logit_notices(record)
         for notice in (*round_notices(rounds_done, finished.cohort, finished.result, causes), *watched):
             self._recorder.emit(notice)
         self._recorder.emit(RoundFinished(rounds_done, self.last, record))

@@ -9,7 +9,7 @@ from math import ceil, isclose
 from statistics import fmean
 from typing import Any, Final
 
-from hpc_fl.comm.control import allgather_bytes
+from hpc_fl.comm.control import allgather_bytes, allgather_json
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import EXCLUSIONS
 from hpc_fl.comm.transport import Transport
@@ -20,6 +20,7 @@ from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.elastic.replicas import RECOVERY, REPLICATION
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.gossip.training import LEAST_MIXING
+from hpc_fl.training.evaluation.scores import Scores
 
 _MEASUREMENTS: Final = 5
 """The number of recent values of ``mixing_share`` that are averaged."""
@@ -54,15 +55,18 @@ def round_notices(
         yield Notice(f"{text}: {why}" if why else text)
 
 
-def logit_notices(record: Mapping[str, Any]) -> Iterator[Notice]:
-    """Warn if the final record of a binary task on logits shows that no target of 0 is predicted."""
-    accuracy, f1 = record.get("accuracy"), record.get("f1")
+def logit_warnings(transport: Transport, scores: Scores, *, is_local: bool) -> Iterator[str]:
+    """Warn if a binary task on logits predicts no 0, and no output lies outside [0, 1] (collective)."""
+    accuracy, f1 = scores.accuracy, scores.f1
     # This equality holds exactly if there is no true negative.
     if accuracy and f1 and accuracy < 1 and isclose(f1, 2 * accuracy / (1 + accuracy)):
-        yield Notice(
-            "warning: the model's output is above 0 for every test target of 0. If its outputs are "
-            "probabilities and no logits, the scores are wrong: return torch.logit(outputs, 1e-6)."
-        )
+        # Under data.local, a site keeps the range of its outputs to itself.
+        in_range = [scores.in_unit_range] if is_local else allgather_json(transport, scores.in_unit_range)
+        if True in in_range and False not in in_range:
+            yield (
+                "the model's output is above 0 for every test target of 0. If its outputs are "
+                "probabilities and no logits, the scores are wrong: return torch.logit(outputs, 1e-6)."
+            )
 
 
 class MixingWatch:

@@ -46,7 +46,7 @@ from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.training.batching.batches import plan_batches
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.evaluation.evaluate import Scores
-from hpc_fl.training.evaluation.measure import read_samples, score_terms, scores_of
+from hpc_fl.training.evaluation.measure import lie_in_unit_range, read_samples, score_terms, scores_of
 from hpc_fl.training.evaluation.targets import Target, score_targets
 from hpc_fl.training.executor import LocalWork, step_count
 from hpc_fl.training.objectives.losses import Loss, batch_loss
@@ -251,7 +251,8 @@ class VerticalRounds(Rounds):
                 metrics = self.metrics.compute()
             told = json.dumps((*scores_of(table), more, metrics)).encode()
         loss_, accuracy, f1, more, metrics = json.loads(broadcast_bytes(self._results, told, self.judge))
-        return Scores(loss_, accuracy, None, f1=f1, told=more, metrics=metrics)
+        in_range = None if outputs is None else lie_in_unit_range(outputs)
+        return Scores(loss_, accuracy, None, f1=f1, told=more, metrics=metrics, in_unit_range=in_range)
 
     def finish(self, folder: Path) -> Mapping[str, str]:
         if self.apart is None:

@@ -120,7 +120,8 @@ class Evaluator:
         return self._sampled_from[1]
 
     def _marked(self, scores: Scores) -> Scores:
-        """Return ``scores`` with the names of those that come from a sample."""
+        """Return ``scores`` with the names of those that come from a sample, and the outputs' range."""
+        scores = replace(scores, in_unit_range=self._measure.in_unit_range)
         sample, test, names = self.sample, self.own_test, list[str]()
         if sample is not None and sample.of_own_samples:
             names += ["party_accuracy", "by_party"]
@@ -246,7 +247,8 @@ class Evaluator:
         self.buffers.enter_mean(self.transport)
         sums, self._by_party = self._measure.total(self._share, self._part), None
         rows, _, parties = self._own_scores(None)
-        return self._with_local(Scores(float("nan"), None, None, repeated=True), sums, rows, parties)
+        scores = Scores(float("nan"), None, None, repeated=True, in_unit_range=self._measure.in_unit_range)
+        return self._with_local(scores, sums, rows, parties)
 
     def _own_scores(self, test: OwnTest | None) -> tuple[list[TargetRows], Values | None, list[PartyScores]]:
         """Return this rank's predictions for the targets, and its parties' sums and scores, if any.

@@ -73,6 +73,7 @@ class Measure:
         self._model, self._loss, self._fits = model, loss, fits
         self._transport, self._ledger = transport, ledger
         self._activation_bytes: int | None = None
+        self.in_unit_range: bool | None = None
 
     def total(
         self, store: PartyStore, part: tuple[int, int] = (0, 1), observe: Observer | None = None
@@ -124,6 +125,7 @@ class Measure:
             raise ModelError("metrics need logits and targets, but the model or its batches have none")
         outputs, targets = call.align(logits_of(returned), batch.targets)
         if loss.classifies and targets.numel():
+            self.in_unit_range = self.in_unit_range is not False and lie_in_unit_range(outputs)
             sums[1:] += _accuracy_and_f1_terms(loss, outputs, targets).sum(0) * targets[0].numel()
         if observe is not None:
             observe(outputs, targets)
@@ -140,6 +142,7 @@ class Measure:
         for outputs in self.outputs(x):
             targets = y[first : first + len(outputs)]
             found.append(score_terms(self._loss, outputs, targets))
+            self.in_unit_range = self.in_unit_range is not False and lie_in_unit_range(outputs)
             if observe is not None:
                 observe(outputs, targets)
             first += len(outputs)
@@ -262,6 +265,11 @@ def score_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
     if loss.classifies:
         found[:, 1:] = _accuracy_and_f1_terms(loss, outputs, targets)
     return found
+
+
+def lie_in_unit_range(outputs: Tensor) -> bool:
+    """Return whether no output lies outside [0, 1]. A single one proves that they are no probabilities."""
+    return not ((outputs < 0) | (outputs > 1)).any()
 
 
 def ratios(sums: Values) -> Values:

@@ -13,7 +13,7 @@ from hpc_fl.training.evaluation.binary_metrics import BinaryRows, Integers
 from hpc_fl.training.evaluation.measure import Spread, Values, scores_of
 from hpc_fl.training.evaluation.targets import Target, TargetRows, exact_scores
 
-_NOT_RECORDED: Final = ("told", "party_scores_on", "local", "repeated")
+_NOT_RECORDED: Final = ("told", "party_scores_on", "local", "repeated", "in_unit_range")
 _OF_CONSENSUS: Final = ("loss", "accuracy", "f1", "metrics", "consensus_distance")
 
 
@@ -95,12 +95,13 @@ class Scores:
         withheld: Why scores of all sites together are missing, under secure aggregation.
         withheld_by_party: Why scores of a party are missing, by its name.
         repeated: Whether nothing was summed, because other sites have already evaluated this round.
-        local: What only this rank knows, under ``data.local``. All other attributes are equal on all ranks.
+        local: What only this rank knows, under ``data.local``. The scores above are equal on all ranks.
         estimated: The names of the scores that come from an estimate of the consensus model, if any do.
         own_loss: The test loss of the parties' own models, in a personalised or gossip run.
         own_accuracy: Their test accuracy.
         own_metrics: The values of the user's metrics for them, by name.
         sampled: The names of the parties' scores that come from a fixed sample (``evaluate.samples``).
+        in_unit_range: Whether all outputs that this rank has scored lie in [0, 1], or None if it has none.
     """
 
     loss: float
@@ -123,6 +124,7 @@ class Scores:
     own_accuracy: float | None = None
     own_metrics: Mapping[str, float] | None = None
     sampled: Sequence[str] | None = None
+    in_unit_range: bool | None = field(default=None, compare=False, repr=False)
 
     def record(self) -> dict[str, Any]:
         """Return the scores as keys of a metrics record, without those that do not apply."""
