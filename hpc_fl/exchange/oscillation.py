@@ -14,7 +14,7 @@ The aggregate is all that the guard looks at, so privacy guarantees are unaffect
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import inf
+from math import inf, sqrt
 from typing import Final
 
 import numpy as np
@@ -61,6 +61,7 @@ class OscillationGuard:
         alarms: How often the damping has been raised.
         damping: The factor by which the residuals are to be multiplied in each round.
         is_bounded: Whether a local optimiser such as Adam bounds the updates. They then cannot grow much.
+        waiting: The rounds that an element waits. Until the residuals have filled, only a blow-up counts.
     """
 
     alarms: int
@@ -83,7 +84,7 @@ class OscillationGuard:
         filling: float = 1.0,
     ) -> None:
         self._on_detection, self.growth, self.is_bounded = on_detection, growth, False
-        self._sparse, self._filling = sparse, filling
+        self._sparse, self._filling, self.waiting = sparse, filling, 0.0
         self.restore({})
 
     @property
@@ -115,7 +116,10 @@ class OscillationGuard:
         # Aggregates that have shrunk to half of the first ones are converging, whatever their noise does.
         self._harmless = self._harmless or length / 2
         self._calmest = min(self._calmest or inf, length)
-        growth = length / self._calmest
+        filled = self.waiting + _WINDOW  # The average lags behind the aggregates by a window.
+        # An element then holds the noise of that many rounds, against a window's in the first average.
+        explained = sqrt(filled / _WINDOW) if self._rounds <= filled and not self.detected else 1.0
+        growth = length / self._calmest / explained
         # Growth makes up for up to half of the detour.
         urgency = 2.0 if self.is_bounded else min(max(1.0, growth / self._filling), 2.0)
         allowed = _MOST_DETOUR * progress / urgency

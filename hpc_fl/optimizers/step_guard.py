@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.optim import SGD, Optimizer
 
 from hpc_fl.compression import Codec
-from hpc_fl.compression.specs import Spec
+from hpc_fl.compression.specs import USUAL_RATIO, ChainSpec, ChunksSpec, SparsitySpec, Spec
 from hpc_fl.core.multidevice.tensor import parts_of
 from hpc_fl.core.state import State
 from hpc_fl.optimizers.delay_compensation import correctable_momentum
@@ -88,8 +88,11 @@ class StepGuard:
         delay = FeedbackDelay(codec, True, PER_STEP._replace(four_bits=four_bits))
         oscillation = delay.guard(0.0, warn, always=True)
         assert oscillation is not None
-        self._oscillation = oscillation
-        self._may_overshoot = reversals
+        selection = codec.sparsifier if isinstance(codec, ChainSpec) else codec
+        # A codec that sends no fixed share, such as 1-bit, is given the time of the usual top-k.
+        ratio = (selection.ratio if isinstance(selection, SparsitySpec) else None) or USUAL_RATIO
+        oscillation.waiting = codec.size / codec.keep if isinstance(codec, ChunksSpec) else 1 / ratio
+        self._oscillation, self._may_overshoot = oscillation, reversals
         self.restore({})
 
     @property

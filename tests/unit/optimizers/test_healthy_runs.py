@@ -33,19 +33,21 @@ RELEASED = {
     "falling loss and a new task": {"onebit": 0.114, "topk": 0.212, "ratio": 0.108},
 }
 """The lower of the losses that 0.3.0 and 0.4.0 reach in each run."""
+BEST_DENSE_RATES = {"calm": 0.4, "warm-up": 0.1, "alternating tasks": 0.1}
+"""The best of the rates 0.05 * 2**k without compression, over several seeds. The other runs' is 0.05."""
 
 
-def mlp(*widths):
-    torch.manual_seed(0)
+def mlp(*widths, seed=0):
+    torch.manual_seed(seed)
     layers = [one for pair in pairwise((64, *widths, 10)) for one in (nn.Linear(*pair), nn.ReLU())]
     return nn.Sequential(*layers[:-1])
 
 
-def final_loss(run, compression, make=None):
+def final_loss(run, compression, make=None, *, lr=0.05, seed=0):
     """Return the mean of the last three losses on two ranks, which are five steps apart."""
-    initial = mlp(64, 64, 64, 64) if run == "plateau" else mlp(128, 64)
+    initial = mlp(*(64, 64, 64, 64) if run == "plateau" else (128, 64), seed=seed)
     steps, momentum = (120, 0.5) if run == "calm" else (160, 0.9)
-    make = make or partial(torch.optim.SGD, lr=0.05, momentum=momentum)
+    make = make or partial(torch.optim.SGD, lr=lr, momentum=momentum)
 
     def script():
         model, draws, losses = copy.deepcopy(initial), torch.Generator().manual_seed(hvd.rank()), []
@@ -71,6 +73,13 @@ def final_loss(run, compression, make=None):
 @pytest.mark.parametrize("run", RELEASED)
 def test_a_healthy_run_is_silent_and_as_good_as_in_the_last_two_releases(run, codec):
     assert final_loss(run, CODECS[codec]) <= 1.05 * RELEASED[run][codec]
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("run", BEST_DENSE_RATES)
+def test_a_run_at_its_best_dense_rate_is_silent_and_converges(run, codec):
+    assert final_loss(run, CODECS[codec], lr=BEST_DENSE_RATES[run]) < 0.15
 
 
 def test_adam_is_warned_of_top_k_and_both_remedies_help():

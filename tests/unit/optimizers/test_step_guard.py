@@ -7,7 +7,7 @@ import pytest
 import torch
 from laws.ddp_ranks import Net, on_ranks, with_optimizer
 
-from hpc_fl.compression import OneBit, TopK
+from hpc_fl.compression import Chain, OneBit, QTopK, TopK
 from hpc_fl.optimizers.buckets.guard import BucketGuard
 from hpc_fl.optimizers.step_guard import StepGuard, guard_faults, sketch_of
 
@@ -37,6 +37,37 @@ def test_growing_reversals_start_a_remedy_which_a_resumed_run_keeps(codec):
 )
 def test_noise_and_reversals_that_do_not_grow_raise_no_alarm(gradients):
     assert not watched(OneBit(), gradients)[1]
+
+
+def swing(lengths):
+    """Return gradients of these relative lengths that turn in a circle, and so lead nowhere."""
+    angles = torch.arange(len(lengths)) * torch.pi / 4
+    return [size * (a.cos() * NOISE[0] + a.sin() * NOISE[1]) for size, a in zip(lengths, angles, strict=True)]
+
+
+@pytest.mark.parametrize(
+    ("codec", "steps"),
+    [
+        (TopK(0.01), 100),
+        (TopK(0.05), 20),
+        (Chain(TopK(0.02), OneBit()), 50),
+        (QTopK(256, 8), 32),
+        (OneBit(), 100),
+    ],
+)
+def test_moderate_growth_is_an_alarm_only_once_the_residuals_have_filled_also_after_a_resume(codec, steps):
+    gradients = swing([1.0] * 10 + [2.0] * (steps + 15))
+    guard, said = watched(codec, gradients[: steps + 10])
+    assert not said
+    resumed, said = watched(codec, [])
+    resumed.restore(guard.state())
+    for gradient in gradients[steps + 10 :]:
+        resumed.observe(gradient)
+    assert said
+
+
+def test_a_blow_up_is_an_alarm_while_the_residuals_fill():
+    assert watched(TopK(0.01), swing([1.15**step for step in range(30)]))[1]
 
 
 def test_a_sketch_is_about_as_long_as_its_gradients():
