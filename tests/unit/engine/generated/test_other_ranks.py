@@ -18,6 +18,7 @@ from hpc_fl.config.load import sections_in
 from hpc_fl.config.section import name_of
 from hpc_fl.engine.assemble import parts
 from hpc_fl.engine.rounds.registry import StateRegistry
+from hpc_fl.gossip.topology import from_edges
 
 ROUNDS = 40
 PLACES = {"two": "ab", "three": "abc"}
@@ -25,6 +26,11 @@ PLACES = {"two": "ab", "three": "abc"}
 OPTIONS = {"threshold": {"eps": 0.003}, "signsgd": {"scale": 0.003}, "randomk": {"ratio": 0.3}}
 EIGHT_BITS = {"name": "qsgd", "width": 8, "rounding": "nearest"}
 GOSSIP_CODECS = ("identity", "bf16", "onebit", "topk", "qsgd")
+OWN_GRAPHS = {"custom": f"{__name__}:line", "file": {"name": "file", "path": "line.edges"}}
+
+
+def line(parties):
+    return from_edges([(i, i + 1) for i in range(parties - 1)], undirected=True)
 
 
 def choices(section, key):
@@ -44,9 +50,12 @@ def cases():
     for name in ("onebit", "topk", "qsgd"):
         yield f"{name}-two-levels", {"codec": name, "levels": 2}
     sections = sections_in(exchange.ExchangeSection.model_fields["topology"].annotation)
-    for topology in sorted({name_of(one) for one in sections} - {None, "", "file", "hierarchical"}):
+    for topology in sorted({name_of(one) for one in sections} - {"hierarchical"}):
         for name in GOSSIP_CODECS:
-            yield f"{topology}-{name}", {"codec": name, "topology": topology}
+            # Public copies need neighbours that recur.
+            method = "squeeze" if topology == "random_matching" and name in ("onebit", "topk") else "auto"
+            section = {"codec": name, "topology": OWN_GRAPHS.get(topology, topology)}
+            yield f"{topology}-{name}", section | {"gossip": {"method": method}}
     for between in choices(exchange.Hierarchical, "between"):
         for name in GOSSIP_CODECS:
             yield f"hierarchical-{between}-{name}", hierarchical(name, between=between)
@@ -107,7 +116,9 @@ def assert_ends_near_controls(folder, section, places, **changes):
 
 
 @pytest.mark.parametrize("section", [pytest.param(section, id=name) for name, section in cases()])
-def test_a_run_resumes_from_two_ranks_on_three_and_from_three_on_two(section, tmp_path):
+def test_a_run_resumes_from_two_ranks_on_three_and_from_three_on_two(section, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "line.edges").write_text("".join(f"{i} {i + 1}\n" for i in range(7)))
     places = {"two": "aa", "three": "aab"} if "levels" in section else PLACES
     assert_ends_near_controls(tmp_path, section, places)
 
@@ -117,6 +128,22 @@ def test_hierarchical_gossip_resumes_when_the_same_ranks_are_on_other_machines(s
     section = hierarchical(EIGHT_BITS if strategy == "d2" else "onebit", between="ring")
     assert_ends_near_controls(tmp_path, section, {"first": "aabc", "second": "abbc"}, strategy=strategy)
     assert was_reset(tmp_path / "first-second")
+
+
+def test_hierarchical_gossip_does_not_drift_after_it_has_lost_a_rank(tmp_path):
+    """Outdated copies move the models in every round, which shows once the learning rate has decayed."""
+    training = {
+        "steps": 1, "executor": "loop", "optimizer": {"name": "SGD", "lr": 0.2},
+        "schedule": {"name": "CosineAnnealingLR", "T_max": 120},
+    }  # fmt: skip
+    settings = {"parties": 6, "training": training, "model": {"name": "mlp", "hidden": [128]}}
+    section = hierarchical("onebit", group="rank")
+    train(tmp_path / "start", "aaa", section, 60, **settings)
+    kept, lost = (
+        train(tmp_path / hosts, hosts, section, 120, tmp_path / "start", **settings).loss
+        for hosts in ("aaa", "aa")
+    )
+    assert lost < 1.1 * kept
 
 
 def test_hierarchical_gossip_resumes_on_machines_that_cannot_take_equally_many_parties(tmp_path):
