@@ -4,6 +4,7 @@ A copy has the source of the original's two classes, and does not derive from th
 its own, since the configuration reads the specifications once.
 """
 
+import gc
 import inspect
 import json
 import sys
@@ -71,6 +72,7 @@ def main():
             "training": {"steps": 2, "batch_size": 8, "executor": "loop"}, "checkpoint": {"every": None},
             "evaluate": {"every": 3}, "telemetry": {"progress": False, "report": False, "tensorboard": False},
         })  # fmt: skip
+        gc.freeze()  # Each run collects garbage, which would otherwise take half of the time.
         with tempfile.TemporaryDirectory() as folder:
             given = {"model": lambda: linear(80, 2), "dataset": data, "run_dir": f"{folder}/run"}
             model = run_ranks(2, lambda one: hpc_fl.train(config, transport=one, **given))[0].model
