@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor, nn, optim
+from torch.overrides import TorchFunctionMode
 
 from hpc_fl.elastic.scripts import RunStopped as RunStopped  # noqa: PLC0414
 from hpc_fl.elastic.scripts import describe_tensors
@@ -155,6 +156,15 @@ def _unapplied_copy(gradient: Tensor | None) -> Tensor | None:
     return None if gradient is None or gradient._version == applied else gradient.detach().clone()
 
 
+class _DetachingCopies(TorchFunctionMode):
+    """Lets ``copy.deepcopy`` take a tensor that has a graph, such as a loss, by copying only its values."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is Tensor.__deepcopy__ and not args[0].is_leaf:
+            return args[0].detach().clone()
+        return func(*args, **kwargs or {})
+
+
 class ObjectState:
     """Training state that can be rolled back to the last :meth:`commit`.
 
@@ -208,7 +218,8 @@ class ObjectState:
         return found
 
     def _copy(self, objects: dict[str, Any]) -> dict[str, Any]:
-        return copy.deepcopy(objects, {id(value): value for value in self._shared().values()})
+        with _DetachingCopies():
+            return copy.deepcopy(objects, {id(value): value for value in self._shared().values()})
 
     def commit(self) -> None:
         """Save the state. After a fault, training repeats from the last commit.

@@ -119,7 +119,8 @@ class ElasticCall(Generic[T]):
             self._result = self._call()
             if not is_initialized():  # The function has called shutdown(), which has waited for all ranks.
                 raise _Escape(None)
-            if self._group is not None:
+            # A rank may fail after its last collective, as in a final save, which the others must repeat.
+            if self._group is not None or runtime.ulfm():
                 _together("end of the elastic function")
         except NewcomersWaitError:
             raise

@@ -184,6 +184,26 @@ def test_a_rank_that_raises_in_training_drops_out_under_ulfm(interface, who, tmp
 
 
 @pytest.mark.slow
+def test_a_final_save_that_fails_on_rank_zero_is_repeated_by_its_successor(tmp_path: Path) -> None:
+    script = """
+        import pathlib
+        import hpc_fl.horovod as hvd
+        hvd.init()
+        is_first = hvd.rank() == 0
+
+        @hvd.elastic.run
+        def train(state):
+            if hvd.rank() == 0:
+                pathlib.Path("missing/model" if is_first else "model").touch()
+
+        train(hvd.elastic.ObjectState(step=0))
+    """
+    (tmp_path / "script.py").write_text(dedent(script))
+    code, output = run([*CLI, "-n", "2", "--elastic", "python", "script.py"], tmp_path)
+    assert (code, (tmp_path / "model").exists()) == (0, True), output
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
 def test_signals_reach_the_script(signum: signal.Signals, tmp_path: Path) -> None:
     """Which may save what it has, on each rank."""

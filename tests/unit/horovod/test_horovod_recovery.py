@@ -226,3 +226,15 @@ def test_a_commit_keeps_no_copy_of_gradients_that_a_step_has_applied():
         return model.weight.grad
 
     assert on_ranks(2, work) == [None, None]
+
+
+def test_a_value_that_starts_as_none_may_become_a_loss_with_its_graph():
+    def script():
+        weight, state = torch.ones((), requires_grad=True), hvd.elastic.ObjectState(losses=None)
+        state.losses = [2 * weight]
+        state.commit()
+        state.losses.append(3 * weight)
+        state.restore()
+        return [float(loss) for loss in state.losses]
+
+    assert on_ranks(1, script) == [[2.0]]

@@ -203,7 +203,9 @@ TWO_PARTS = Graph.undirected(5, [(0, 1), (1, 2), (3, 4)])
         (lambda: Schedule(topology.ring(3), target=[1, 0, -3]), "at nodes 1, 2"),
         (lambda: Schedule(topology.directed_ring(3), target=[1, 2, 3]), "need an undirected graph"),
         (
-            lambda: Schedule(topology.hierarchical([(0,), (1, 2), (3,)], topology.directed_ring)),
+            lambda: Schedule(
+                topology.fixed("cycle", topology.directed_ring(4).graph(0), groups=((0,), (1, 2), (3,)))
+            ),
             "groups of 1, 2, 1",
         ),
         (
