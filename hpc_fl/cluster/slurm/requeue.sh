@@ -26,8 +26,6 @@ end_time() { show_job | least EndTime || true; }
 # A cancelled job shows as COMPLETING, as does one whose grace time is over. Only its earlier end tells them apart.
 # Slurm shows when the grace time will end only while the job runs, and the job looks only if it gets a signal.
 grace_end=''
-# The time limit cuts a grace time short.
-limit_end="$(end_time)"
 note_grace() {
     local job
     job="$(show_job)" || return 0
@@ -48,7 +46,11 @@ cancelled_in_grace() {
     fi
     [[ "$config" == *preempt/partition_prio* && "$job" =~ Partition=([^ ]+) ]] || return 1
     grace="$(scontrol show partition "${BASH_REMATCH[1]}" | least GraceTime)"
-    ((end < ${began:-0} + ${grace:-0})) && [[ -z "$limit_end" || "$end" -lt "$limit_end" ]]
+    ((end < ${began:-0} + ${grace:-0})) || return 1
+    # The time limit, as [days-]hours:minutes:seconds, cuts a grace time short.
+    [[ "$job" =~ TimeLimit=(([0-9]+)-)?([0-9]+):([0-9]+):([0-9]+) ]] || return 0
+    local hours=$((24 * ${BASH_REMATCH[2]:-0} + 10#${BASH_REMATCH[3]}))
+    ((end < $(least StartTime <<<"$job") + 60 * (60 * hours + 10#${BASH_REMATCH[4]}) + 10#${BASH_REMATCH[5]}))
 }
 
 # A signal interrupts wait. Bash remembers the exit code for a final wait.

@@ -154,7 +154,7 @@ def _end_job(steps: str, code: int = 143, config: str = "") -> tuple[int | str, 
         set -euo pipefail
         scontrol() {{
             case $2 in
-            job) echo "JobState=$state Reason=$why Requeue=$requeue Restarts=$count"
+            job) echo "JobState=$state Reason=$why Requeue=$requeue Restarts=$count TimeLimit=02:13:20"
                  echo "StartTime=1000 EndTime=$ends PreemptTime=$preempt Partition=p" ;;
             config) echo "{config}" ;;
             partition) echo "GraceTime=600" ;;
