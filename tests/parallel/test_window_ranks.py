@@ -28,7 +28,9 @@ def test_law_as_if_on_many_machines(
     law(transport)
 
 
-def test_a_write_may_exceed_the_count_of_mpi(transport: Transport) -> None:
+def test_a_write_may_exceed_the_count_of_mpi() -> None:
+    os.environ.setdefault("OMPI_MCA_osc", "^ucx")
+    transport = MpiTransport(MPI.COMM_WORLD)
     window, values = transport.window(20), np.arange(17, dtype=np.float32)
     after, before = ((transport.rank + step) % transport.size for step in (1, -1))
     with counts_up_to(5):
@@ -39,6 +41,7 @@ def test_a_write_may_exceed_the_count_of_mpi(transport: Transport) -> None:
     with window.locked() as own:
         assert own.tolist() == [0, 0, *(2 * values + before), 0]
     window.close()
+    transport.close()
 
 
 def test_law_over_mpi_with_a_time_limit() -> None:

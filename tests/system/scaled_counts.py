@@ -53,7 +53,7 @@ DRAWS = [seed for seed in generated.SEEDS if not generated.predicted_errors(gene
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
-@pytest.mark.parametrize("seed", thinned(DRAWS, 12))
+@pytest.mark.parametrize("seed", thinned(DRAWS, 23))
 def test_train_ends_with_the_weights_of_a_plain_loop(seed, tmp_path, monkeypatch):
     run = generated.draw(seed)
     run.ranks = [WORLD.size] * len(run.ranks)
@@ -73,6 +73,7 @@ OVER_MPI = [name for name in interfaces.INTERFACES if name != "compress"]
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
+@pytest.mark.wide(times=2)
 @pytest.mark.parametrize("codec", interfaces.CODECS)
 @pytest.mark.parametrize("name", OVER_MPI)
 def test_every_interface_gives_the_weights_that_it_gives_without_the_limit(name, codec, monkeypatch):
