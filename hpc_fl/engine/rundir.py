@@ -58,6 +58,8 @@ NAMED_PARTIES: Final = "named parties"
 """The entry of that fingerprint which shows that the data define the parties."""
 FROZEN_NORMS: Final = "frozen normalisation layers"
 """The key in versions.json of the number of normalisation layers that stay in evaluation mode."""
+ASKS_OWN_CODEC: Final = "own codecs declare"
+"""The key in versions.json which says that the run has asked a user's codec whether it is coarse."""
 OWN_FOLDERS: Final = "own folders"
 """The key in versions.json which says that each site has kept the folder that it asked for."""
 

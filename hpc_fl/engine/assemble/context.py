@@ -163,6 +163,7 @@ class RunContext:
             min_sites=self.min_sites,
             unrotated_gossip=self.before.earlier_gossip,
             unnamed_gossip_rules=self.before.unnamed_gossip_rules,
+            uncompensated=self.before.uncompensated,
         )
 
 

@@ -18,7 +18,7 @@ from hpc_fl.core.telemetry.tensorboard import TensorBoardSink
 from hpc_fl.core.telemetry.trackers import TRACKERS
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.rundir import DATA, FROZEN_NORMS, GIVEN, OWN_FOLDERS, RunDir
+from hpc_fl.engine.rundir import ASKS_OWN_CODEC, DATA, FROZEN_NORMS, GIVEN, OWN_FOLDERS, RunDir
 from hpc_fl.models.frozen_norms import held_norms
 
 
@@ -35,6 +35,7 @@ def write_beginning(folder: RunDir, context: RunContext, given: tuple[str, ...])
         GIVEN: list(given),
         DATA: None if changing else context.parties.fingerprint(),
         FROZEN_NORMS: len(held_norms(context.model.module)),
+        ASKS_OWN_CODEC: True,
     }
     folder.create(context.config, facts | ({OWN_FOLDERS: True} if context.config.data.local else {}))
     if context.parties.recipe is not None and not folder.recipe.exists():

@@ -12,10 +12,11 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.parties import RESUME_STATE
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.section import Custom
 from hpc_fl.data.local import Preprocessing
 from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.rundir import FROZEN_NORMS, RunDir
+from hpc_fl.engine.rundir import ASKS_OWN_CODEC, FROZEN_NORMS, RunDir
 
 _PRIVATE_SPLITS_SINCE: Final = 4
 """The first run format in which differential privacy changes the train/test split."""
@@ -61,14 +62,16 @@ def read_resume_info(
         since = first.facts().get("format", 3) if began else FORMAT
         recipe = first.recipe.read_text() if first.recipe.exists() else ""
         trains_all_norms = began and not first.facts().get(FROZEN_NORMS)
-        return [recipe, *parties, since, began, first.predates_model_guard(), trains_all_norms]
+        asks_codec = not began or ASKS_OWN_CODEC in first.facts()
+        return [recipe, *parties, since, began, first.predates_model_guard(), trains_all_norms, asks_codec]
 
     def own_recipe(party: str) -> Preprocessing | None:
         there = [path for folder in (first, own) if (path := folder.recipe_of(party)).exists()]
         return data_hooks().load_preprocessing(there[0].read_text()) if there else None
 
     stored = on_root(declare(transport, RESUME_STATE), kept)
-    recipe, names, classes, since, began, unguarded, trains_all_norms = stored
+    recipe, names, classes, since, began, unguarded, trains_all_norms, asks_codec = stored
+    uncompensated = isinstance(config.exchange.codec, Custom) and not asks_codec
     shared = data_hooks().load_preprocessing(recipe) if recipe else None
     return ResumeInfo(
         shared,
@@ -94,7 +97,8 @@ def read_resume_info(
         unnamed_nodes=since < _MATCHES_NODE_NAMES_SINCE,
         fixed_groups=since < _SIZES_GROUPS_SINCE,
         earlier_windows=since < _SEPARATES_WINDOWS_SINCE,
-        starts_from_global_model=since < _STEPS_AHEAD_SINCE,
+        starts_from_global_model=since < _STEPS_AHEAD_SINCE or uncompensated,
+        uncompensated=uncompensated,
     )
 
 

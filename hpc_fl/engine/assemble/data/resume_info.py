@@ -41,6 +41,7 @@ class ResumeInfo:
         earlier_windows: The run began in a release that held out random windows of text, and kept all the
             windows of a shuffled role.
         starts_from_global_model: The run began in a release without step-ahead error feedback.
+        uncompensated: The run has a user's codec, and began in a release that gave those no extrapolation.
     """
 
     recipe: Preprocessing | None = None
@@ -67,6 +68,7 @@ class ResumeInfo:
     fixed_groups: bool = False
     earlier_windows: bool = False
     starts_from_global_model: bool = False
+    uncompensated: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:

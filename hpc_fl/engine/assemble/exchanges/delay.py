@@ -45,10 +45,8 @@ def compensation_options(context: ExchangeContext, strategy: Strategy, *, tracke
     delay = delay_of(config, transport.size)
     if guard := None if tracked else delay.guard(momentum_of(strategy), warn):
         guard.is_bounded = _is_adaptive(config)
-    return {
-        "lookahead": delay.extrapolation(strategy, local_is_adaptive=_is_adaptive(config)),
-        "guard": guard,
-    }
+    lookahead = delay.extrapolation(strategy, local_is_adaptive=_is_adaptive(config))
+    return {"lookahead": 0.0 if context.uncompensated else lookahead, "guard": guard}
 
 
 def accuracy_warnings(config: Config, ranks: int, *, starts_ahead: bool = False) -> Iterator[str]:

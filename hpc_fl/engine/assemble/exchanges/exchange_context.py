@@ -36,6 +36,7 @@ class ExchangeContext:
         opened: Decides whether a secure sum may be opened.
         unrotated_gossip: Whether the run began before top-k gossip rotated its basis.
         unnamed_gossip_rules: Whether the run began before the rules of compressed gossip had names.
+        uncompensated: Whether the run began before a user's codec could get the server's extrapolation.
     """
 
     config: Config
@@ -53,6 +54,7 @@ class ExchangeContext:
     opened: OpenedSums = field(default_factory=OpenedSums)
     unrotated_gossip: bool = False
     unnamed_gossip_rules: bool = False
+    uncompensated: bool = False
 
     @property
     def hosted(self) -> Sequence[int]:
