@@ -71,7 +71,7 @@ def _for_model(spec: Spec, n: int) -> Codec:
         if not 0 < spec.k <= n:
             raise CodecError(f"{spec.name}: k = {spec.k} given; 1 to the model's {n} elements expected")
         changes |= {"k": None, "ratio": spec.k / n}
-    if "lowrank" in spec.collectives and "shapes" in options:
+    if "lowrank" in spec.collectives:
         changes["shapes"] = _NO_SHAPES
     if isinstance(spec, Codec):
         return replace(spec, **changes) if changes else spec

@@ -138,8 +138,7 @@ def test_a_codec_named_as_own_code_trains_like_the_built_in(
     found = train(
         tmp_path / "own", 2, exchange={"codec": {"name": f"hpc_fl.compression:{own}", "args": args}}
     )
-    exchange = {"codec": {"name": name, **args}, "delay_compensation": False}  # Own code has none.
-    built_in = train(tmp_path / "built_in", 2, exchange=exchange)
+    built_in = train(tmp_path / "built_in", 2, exchange={"codec": {"name": name, **args}})
     assert collective_of(tmp_path / "own") == collective
     assert torch.equal(weights(found), weights(built_in))
 
