@@ -181,7 +181,7 @@ class HorovodTransport:
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
         source, target = self._as_integers(send), self._as_integers(recv, written=True)
         most = max(sum(send_counts), sum(recv_counts))
-        if source is None or target is None or not operations.fits_everywhere(self._mpi, most):
+        if source is None or target is None or not operations.fits_everywhere(self, most):
             self._mpi.alltoallv(send, send_counts, recv, recv_counts)
             return
 
