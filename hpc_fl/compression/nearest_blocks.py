@@ -4,15 +4,15 @@ from functools import lru_cache
 from typing import Final
 
 ROTATED_WIDTH: Final = 2
-"""The bits per element at which each block is rotated first."""
+"""The most bits per element at which each block is rotated first."""
 ROTATED_BLOCK: Final = 256
 SIGN_BLOCK: Final = 64
-"""The elements that share a 1-bit scale by default in ``train`` and in gossip. That sends 4.7% of float32."""
+"""The elements that share a 1-bit scale by default where 1-bit does not rotate, as in gossip."""
 
 
 def nearest_block(width: int) -> int:
     """Return the number of elements that share a scale at ``width`` bits per element."""
-    return ROTATED_BLOCK if width == ROTATED_WIDTH else 64
+    return ROTATED_BLOCK if width <= ROTATED_WIDTH else 64
 
 
 @lru_cache(1024)

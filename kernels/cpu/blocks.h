@@ -41,7 +41,7 @@ static inline float sum_at(const float* g, const SignTerms& terms, int64_t i) {
 // The elements that share a scale in nearest rounding, and the magnitude (2^116) from which it rejects a block.
 constexpr int NEAREST_BLOCK = 64, ROTATED_BLOCK = 256;
 constexpr uint32_t ROUNDING_LIMIT = (127u + 116) << 23;
-static inline int64_t rounding_block(int64_t width) { return width == 2 ? ROTATED_BLOCK : NEAREST_BLOCK; }
+static inline int64_t rounding_block(int64_t width) { return width <= 2 ? ROTATED_BLOCK : NEAREST_BLOCK; }
 
 // The arguments of the kernel sum_rounded: `count` rows of `blocks` blocks each. Null `shares` mean ones.
 struct RoundedTerms {
@@ -50,6 +50,7 @@ struct RoundedTerms {
     const float* shares;
     int64_t count, blocks;
     int width;
+    uint32_t key;
     float factor, weight;
 };
 
@@ -119,7 +120,7 @@ struct Blocks {
 
     // The kernel add_rounded for any n. Returns the largest magnitude, and stops once that reaches ROUNDING_LIMIT.
     uint32_t (*round_nearest)(const float* g, const float* e, float* residual, int64_t n, int width, bool adaptive,
-                              uint8_t* codes, uint16_t* scales);
+                              uint32_t key, uint8_t* codes, uint16_t* scales);
 
     // The kernel sum_rounded for any n elements from `first`, the start of a block, to which base and out point.
     void (*sum_rounded)(const RoundedTerms& terms, int64_t first, int64_t n, const float* base, float* out,

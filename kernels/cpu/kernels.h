@@ -76,10 +76,10 @@ void add_dequantized(const Run& run, Array<const uint8_t> codes, Array<const flo
 void write_dequantized(const Run& run, Array<const uint8_t> codes, Array<const float> scales, int64_t width,
                        int64_t block, Array<float> out);
 void add_rounded(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<float> residual, int64_t width,
-                 Array<uint8_t> codes, Array<uint16_t> scales, int64_t adaptive);
+                 Array<uint8_t> codes, Array<uint16_t> scales, int64_t adaptive, int64_t key);
 void sum_rounded(const Run& run, Array<const uint8_t, 2> rows, Array<const uint16_t, 2> scales,
                  Maybe<const float> shares, int64_t width, double factor, Maybe<const float> base, double weight,
-                 Array<float> out);
+                 Array<float> out, int64_t key);
 void encode_difference(const Run& run, Array<const float> x, Array<const float> shared, Array<const float> residual,
                        Array<uint8_t> bits, Array<float> scales, Array<float> squares);
 void mix_lookahead(const Run& run, Array<const uint8_t, 2> rows, Array<const float, 2> scales,

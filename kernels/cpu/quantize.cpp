@@ -19,8 +19,8 @@ void require_format(int64_t n, int64_t width, int64_t block, int64_t codes, int6
 }
 
 // The same for m rows of nearest rounding. Returns the number of blocks in a row.
-int64_t require_rounded(int64_t n, int64_t width, int64_t m, int64_t codes, int64_t scales) {
-    require(width >= 2 && width <= 8);
+int64_t require_rounded(int64_t n, int64_t width, int64_t m, int64_t codes, int64_t scales, int64_t key) {
+    require(width >= 1 && width <= 8 && key >= 0 && key <= UINT32_MAX);
     const int64_t size = rounding_block(width), blocks = (n + size - 1) / size;
     require(m > 0 && codes == m * blocks * size / 8 * width && scales == m * blocks);
     return blocks;
@@ -94,29 +94,29 @@ void write_dequantized(const Run& run, Array<const uint8_t> codes, Array<const f
 }
 
 void add_rounded(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<float> residual, int64_t width,
-                 Array<uint8_t> codes, Array<uint16_t> scales, int64_t adaptive) {
+                 Array<uint8_t> codes, Array<uint16_t> scales, int64_t adaptive, int64_t key) {
     const int64_t n = g.size;
     require_update(g, e, {});
     require(residual.fits(n));
-    require_rounded(n, width, 1, codes.size, scales.size);
+    require_rounded(n, width, 1, codes.size, scales.size, key);
     const int32_t threads = run.threads(n);
     const uint32_t top = largest_of_parts(threads, [&](int32_t part) {
         const int64_t begin = part_begin(n, threads, part), end = part_begin(n, threads, part + 1);
         return run.blocks.round_nearest(g.from(begin), e.from(begin), residual.from(begin), end - begin,
-                                        static_cast<int>(width), adaptive != 0, codes.from(begin / 8 * width),
-                                        scales.from(begin / rounding_block(width)));
+                                        static_cast<int>(width), adaptive != 0, static_cast<uint32_t>(key),
+                                        codes.from(begin / 8 * width), scales.from(begin / rounding_block(width)));
     });
     if (top >= ROUNDING_LIMIT) throw Refused{NOT_FINITE};
 }
 
 void sum_rounded(const Run& run, Array<const uint8_t, 2> rows, Array<const uint16_t, 2> scales,
                  Maybe<const float> shares, int64_t width, double factor, Maybe<const float> base, double weight,
-                 Array<float> out) {
+                 Array<float> out, int64_t key) {
     const int64_t n = out.size, m = rows.rows;
     require(scales.rows == m && shares.fits(m) && base.fits(n));
-    const int64_t blocks = require_rounded(n, width, m, rows.size, scales.size);
+    const int64_t blocks = require_rounded(n, width, m, rows.size, scales.size, key);
     const RoundedTerms terms{rows.data, scales.data, shares.data, m, blocks, static_cast<int>(width),
-                             static_cast<float>(factor), static_cast<float>(weight)};
+                             static_cast<uint32_t>(key), static_cast<float>(factor), static_cast<float>(weight)};
     const int32_t threads = run.threads(n);
     for_parts(threads, [&](int32_t part) {
         const int64_t begin = part_begin(n, threads, part), end = part_begin(n, threads, part + 1);

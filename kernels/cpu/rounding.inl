@@ -4,17 +4,19 @@ namespace {
 
 constexpr uint32_t LEAST_SENT = (127 - 100) << 23;  // the bits of 2^-100
 
-// The factors of the rotation: the fixed signs, divided by 16.
+// The factors of the rotation: the signs of a key, divided by 16.
 struct Factors {
-    alignas(64) float of[ROTATED_BLOCK] = {};
+    F of[ROTATED_BLOCK / W];
 
-    constexpr Factors() {
+    explicit Factors(uint32_t key) {
         constexpr uint32_t FLIPS[] = {0x5A3C96E1, 0xC4F0279B, 0x1DB8E653, 0x8E71A3CD,
                                       0x63D52B8A, 0xB92C7416, 0x2F49D0B7, 0xE6835D2C};
-        for (int i = 0; i < ROTATED_BLOCK; ++i) of[i] = FLIPS[i / 32] >> i % 32 & 1 ? -0.0625f : 0.0625f;
+        for (int i = 0; i < ROTATED_BLOCK; i += W) {
+            const uint32_t fixed = FLIPS[i / 32], product = key * fixed, mixed = (product ^ product >> 16) * FLIPS[0];
+            of[i / W] = flipped(F{} + 0.0625f, (fixed ^ mixed ^ mixed >> 16) >> i % 32);
+        }
     }
 };
-constexpr Factors FACTORS;
 
 inline uint32_t bits_of(float x) {
     uint32_t bits;
@@ -82,10 +84,16 @@ template <int count = ROTATED_BLOCK / W>
     }
 }
 
-[[gnu::always_inline]] inline void rotate_back(F (&x)[ROTATED_BLOCK / W]) {
+[[gnu::always_inline]] inline void rotate(F (&x)[ROTATED_BLOCK / W], const Factors& factors) {
+#pragma GCC unroll 32
+    for (int i = 0; i < ROTATED_BLOCK / W; ++i) x[i] *= factors.of[i];
+    hadamard(x);
+}
+
+[[gnu::always_inline]] inline void rotate_back(F (&x)[ROTATED_BLOCK / W], const Factors& factors) {
     hadamard(x);
 #pragma GCC unroll 32
-    for (int i = 0; i < ROTATED_BLOCK / W; ++i) x[i] *= load(FACTORS.of + i * W);
+    for (int i = 0; i < ROTATED_BLOCK / W; ++i) x[i] *= factors.of[i];
 }
 
 // Writes the codes of a TURN, given their levels and the elements whose signs they take.
@@ -130,11 +138,10 @@ inline uint32_t round_block(F (&x)[NEAREST_BLOCK / W], int width, uint8_t* codes
     return top;
 }
 
-// The same with a rotation and four levels.
-inline uint32_t round_block(F (&x)[ROTATED_BLOCK / W], int, uint8_t* codes, uint16_t* scale_bits) {
+// The same for a rotated block, with four levels.
+[[gnu::always_inline]] inline uint32_t round_to_two_bits(F (&x)[ROTATED_BLOCK / W], uint8_t* codes,
+                                                         uint16_t* scale_bits) {
     constexpr int count = ROTATED_BLOCK / W;
-    for (int i = 0; i < count; ++i) x[i] *= load(FACTORS.of + i * W);
-    hadamard(x);
     const uint32_t top = top_of(x);
     if (top >= ROUNDING_LIMIT) return top;
     I q[count] = {};
@@ -160,14 +167,42 @@ inline uint32_t round_block(F (&x)[ROTATED_BLOCK / W], int, uint8_t* codes, uint
     *scale_bits = static_cast<uint16_t>(bits_of(scale) >> 16);
     for (int i = 0; i < count; i += 4) write_codes(q + i, x + i, 2, codes + i * W / 4);
     for (int i = 0; i < count; ++i) x[i] = with_sign(q[i] != 0 ? F{} + 3 * scale : F{} + scale, x[i]) + 0.0f;
-    rotate_back(x);
     return top;
+}
+
+// Adds the magnitudes of every `step`-th vector, in the order of adding the second half to the first again and again.
+template <int step = 1>
+[[gnu::always_inline]] inline F magnitudes_by_halves(const F* x) {
+    if constexpr (step == ROTATED_BLOCK / W)
+        return float_of(magnitude(*x));
+    else
+        return magnitudes_by_halves<2 * step>(x) + magnitudes_by_halves<2 * step>(x + step);
+}
+
+// The same with only the signs. The mean magnitude takes the place of the largest.
+[[gnu::always_inline]] inline uint32_t round_to_signs(F (&x)[ROTATED_BLOCK / W], uint8_t* codes, uint16_t* scale_bits) {
+    F sum = magnitudes_by_halves(x);
+#pragma GCC unroll 4
+    for (int distance = W / 2; distance; distance /= 2) sum += exchanged(sum, distance);
+    const uint32_t mean = key_of(sum[0] * (1.0f / ROTATED_BLOCK));
+    *scale_bits = mean < LEAST_SENT ? 0 : static_cast<uint16_t>((mean + 0x8000) >> 16);
+    const F scale = F{} + float_of(uint32_t{*scale_bits} << 16);
+    constexpr int together = W < 8 ? 2 : 1;  // the vectors whose signs fill whole bytes
+#pragma GCC unroll 32
+    for (int i = 0; i < ROTATED_BLOCK / W; i += together) {
+        uint32_t word = 0;
+        for (int j = 0; j < together; ++j) word |= negative(x[i + j]) << j * W;
+        __builtin_memcpy(codes + i * W / 8, &word, together * W / 8);
+    }
+#pragma GCC unroll 32
+    for (F& one : x) one = with_sign(scale, one) + 0.0f;
+    return mean;
 }
 
 // A `fixed` width other than 0 lets the compiler drop the other ways to pack.
 template <int size, int fixed>
 uint32_t round_whole(const float* g, const float* e, float* residual, int64_t n, int given, uint8_t* codes,
-                     uint16_t* scales) {
+                     uint16_t* scales, const Factors& factors) {
     const int width = fixed ? fixed : given;
     uint32_t highest = 0;
     for (int64_t at = 0; at < n && highest < ROUNDING_LIMIT; at += size) {
@@ -178,7 +213,14 @@ uint32_t round_whole(const float* g, const float* e, float* residual, int64_t n,
         }
         for (int i = 0; i < size / W; ++i)
             x[i] = total[i] = e ? load(g + at + i * W) + load(e + at + i * W) : load(g + at + i * W);
-        const uint32_t top = round_block(x, width, codes + at / 8 * width, scales + at / size);
+        uint32_t top;
+        if constexpr (size == ROTATED_BLOCK) {
+            rotate(x, factors);
+            top = fixed == 1 ? round_to_signs(x, codes + at / 8, scales + at / size)
+                             : round_to_two_bits(x, codes + at / 4, scales + at / size);
+            if (residual) rotate_back(x, factors);
+        } else
+            top = round_block(x, width, codes + at / 8 * width, scales + at / size);
         highest = top > highest ? top : highest;
         if (residual)
             for (int i = 0; i < size / W; ++i) store(residual + at + i * W, total[i] - x[i]);
@@ -189,12 +231,16 @@ uint32_t round_whole(const float* g, const float* e, float* residual, int64_t n,
 #include "geometric_levels.inl"
 
 uint32_t round_nearest(const float* g, const float* e, float* residual, int64_t n, int width, bool adaptive,
-                       uint8_t* codes, uint16_t* scales) {
-    const auto whole = width == 2               ? round_whole<ROTATED_BLOCK, 2>
-                       : width == 4 && adaptive ? round_adaptive<4>
-                       : width == 4             ? round_whole<NEAREST_BLOCK, 4>
-                       : width == 8 && adaptive ? round_adaptive<8>
-                                                : round_whole<NEAREST_BLOCK, 0>;
+                       uint32_t key, uint8_t* codes, uint16_t* scales) {
+    const Factors factors(key);
+    const auto whole = [&](auto... given) {
+        return width == 1               ? round_whole<ROTATED_BLOCK, 1>(given..., factors)
+               : width == 2             ? round_whole<ROTATED_BLOCK, 2>(given..., factors)
+               : width == 4 && adaptive ? round_adaptive<4>(given...)
+               : width == 4             ? round_whole<NEAREST_BLOCK, 4>(given..., factors)
+               : width == 8 && adaptive ? round_adaptive<8>(given...)
+                                        : round_whole<NEAREST_BLOCK, 0>(given..., factors);
+    };
     const int64_t size = rounding_block(width), rest = n % size, done = n - rest;
     const uint32_t top = whole(g, e, residual, done, width, codes, scales);
     if (!rest || top >= ROUNDING_LIMIT) return top;
@@ -234,25 +280,27 @@ inline void add_levels(F (&sum)[NEAREST_BLOCK / W], const uint8_t* codes, const 
     }
 }
 
-// The same for four levels. The codes of a vector fit into one word, of which each lane shifts its own to the top.
-inline void add_levels(F (&sum)[ROTATED_BLOCK / W], const uint8_t* codes, const uint8_t*, int, const Places (&)[2],
-                       uint16_t scale, float share) {
+// The same for 1 or 2 bits. The codes of a vector fit into one word, of which each lane shifts its own to the top.
+template <int width>
+[[gnu::always_inline]] inline void add_rotated_levels(F (&sum)[ROTATED_BLOCK / W], const uint8_t* codes,
+                                                      uint16_t scale, float share) {
     const float step = float_of(uint32_t{scale} << 16) * share;
-    const U shifts = (U)(30 - 2 * lane_numbers());
 #pragma GCC unroll 32
     for (int i = 0; i < ROTATED_BLOCK / W; ++i) {
         uint32_t word = 0;
-        __builtin_memcpy(&word, codes + i * W / 4, W / 4);
-        const U code = (U{} + word) << shifts;
-        const F size = (I)(code << 1) < 0 ? F{} + 3 * step : F{} + step;
+        const int first = i * W * width;  // the vector's first bit
+        __builtin_memcpy(&word, codes + first / 32 * 4, 4);
+        const U code = (U{} + word) << (U)(32 - first % 32 - width * (lane_numbers() + 1));
+        const F size = width == 2 ? ((I)(code << 1) < 0 ? F{} + 3 * step : F{} + step) : F{} + step;
         sum[i] += float_of(bits_of(size) ^ ((I)code & INT32_MIN));
     }
 }
 
 // Writes n elements from `first` on, which are whole blocks. `base` and `out` point to the first of them.
-template <int size>
+template <int size, int rotated_width = 0>
 void sum_whole(const RoundedTerms& given, int64_t first, int64_t n, const float* base, float* out, bool streams) {
     const RoundedTerms terms = given;  // a copy that no store can alias
+    const Factors factors(terms.key);
     const int width = terms.width, bytes = size / 8 * width;
     const Places places[2] = {{0, width}, {GROUP - W, width}};
     const uint8_t* const end = terms.codes + terms.count * terms.blocks * bytes;
@@ -264,9 +312,12 @@ void sum_whole(const RoundedTerms& given, int64_t first, int64_t n, const float*
         for (int i = 0; i < size / W; ++i) sum[i] = F{};
         for (int64_t row = 0, block = (first + at) / size; row < terms.count; ++row, block += terms.blocks) {
             const float share = terms.shares ? terms.shares[row] : 1;
-            add_levels(sum, terms.codes + block * bytes, end, width, places, terms.scales[block], share);
+            if constexpr (size == ROTATED_BLOCK)
+                add_rotated_levels<rotated_width>(sum, terms.codes + block * bytes, terms.scales[block], share);
+            else
+                add_levels(sum, terms.codes + block * bytes, end, width, places, terms.scales[block], share);
         }
-        if constexpr (size == ROTATED_BLOCK) rotate_back(sum);
+        if constexpr (size == ROTATED_BLOCK) rotate_back(sum, factors);
         for (int i = 0; i < size; i += LINE)
             if (base || !streams) prefetch((base ? base : out) + at + i);
         for (int i = 0; i < size / W; ++i) {
@@ -278,7 +329,9 @@ void sum_whole(const RoundedTerms& given, int64_t first, int64_t n, const float*
 }
 
 void sum_rounded(const RoundedTerms& terms, int64_t first, int64_t n, const float* base, float* out, bool streams) {
-    const auto whole = terms.width == 2 ? sum_whole<ROTATED_BLOCK> : sum_whole<NEAREST_BLOCK>;
+    const auto whole = terms.width == 1   ? sum_whole<ROTATED_BLOCK, 1>
+                       : terms.width == 2 ? sum_whole<ROTATED_BLOCK, 2>
+                                          : sum_whole<NEAREST_BLOCK>;
     const int64_t size = rounding_block(terms.width), rest = n % size, done = n - rest;
     whole(terms, first, done, base, out, streams);
     if (!rest) return;

@@ -7,26 +7,28 @@
 // warp, so neither kernel needs shared memory. hpc_fl/compression/backends/rounding.py defines the arithmetic.
 #include "codes.cuh"
 
-constexpr int ROTATED_WIDTH = 2;
+constexpr int ROTATED_WIDTH = 2;  // Blocks of up to so many bits an element are rotated.
 constexpr u32 LEAST = (127 - 100) << 23, LIMIT = (127 + 116) << 23;  // the bits of 2^-100 and 2^116
 constexpr float TOP_COUNT = 2047.0f;
 
-// The rotation's signs in little-endian order, so that byte l belongs to lane l.
+// The rotation's signs for the key 0 in little-endian order, so that byte l belongs to lane l.
 constexpr u64 FLIPS_0 = 0xC4F0279B5A3C96E1ull, FLIPS_1 = 0x8E71A3CD1DB8E653ull;
 constexpr u64 FLIPS_2 = 0xB92C741663D52B8Aull, FLIPS_3 = 0xE6835D2C2F49D0B7ull;
 
 // Returns log2 of the number of elements that share a scale.
-DEVICE int block_bits(int width) { return width == ROTATED_WIDTH ? 8 : 6; }
+DEVICE int block_bits(int width) { return width <= ROTATED_WIDTH ? 8 : 6; }
 DEVICE i64 blocks_of(i64 n, int width) { return (n + (1 << block_bits(width)) - 1) >> block_bits(width); }
 DEVICE float float_of(u32 bf16_bits) { return __uint_as_float(bf16_bits << 16); }
 DEVICE u32 nearest(float x, float inverse) { return (u32)floorf(__fadd_rn(__fmul_rn(fabsf(x), inverse), 0.5f)); }
 
 // -- the rotation of a warp's 256 elements -------------------------------------------------------------------
 
-// Multiplies by the fixed signs and by 1 / sqrt(256).
-DEVICE void flip(float (&x)[8]) {
+// Multiplies by the signs of a key and by 1 / sqrt(256).
+DEVICE void flip_by_key(float (&x)[8], u32 key) {
     const u64 word = lane() < 16 ? (lane() < 8 ? FLIPS_0 : FLIPS_1) : (lane() < 24 ? FLIPS_2 : FLIPS_3);
-    const u32 flips = (u32)(word >> 8 * (lane() & 7));
+    const u32 fixed = (u32)(word >> 8 * (lane() & 4)), product = key * fixed;
+    const u32 mixed = (product ^ product >> 16) * (u32)FLIPS_0;
+    const u32 flips = (fixed ^ mixed ^ mixed >> 16) >> 8 * (lane() & 3);
     for (int q = 0; q < 8; ++q) x[q] = __fmul_rn(x[q], flips >> q & 1 ? -0.0625f : 0.0625f);
 }
 
@@ -55,6 +57,15 @@ DEVICE u32 two_levels(const float (&y)[8], float top, u32 (&levels)[8]) {
     const float dot = (float)(both >> 9), norm = (float)(256 + 8 * (both & 511));
     const float ratio = fminf(__fdiv_rn((float)squares, dot), __fmul_rn(1.5f, __fdiv_rn(dot, norm)));
     return (__float_as_uint(__fmul_rn(ratio, __fdiv_rn(top, TOP_COUNT))) + 0x8000) >> 16;
+}
+
+// Returns the bits of the mean magnitude of a warp's elements, summed by halves.
+DEVICE u32 mean_magnitude(const float (&y)[8]) {
+    float sums[8];
+    for (int q = 0; q < 8; ++q) sums[q] = warp_sum(fabsf(y[q]));
+    for (int half = 4; half; half >>= 1)
+        for (int q = 0; q < half; ++q) sums[q] = __fadd_rn(sums[q], sums[q + half]);
+    return magnitude(__fmul_rn(sums[0], 1.0f / 256));
 }
 
 // -- geometric levels, which hpc_fl/compression/backends/geometric_levels.py defines ----------------------------
@@ -111,7 +122,7 @@ DEVICE void add_decoded(u64 word, int width, u32 scale, float share, float (&sum
     for (int q = 0; q < 8; ++q) {
         const u32 level = level_at(q, width, word);
         const float size =
-            geometric ? geometric_size(level, scale, width) : (float)(width == ROTATED_WIDTH ? 2 * level + 1 : level);
+            geometric ? geometric_size(level, scale, width) : (float)(width <= ROTATED_WIDTH ? 2 * level + 1 : level);
         sum[q] = __fadd_rn(sum[q], __fmul_rn(signed_at(q, width, word, size), step));
     }
 }
@@ -121,18 +132,18 @@ DEVICE void add_decoded(u64 word, int width, u32 scale, float share, float (&sum
 // shuffles, unless their whole warp is beyond n.
 
 KERNEL(THREADS)
-rounding_add(const float* g, const float* e, float* residual, i64 n, int width, int adaptive, u8* codes, u16* scales,
-             u64* status) {
+rounding_add(const float* g, const float* e, float* residual, i64 n, int width, int adaptive, u32 key, u8* codes,
+             u16* scales, u64* status) {
     const i64 i = ((i64)blockIdx.x * THREADS + threadIdx.x) * 8;
     if (i - lane() * 8 >= n) return;
-    const bool rotated = width == ROTATED_WIDTH;
+    const bool rotated = width <= ROTATED_WIDTH;
     const int lanes = 1 << (block_bits(width) - 3);
     float update[8], c[8], y[8];
     load_eight(g, nullptr, i, n, update);
     if (e) load_eight(e, nullptr, i, n, c);
     for (int q = 0; q < 8; ++q) y[q] = c[q] = e ? __fadd_rn(update[q], c[q]) : update[q];
-    if (rotated) flip(y), hadamard(y);
-    u32 most = largest(y);
+    if (rotated) flip_by_key(y, key), hadamard(y);
+    u32 most = width == 1 ? mean_magnitude(y) : largest(y);
     for (int d = 1; d < lanes; d <<= 1) most = max(most, __shfl_xor_sync(ALL, most, d));
     note_if_any(most >= LIMIT, status);
     const u32 spread = adaptive && has_geometric_levels(width) ? geometric_scale(update, y, most) : 0;
@@ -144,6 +155,8 @@ rounding_add(const float* g, const float* e, float* residual, i64 n, int width, 
         const float top = __uint_as_float(most);
         if (spread)
             geometric_levels(y, scale = spread, width, levels);
+        else if (width == 1)
+            scale = (most + 0x8000) >> 16;
         else
             scale = rotated ? two_levels(y, top, levels) : even_levels(y, top, width, levels);
     }
@@ -155,15 +168,15 @@ rounding_add(const float* g, const float* e, float* residual, i64 n, int width, 
 
     float sent[8] = {};
     add_decoded(word, width, scale, 1.0f, sent);
-    if (rotated) hadamard(sent), flip(sent);
+    if (rotated) hadamard(sent), flip_by_key(sent, key);
     for (int q = 0; q < 8; ++q) c[q] = __fsub_rn(c[q], sent[q]);
     store_eight(residual, i, n, c);
 }
 
 // No address depends on the contents of ``rows`` or ``scales``, so any bytes are safe.
 KERNEL(THREADS)
-rounding_sum(const u8* rows, const u16* scales, const float* shares, i64 m, int width, float factor, const float* base,
-             float weight, float* out, i64 n) {
+rounding_sum(const u8* rows, const u16* scales, const float* shares, i64 m, int width, u32 key, float factor,
+             const float* base, float weight, float* out, i64 n) {
     const i64 i = ((i64)blockIdx.x * THREADS + threadIdx.x) * 8;
     const i64 block = i >> block_bits(width), blocks = blocks_of(n, width);
     if (block >= blocks) return;
@@ -173,7 +186,7 @@ rounding_sum(const u8* rows, const u16* scales, const float* shares, i64 m, int 
         const u64 word = load_codes(rows + j * row_bytes + i / 8 * width, width);
         add_decoded(word, width, scales[j * blocks + block], shares ? shares[j] : 1.0f, sum);
     }
-    if (width == ROTATED_WIDTH) hadamard(sum), flip(sum);
+    if (width <= ROTATED_WIDTH) hadamard(sum), flip_by_key(sum, key);
     for (int q = 0; q < 8; ++q) sum[q] = __fmul_rn(factor, sum[q]);
     if (base) {
         float x[8];

@@ -188,7 +188,7 @@ def law_rounded(subject: Subject, n: int) -> None:
         for x in (g, e):
             if x is not None and kind in {"huge", "scattered"}:
                 x[:] *= np.float32(2**-17)  # Larger magnitudes are refused.
-        for width in range(2, 9) if kind == "gaussian" else (2, next(others)):
+        for width in range(1, 9) if kind == "gaussian" else (1, 2, next(others)):
             rounding_laws.check_add_rounded(subject, g, e, width, residual=next(residuals), shifts=shifts)
     rounding_laws.halfway(subject, n)
     rounding_laws.spread_blocks(subject, n)

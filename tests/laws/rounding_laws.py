@@ -19,6 +19,11 @@ def outputs_for(n, width):
     return np.empty(blocks * block // 8 * width, np.uint8), np.empty(blocks, np.uint16)
 
 
+def key_for(n, width):
+    """Return a rotation's key of any size for 1 bit. The wider codes always have the key 0."""
+    return (n + 1) * 0x9E3779B1 % 2**32 if width == 1 else 0
+
+
 def check_add_rounded(subject, g, e, width, *, residual="apart", shifts=(0, 0, 0), adaptive=False):
     """``residual`` is one of ``RESIDUALS``: the array that the kernel writes it to."""
     rest, (codes, scales) = np.empty_like(g), outputs_for(g.size, width)
@@ -26,10 +31,11 @@ def check_add_rounded(subject, g, e, width, *, residual="apart", shifts=(0, 0, 0
     drest = {"apart": subject.room(g.size, "float32", shifts[2]), "g": dg, "e": de, "none": None}[residual]
     dcodes = subject.room(codes.size, "uint8", shifts[1])
     dscales = subject.room(scales.size, "uint16", shifts[2])
-    arguments = dg.view, de and de.view, drest and drest.view, width, dcodes.view, dscales.view, adaptive
+    form = adaptive, key_for(g.size, width)
+    arguments = dg.view, de and de.view, drest and drest.view, width, dcodes.view, dscales.view, *form
     results = same_error(
         subject,
-        lambda: REFERENCE.add_rounded(g, e, rest, width, codes, scales, adaptive),
+        lambda: REFERENCE.add_rounded(g, e, rest, width, codes, scales, *form),
         lambda: subject.backend.add_rounded(*arguments),
     )
     for placed, before in ((dg, g), (de, e)):
@@ -44,13 +50,14 @@ def check_add_rounded(subject, g, e, width, *, residual="apart", shifts=(0, 0, 0
 def check_sum_rounded(subject, rows, scales, shares, width, x, *, base="apart", shift=0):
     """``base`` is one of ``BASES``: the array that holds ``x``."""
     factor, weight, expected = (1.0, -0.3)[shift % 2], (0.7, 1.0, 0.0)[shift % 3], np.empty_like(x)
+    key = key_for(x.size, width)
     REFERENCE.sum_rounded(
-        rows, scales, shares, width, factor, None if base == "none" else x, weight, expected
+        rows, scales, shares, width, factor, None if base == "none" else x, weight, expected, key
     )
     out = subject.place(x, shift) if base == "out" else subject.room(x.size, "float32", shift)
     term = {"apart": view_of(subject, x, shift // 2), "out": out.view, "none": None}[base]
     given = [view_of(subject, one, shift) for one in (rows, scales, shares)]
-    subject.backend.sum_rounded(*given, width, factor, term, weight, out.view)
+    subject.backend.sum_rounded(*given, width, factor, term, weight, out.view, key)
     subject.backend.check()
     same_numbers(out.host(), expected)
 
@@ -68,7 +75,7 @@ def sums(subject, n):
     """Several rows, with and without shares and a base, at every width."""
     random = np.random.default_rng(n)
     x = np.where(random.random(n) < 0.2, -0.0, random.standard_normal(n)).astype(np.float32)
-    for case, width in enumerate((2, 4, 8, 4, 8, 2, 8, 2, 4, 3, 5, 6, 7)):
+    for case, width in enumerate((2, 4, 8, 4, 8, 2, 8, 2, 4, 3, 5, 6, 7, 1, 1, 1)):
         m = (1, 2, 5, 1)[case % 4]
         shares = np.array([0.3, -2, 0, 1e-40, 1], np.float32)[:m] if case % 5 in (1, 2, 3) else None
         options = {"base": BASES[case % 3], "shift": (0, 0, 1, 4, 0, 3, 2)[case % 7]}
@@ -78,16 +85,16 @@ def sums(subject, n):
 def limits(subject, n):
     """Blocks on both sides of the least magnitude that is sent, and of the least that is refused."""
     below = np.float32(1 - 2.0**-24)
-    for case, width in enumerate((2, 4, 8)):
+    for case, width in enumerate((2, 4, 8, 1)):
         # A single element of a block is rotated to 256 elements of a sixteenth of its size.
-        gain, block = np.float32(16 if width == ROTATED_WIDTH else 1), nearest_block(width)
+        gain, block = np.float32(16 if width <= ROTATED_WIDTH else 1), nearest_block(width)
         least, limit = gain * np.float32(LEAST_MAGNITUDE), gain * np.float32(MAGNITUDE_LIMIT)
         g = np.zeros(n, np.float32)
         g[case::block] = np.resize([-least, limit * below, -least * below, 1e-45, 1], len(g[case::block]))
         check_add_rounded(subject, g, None, width)
         for bad in (limit, np.nan, -np.inf, GREATEST) if n else ():
             spoilt = np.zeros(n, np.float32)
-            spoilt[(n - 1, n // 2, 0)[case]] = bad
+            spoilt[(n - 1, n // 2, 0, n // 3)[case]] = bad
             pair = (g, spoilt) if np.isnan(bad) else (spoilt, spoilt if bad == GREATEST else None)
             check_add_rounded(subject, *pair, width, residual=RESIDUALS[case])
 
@@ -128,14 +135,14 @@ def block_edges(subject):
     """Sizes around one block of 64."""
     for n in (63, 64, 65):
         g, e = np.random.default_rng(n).standard_normal((2, n), np.float32)
-        for width in (2, 4, 5, 8):
+        for width in (1, 2, 4, 5, 8):
             check_add_rounded(subject, g, e, width, residual="e")
             check_sum_rounded(subject, *random_rows(2, n, width, 0), None, width, g)
 
 
 def any_bytes(subject):
     """Decoding stays in bounds and matches the reference for any codes and scales, NaN included."""
-    for width in range(2, 9):
+    for width in range(1, 9):
         rows = random_rows(2, 1601, width, 0, any_scales=True)
         rows[1][0, :2] = 0x7F80, 0xFFFF
         check_sum_rounded(subject, *rows, None, width, np.ones(1601, np.float32), shift=width % 2)

@@ -248,13 +248,12 @@ def nearest(update: Update, backend: Backend, width: int, *, adaptive: bool = Fa
     codes, scales = m.array(np.zeros(nbytes, np.uint8)), m.array(np.zeros(blocks, np.uint16))
 
     def encode() -> None:
-        backend.add_rounded(g, update.e, g, width, codes, scales, adaptive)
+        backend.add_rounded(g, update.e, g, width, codes, scales, adaptive, 0)
 
     floor = 12 + (nbytes + 2 * blocks) / update.n
-    target = 2.5 if width == ROTATED_WIDTH else 1.5 if adaptive else 1.3
-    return Operation(
-        f"{'adaptive' if adaptive else 'nearest'}, {width} bits", floor, encode, stream_target=target
-    )
+    target = 2.5 if width <= ROTATED_WIDTH else 1.5 if adaptive else 1.3
+    name = "rotated 1-bit" if width == 1 else f"{'adaptive' if adaptive else 'nearest'}, {width} bits"
+    return Operation(name, floor, encode, stream_target=target)
 
 
 def chunks(update: Update, backend: Backend) -> Operation:
@@ -297,6 +296,6 @@ def operations(update: Update, backend: Backend) -> list[Operation]:
     if update.kind in TIES and not gpu:
         return top
     hinted = [top_k(update, backend, 0.001, speculative=True)] if gpu else []
-    rounded = [nearest(update, backend, width) for width in (8, 4, 2)]
+    rounded = [nearest(update, backend, width) for width in (8, 4, 2, 1)]
     rounded += [nearest(update, backend, width, adaptive=True) for width in (8, 4)]
     return [*top, *hinted, *(make(update, backend) for make in (sign, unpack, quantize, chunks)), *rounded]

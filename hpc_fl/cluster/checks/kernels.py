@@ -72,12 +72,12 @@ def _bit_calls(g: Any, e: Any) -> Iterator[Call]:
         yield "add_quantize", g, e, _zeros(_N), 4, block, 7, *quantised
         yield "add_dequantized", *quantised, 4, block, 0.3, e.copy()
         yield "write_dequantized", *quantised, 4, block, e.copy()
-    for width in (2, 4, 8):
+    for width in (1, 2, 4, 8):
         count, nbytes = nearest_sizes(_N, width)
         rounded = _zeros(nbytes, "uint8"), _zeros(count, "uint16")
-        yield "add_rounded", g, e, _zeros(_N), width, *rounded, True
+        yield "add_rounded", g, e, _zeros(_N), width, *rounded, True, 7
         terms = (np.stack([part, part[::-1]]) for part in rounded)
-        yield "sum_rounded", *terms, np.array([0.3, 2], "float32"), width, 0.7, e, 0.3, _zeros(_N)
+        yield "sum_rounded", *terms, np.array([0.3, 2], "float32"), width, 0.7, e, 0.3, _zeros(_N), 7
 
 
 def _gossip_calls(g: Any, e: Any) -> Iterator[Call]:

@@ -239,15 +239,15 @@ class Cuda:
     def write_dequantized(self, codes: Array, scales: Array, width: int, block: int, out: Array) -> None:
         self.add_dequantized(codes, scales, width, block, 1.0, out, adds=False)
 
-    def add_rounded(
-        self, g: Array, e: Array, residual: Array, width: int, codes: Array, scales: Array, adaptive: int
-    ) -> None:
-        args = (g, e, residual, np.int64(g.size), np.int32(width), np.int32(adaptive), codes, scales)
+    def add_rounded(self, g: Array, e: Array, residual: Array, width: int, *rest: Any) -> None:
+        codes, scales, adaptive, key = rest
+        form = np.int32(width), np.int32(adaptive), np.uint32(key)
+        args = (g, e, residual, np.int64(g.size), *form, codes, scales)
         self._run("rounding", "rounding_add", _parts(g.size, 8 * THREADS), (*args, self._status()))
 
     def sum_rounded(self, rows: Array, scales: Array, shares: Array, width: int, *rest: Any) -> None:
-        factor, base, weight, out = rest
-        terms = rows, scales, shares, np.int64(rows.shape[0]), np.int32(width)
+        factor, base, weight, out, key = rest
+        terms = rows, scales, shares, np.int64(rows.shape[0]), np.int32(width), np.uint32(key)
         args = (*terms, _float32(factor), base, _float32(weight), out, np.int64(out.size))
         self._run("rounding", "rounding_sum", _parts(out.size, 8 * THREADS), args)
 

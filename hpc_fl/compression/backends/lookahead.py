@@ -9,7 +9,8 @@ from typing import Annotated
 import numpy as np
 
 from hpc_fl.compression.backends.refusal import Refusal
-from hpc_fl.compression.backends.rotation import SIGN_BYTES, RotationKernels, sum_by_halves
+from hpc_fl.compression.backends.rotation import SIGN_BYTES, RotationKernels
+from hpc_fl.compression.backends.rounding import sum_by_halves
 from hpc_fl.compression.backends.signature import Array, In, Out, Sizes, Sum, Update, bitmask_bytes
 from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
 

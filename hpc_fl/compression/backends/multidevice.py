@@ -221,24 +221,24 @@ class _SpanKernels:
                 self._on(run.device).add_dequantized(own_codes, own_scales, width, block, weight, target)
 
     def add_rounded(
-        self, g: Array, e: Array, residual: Array, width: int, codes: Array, scales: Array, adaptive: int
+        self, g: Array, e: Array, residual: Array, width: int, codes: Array, scales: Array, *form: int
     ) -> None:
         with self._outputs() as output:
             for run, own_codes, own_scales in _rounded_runs(g, width):
                 outputs = output(run, codes[own_codes]), output(run, scales[own_scales])
                 with run.write(residual) as rest:
                     inputs = run.read(g), run.read(e)
-                    self._on(run.device).add_rounded(*inputs, rest, width, *outputs, adaptive)
+                    self._on(run.device).add_rounded(*inputs, rest, width, *outputs, *form)
 
     def sum_rounded(self, rows: Array, scales: Array, shares: Array, width: int, *rest: Any) -> None:
-        factor, base, weight, out = rest
+        factor, base, weight, out, key = rest
         # A share of 1 changes no bit, and is uploaded together with the codes.
         shares = np.ones(len(rows), np.float32) if shares is None else shares
         for run, own_codes, own_scales in _rounded_runs(out, width):
             parts = [np.ascontiguousarray(part) for part in (rows[:, own_codes], scales[:, own_scales])]
             arguments = *upload([*parts, shares], run.device), width, factor, run.read(base), weight
             with run.write(out) as target:
-                self._on(run.device).sum_rounded(*[*arguments, target])
+                self._on(run.device).sum_rounded(*[*arguments, target, key])
 
     def encode_difference(
         self, x: Array, public: Array, residual: Array, bits: Array, *by_block: Array

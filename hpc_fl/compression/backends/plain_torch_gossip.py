@@ -7,7 +7,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from hpc_fl.compression.backends.plain_torch_rounding import hadamard
-from hpc_fl.compression.backends.rotation import sum_by_halves
+from hpc_fl.compression.backends.rounding import sum_by_halves
 from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, SIGN_BLOCK
 
 

@@ -1,6 +1,6 @@
 """The kernels of nearest rounding as torch operations, bitwise identical to those of :mod:`.rounding`."""
 
-from functools import cache
+from functools import lru_cache
 from math import gcd
 
 import torch
@@ -18,7 +18,12 @@ from hpc_fl.compression.backends.geometric_levels import (
     STEP_UNITS,
 )
 from hpc_fl.compression.backends.refusal import Refusal
-from hpc_fl.compression.backends.rounding import FLIPS, LEAST_MAGNITUDE, MAGNITUDE_LIMIT
+from hpc_fl.compression.backends.rounding import (
+    LEAST_MAGNITUDE,
+    MAGNITUDE_LIMIT,
+    rotation_factors,
+    sum_by_halves,
+)
 from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, ROTATED_WIDTH, nearest_block
 
 
@@ -30,14 +35,15 @@ def add_rounded(
     codes: Tensor,
     scales: Tensor,
     adaptive: int = 0,
+    key: int = 0,
 ) -> None:
     """Compute :meth:`~.rounding.RoundingKernels.add_rounded`. The test for NaN waits for the device."""
     total, block = g if e is None else g + e, nearest_block(width)
     y = pad(total, (0, -len(total) % block)).view(len(scales), block)
-    if width == ROTATED_WIDTH:
-        y = hadamard(y * _factors(y.device))
+    if width <= ROTATED_WIDTH:
+        y = hadamard(y * _factors(y.device, key))
     sizes = y.abs()
-    top = sizes.amax(1, keepdim=True)
+    top = (sum_by_halves(sizes) / ROTATED_BLOCK if width == 1 else sizes.amax(1))[:, None]
     if not (top < MAGNITUDE_LIMIT).all():
         raise Refusal.NOT_FINITE()
     unsent, adapts = top < LEAST_MAGNITUDE, adaptive and width in STEP_UNITS
@@ -49,13 +55,15 @@ def add_rounded(
         is_spread, *spread = _geometric_levels(sizes, fresh, width)
         pairs = zip(spread, _even_levels(sizes, top, width), strict=True)
         q, bits = (torch.where(is_spread, *pair) for pair in pairs)
+    elif width == 1:
+        q, bits = sizes.zero_(), top.view(torch.int32) + 0x8000 >> 16
     else:
         q, bits = _two_levels(sizes, top) if width == ROTATED_WIDTH else _even_levels(sizes, top, width)
     scales.view(torch.int16).copy_(bits.masked_fill_(unsent, 0).view(-1))
     code = q.to(torch.uint8).masked_fill_(unsent, 0) | y.signbit().to(torch.uint8) << width - 1
     codes.copy_(_regrouped(code, width, 8))
     if residual is not None:
-        torch.sub(total, _decoded(codes[None], scales[None], None, width)[: len(total)], out=residual)
+        torch.sub(total, _decoded(codes[None], scales[None], None, width, key)[: len(total)], out=residual)
 
 
 def sum_rounded(
@@ -67,9 +75,10 @@ def sum_rounded(
     base: Tensor | None,
     weight: float,
     out: Tensor,
+    key: int = 0,
 ) -> None:
     """Compute :meth:`~.rounding.RoundingKernels.sum_rounded`."""
-    total = _decoded(rows, scales, shares, width)[: len(out)].mul_(factor)
+    total = _decoded(rows, scales, shares, width, key)[: len(out)].mul_(factor)
     out.copy_(total if base is None else total.add_(base * weight))
 
 
@@ -114,7 +123,7 @@ def _two_levels(sizes: Tensor, top: Tensor) -> tuple[Tensor, Tensor]:
     return q, scale.view(torch.int32) + 0x8000 >> 16
 
 
-def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int) -> Tensor:
+def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int, key: int) -> Tensor:
     """Return the weighted sum of the rows' values, with the padding."""
     total = rows.new_zeros((scales.shape[1], nearest_block(width)), dtype=torch.float32)
     steps, bits = scales.view(torch.bfloat16).float(), scales.view(torch.int16)[:, :, None]
@@ -123,11 +132,11 @@ def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int) ->
     for row, own, step in zip(rows, bits, steps if shares is None else steps * shares[:, None], strict=True):
         code = _regrouped(row, 8, width).view(total.shape)
         q = code & 2 ** (width - 1) - 1
-        level = (2 * q + 1 if width == ROTATED_WIDTH else q).float()
+        level = (2 * q + 1 if width <= ROTATED_WIDTH else q).float()
         if width in STEP_UNITS:
             level = torch.where(own < 0, _geometric_sizes(q, own, width), level)
         total += torch.where(code > q, -level, level).mul_(step[:, None])
-    return (hadamard(total) * _factors(total.device) if width == ROTATED_WIDTH else total).view(-1)
+    return (hadamard(total) * _factors(total.device, key) if width <= ROTATED_WIDTH else total).view(-1)
 
 
 def _regrouped(numbers: Tensor, bits: int, new_bits: int) -> Tensor:
@@ -146,11 +155,9 @@ def hadamard(blocks: Tensor) -> Tensor:
     return blocks.view(-1, ROTATED_BLOCK)
 
 
-@cache
-def _factors(device: torch.device) -> Tensor:
-    """Return the rotation's signs, divided by sqrt(256)."""
-    flips = [word >> bit & 1 for word in FLIPS for bit in range(32)]
-    return torch.tensor([(1 - 2 * flip) / 16 for flip in flips], dtype=torch.float32, device=device)
+@lru_cache(64)
+def _factors(device: torch.device, key: int) -> Tensor:
+    return torch.from_numpy(rotation_factors(key)).to(device)
 
 
 def _float_of(bf16_bits: Tensor) -> Tensor:

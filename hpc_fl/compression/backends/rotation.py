@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import numpy as np
 
-from hpc_fl.compression.backends.rounding import hadamard
+from hpc_fl.compression.backends.rounding import hadamard, sum_by_halves
 from hpc_fl.compression.backends.signature import Array, In, Number, Out, Sizes, Sum, Update
 from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK
 
@@ -89,10 +89,3 @@ def factors_of(flips: Array) -> Array:
 def _block_sums(blocks: Array) -> Array:
     """Sum each block in the order of a warp, whose lanes hold 8 consecutive elements each."""
     return sum_by_halves(reduce(np.add, blocks.reshape(-1, SIGN_BYTES, 8).transpose(2, 0, 1)))
-
-
-def sum_by_halves(blocks: Array) -> Array:
-    """Sum each row by adding its second half to its first, again and again, as vectors and warps do."""
-    while (half := blocks.shape[1] // 2) > 0:
-        blocks = blocks[:, :half] + blocks[:, half:]
-    return blocks[:, 0]

@@ -2,14 +2,14 @@
 
 The codes have the layout of :meth:`~.bits.BitKernels.add_quantize`, padded to whole blocks. With 2 bits, a
 block is rotated first and its scale is unbiased: Vargaftik, Ben Basat, Portnoy, Mendelson, Ben-Itzhak,
-Mitzenmacher: EDEN, ICML 2022.
+Mitzenmacher: EDEN, ICML 2022. With 1 bit, it is rotated too, and its scale is the mean magnitude.
 """
 
 from typing import Annotated, Final
 
 import numpy as np
 
-from hpc_fl.compression.backends.bits import Width, pack_codes, unpack_codes
+from hpc_fl.compression.backends.bits import pack_codes, unpack_codes
 from hpc_fl.compression.backends.geometric_levels import (
     GEOMETRIC,
     STEP_UNITS,
@@ -17,7 +17,7 @@ from hpc_fl.compression.backends.geometric_levels import (
     geometric_sizes,
 )
 from hpc_fl.compression.backends.refusal import Refusal
-from hpc_fl.compression.backends.signature import Array, In, Out, Residual, Sizes, Sum, Update
+from hpc_fl.compression.backends.signature import Array, In, Number, Out, Residual, Sizes, Sum, Update
 from hpc_fl.compression.backends.sparse import corrected
 from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, ROTATED_WIDTH, nearest_block, nearest_sizes
 
@@ -30,11 +30,21 @@ LARGEST_SCALE: Final = (127 + 116) << 7
 FLIPS: Final = (
     0x5A3C96E1, 0xC4F0279B, 0x1DB8E653, 0x8E71A3CD, 0x63D52B8A, 0xB92C7416, 0x2F49D0B7, 0xE6835D2C,
 )  # fmt: skip
-"""The arbitrary, fixed signs of the rotation. Bit i % 32 of word i // 32 negates element i of a block."""
-_SIGNS: Final = np.where(np.unpackbits(np.array(FLIPS, "<u4").view(np.uint8), bitorder="little"), -1, 1)
-_FACTORS: Final = (_SIGNS / 16).astype(np.float32)  # 1 / sqrt(256) makes the transform orthogonal
+"""The arbitrary signs of the rotation with key 0. Bit i % 32 of word i // 32 negates element i of a block."""
 _TOP_COUNT: Final = np.float32(2047)
 """The integer of a block's largest magnitude. 256 such squares sum to less than 2^30."""
+Width = Annotated[int, Number(lambda width: 1 <= width <= 8, "1 to 8 bits")]
+Key = Annotated[int, Number(lambda key: 0 <= key < 2**32, "0 to 2^32 - 1")]
+
+
+def rotation_factors(key: int) -> Array:
+    """Return the signs (256,) of a key's rotation, divided by sqrt(256), which makes it orthogonal."""
+    fixed = np.array(FLIPS, "<u4")
+    # Each word is changed by a multiply-xorshift hash, which maps the key 0 to 0.
+    product = fixed * np.uint32(key)
+    mixed = (product ^ product >> 16) * fixed[0]
+    flips = np.unpackbits((fixed ^ mixed ^ mixed >> 16).view(np.uint8), bitorder="little")
+    return np.where(flips, np.float32(-1 / 16), np.float32(1 / 16))
 
 
 def _blocks(size: Sizes) -> int:
@@ -57,6 +67,7 @@ class RoundingKernels:
         codes: Annotated[Array, Out("uint8", _nbytes)],
         scales: Annotated[Array, Out("uint16", _blocks)],
         adaptive: int = 0,
+        key: Key = 0,
     ) -> None:
         """Round c = g + e to ``width`` bits per element. The last block is padded with zeros.
 
@@ -79,24 +90,28 @@ class RoundingKernels:
         the input. A block whose top is below 2^-100 has the scale 0 and every q = 0. A top from 2^116 on
         counts as not finite.
 
+        With 1 bit, y is the same and every q is 0. The mean of abs(y), summed by :func:`sum_by_halves`, takes
+        the place of top. It is also the scale, rounded to the nearest bf16, ties up.
+
         Args:
             g: The update (n,).
             e: The error-feedback residual, or None.
             residual: Receives c minus the values that :meth:`sum_rounded` decodes. It may be ``g``, and also
                 ``e``, which is then undefined after an error.
-            width: The bits per element, 2 to 8.
+            width: The bits per element, 1 to 8.
             codes: Receives each q, with the sign bit of c or y in bit ``width - 1``.
             scales: Receives the bits of each block's scale.
             adaptive: Whether a block whose magnitudes are spread widely gets the levels of
                 :mod:`.geometric_levels`. Only 4 and 8 bits have them. A block whose ``g`` is zero is then not
                 sent.
+            key: Selects the signs of the rotation, by :func:`rotation_factors`.
         """
         total, block = corrected(g, e), nearest_block(width)
         y = np.zeros((len(scales), block), np.float32)
         y.reshape(-1)[: len(total)] = total
         with np.errstate(over="ignore", invalid="ignore"):
-            y = hadamard(y * _FACTORS) if width == ROTATED_WIDTH else y
-        top = np.abs(y).max(1, keepdims=True)
+            y = hadamard(y * rotation_factors(key)) if width <= ROTATED_WIDTH else y
+            top = (sum_by_halves(np.abs(y)) / ROTATED_BLOCK if width == 1 else np.abs(y).max(1))[:, None]
         if not (top < MAGNITUDE_LIMIT).all():
             raise Refusal.NOT_FINITE()
         sent, adapts = top >= LEAST_MAGNITUDE, adaptive and width in STEP_UNITS
@@ -105,7 +120,10 @@ class RoundingKernels:
             sent &= fresh.any(1, keepdims=True)
         # Blocks that are not sent take the place of ones, which need no special arithmetic.
         sizes, top = np.where(sent, np.abs(y), np.float32(1)), np.where(sent, top, np.float32(1))
-        q, bits = _two_levels(sizes, top) if width == ROTATED_WIDTH else _even_levels(sizes, top, width)
+        if width == 1:
+            q, bits = np.zeros_like(sizes), _nearest_bf16(top)
+        else:
+            q, bits = _two_levels(sizes, top) if width == ROTATED_WIDTH else _even_levels(sizes, top, width)
         if adapts:
             is_spread, spread_q, spread_bits = geometric_levels(sizes, fresh, width)
             q, bits = np.where(is_spread, spread_q, q), np.where(is_spread, spread_bits, bits)
@@ -113,7 +131,8 @@ class RoundingKernels:
         signs = np.signbit(y).astype(np.uint8) << np.uint8(width - 1)
         codes[:] = pack_codes(((q * sent).astype(np.uint8) | signs).reshape(-1), width)
         if residual is not None:
-            np.subtract(total, _decoded(codes[None], scales[None], None, width)[: len(total)], out=residual)
+            decoded = _decoded(codes[None], scales[None], None, width, key)
+            np.subtract(total, decoded[: len(total)], out=residual)
 
     def sum_rounded(
         self,
@@ -125,16 +144,17 @@ class RoundingKernels:
         base: Annotated[Array | None, In("float32", "n")],
         weight: float,
         out: Sum,
+        key: Key = 0,
     ) -> None:
         """Decode and sum m outputs of :meth:`add_rounded`: out = weight * base + factor * sum.
 
         Row j adds its signed levels times (shares[j] * scale) to zeros, in order. A block with geometric
-        levels adds their signed sizes times shares[j]. With 2 bits, the sum is then rotated back, as
-        H(sum) * (signs / 16). ``shares`` None means ones. ``base`` may be ``out``, and with None the result
-        is factor * sum.
+        levels adds their signed sizes times shares[j]. With 1 or 2 bits, all rows have the rotation of
+        ``key``, and the sum is rotated back once, as H(sum) * (signs / 16). ``shares`` None means ones.
+        ``base`` may be ``out``, and with None the result is factor * sum.
         """
         with np.errstate(over="ignore", invalid="ignore"):
-            total = np.float32(factor) * _decoded(rows, scales, shares, width)[: len(out)]
+            total = np.float32(factor) * _decoded(rows, scales, shares, width, key)[: len(out)]
             out[:] = total if base is None else np.float32(weight) * base + total
 
 
@@ -153,23 +173,27 @@ def _two_levels(sizes: Array, top: Array) -> tuple[Array, Array]:
         for terms in (counts**2, counts * (2 * q + 1), 8 * q + 1)
     )
     scale = np.minimum(squares / dot, np.float32(1.5) * (dot / norm)) * (top / _TOP_COUNT)
-    return q, (scale.view(np.uint32) + np.uint32(0x8000)) >> np.uint32(16)
+    return q, _nearest_bf16(scale)
 
 
-def _decoded(rows: Array, scales: Array, shares: Array | None, width: int) -> Array:
+def _nearest_bf16(scale: Array) -> Array:
+    return (scale.view(np.uint32) + np.uint32(0x8000)) >> np.uint32(16)
+
+
+def _decoded(rows: Array, scales: Array, shares: Array | None, width: int, key: int) -> Array:
     """Return the weighted sum of the rows' values, with the padding."""
     total = np.zeros((scales.shape[1], nearest_block(width)), np.float32)
     for number, (row, bits) in enumerate(zip(rows, scales, strict=True)):
         code = unpack_codes(row, width).reshape(total.shape)
         q = (code & np.uint8(2 ** (width - 1) - 1)).astype(np.float32)
-        level = 2 * q + 1 if width == ROTATED_WIDTH else q
+        level = 2 * q + 1 if width <= ROTATED_WIDTH else q
         scale = _float_of(bits)[:, None]
         if width in STEP_UNITS and (is_spread := bits[:, None] >= GEOMETRIC).any():
             level = np.where(is_spread, geometric_sizes(q, bits[:, None], width), level)
             scale = np.where(is_spread, np.float32(1), scale)
         step = scale * (np.float32(1) if shares is None else shares[number])
         total += np.where(code >> np.uint8(width - 1), -level, level) * step
-    return (hadamard(total) * _FACTORS if width == ROTATED_WIDTH else total).reshape(-1)
+    return (hadamard(total) * rotation_factors(key) if width <= ROTATED_WIDTH else total).reshape(-1)
 
 
 def hadamard(blocks: Array) -> Array:
@@ -178,6 +202,13 @@ def hadamard(blocks: Array) -> Array:
         first, second = np.moveaxis(blocks.reshape(-1, 2, distance), 1, 0)
         blocks = np.stack([first + second, first - second], 1)
     return blocks.reshape(-1, ROTATED_BLOCK)
+
+
+def sum_by_halves(blocks: Array) -> Array:
+    """Sum each row by adding its second half to its first, again and again, as vectors and warps do."""
+    while (half := blocks.shape[1] // 2) > 0:
+        blocks = blocks[:, :half] + blocks[:, half:]
+    return blocks[:, 0]
 
 
 def _float_of(bf16_bits: Array) -> Array:

@@ -91,11 +91,12 @@ def calls() -> dict[str, Arguments]:
         },
         "add_rounded": {
             "g": floats(N), "e": floats(N) ** 2, "residual": out, "width": 5, "codes": np.ones(40, np.uint8),
-            "scales": np.ones(1, np.uint16), "adaptive": 0,
+            "scales": np.ones(1, np.uint16), "adaptive": 0, "key": 0,
         },
         "sum_rounded": {
             "rows": np.full((3, 40), 5, np.uint8), "scales": np.full((3, 1), 0x3F80, np.uint16),
             "shares": few, "width": 5, "factor": 0.5, "base": floats(N), "weight": 0.5, "out": out,
+            "key": 0,
         },
         "add_chunks": update(
             size=16, keep=8, bits=3, codes=np.ones(6, np.uint8), scales=scales.copy(),
