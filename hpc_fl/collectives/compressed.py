@@ -22,6 +22,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
 from hpc_fl.compression.backends import on_device
+from hpc_fl.core.multidevice import place_like
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError
 
@@ -225,6 +226,19 @@ class Compressed(Reduction):
     def spare(self) -> Tensor | None:
         """Return memory (n,) that is idle until the next call, if any. Its use ends a :meth:`savepoint`."""
         return None if self._residual is None else self._residual.spare()
+
+    def unsent(self, like: Tensor, share: float) -> tuple[Tensor, float] | None:
+        """Return the residual that this rank's buffer feeds, if there is one. Every rank must call this.
+
+        Args:
+            like: A buffer (n,), on whose devices the result is. The result must not be changed.
+            share: This rank's share of the sum.
+
+        Returns:
+            The residual (n,), and the total share of the ranks that feed it.
+        """
+        residual = None if self._residual is None else self._residual.formed(like)
+        return None if residual is None else (place_like(residual, like), share)
 
     def clear_residuals(self) -> None:
         """Set this rank's residuals to zero, between calls. Nothing is sent."""

@@ -84,6 +84,8 @@ class NodeSumCompression(Compressed):
         self._width = partial(_slice_width, self.nodes.inside.size, self.codec.grain)
         self._elsewhere: Tensor | None = None
         """The part of a restored residual outside this rank's slice, until it has joined the node's sum."""
+        self._on_gpus = False
+        """Whether the ranks of the last call have sent from their GPUs."""
 
     def describe(self) -> str:
         nodes, places = self.nodes.ranks.shape
@@ -140,20 +142,37 @@ class NodeSumCompression(Compressed):
 
     def _exchange(self, x: Tensor, call: CollectiveCall) -> Phases[None]:
         inside, n = self.nodes.inside, x.numel()
-        if call.stays_on_gpus(self._transport):
+        self._on_gpus = call.stays_on_gpus(self._transport)
+        if self._on_gpus:
             # Only a stream waits for these fast collectives, so they get no phases of their own.
             assert call.checks is not None
             NodeSlices(inside, x, self._width(n)).reduce_scatter(call.checks)
             yield from with_pauses(_PAUSES, self._reduce_slice(x, call))
             NodeSlices(inside, x, self._width(n)).allgather(call.checks)
             return
-        slices = [
-            slice(one.start, one.stop) for one in (self._slice(n, place) for place in range(inside.size))
-        ]
         with on_host(x) as host:
-            self.nodes.memory.gather(floats(host), slices)
+            self.nodes.memory.gather(floats(host), self._slices(n))
             yield from with_pauses(_PAUSES, self._reduce_slice(host, replace(call, placement=Placement.HOST)))
-            self.nodes.memory.spread(floats(host), slices)
+            self.nodes.memory.spread(floats(host), self._slices(n))
+
+    def _slices(self, n: int) -> list[slice]:
+        pieces = (self._slice(n, place) for place in range(self.nodes.inside.size))
+        return [slice(one.start, one.stop) for one in pieces]
+
+    def unsent(self, like: Tensor, share: float) -> tuple[Tensor, float] | None:
+        """Return the node's residual, whose slices are gathered inside the node, and the node's share."""
+        inside, n, whole, shares = self.nodes.inside, like.numel(), torch.zeros_like(like), np.array([share])
+        mine = self._slice(n, inside.rank).of(whole)
+        if len(mine) and (found := self.between.unsent(mine, share)) is not None:
+            mine.copy_(found[0])
+        if self._on_gpus:
+            NodeSlices(inside, whole, self._width(n)).allgather(checks := Checks())
+            checks.wait()
+        else:
+            with on_host(whole) as host:
+                self.nodes.memory.spread(floats(host), self._slices(n))
+        inside.allreduce(shares, "sum")
+        return whole, float(shares[0])
 
     def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
         n, inside = x.numel(), self.nodes.inside

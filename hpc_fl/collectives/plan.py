@@ -30,7 +30,7 @@ from hpc_fl.collectives.sparse.choice import (
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import QSGD, Chunks, Codec, OneBit, SignSGD, Threshold, TopK
+from hpc_fl.compression import QSGD, Chunks, Codec, OneBit, RotatedOneBit, SignSGD, Threshold, TopK
 from hpc_fl.compression.backends.signature import MAX_N
 from hpc_fl.compression.sections import codec_for
 from hpc_fl.compression.sparse import Sparse
@@ -165,4 +165,5 @@ def _sends_rows(codec: Codec, n: int, network: Network, collective: str) -> bool
     if on_host and network.ranks <= FEW_RANKS and (kind is Chunks or not network.on_group):
         return False
     needs_one_device = kind is Chunks or (kind is QSGD and codec.rounds_to_nearest)
-    return kind in (OneBit, SignSGD) or (needs_one_device and network.placement is not Placement.MIXED)
+    is_one_bit = kind in (OneBit, RotatedOneBit, SignSGD)
+    return is_one_bit or (needs_one_device and network.placement is not Placement.MIXED)

@@ -94,6 +94,8 @@ class Residual:
         """Whether the current residual counts also for pieces that this object has not seen encoded."""
         self._is_fixed = False
         """Whether launches may hold the addresses of the codec's state, which no payload then shares."""
+        self._is_lent = False
+        """Whether :meth:`spare` has given the second buffer away since the last :meth:`reclaim`."""
 
     def begin(self, x: Tensor, *, over: bool = False) -> None:
         """Start a call on the buffer ``x`` (n,), and add a restored residual to ``x`` in place.
@@ -220,7 +222,16 @@ class Residual:
     def spare(self) -> Tensor | None:
         """Return the buffer for the next residual, if it is allocated, whole and used for nothing else."""
         is_shared = self.in_place or self.single or self._over
-        return None if self._buffers is None or is_shared or len(self._omitted) else self._buffers[1]
+        if self._buffers is None or is_shared or len(self._omitted):
+            return None
+        self._is_lent = True
+        return self._buffers[1]
+
+    def reclaim(self, unencoded: Piece) -> None:
+        """Zero a piece that no encoding overwrites, or a borrower's values there would become a residual."""
+        if self._is_lent and self._buffers is not None:
+            unencoded.of(self._buffers[1]).zero_()
+        self._is_lent = False
 
     def fixed(self, x: Tensor, piece: Piece) -> FixedResidual | None:
         """Return the memory of the state of a piece of ``x``, which the caller then updates by itself.
@@ -273,11 +284,11 @@ class Residual:
         if self._buffers is not None:
             self._buffers[0].zero_()
 
-    def formed(self) -> Tensor | None:
+    def formed(self, like: Tensor | None = None) -> Tensor | None:
         """Return the residual (n,), or None if there is none yet.
 
         The result shares memory with this object and is valid until the next call. If a piece is omitted, the
-        result is a copy on the host.
+        result is a copy on the host, or on the devices of ``like`` (n,).
         """
         if self._layout is None:
             return self._restored
@@ -285,7 +296,8 @@ class Residual:
         for piece, (codec, kept) in self._kept.items():
             codec.form_residual({RESIDUAL: self._stored(piece).of(now), **kept})
         if len(self._omitted):
-            whole, start = torch.zeros(self._layout.n, dtype=now.dtype), self._omitted.start
+            whole = torch.zeros(self._layout.n, dtype=now.dtype) if like is None else torch.zeros_like(like)
+            start = self._omitted.start
             whole[:start].copy_(now[:start])
             whole[self._omitted.stop :].copy_(now[start:])
             now = whole

@@ -7,10 +7,9 @@ import numpy as np
 from hpc_fl.collectives.messages import sent_by
 from hpc_fl.collectives.piece_coder import Found, PieceCoder
 from hpc_fl.collectives.residual import Piece
-from hpc_fl.compression import QSGD, Payload
+from hpc_fl.compression import QSGD, Payload, RotatedOneBit
 from hpc_fl.compression.arrays import as_array, module_of, move_like
 from hpc_fl.compression.backends import backend_of, on_device
-from hpc_fl.compression.qsgd import nearest_parts
 from hpc_fl.compression.reading import require_id
 
 
@@ -21,19 +20,20 @@ class RoundedCoder(PieceCoder):
     """
 
     def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
-        assert isinstance(self.codec, QSGD)
+        assert isinstance(self.codec, QSGD | RotatedOneBit)
         terms = [(rank, one) for rank, one in sorted(found.items()) if one is not None and shares[rank] > 0]
         if not terms:
             return super().encode_sum(piece, found, shares)
         local, share, parts = piece.shifted(-self.first), shares[self.transport.rank], []
         own, sums = as_array(piece.of(self.x)), as_array(local.of(self.sums))
+        form = self.codec.at(self.number, 0).nearest
         for rank, payload in terms:
             with sent_by(rank):
                 require_id(payload, self.codec.id, self.codec.name)
-                parts.append(nearest_parts(payload, self.codec.width, sums))
+                parts.append(form.parts(payload, sums))
         with on_device(sums):
             scales, codes = map(module_of(sums).stack, zip(*parts, strict=True))
         weights = move_like(np.array([shares[rank] for rank, _ in terms], np.float32), sums)
         base = own if share else None
-        backend_of(sums).sum_rounded(codes, scales, weights, self.codec.width, 1.0, base, share, sums)
+        backend_of(sums).sum_rounded(codes, scales, weights, form.width, 1.0, base, share, sums, form.key)
         return self._encode(self.sums_residual, self.sums, local, phase=1)

@@ -17,14 +17,15 @@ from torch import Tensor
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.residual import RESIDUAL, FixedResidual, Piece, Residual
 from hpc_fl.collectives.rows import add_entries, blank_rows, for_kernel, rows_device, sum_sparse_rows
-from hpc_fl.compression import QSGD, Chunks, Kept
+from hpc_fl.compression import Chunks, Kept
 from hpc_fl.compression.arrays import as_array, as_tensor, move_like
 from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.backends.chunks import code_bytes, low_bits, selected_count
 from hpc_fl.compression.backends.device import gpu_index
 from hpc_fl.compression.backends.prepared import KernelRecorder, Launch
 from hpc_fl.compression.codec import Inputs
-from hpc_fl.compression.nearest_blocks import nearest_sizes
+from hpc_fl.compression.nearest import Nearest
+from hpc_fl.compression.nearest_blocks import nearest_block, nearest_sizes
 from hpc_fl.compression.signs import Signed, SignSGD, form_sign_residual
 from hpc_fl.compression.specs import GRAIN
 from hpc_fl.errors import NotFiniteError
@@ -220,10 +221,10 @@ class VoteRows(SignRows):
 class RoundedRows(RowCoder):
     """The bf16 scales and the codes of nearest rounding. The scales are int16, which torch can index."""
 
-    def __init__(self, codec: QSGD, shards: ShardOwnership) -> None:
+    def __init__(self, form: Nearest, shards: ShardOwnership) -> None:
         super().__init__(shards)
-        self._bits, self.width = codec.width, -(-self.width // codec.block) * codec.block
-        self._adaptive = codec.adapts_levels
+        (self._bits, self._adaptive, self._key), block = form, nearest_block(form.width)
+        self.width = -(-self.width // block) * block
 
     def blank(self, rows: int, device: torch.device) -> list[Tensor]:
         blocks, code_bytes = nearest_sizes(self.width, self._bits)
@@ -237,17 +238,18 @@ class RoundedRows(RowCoder):
 
     def _encode(self, inputs: Inputs, parts: Sequence[Tensor]) -> Kept:
         outputs = self._first(inputs.g.size, parts[0].view(-1), parts[1].view(-1))
-        backend_of(inputs.g).add_rounded(inputs.g, inputs.e, inputs.c, self._bits, *outputs, self._adaptive)
+        arguments = self._bits, *outputs, self._adaptive, self._key
+        backend_of(inputs.g).add_rounded(inputs.g, inputs.e, inputs.c, *arguments)
         return {}
 
     def _sum(self, terms: Terms, out: Tensor) -> None:
         rows, shares = self._first(len(out), *terms.rows), for_kernel(terms.shares.view(-1))
         own, total = as_array(terms.own) if terms.share > 0 else None, as_array(out)
-        backend_of(total).sum_rounded(*rows, shares, self._bits, 1.0, own, terms.share, total)
+        backend_of(total).sum_rounded(*rows, shares, self._bits, 1.0, own, terms.share, total, self._key)
 
     def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
         x, joined = as_array(out), self._first(len(out), parts[0].view(1, -1), parts[1].view(1, -1))
-        backend_of(x).sum_rounded(*joined, None, self._bits, 1.0, None, 0.0, x)
+        backend_of(x).sum_rounded(*joined, None, self._bits, 1.0, None, 0.0, x, self._key)
 
     def prepare_encode(
         self, kernels: KernelRecorder, x: Tensor, residual: FixedResidual, parts: Sequence[Tensor]

@@ -47,7 +47,7 @@ from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.phases import Phases
 from hpc_fl.comm.transport import Request
-from hpc_fl.compression import QSGD, Chunks, Codec, OneBit, Payload
+from hpc_fl.compression import QSGD, Chunks, Codec, OneBit, Payload, RotatedOneBit
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.compression.backends.prepared import Launch
 from hpc_fl.core.multidevice import MultiDeviceTensor
@@ -122,7 +122,7 @@ class Sharded(ShardedState):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._messages = SignMessages(self.codec) if type(self.codec) is OneBit else None
-        self._rounds = type(self.codec) is QSGD and self.codec.rounds_to_nearest
+        self._rounds = type(self.codec) in (QSGD, RotatedOneBit) and self.codec.rounds_to_nearest
         # A rank begins with its neighbour, or all would send to rank 0 first.
         self._turns = lru_cache(1)(lambda n: self._cut(n).turns(self._transport.rank + 1))
         self._row_coder = lru_cache(1)(self._make_row_coder)
@@ -135,7 +135,6 @@ class Sharded(ShardedState):
 
     def switch_rounding(self, codec: Codec) -> None:
         super().switch_rounding(codec)
-        self._row_coder.cache_clear()
         self._set_residuals_apart()
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
@@ -159,8 +158,10 @@ class Sharded(ShardedState):
             self._residual.omit(self._shards.shard(self._transport.rank))
         if self._residual is not None:
             self._residual.install(x)
+            if not self.encodes_own:
+                self._residual.reclaim(self._shards.shard(self._transport.rank))
         if self._suits_rows(x.numel(), call):
-            return self._reduce_rows(self._row_coder(x.numel()), x, call)
+            return self._reduce_rows(self._row_coder(self.codec.at(call.number, 0), x.numel()), x, call)
         return self._reduce_piecewise(x, call)
 
     def _suits_rows(self, n: int, call: CollectiveCall) -> bool:
@@ -169,10 +170,10 @@ class Sharded(ShardedState):
             return False
         return plan_reduction(self.codec, n, Network.of(self._transport, call.placement), Sharded.name).rows
 
-    def _make_row_coder(self, n: int) -> RowCoder:
-        codec: Any = self.codec
-        kind = RoundedRows if self._rounds else ChunkRows if type(codec) is Chunks else self.sign_rows
-        return kind(codec, self._cut(n))
+    def _make_row_coder(self, codec: Any, n: int) -> RowCoder:
+        if self._rounds:
+            return RoundedRows(codec.nearest, self._cut(n))
+        return (ChunkRows if type(codec) is Chunks else self.sign_rows)(codec, self._cut(n))
 
     def _reduce_rows(self, coder: RowCoder, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         """Run each phase as one collective."""
@@ -214,7 +215,8 @@ class Sharded(ShardedState):
         is_plain = min(call.weights) > 0 and transport.size > 1 and self._suits_rows(n, call)
         if not is_plain or not isinstance(transport, GroupTransport) or not (self._residual and self._server):
             return None
-        if not isinstance(coder := self._row_coder(n), RoundedRows | SignRows):
+        coder = self._row_coder(self.codec, n)
+        if self.codec.rotates_by_round or not isinstance(coder, RoundedRows | SignRows):  # A launch is fixed.
             return None
         own, runs = _own_and_others(transport.rank, coder.width, n)
         runs = list(filter(len, runs))

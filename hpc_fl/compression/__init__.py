@@ -23,13 +23,14 @@ if TYPE_CHECKING:
     from hpc_fl.compression.randomk import RandomK
     from hpc_fl.compression.reading import Reading, require_values, validated_parts
     from hpc_fl.compression.registry import accumulate, decode
+    from hpc_fl.compression.rotated_signs import RotatedOneBit
     from hpc_fl.compression.signs import OneBit, SignSGD
     from hpc_fl.compression.sparse import Threshold, TopK
 
 __all__ = [
     "BF16", "FP16", "QSGD", "Array", "Chain", "Chunks", "Codec", "ErrorFeedback", "Identity", "Kept",
-    "LowRank", "OneBit", "Payload", "QTopK", "RandomK", "Reading", "SignSGD", "Ternary", "Threshold", "TopK",
-    "WarmUp", "accumulate", "decode", "require_values", "validated_parts",
+    "LowRank", "OneBit", "Payload", "QTopK", "RandomK", "Reading", "RotatedOneBit", "SignSGD", "Ternary",
+    "Threshold", "TopK", "WarmUp", "accumulate", "decode", "require_values", "validated_parts",
 ]  # fmt: skip
 
 __getattr__, __dir__ = lazy_exports(__name__)

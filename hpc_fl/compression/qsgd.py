@@ -17,10 +17,8 @@ import numpy as np
 
 from hpc_fl.compression.arrays import all_finite, move_all_like
 from hpc_fl.compression.backends import Array, backend_of
-from hpc_fl.compression.backends.geometric_levels import GEOMETRIC, SPACINGS, STEP_UNITS
-from hpc_fl.compression.backends.rounding import LARGEST_SCALE
 from hpc_fl.compression.codec import Inputs, Kept
-from hpc_fl.compression.nearest_blocks import nearest_sizes
+from hpc_fl.compression.nearest import Nearest
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site
 from hpc_fl.compression.sections import KernelCodec
@@ -65,22 +63,23 @@ class QSGD(QsgdSpec, KernelCodec):
         names = [one.name for one in fields(self) if one.name != "rounding" or self.rounds_to_nearest]
         return f"{type(self).__qualname__}({', '.join(f'{one}={getattr(self, one)!r}' for one in names)})"
 
+    @property
+    def nearest(self) -> Nearest:
+        """The arguments of the kernels that round to the nearest level."""
+        return Nearest(self.width, self.adapts_levels)
+
     def at(self, round_: int, party_id: int) -> Self:
         return self if self.rounds_to_nearest else replace(self, round_=round_, party_id=party_id)
 
     def _section_bytes(self, n: int) -> int:
         if self.rounds_to_nearest:
-            blocks, code_bytes = nearest_sizes(n, self.width)
-            return 2 * blocks + code_bytes
+            return self.nearest.nbytes(n)
         return -(-n // 8) * self.width + 4 * -(-n // self.block)
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        backend, n = backend_of(inputs.g), inputs.g.size
         if self.rounds_to_nearest:
-            scales, codes = map(backend.empty, nearest_sizes(n, self.width), ("uint16", "uint8"))
-            backend.add_rounded(inputs.g, inputs.e, inputs.c, self.width, codes, scales, self.adapts_levels)
-            backend.check()
-            return Payload(self.id, n, (scales, codes), (self.width,)), {}
+            return self.nearest.encode(self.id, inputs), {}
+        backend, n = backend_of(inputs.g), inputs.g.size
         codes = backend.empty(-(-n // 8) * self.width, "uint8")
         scales = backend.empty(-(-n // self.block), "float32")
         key = rng.key(self.seed, _STREAM, self.party_id, self.round_)
@@ -93,7 +92,8 @@ class QSGD(QsgdSpec, KernelCodec):
     @classmethod
     def _read_section(cls, payload: Payload, like: Array) -> Reading:
         if len(payload.meta) == 1:
-            return _read_nearest(payload, like)
+            require(payload.meta[0] in _WIDTHS, payload, f"meta {payload.meta}, but 2 to 8 bits expected")
+            return Nearest(payload.meta[0]).read(payload, like)
         require(len(payload.meta) == 2, payload, "width and block expected as meta")
         width, block = payload.meta
         require(width in _WIDTHS, payload, f"a width of {width} bits")
@@ -113,34 +113,6 @@ class QSGD(QsgdSpec, KernelCodec):
             backend_of(out).write_dequantized(codes, scales, width, block, out)
 
         return Reading(add, write)
-
-
-def nearest_parts(payload: Payload, width: int, like: Array) -> list[Array]:
-    """Return the scales and codes of nearest rounding, on the device of ``like``, or raise WireError."""
-    is_nearest = payload.meta == (width,) and width in _WIDTHS
-    require(is_nearest, payload, f"meta {payload.meta[:8]}, but a width of 2 to 8 bits expected")
-    blocks, code_bytes = nearest_sizes(payload.n, width)
-    site = validation_site(payload, like)
-    scales, codes = validated_parts(payload, site, ("uint16", blocks), ("uint8", code_bytes))
-    sizes = scales
-    if width in STEP_UNITS:  # A scale of geometric levels has the sign bit, and the spacing in its last bits.
-        sizes = scales - (scales >> 15) * (scales & (GEOMETRIC | SPACINGS - 1))
-    # The bits of negative and non-finite scales are larger still.
-    require(not blocks or int(sizes.max()) <= LARGEST_SCALE, payload, "a scale is negative or too large")
-    return list(move_all_like([scales, codes], like))
-
-
-def _read_nearest(payload: Payload, like: Array) -> Reading:
-    (width,) = payload.meta
-    scales, codes = (part.reshape(1, part.size) for part in nearest_parts(payload, width, like))
-
-    def add(weight: float, out: Array) -> None:
-        backend_of(out).sum_rounded(codes, scales, None, width, weight, out, 1.0, out)
-
-    def write(out: Array) -> None:
-        backend_of(out).sum_rounded(codes, scales, None, width, 1.0, None, 0.0, out)
-
-    return Reading(add, write)
 
 
 def _representable(scales: Array, width: int) -> bool:

@@ -7,6 +7,7 @@ from typing import Final
 
 from hpc_fl.compression.codec import Buffer, Codec
 from hpc_fl.compression.payload import Payload
+from hpc_fl.compression.rotated_signs import RotatedOneBit
 from hpc_fl.compression.signs import OneBit
 from hpc_fl.compression.sparse import TopK
 from hpc_fl.compression.specs import SPECS, default_options
@@ -16,13 +17,14 @@ CODECS: Final[dict[str, type[Codec]]] = {
     name: resolve_name(f"{__package__}.{spec.made_by}") for name, spec in SPECS.items()
 }
 """The built-in codec classes by configuration name."""
-_BY_ID: Final = {codec.id: codec for codec in CODECS.values()}
+BUILT_IN: Final = (*CODECS.values(), RotatedOneBit)
+_BY_ID: Final = {codec.id: codec for codec in BUILT_IN}
 
 
 def named_codec(
     given: Codec | str | None, shapes: Iterable[Sequence[int]] = ((1,),), *, gossips: bool = False
 ) -> Codec | None:
-    """Return the codec of a name, with the defaults of ``train``. A codec, or None, is returned as it is.
+    """Return the codec of a name, with the defaults of a script. A codec, or None, is returned as it is.
 
     Args:
         given: A codec, its name, or None for float32.

@@ -25,6 +25,7 @@ from hpc_fl.compression.codec import Buffer, Inputs, Kept
 from hpc_fl.compression.limits import lengths_of
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site
+from hpc_fl.compression.rotated_signs import RotatedOneBit
 from hpc_fl.compression.sections import KernelCodec
 from hpc_fl.compression.specs import OneBitSpec, SignSgdSpec
 from hpc_fl.errors import CodecError
@@ -141,6 +142,11 @@ class OneBit(OneBitSpec, Signed):
     Raises:
         CodecError: If both options are given, or one is out of range.
     """
+
+    @staticmethod
+    def rotated() -> RotatedOneBit:
+        """Return the form of 1-bit that ``train`` uses under allreduce, which rotates its blocks first."""
+        return RotatedOneBit()
 
     def contraction(self, n: int) -> float | None:
         # The scale s = ||x||_1 / n minimises the error, ||x - s sign(x)||^2 = ||x||^2 - ||x||_1^2 / n. Since

@@ -13,8 +13,8 @@ from typing import Annotated, Any, ClassVar, Final, Literal
 from pydantic import Field
 
 from hpc_fl.compression.limits import MAX_META, ValidatedOptions, WarmUp
+from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, nearest_block
 from hpc_fl.compression.nearest_blocks import SIGN_BLOCK as SIGN_BLOCK  # noqa: PLC0414 - a released name
-from hpc_fl.compression.nearest_blocks import nearest_block
 from hpc_fl.core.limits import Count, NonNegativeInt, NotNegative, Positive, Share
 from hpc_fl.errors import CodecError
 
@@ -44,6 +44,8 @@ class Spec(ValidatedOptions):
         sends_float32: Whether the payload is the buffer itself.
         half_format: The 16-bit format in which a dense allreduce may sum the buffers, if any.
         scales_signs: Whether it sends every sign with a mean magnitude, which delays nearly every element.
+        rotates_by_round: Whether it rotates its blocks, differently in each round, so that no element waits
+            for long. Parties may then start ahead under the sharded collective.
         selects_in_chunks: Whether it sends quantised values of equally many elements in each :attr:`grain`.
         adapts_levels: Whether a block gets geometric levels if its magnitudes are spread widely.
         has_known_size: Whether the payload's size hardly depends on the data.
@@ -68,6 +70,7 @@ class Spec(ValidatedOptions):
     sends_float32: ClassVar[bool] = False
     half_format: ClassVar[Literal["fp16", "bf16"] | None] = None
     scales_signs: ClassVar[bool] = False
+    rotates_by_round: ClassVar[bool] = False
     selects_in_chunks: ClassVar[bool] = False
     adapts_levels: ClassVar[bool] = False
     has_known_size: ClassVar[bool] = True
@@ -111,7 +114,7 @@ class Spec(ValidatedOptions):
 
     @property
     def rounds_to_nearest(self) -> bool:
-        """Whether this is ``qsgd`` with nearest rounding, which sends whole blocks of :attr:`grain`."""
+        """Whether it uses the kernels of nearest rounding, which send whole blocks of :attr:`grain`."""
         return False
 
     @property
@@ -272,6 +275,19 @@ class OneBitSpec(Spec):
         super().__post_init__()
         if self.segments is not None and self.block is not None:
             raise CodecError("onebit: give either segments or block")
+
+    @staticmethod
+    def rotated() -> Spec:
+        """Return the form of 1-bit that rotates its blocks first."""
+        return RotatedOneBitSpec()
+
+
+class RotatedOneBitSpec(Spec):
+    """1-bit compression of randomly rotated blocks. A configuration selects it by ``block: auto``."""
+
+    name, made_by, id, size = OneBitSpec.name, "rotated_signs:RotatedOneBit", 14, "34 ceil(n/256)"
+    lossy = coarse = scales_signs = prefers_two_levels = rounds_to_nearest = rotates_by_round = True
+    grain = ROTATED_BLOCK
 
 
 @dataclass(frozen=True)
@@ -453,9 +469,9 @@ class QTopKSpec(ChunksSpec):
 SPECS: Final[dict[str, type[Spec]]] = {
     one.name: one
     for one in list(vars().values())
-    if isinstance(one, type) and issubclass(one, Spec) and "id" in vars(one)
+    if isinstance(one, type) and issubclass(one, Spec) and "id" in vars(one) and not one.rotates_by_round
 }
-"""The specifications of all built-in codecs, by configuration name."""
+"""The specifications of all built-in codecs, by configuration name. Rotated 1-bit is a form of ``onebit``."""
 
 
 def default_options(name: str, given: Mapping[str, object], *, gossips: bool = False) -> dict[str, Any]:

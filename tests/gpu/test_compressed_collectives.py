@@ -32,6 +32,7 @@ CASES = {
     "onebit-blocks-decay": {"codec": OneBit(block=48), "decay": 0.5},
     "onebit-no-feedback": {"codec": OneBit(), "feedback": False, "mean": False},
     "onebit-server": {"codec": OneBit(), "servers": 1},
+    "rotated": {"codec": OneBit.rotated()},
     "vote": {"codec": SignSGD(scale=0.5), "feedback": True},
     "qsgd": {"codec": QSGD(block=32), "feedback": True},
     "8-bits-server": {"codec": QSGD(8, rounding="nearest"), "servers": 1},
@@ -117,7 +118,9 @@ def test_split_gpu_and_cpu_ranks_give_the_results_state_and_bytes_of_cpu_ranks(c
 
 @pytest.mark.gpus(2)
 @pytest.mark.parametrize("n", [3, N])
-@pytest.mark.parametrize("case", ["onebit", "onebit-server", "vote", "global-k", "4-bits", "2-bits-decay"])
+@pytest.mark.parametrize(
+    "case", ["onebit", "onebit-server", "rotated", "vote", "global-k", "4-bits", "2-bits-decay"]
+)
 @pytest.mark.usefixtures("short_pieces")
 def test_empty_shards_and_spans_on_the_host_match_the_cpu(case, n):
     assert_matches_cpu(CASES[case], ["cuda:0", "offloaded", "split"], n)
@@ -204,7 +207,11 @@ def assert_few_waits_and_launches(make, launches=24):
 
 
 @pytest.mark.standin
-@pytest.mark.parametrize("codec", [OneBit(), OneBit(block=512), SignSGD()], ids=["onebit", "blocks", "vote"])
+@pytest.mark.parametrize(
+    "codec",
+    [OneBit(), OneBit(block=512), OneBit.rotated(), SignSGD()],
+    ids=["onebit", "blocks", "rotated", "vote"],
+)
 def test_sign_exchange_takes_at_most_8_synchronisations_and_32_launches(codec, monkeypatch):
     pieces = len(ShardOwnership.cut(FULL_SIZE, RANKS).turns(0))
     monkeypatch.setattr(ownership, "_PIECE", ownership._PIECE // SCALE)
@@ -226,7 +233,7 @@ def test_topk_exchange_takes_at_most_8_synchronisations_and_24_launches(name, mo
 
 
 @pytest.mark.standin
-@pytest.mark.parametrize("case", ["onebit", "vote", "4-bits", "gather", "regions"])
+@pytest.mark.parametrize("case", ["onebit", "rotated", "vote", "4-bits", "gather", "regions"])
 def test_each_of_two_devices_peaks_below_60_percent_of_one_device(case):
     n = 60_000
 

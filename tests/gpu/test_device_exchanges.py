@@ -53,14 +53,16 @@ def assert_no_payload_reaches_the_host(activity, most=FLAGS):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("case", ["onebit-blocks", "chunks", "topk-segments", "bounded", "4-bits"])
+@pytest.mark.parametrize(
+    "case", ["onebit-blocks", "onebit-rotated", "chunks", "topk-segments", "bounded", "4-bits"]
+)
 @pytest.mark.parametrize("law", LAWS)
 def test_property_of_two_levels_on_gpus(law, case):
     mpi.run_ranks("abab", lambda transport: law(transport, CASES[case], "cuda"))
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("case", ["onebit", "chunks", "topk", "bounded", "split", "2-bits"])
+@pytest.mark.parametrize("case", ["onebit", "onebit-rotated", "chunks", "topk", "bounded", "split", "2-bits"])
 @pytest.mark.parametrize("law", ONE_LEVEL_LAWS)
 def test_property_of_one_level_on_gpus(law, case):
     mpi.run_ranks("aaa", lambda transport: law(transport, CASES[case], "cuda"))
@@ -68,6 +70,7 @@ def test_property_of_one_level_on_gpus(law, case):
 
 REDUCTIONS = {
     "onebit": {"codec": OneBit()},
+    "rotated": {"codec": OneBit.rotated()},
     "chunks": {"codec": Chunks(512, 16, 1)},
     "topk": {"codec": TopK(ratio=0.01)},
     "bounded": {"codec": TopK(ratio=0.01), "scheme": "bounded"},
@@ -143,7 +146,7 @@ def mixed(x, rank):
 
 @pytest.mark.pairwise
 @pytest.mark.parametrize("hosts", ["aaa", "aabb"])
-@pytest.mark.parametrize("case", ["onebit", "chunks", "bounded", "bf16", "qsgd"])
+@pytest.mark.parametrize("case", ["onebit", "rotated", "chunks", "bounded", "bf16", "qsgd"])
 @pytest.mark.parametrize("run", [over_nccl, over_host_memory])
 def test_split_gpu_and_cpu_buffers_meet_on_the_host(run, case, hosts):
     assert_close_to_the_cpu(run(hosts, two_calls(REDUCTIONS[case], mixed)), REDUCTIONS[case], hosts)

@@ -59,6 +59,7 @@ CASES: Final[dict[str, Callable[[int], Codec]]] = {
     "onebit": lambda _: OneBit(),
     "onebit-segments": lambda n: OneBit(segments=thirds(n)),
     "onebit-block": lambda _: OneBit(block=5),
+    "onebit-rotated": lambda _: OneBit.rotated().at(3, 0),
     "signsgd": lambda _: SignSGD(0.25),
     "qsgd-2": lambda _: QSGD(2, 8),
     "qsgd-4": lambda _: QSGD(),

@@ -18,6 +18,7 @@ N = 1003
 CASES = {
     "onebit": {"codec": OneBit()},
     "onebit-blocks": {"codec": OneBit(block=24)},
+    "onebit-rotated": {"codec": OneBit.rotated()},
     "qtopk": {"codec": QTopK(32, 8)},
     "chunks": {"codec": Chunks(32, 8, 1)},
     "4-bits": {"codec": QSGD(4, rounding="nearest")},

@@ -74,6 +74,7 @@ CASES: Final[dict[str, Case]] = {
     "onebit": Case(Sharded, OneBit(), True),
     "onebit by block": Case(Sharded, OneBit(block=16), True),
     "onebit without feedback": Case(Sharded, OneBit(), False),
+    "onebit rotated": Case(Sharded, OneBit.rotated(), True),
     "8 bits": Case(Sharded, QSGD(width=8, block=64), False, 5e-2),
     "4 bits, feedback": Case(Sharded, QSGD(), True),
     "4 bits, nearest": Case(Sharded, QSGD(rounding="nearest"), True),
