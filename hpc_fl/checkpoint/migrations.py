@@ -280,7 +280,14 @@ class From8(Migration):
     """
 
 
-STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5, From6, From7, From8)
+class From9(Migration):
+    """Upgrade from format 9, whose 1-bit did not rotate, and which did not start ahead under two levels.
+
+    Its configurations name their ``block``, and ``ResumeInfo`` has what else its runs keep.
+    """
+
+
+STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5, From6, From7, From8, From9)
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""
 COMMIT_FORMATS: Final = range(4, FORMAT + 1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import MISSING, Field, dataclass, fields
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast, get_args
 
 from pydantic import create_model, model_validator
 
@@ -16,6 +16,8 @@ from hpc_fl.errors import CodecError
 
 S = TypeVar("S", bound=Spec)
 _PERSONAL: Final = "personal"
+AUTO_BLOCK: Final = "auto"
+"""The ``block`` of 1-bit that selects its rotated form. ``RunSchema`` replaces it where that does not fit."""
 
 
 @dataclass(frozen=True)
@@ -54,6 +56,8 @@ class CodecSection(Named):
     def _check_options(self) -> Self:
         if any(isinstance(one, CodecSection) and one.own_elements for one in self.options().values()):
             raise ValueError("personal: set it on the chain itself, not on the chain's sparsifier")
+        if any(isinstance(one, CodecSection) and one.rotates for one in self.options().values()):
+            raise ValueError("values.block: got 'auto', but a chain does not rotate. Give a number or null.")
         try:
             _ = self.spec  # refuses options that do not go together
         except CodecError as error:
@@ -68,6 +72,11 @@ class CodecSection(Named):
     def own_elements(self) -> bool:
         """Whether ``personal`` is set: parties keep their own models and exchange selected elements."""
         return bool(getattr(self, _PERSONAL, False))
+
+    @property
+    def rotates(self) -> bool:
+        """Whether this is 1-bit with ``block: auto``."""
+        return getattr(self, "block", None) == AUTO_BLOCK
 
     @property
     def spec(self) -> Spec:
@@ -94,6 +103,10 @@ class CodecSection(Named):
             return (segments if option else None) if key == "segments" else option
 
         kind = kinds[self.name]
+        if self.rotates:
+            if self.options()["segments"]:
+                raise CodecError("onebit: give either segments or block")
+            return cast(S, cast(type[specs.OneBitSpec], kind).rotated())
         known = {option.name for option in fields(kind)}
         given = {key: convert(key, option) for key, option in self.options().items()}
         return kind(**given, **{key: value for key, value in run.items() if key in known})
@@ -117,6 +130,8 @@ def _section_class(kind: type[Spec]) -> type[CodecSection]:
     }
     if kind.selects and not kind.linear:  # selects by magnitude, not at random
         keys[_PERSONAL] = bool, False
+    if kind.scales_signs:
+        keys["block"] = keys["block"][0] | Literal["auto"], None
     keys = {"name": (Literal[kind.name], kind.name), **keys}
     return create_model(kind.__name__, __base__=CodecSection, __doc__=kind.__doc__, **keys)
 

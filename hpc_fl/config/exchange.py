@@ -9,7 +9,7 @@ from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from hpc_fl.compression.specs import default_options
 from hpc_fl.config.aggregators import Aggregator, Mean
-from hpc_fl.config.codecs import SECTIONS, Codec, CustomCodec
+from hpc_fl.config.codecs import AUTO_BLOCK, SECTIONS, Codec, CustomCodec
 from hpc_fl.config.privacy import AdaptiveClipSection, ClipSection, NoiseSection, Secure
 from hpc_fl.config.section import Custom, Named, Section, expand, one_of
 from hpc_fl.core.limits import Count, Fraction, Positive, Share
@@ -232,7 +232,8 @@ class ExchangeSection(Section):
     @classmethod
     def _codec_defaults(cls, codec: Codec) -> Codec:
         """Add the defaults that a section lacks on its own, as inside a chain: the block of 1-bit."""
-        return codec.model_copy(update=default_options(codec.name, codec.model_dump(exclude_unset=True)))
+        defaults = default_options(codec.name, codec.model_dump(exclude_unset=True))
+        return codec.model_copy(update=defaults | {"block": AUTO_BLOCK} if "block" in defaults else defaults)
 
     @property
     def noise(self) -> NoiseSection | None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, ValidationInfo, field_validator
 
+from hpc_fl.compression.specs import SIGN_BLOCK
 from hpc_fl.config.cohort import All, Cohort
 from hpc_fl.config.data import Data, Digits, Dirichlet, Partition
 from hpc_fl.config.elastic import Elastic
@@ -213,6 +214,17 @@ class RunSchema(Section):
     deterministic: bool = True
     trace: bool = False
     runs: Path = Path("runs")
+
+    @field_validator("exchange")
+    @classmethod
+    def _unrotated_signs(cls, exchange: ExchangeSection, info: ValidationInfo) -> ExchangeSection:
+        """Give 1-bit plain blocks under gossip, and where pruned zeros should stay."""
+        training = info.data.get("training")  # None if it is invalid
+        if exchange.codec.rotates and (exchange.topology or (training and training.prune)):
+            return exchange.model_copy(
+                update={"codec": exchange.codec.model_copy(update={"block": SIGN_BLOCK})}
+            )
+        return exchange
 
     @property
     def mode(self) -> Mode:

@@ -17,6 +17,7 @@ from pydantic import ValidationError
 from hpc_fl.checkpoint.migrations import FORMAT, migrate_config
 from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK, USUAL_RATIO
 from hpc_fl.config.aggregators import Counting, Robust
+from hpc_fl.config.codecs import AUTO_BLOCK
 from hpc_fl.config.compatibility.exchange import compares_too_few_updates, ignores_global_k
 from hpc_fl.config.compatibility.strategy import votes_over_tracked_updates
 from hpc_fl.config.exchange import ExchangeSection
@@ -78,10 +79,14 @@ def keep_earlier_defaults(requested: dict[str, Any], stored: Mapping[str, Any]) 
     if (requested["gossip"]["method"], stored["gossip"]["method"]) == ("auto", "choco"):
         requested["gossip"]["method"] = "choco"
     codec = stored["codec"]
-    had_one_scale = codec["name"] == "onebit" and codec["block"] is None
-    if had_one_scale and requested["codec"] == codec | {"block": SIGN_BLOCK}:
+    defaults = [codec | {"block": block} for block in (AUTO_BLOCK, SIGN_BLOCK)]
+    had_earlier_block = codec["name"] == "onebit" and codec["block"] in (None, SIGN_BLOCK)
+    if had_earlier_block and requested["codec"] in defaults:
         requested["codec"] = dict(codec)
-        logger.warning("exchange.codec: the run began with one scale for all signs, and continues with it")
+        if codec["block"] is None:
+            logger.warning(
+                "exchange.codec: the run began with one scale for all signs, and continues with it"
+            )
     had_usual_ratio = (
         stored["topology"] is not None and codec["name"] == "topk" and codec["ratio"] == USUAL_RATIO
     )

@@ -17,9 +17,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from hpc_fl.collectives import Compressed
-from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.core.flat import STATISTICS
-from hpc_fl.core.multidevice import concatenate, place_like
+from hpc_fl.core.multidevice import concatenate
 from hpc_fl.core.state import PartyStates
 from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
 from hpc_fl.engine.callbacks.state_restart import StateRestart
@@ -273,15 +272,17 @@ class GlobalModelRounds(Rounds):
 
     def _model_ahead(self, mine: Sequence[int], round_: int, total: float) -> Tensor | None:
         """Return the start (n,) of ``mine`` under step-ahead error feedback, or None for the global model."""
-        if self.ahead_by is None or not mine or (unsent := self.ahead_by.state().get(RESIDUAL)) is None:
+        if self.ahead_by is None:
             return None
         own = float(self._weights(round_, mine, self.samples[list(mine)]).sum())
         # A rank with little weight in this round may hold the residual of heavier parties.
         weight = max(own / (total or 1.0), 1 / self.exchange.transport.size)
-        shared, spare = self.model.shared, self.ahead_by.spare()
+        shared = self.model.shared
+        if (unsent := self.ahead_by.unsent(self.params[:shared], weight)) is None or not mine:
+            return None
+        spare = self.ahead_by.spare()
         start = spare if spare is not None and shared == self.model.n else torch.zeros_like(self.params)
-        shift = start[:shared]
-        write_shift(shift, place_like(unsent, shift), weight, self.strategy, self._server_state)
+        write_shift(start[:shared], *unsent, self.strategy, self._server_state)
         return start.add_(self.params)
 
     def _as_updates(self, strategy: Strategy, training: Iterator[Trained], round_: int) -> Iterator[Updates]:

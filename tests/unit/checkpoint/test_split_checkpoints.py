@@ -99,7 +99,7 @@ def test_a_run_that_changes_its_split_equals_an_unsplit_run(changes, tmp_path, c
 
 @pytest.mark.slow
 def test_both_residuals_of_sharded_onebit_follow_another_split(tmp_path, caplog):
-    changes = {"groups": 2, "rounds": 2, "exchange": {"codec": "onebit"}}
+    changes = {"groups": 2, "rounds": 2, "exchange": {"codec": {"name": "onebit", "block": 64}}}
     on_ranks(tmp_path, "2", plain, **changes)
     written = stored(tmp_path).parties
     for party, snapshot in enumerate(on_ranks(tmp_path, None, plain, snapshot_of, **changes)):
@@ -170,7 +170,7 @@ def test_optimiser_state_of_format_3_never_goes_to_another_layer_of_the_same_sha
 @pytest.mark.parametrize(
     ("changes", "name"),
     [
-        ({"groups": 2, "exchange": {"codec": "onebit"}}, "exchange.update.server"),
+        ({"groups": 2, "exchange": {"codec": {"name": "onebit", "block": 64}}}, "exchange.update.server"),
         ({"strategy": STREAMING, "exchange": {"codec": "topk", "collective": "allgather"}}, "exchange.0"),
     ],
     ids=["shards", "fragments"],

@@ -10,7 +10,9 @@ from laws.training_laws import QUIET, config, params_of, run
 
 import hpc_fl
 from hpc_fl.bench.compression.tasks import Case, final_score
+from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.compression import OneBit, TopK, decode
 from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.strategies import DiLoCo, FedAdam, FedAvg, FedAvgM
@@ -62,6 +64,55 @@ def test_parties_start_ahead_unless_it_is_off_or_a_rank_inspects_them(switch, ca
     torch.testing.assert_close(run_ranks(2, rank)[0], in_plain_torch(share))
 
 
+def one_bit_in_plain_torch(x, y):
+    """Return the weights of FedAvg with rotated 1-bit on two equal ranks, each of which owns one block."""
+    model, residuals, of_sums = torch.zeros(512), torch.zeros(2, 2, 256), torch.zeros(2, 256)
+
+    def send(residual, round_):
+        decode(OneBit.rotated().at(round_, 0).encode(residual), sent := torch.empty(256))
+        residual -= sent
+        return sent
+
+    for round_ in range(ROUNDS):
+        for party, (own_x, own_y) in enumerate(zip(x.chunk(2), y.chunk(2), strict=True)):
+            start = model + 0.15 * 2 * residuals[party].flatten()
+            update = (-0.01 * own_x.T @ (own_x @ start - own_y[:, 0]) / len(own_x)).view(2, 256)
+            residuals[party, 1 - party] += update[1 - party]
+            of_sums[party] += update[party]
+            of_sums[1 - party] += send(residuals[party, 1 - party], round_)
+        model += torch.cat([send(one, round_) for one in of_sums])
+    return model
+
+
+def test_one_bit_starts_ahead_by_what_a_rank_has_not_sent_to_the_other_owners(tmp_path):
+    x, y = torch.randn(40, 513, generator=torch.Generator().manual_seed(0)).split([512, 1], 1)
+    asked = hpc_fl.make_config({
+        "parties": 2, "rounds": ROUNDS, "partition": "natural", "telemetry": QUIET,
+        "exchange": {"codec": "onebit"},
+        "training": {"epochs": 1, "batch_size": 40, "optimizer": {"lr": 0.01}, "executor": "loop"},
+    })  # fmt: skip
+    data = hpc_fl.from_arrays("task", *[x.numpy(), y.numpy()] * 2, groups=np.repeat([0, 1], 20))
+    given = {"model": lambda: linear(512), "dataset": data, "run_dir": tmp_path}
+    found = run_ranks(2, lambda ranks: hpc_fl.train(asked, transport=ranks, **given).model.weight[0])[0]
+    torch.testing.assert_close(found, one_bit_in_plain_torch(x, y))
+
+
+@pytest.mark.parametrize("codec", [TopK(ratio=0.1), OneBit.rotated()], ids=["topk", "onebit"])
+@pytest.mark.parametrize("n", [7, 3001])
+def test_all_ranks_of_a_node_start_ahead_by_the_nodes_whole_residual(codec, n):
+    def rank(transport):
+        summing = reduction(transport, codec, mean=False, levels=2)
+        before, _ = summing.unsent(torch.ones(n), 0.0)
+        summing.allreduce(torch.randn(n, generator=torch.Generator().manual_seed(transport.rank)))
+        return before, *summing.unsent(torch.ones(n), 2.0**transport.rank), summing.state()["residual"]
+
+    befores, found, shares, slices = zip(*run_ranks(6, rank, hosts="ababab"), strict=True)
+    assert not any(one.any() for one in befores)
+    assert shares == (21, 42) * 3
+    assert all(torch.equal(one, sum(slices[rank % 2 :: 2])) for rank, one in enumerate(found))
+    assert found[1].any()
+
+
 @pytest.mark.parametrize(
     ("strategy", "factor"),
     [
@@ -86,18 +137,20 @@ def test_the_shift_follows_the_servers_gain_up_to_a_stable_bound(strategy, facto
         {"exchange": {"codec": "topk", "transforms": [{"name": "clip", "norm": 1.0}]}},
         {"training": {"local": "support.local_functions:train"}},
         {"exchange": {"codec": "topk", "overlap": True}},
-        {"exchange": {"codec": "onebit"}},
+        {"exchange": {"codec": {"name": "onebit", "block": 64}}},
         {"strategy": "fedprox"},
         {"strategy": "hpc_fl.strategies:FedAvgM"},
     ],
-    ids=["DP-SGD", "clipping", "own training", "overlap", "1-bit", "FedProx", "own strategy"],
+    ids=["DP-SGD", "clipping", "own training", "overlap", "unrotated", "FedProx", "own strategy"],
 )
 def test_private_runs_own_code_and_unmeasured_methods_start_from_the_global_model(changes):
     assert may_step_ahead(config(exchange={"codec": "topk"}), 2)
     assert not may_step_ahead(config(**{"exchange": {"codec": "topk"}} | changes), 2)
 
 
-@pytest.mark.parametrize("exchange", [{"codec": "qtopk"}, {"codec": "topk", "warmup": 1}])
+@pytest.mark.parametrize(
+    "exchange", [{"codec": "qtopk"}, {"codec": "topk", "warmup": 1}, {"codec": "onebit"}]
+)
 def test_a_sampled_run_resumes_exactly(exchange, tmp_path):
     settings = {"strategy": "fedadam", "exchange": exchange, "cohort": {"name": "uniform", "size": 2}}
 

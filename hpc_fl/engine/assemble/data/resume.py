@@ -35,7 +35,8 @@ _READS_NUMERIC_ANSWERS_SINCE: Final = 8
 _SIZES_GROUPS_SINCE: Final = 8
 """The first format whose runs size a vmap group by the memory of its GPU."""
 _MATCHES_NODE_NAMES_SINCE: Final = 8
-_STEPS_AHEAD_SINCE: Final = 9
+_STEPS_AHEAD_SINCE: Final = {1: 9, 2: 10}
+"""By ``exchange.levels``."""
 _SEPARATES_WINDOWS_SINCE: Final = 9
 
 
@@ -97,7 +98,7 @@ def read_resume_info(
         unnamed_nodes=since < _MATCHES_NODE_NAMES_SINCE,
         fixed_groups=since < _SIZES_GROUPS_SINCE,
         earlier_windows=since < _SEPARATES_WINDOWS_SINCE,
-        starts_from_global_model=since < _STEPS_AHEAD_SINCE or uncompensated,
+        starts_from_global_model=since < _STEPS_AHEAD_SINCE[config.exchange.levels] or uncompensated,
         uncompensated=uncompensated,
     )
 

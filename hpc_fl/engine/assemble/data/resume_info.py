@@ -40,7 +40,7 @@ class ResumeInfo:
         fixed_groups: The run began in a release whose vmap groups did not follow a GPU's memory.
         earlier_windows: The run began in a release that held out random windows of text, and kept all the
             windows of a shuffled role.
-        starts_from_global_model: The run began in a release without step-ahead error feedback.
+        starts_from_global_model: The run began in a release that gave it no step-ahead error feedback.
         uncompensated: The run has a user's codec, and began in a release that gave those no extrapolation.
     """
 

@@ -12,7 +12,7 @@ from hpc_fl.compression.backends import on_device
 from hpc_fl.compression.backends.choice import cuda
 from hpc_fl.compression.backends.cupy_launcher import import_cupy, why_no_cupy
 from hpc_fl.compression.host_codec import HostCodec
-from hpc_fl.compression.registry import CODECS, needs_cupy
+from hpc_fl.compression.registry import BUILT_IN, CODECS, needs_cupy
 from hpc_fl.compression.specs import Spec
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.codecs import CodecSection
@@ -46,15 +46,15 @@ def make_codec(
         ConfigError: If the codec's options do not fit the model, or its GPU kernels cannot run.
     """
     codec = build_codec(section, segments or model.shared_segments, seed)
-    devices, built_in = model.layout.devices, tuple(CODECS.values())
-    if type(codec) not in built_in and (reason := _why_on_host(devices)):
+    devices = model.layout.devices
+    if type(codec) not in BUILT_IN and (reason := _why_on_host(devices)):
         warnings.warn(
             f"exchange.codec: {section.name} runs on host copies of the updates, because {reason}.",
             HostFallbackWarning,
             stacklevel=2,
         )
         return cast(Codec, HostCodec(codec))
-    if isinstance(codec, built_in) and codec.uses_kernels:
+    if isinstance(codec, BUILT_IN) and codec.uses_kernels:
         for device in devices:
             if device.type == "cuda":
                 _require_kernels(codec, device)

@@ -25,7 +25,7 @@ _ALLOWED: Final = (
     | o.DRAWN_COHORTS
     | o.SUMMED_COMPRESSION
     | o.keys("training", "accumulate autocast balance_classes keep_optimizer")
-    | {"stop", "student", "evaluate.holdout", "exchange.dense.algorithm"}
+    | {"stop", "student", "evaluate.holdout", "exchange.dense.algorithm", "exchange.levels"}
 )
 """The options under which training starts ahead. No privacy option is among them, because a rank's residual
 holds other parties' data, and none that runs the user's code, which is promised the global model.
@@ -35,9 +35,10 @@ _GUARDED_GROWTH: Final = 4.0
 
 
 def may_step_ahead(config: Config, ranks: int) -> bool:
-    """Return whether a run's options allow it. Under the sharded collective, as for 1-bit, it diverges."""
+    """Return whether a run's options allow it. Under the sharded collective, it needs a rotation."""
     exchange = config.exchange
-    is_wanted = exchange.carrier == "sparse" and exchange.delay_compensation is not False
+    is_rotated = exchange.carrier == "sharded" and exchange.codec.spec.rotates_by_round
+    is_wanted = (is_rotated or exchange.carrier == "sparse") and exchange.delay_compensation is not False
     is_plain = is_wanted and config.mode is Mode.SYNCHRONOUS and not config.data.local
     unlisted = {one.option for one in restricted_settings(config)} - _ALLOWED
     if is_plain and unlisted == {"strategy=custom"}:

@@ -188,10 +188,12 @@ class RunBuffers:
             copies += self._grouped  # The mean of the group.
         elif exchange.carrier in ("sharded", "vote") and self.ranks > 1:
             copies += (1 if self._on_cpu else 2) / self.ranks
-        elif may_step_ahead(config, self.ranks):
-            # Without running statistics or personal parameters, the start fits into the idle residual buffer.
+        if may_step_ahead(config, self.ranks):
+            # Without running statistics or personal parameters, the start fits into the idle residual buffer,
+            # unless that lacks a part: the own shard of a split model, or the other slices of a node.
             names = (name for name, _ in self.built.module.named_buffers())
-            copies += self._shared < 1 or any(name.endswith("running_mean") for name in names)
+            is_partial = exchange.levels == 2 or (config.parallel.splits and exchange.carrier == "sharded")
+            copies += is_partial or self._shared < 1 or any(name.endswith("running_mean") for name in names)
         if config.keeps_pace != "synchronous" or exchange.overlap or config.cohort.late == "next":
             copies += min(3, config.parties)  # The global models that parties have started from.
         if exchange.overlap:
