@@ -14,7 +14,7 @@ from hpc_fl.collectives.agreement import RECORD_BYTES
 from hpc_fl.collectives.cluster_model import ClusterModel, Work
 from hpc_fl.collectives.formulas import has_two_levels, work_of
 from hpc_fl.collectives.messages import Link
-from hpc_fl.compression import Codec, LowRank
+from hpc_fl.compression import Codec, LowRank, OneBit
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.compression.specs import SPECS
 
@@ -28,10 +28,11 @@ Shapes = Sequence[tuple[int, ...]]
 
 @dataclass(frozen=True)
 class Candidate:
-    """A codec's configuration name and options."""
+    """A codec's configuration name and options, and whether the manual recommends it for model updates."""
 
     codec: str
     options: Mapping[str, Any] = field(default_factory=dict)
+    recommended: bool = field(default=True, compare=False)
 
     @property
     def collective(self) -> str:
@@ -40,6 +41,8 @@ class Candidate:
 
     def made(self, n: int, shapes: Shapes) -> Codec | None:
         """Build the codec for n elements. Return None for ``lowrank`` if ``shapes`` do not cover them."""
+        if self == Candidate(OneBit.name):
+            return OneBit.rotated()
         if self.codec != LowRank.name:
             return CODECS[self.codec](**self.options)
         fits = bool(shapes) and sum(map(prod, shapes)) == n
@@ -91,18 +94,20 @@ def forecasts(world: ClusterModel, n: int, shapes: Shapes = ()) -> tuple[Forecas
     )
 
 
-def choose_codec(world: ClusterModel, n: int, shapes: Shapes = ()) -> CodecChoice:
+def choose_codec(world: ClusterModel, n: int, shapes: Shapes = (), *, per_step: bool = False) -> CodecChoice:
     """Choose a codec for ``n`` elements, moving to a lossier candidate only if it saves 20% of the time.
 
-    The choice is deterministic, so ranks with the same ``world`` agree.
+    Only recommended candidates count, unless the codec is for gradients ``per_step``. The choice is
+    deterministic, so ranks with the same ``world`` agree.
     """
     found = forecasts(world, n, shapes)
-    best = found[0]
-    for forecast in found[1:]:
+    allowed = [one for one in found if per_step or one.candidate.recommended]
+    best = allowed[0]
+    for forecast in allowed[1:]:
         if forecast.seconds < WORTH * best.seconds:
             best = forecast
     chosen = best.candidate
-    return CodecChoice(chosen.codec, chosen.collective, chosen.options, found, _why(world, best, found))
+    return CodecChoice(chosen.codec, chosen.collective, chosen.options, found, _why(world, best, allowed))
 
 
 def _why(world: ClusterModel, best: Forecast, found: Sequence[Forecast]) -> str:
@@ -155,7 +160,7 @@ CANDIDATES: Final = (
     Candidate("identity"),
     Candidate("bf16"),
     Candidate("onebit"),
-    Candidate("topk", {"ratio": RATIO}),
-    Candidate("lowrank", {"rank": RANK}),
+    Candidate("topk", {"ratio": RATIO}, recommended=False),
+    Candidate("lowrank", {"rank": RANK}, recommended=False),
 )
 """The codecs that need no tuning, ordered from lossless to the largest effect on training."""

@@ -89,7 +89,7 @@ def kernels(transport: Transport, codecs: Sequence[Codec] = ()) -> dict[str, Ker
     x, out = torch.randn(_ELEMENTS, generator=generator), torch.zeros(_ELEMENTS)
     adding = _time(transport, lambda: torch.add(out, x, out=out))
     found = {"identity": Kernel(0.0, adding / _ELEMENTS)}
-    usual = (BF16(), OneBit(), TopK(ratio=RATIO), LowRank(RANK, ((_SIDE, _SIDE),)))
+    usual = (BF16(), OneBit.rotated(), TopK(ratio=RATIO), LowRank(RANK, ((_SIDE, _SIDE),)))
     for codec in (*usual, *codecs):
         found[codec.name] = _kernel(transport, codec, x, out)
     return found

@@ -76,7 +76,7 @@ class Encoding:
         if self.codec is not None:
             return LowRank(self.codec.rank, tuple(shapes))
         n = sum(map(prod, shapes))
-        chosen = choose_codec(measure_world(transport), n, shapes)
+        chosen = choose_codec(measure_world(transport), n, shapes, per_step=True)
         options = {"block": 256} if chosen.codec == OneBit.name else chosen.options
         codec = Candidate(chosen.codec, options).made(n, shapes)
         assert codec is not None

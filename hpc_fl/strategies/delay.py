@@ -23,6 +23,8 @@ _SPARSE_UPDATES: Final = {"growth": 1.05, "filling": 2.0}
 # but SGD counts as Adam.
 _LOSE_WITH_QTOPK: Final = {("fedadagrad", "SGD"), ("fedadagrad", "Adam"), ("scaffold", "Adam")}
 _LOSERS: Final = {"qtopk": _LOSE_WITH_QTOPK, "onebit": _LOSE_WITH_QTOPK | {("feddyn", "SGD")}}
+_QTOPK_RANKS: Final = 4
+"""On more ranks, ``qtopk`` sends more than rotated 1-bit."""
 _MEASURED_RATIO: Final = 0.01
 _HARMLESS_RATIO: Final = 0.05
 """From this ratio on, an element waits too briefly for the results at 1% to apply."""
@@ -126,8 +128,10 @@ class FeedbackDelay:
         if not self.is_long:
             return
         codec, local = getattr(self.codec, "name", ""), "Adam" if local_is_adaptive else "SGD"
-        keeping = [name for name, losers in _LOSERS.items() if (strategy, local) not in losers]
-        better = " or ".join(map(self.interface.named_codec.format, keeping)) or self.interface.four_bits
+        keeps = {name: (strategy, local) not in losers for name, losers in _LOSERS.items()}
+        better = self.interface.named_codec.format("onebit") if keeps["onebit"] else self.interface.four_bits
+        if keeps["qtopk"]:
+            better += f" (or {self.interface.named_codec.format('qtopk')} on up to {_QTOPK_RANKS} ranks)"
         advice = f"cost {strategy} with local {local} over 3 points in our benchmark. Use {better}"
         if (strategy, local) in _LOSERS.get(codec, ()):
             yield f"{codec} {advice}."

@@ -43,7 +43,7 @@ _EXTRA_CODECS: Final[tuple[Codec, ...]] = tuple(
     and all(one.default is not MISSING for one in fields(spec))
 )
 """The codecs to measure beside the candidates of ``codec: auto``: those that need no option or shapes."""
-_REDUCED_CODECS: Final = (BF16(), OneBit(), TopK(_RATIO), *_EXTRA_CODECS)
+_REDUCED_CODECS: Final = (BF16(), OneBit.rotated(), TopK(_RATIO), *_EXTRA_CODECS)
 _ELEMENTS: Final = 1 << 21
 """The size of a timed reduction: 8 MB, which exceeds a core's private cache."""
 _MAX_NETWORK_SECONDS: Final = 1.0

@@ -20,7 +20,6 @@ from hpc_fl.collectives.nodes import warn_once
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.comm.phases import Phases
 from hpc_fl.compression import Chunks, Codec, OneBit, Payload
-from hpc_fl.compression.nearest_blocks import SIGN_BLOCK
 from hpc_fl.errors import NotFiniteError, WireError
 
 _LARGEST: Final = float(np.finfo(np.float32).max)
@@ -44,12 +43,13 @@ class QuantisedSum(Compressed):
         super().__post_init__()
         ranks, n = self._transport.size, 1 << 20
         # A rank sends its whole payload to each other rank. Under 1-bit, it sends each two shards.
-        excess = self.codec.nbytes(n) / (2 * OneBit(block=SIGN_BLOCK).nbytes(n) / ranks)
+        excess = self.codec.nbytes(n) / (2 * OneBit.rotated().nbytes(n) / ranks)
         if excess > _NOTABLE_EXCESS and ranks > 1 and self._transport.rank == 0:
             warn_once(
                 f"{self.codec} on {ranks}",
                 f"The exact sum of {self.codec.name} over {ranks} ranks sends about {excess:.1f} times the "
-                "bytes of 1-bit, because every rank receives every payload. The codec onebit sends less.",
+                "bytes of rotated 1-bit, because every rank receives every payload. 1-bit sends less: use "
+                "exchange.codec=onebit, or OneBit.rotated() in a script.",
             )
 
     @classmethod

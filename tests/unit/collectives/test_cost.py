@@ -54,7 +54,7 @@ def test_break_even_is_where_both_take_equally_long(ranks: int, n: int, gbit: fl
 
 @pytest.mark.parametrize("gbit", [0.01, 1.0, 40.0, 1000.0])
 def test_lossier_codec_is_chosen_only_if_it_saves_20_percent(gbit: float) -> None:
-    choice = choose_codec(world(gbit=gbit), N, SHAPES)
+    choice = choose_codec(world(gbit=gbit), N, SHAPES, per_step=True)
     names = [one.candidate.codec for one in choice.forecasts]
     chosen = choice.forecasts[names.index(choice.codec)]
     for milder in choice.forecasts[: names.index(choice.codec)]:
@@ -97,11 +97,18 @@ def test_low_rank_needs_the_shapes_of_the_whole_buffer() -> None:
         assert "lowrank" not in [one.candidate.codec for one in forecasts(world(), N, shapes)]
 
 
+@pytest.mark.parametrize("ranks", [2, 4, 64])
+def test_updates_get_only_the_codecs_that_the_manual_recommends(ranks: int) -> None:
+    chosen = [choose_codec(world(ranks, gbit), N, SHAPES).codec for gbit in (0.001, 0.1, 1, 10, 100, 10_000)]
+    assert (chosen[0], chosen[-1]) == ("onebit", "identity")
+    assert set(chosen) <= {"identity", "bf16", "onebit"}
+
+
 def test_work_matches_the_byte_formulas() -> None:
     told = {one.candidate.codec: one.work for one in forecasts(world(4), N, SHAPES)}
     assert told["identity"].nbytes == 2 * 3 / 4 * 4 * N
     assert told["bf16"].nbytes == told["identity"].nbytes / 2
-    assert told["onebit"].nbytes == pytest.approx(2 * 3 * N / 4 / 8, rel=1e-3)
+    assert told["onebit"].nbytes == 2 * 3 * N / 4 / 256 * 34
     factors = RANK * (1024 + 1000 + 1000 + 24) + 576
     assert told["lowrank"].nbytes == pytest.approx(2 * 3 / 4 * 4 * factors, abs=4)
 

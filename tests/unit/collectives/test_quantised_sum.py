@@ -33,11 +33,11 @@ def test_it_sends_about_the_bytes_of_top_k_of_one_per_cent():
     assert sent(QTopK(), 4) <= 1.1 * sent(TopK(ratio=0.01), 4)
 
 
-@pytest.mark.parametrize(("size", "sends_more"), [(6, False), (8, True)])
+@pytest.mark.parametrize(("size", "sends_more"), [(4, False), (6, True)])
 def test_it_warns_if_one_bit_sends_less(size, sends_more, caplog, monkeypatch):
     monkeypatch.setattr("hpc_fl.collectives.nodes._noticed", set())
-    assert (sent(QTopK(), size) > sent(OneBit(block=64), size)) == sends_more
-    assert caplog.text.count("onebit sends less") == sends_more
+    assert (sent(QTopK(), size) > sent(OneBit.rotated(), size)) == sends_more
+    assert caplog.text.count("1-bit sends less") == sends_more
 
 
 def test_a_sum_that_overflows_is_an_error_on_every_rank():
