@@ -46,8 +46,8 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "runs": ("50", "Short PowerSGD runs in the lab, none of which may hang."),
         "plot": FIGURE,
         "schemes": (
-            "dense,ring,dense mean,bf16,qsgd 4 bit,onebit,vote,topk 1%,topk 0.1%,regions 1%,ternary 1%,"
-            "randomk 1%,lowrank 4",
+            "dense,ring,dense mean,bf16,qsgd 4 bit,onebit,onebit blocks,onebit rotated,vote,topk 1%,"
+            "topk 0.1%,regions 1%,ternary 1%,randomk 1%,lowrank 4",
             "Schemes to measure.",
         ),
     }),

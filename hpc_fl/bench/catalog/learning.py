@@ -10,15 +10,17 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     "compression": Benchmark(
         "The accuracy that 1-bit and top-k cost each strategy, against its dense run.",
         25, "tasks=regression strategies=fedavgm optimizers=SGD codecs=onebit seeds=0 rounds=30", {
-        "tasks": ("fashion,characters,regression", "Tasks."),
+        "tasks": ("fashion,characters,regression", "Tasks. Also the pretrained resnet and minilm."),
         "strategies": (
             "fedavg,fedavgm,fedadam,diloco,fedyogi,fedadagrad,fedprox,fednova,scaffold,feddyn,admm,easgd,"
             "ditto,fedsgd",
-            "Strategies. Only fashion runs more than the first four.",
+            "Strategies. Characters and regression run only the first four.",
         ),
         "optimizers": ("SGD,Adam", "Local optimisers."),
-        "codecs": ("onebit,qtopk,topk", "Codecs to compare with dense. Also fourbit."),
+        "codecs": ("onebit,qtopk,topk", "Codecs to compare with dense. Also unrotated, fourbit, bf16."),
         "rounds": ("120", "Lengths of the runs."),
+        "ranks": ("4", "Numbers of ranks, each of which hosts one party."),
+        "nodes": ("1", "Nodes that the ranks are on. Several compress in two levels."),
         "seeds": SEEDS,
         "jobs": (None, "Concurrent runs (default: one for each core)."),
         "fashion": FASHION,

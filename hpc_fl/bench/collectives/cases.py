@@ -18,6 +18,7 @@ from hpc_fl.collectives import AutoDense, Compressed, Ring, reduction
 from hpc_fl.comm.group import transport_on
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, QSGD, Codec, Identity, LowRank, OneBit, RandomK, SignSGD, Ternary, TopK
+from hpc_fl.compression.specs import SIGN_BLOCK
 from hpc_fl.core.telemetry.ledger import Ledger
 
 HOROVOD: Final = "Horovod"
@@ -52,6 +53,7 @@ class Case:
     Attributes:
         open: Creates the timed call.
         lab: The target time ratios on the virtual cluster, by baseline.
+        slow: Further such targets for links of at most 100 Mbit/s.
         local: The target time ratios in shared memory, by baseline.
         medium: The target time ratios for a million elements on two ranks in shared memory, by baseline.
         short: The target time ratios for 4 KB messages, by baseline.
@@ -67,6 +69,7 @@ class Case:
     local: Mapping[str, float] = field(default_factory=dict)
     short: Mapping[str, float] = field(default_factory=dict)
     medium: Mapping[str, float] = field(default_factory=dict, kw_only=True)
+    slow: Mapping[str, float] = field(default_factory=dict, kw_only=True)
     floor: Open | None = field(default=None, kw_only=True)
     break_even: float | None = None
     formula: Callable[[int, int], float] | None = None
@@ -139,6 +142,8 @@ CASES: Final[Mapping[str, Case]] = {
         break_even=15.0,
         formula=lambda n, ranks: 2 * (ranks - 1) * (-(-n // (8 * ranks)) + 4),
     ),
+    "onebit blocks": _reduction(OneBit(block=SIGN_BLOCK)),
+    "onebit rotated": _reduction(OneBit.rotated(), slow={"onebit blocks": 0.8}),
     "vote": _reduction(SignSGD()),
     "topk 1%": _reduction(
         TopK(ratio=0.01),

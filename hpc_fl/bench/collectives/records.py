@@ -24,6 +24,7 @@ ANY: Final = 1e6
 
 _WIRE_TARGET: Final = 3.0
 _LARGE_MESSAGE: Final = 1_000_000
+_SLOW_LINK: Final = 1e8
 _MARGIN: Final = 1.03
 """The acceptable ratio of sent bytes to the formula's, which allows for headers and per-piece scales."""
 
@@ -78,7 +79,7 @@ class _Scheme:
         if floor := self.found.get(floor_name(timing.name)):
             yield self._compare(FLOOR, floor.seconds + (self._limit or 0.0))
         # A target may also name another scheme, or a baseline that only this scheme has.
-        for name in self.found.keys() & {*self.case.local, *self.case.medium} - {*PEERS}:
+        for name in self.found.keys() & {*self.case.local, *self.case.medium, *self.case.slow} - {*PEERS}:
             yield self._compare(name, self.found[name].seconds)
         if self._break_even_gbit is not None:
             wanted = self.case.break_even if timing.n >= LONG else None
@@ -131,6 +132,8 @@ class _Scheme:
         if (self.timing.n, self.timing.ranks, self.place.name) == (MEDIUM, 2, "local"):
             return self.case.medium.get(baseline)
         targets = self.case.lab if self.place.name == "lab" else self.case.local
+        if self.place.rate and self.place.rate <= _SLOW_LINK:
+            targets = {**targets, **self.case.slow}
         return targets.get(baseline) if self.timing.n >= LONG else None
 
     @property

@@ -19,13 +19,15 @@ from typing import Final
 import numpy as np
 
 from hpc_fl.bench import BenchmarkOptions
-from hpc_fl.bench.compression.tasks import CODECS, DENSE, RANKS, TASKS, Case, final_score
+from hpc_fl.bench.compression.tasks import CODECS, DENSE, TASKS, Case, score_and_alarm
 from hpc_fl.bench.record import Record
 from hpc_fl.core.telemetry.track import track
+from hpc_fl.errors import ConfigError
 from hpc_fl.strategies.specs import SPECS as STRATEGIES
 
 _MAIN_STRATEGIES: Final = ("fedavg", "fedavgm", "fedadam", "diloco")
-_MAIN_MARGINS: Final = {"onebit": 1.5, "qtopk": 2.0}
+_MAIN_MARGINS: Final = {"onebit": {"SGD": 1.0, "Adam": 2.0}, "qtopk": {"SGD": 2.0, "Adam": 2.0}}
+_PRETRAINED_MARGINS: Final = {"onebit": 1.5}
 _MARGIN: Final = 3.0
 _LONG_RUN: Final = 120
 """In fewer rounds, ``qtopk`` has the general margin."""
@@ -40,7 +42,9 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         opts.numbers("rounds"),
         opts.names("strategies", STRATEGIES),
         opts.names("optimizers", TASKS["fashion"].rates),
-        (DENSE, *opts.names("codecs", CODECS)),
+        (DENSE, *sorted(opts.names("codecs", CODECS), key=lambda name: name != "unrotated")),
+        opts.numbers("ranks", 2),
+        [opts.number("nodes")],
     )
     # Only the main strategies run on the tasks that are judged by their loss. FedSGD has no local optimiser.
     cases = [
@@ -48,38 +52,58 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         for case in map(Case._make, grid)
         if (TASKS[case.task].by_accuracy or case.strategy in _MAIN_STRATEGIES)
         and (case.strategy, case.optimizer) != ("fedsgd", "Adam")
+        and case.optimizer in TASKS[case.task].rates
     ]
     for case in cases:
         case.config(0)  # Reject an invalid case before any run.
+        if case.ranks % case.nodes:
+            raise ConfigError(f"nodes: got {case.nodes}, expected a divisor of the {case.ranks} ranks")
     pool, scores = ProcessPoolExecutor(opts.number("jobs"), get_context("spawn")), dict[Case, list[float]]()
     try:
         pending = {
-            _title(case): (case, [pool.submit(final_score, case, seed, fashion) for seed in seeds])
+            _title(case): (case, [pool.submit(score_and_alarm, case, seed, fashion) for seed in seeds])
             for case in cases
         }
         for case, runs in track(pending):
-            scores[case] = [one.result() for one in runs]
+            found, alarms = zip(*(one.result() for one in runs), strict=True)
+            scores[case] = list(found)
             if case.codec != DENSE:
-                yield [compare(case, scores[case], scores[case._replace(codec=DENSE)])]
+                yield [compare(case, found, scores[case._replace(codec=DENSE)], sum(alarms))]
+            if case.codec == "onebit" and (unrotated := scores.get(case._replace(codec="unrotated"))):
+                yield [compare_with_unrotated(case, found, unrotated)]
     finally:
         pool.shutdown(cancel_futures=True)  # Start no further run after an interrupt.
 
 
-def compare(case: Case, found: Sequence[float], dense: Sequence[float]) -> Record:
-    """Compare a case's scores with the dense scores of the same seeds."""
-    title, warns = _title(case), case.warns()
-    if not TASKS[case.task].by_accuracy:
-        ratios = np.divide(found, dense)
-        title += f": {ratios.mean():.2f} ± {_standard_error(ratios):.2f} times the loss" + ", warns" * warns
-        most = {"qtopk": 2.0, "topk": None if case.strategy == "fedadam" else 4.0}.get(case.codec)
-        return Record.of(title, fmean(found), "dense", fmean(dense), most, unit="loss", ranks=RANKS)
+def compare(case: Case, found: Sequence[float], dense: Sequence[float], alarms: int = 0) -> Record:
+    """Compare a case's scores with the dense ones of the same seeds. The guard acted in ``alarms`` runs."""
+    task, title, warns = TASKS[case.task], _title(case), case.warns()
     is_main = case.codec in _MAIN_MARGINS and case.strategy in _MAIN_STRATEGIES
-    changes = np.subtract(found, dense)
-    title += f": {changes.mean():+.1f} ± {_standard_error(changes):.1f} points" + ", warns" * warns
-    is_short = case.codec == "qtopk" and case.rounds < _LONG_RUN
-    margin = _MAIN_MARGINS[case.codec] if is_main and not is_short else _MARGIN
-    record = Record.accuracy(title, fmean(found), "dense", fmean(dense), margin, ranks=RANKS)
-    return replace(record, holds=True) if warns and not is_main else record
+    notes = ", warns" * warns + f", the guard acts in {alarms}" * bool(alarms)
+    if task.by_accuracy:
+        changes = np.subtract(found, dense)
+        title += f": {changes.mean():+.1f} ± {_standard_error(changes):.1f} points{notes}"
+        is_short = case.codec == "qtopk" and case.rounds < _LONG_RUN
+        margin = _MAIN_MARGINS[case.codec][case.optimizer] if is_main and not is_short else _MARGIN
+        allowed = _PRETRAINED_MARGINS.get(case.codec) if task.is_pretrained else margin
+        record = Record.accuracy(title, fmean(found), "dense", fmean(dense), allowed, ranks=case.ranks)
+    else:
+        ratios = np.divide(found, dense)
+        title += f": {ratios.mean():.2f} ± {_standard_error(ratios):.2f} times the loss{notes}"
+        most = {"onebit": 2.0, "topk": None if case.strategy == "fedadam" else 4.0}.get(case.codec)
+        record = Record.of(title, fmean(found), "dense", fmean(dense), most, unit="loss", ranks=case.ranks)
+    if alarms and is_main and case.codec == "onebit":
+        return replace(record, holds=False)
+    return replace(record, holds=True) if warns and task.by_accuracy and not is_main else record
+
+
+def compare_with_unrotated(case: Case, found: Sequence[float], unrotated: Sequence[float]) -> Record:
+    """Compare 1-bit's scores with those of plain blocks. They may be worse by two standard errors."""
+    by_accuracy = TASKS[case.task].by_accuracy
+    losses = np.subtract(unrotated, found) if by_accuracy else np.subtract(found, unrotated)
+    allowed, unit = float(np.nan_to_num(2 * _standard_error(losses))), "%" if by_accuracy else "loss"
+    more = {"holds": bool(losses.mean() <= allowed), "unit": unit, "ranks": case.ranks}
+    return Record.of(_title(case), fmean(found), "unrotated", fmean(unrotated), None, **more)
 
 
 def _standard_error(values: np.typing.NDArray[np.float64]) -> float:
@@ -87,4 +111,5 @@ def _standard_error(values: np.typing.NDArray[np.float64]) -> float:
 
 
 def _title(case: Case) -> str:
-    return f"{case.task}, {case.rounds} rounds, {case.strategy}, {case.optimizer}, {case.codec}"
+    ranks = f"{case.ranks} ranks" + f" on {case.nodes} nodes" * (case.nodes > 1)
+    return f"{case.task}, {ranks}, {case.rounds} rounds, {case.strategy}, {case.optimizer}, {case.codec}"

@@ -1,21 +1,24 @@
-"""The tasks of ``hpc-fl bench compression``, and one run of a task on four ranks."""
+"""The tasks of ``hpc-fl bench compression``, and one run of a task, whose ranks are threads."""
 
+import logging
 import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
+from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 from torch import nn
 
+from hpc_fl.bench.compression import pretrained
 from hpc_fl.bench.gossip.defaults import pooled_fashion
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
 from hpc_fl.data import Dataset, from_arrays, text
-from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings
+from hpc_fl.engine.assemble.exchanges import delay
 from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
 from hpc_fl.engine.session import train
 from hpc_fl.models import mlp
@@ -24,13 +27,18 @@ RANKS: Final = 4
 DENSE: Final = "identity"
 CODECS: Final[Mapping[str, Any]] = {
     "onebit": "onebit",
+    "unrotated": {"name": "onebit", "block": 64},
     "topk": "topk",
     "qtopk": "qtopk",
     "fourbit": {"name": "qsgd", "width": 4, "rounding": "nearest"},
+    "bf16": "bf16",
 }
-"""The coarse codecs, and the finer one that the warnings recommend where those lose."""
-_SECONDS: Final = 600.0
+"""The coarse codecs, and the finer ones that the manual recommends where those lose."""
+_SECONDS: Final = 3600.0
 _FEATURES: Final = 256
+_OUTPUTS: Final = 16
+"""The regression's weights fill a chunk of ``qtopk``, of which a shorter one sends a larger share."""
+_SKEWED: Final = {"partition": {"name": "dirichlet", "alpha": 0.3, "min_samples": 8}}
 _SUMMED_MOMENTUM: Final = ("fedavgm", "diloco")
 """The strategies whose momentum multiplies a steady update by about ten, so that Adam needs a lower rate."""
 
@@ -40,10 +48,10 @@ def _regression(_: Path) -> Dataset:
     """Return a linear regression whose features have spreads from 1/30 to 1, and matter equally."""
     rng = np.random.default_rng(0)
     spreads = rng.permutation(np.logspace(-1.5, 0, _FEATURES))
-    x = rng.normal(size=(6000, _FEATURES))
-    y = x @ rng.normal(size=_FEATURES) / np.sqrt(_FEATURES) + 0.1 * rng.normal(size=len(x))
+    x, weights = rng.normal(size=(18_000, _FEATURES)), rng.normal(size=(_FEATURES, _OUTPUTS))
+    y = x @ weights / np.sqrt(_FEATURES) + 0.1 * rng.normal(size=(len(x), _OUTPUTS))
     x, y = (x * spreads).astype(np.float32), y.astype(np.float32)
-    return from_arrays("unequal scales", x[:4000], y[:4000], x[4000:], y[4000:])
+    return from_arrays("unequal scales", x[:16_000], y[:16_000], x[16_000:], y[16_000:])
 
 
 @cache
@@ -60,8 +68,10 @@ class Task:
         model: Builds the model, or None if ``settings`` name it.
         settings: Keys of the configuration.
         rates: The learning rates of local SGD and of local Adam.
-        batch_size: The samples of each of a round's five local steps.
+        batch_size: The samples of each local step.
         by_accuracy: Whether the task is judged by its accuracy in per cent, and not by its loss.
+        steps: The local steps of a round.
+        is_pretrained: Whether the model is a large one, which is only fine-tuned briefly.
     """
 
     data: Callable[[Path], Dataset]
@@ -70,13 +80,15 @@ class Task:
     rates: Mapping[str, float]
     batch_size: int = 32
     by_accuracy: bool = False
+    steps: int = 5
+    is_pretrained: bool = False
 
 
 TASKS: Final[Mapping[str, Task]] = {
     "fashion": Task(
         pooled_fashion,
         partial(mlp, (1, 14, 14), 10, hidden=(48,)),
-        {"partition": {"name": "dirichlet", "alpha": 0.3, "min_samples": 8}},
+        _SKEWED,
         {"SGD": 0.1, "Adam": 0.01},
         by_accuracy=True,
     ),
@@ -88,19 +100,37 @@ TASKS: Final[Mapping[str, Task]] = {
         batch_size=8,
     ),
     "regression": Task(
-        _regression, partial(nn.Linear, _FEATURES, 1), {"partition": "shuffle"}, {"SGD": 0.1, "Adam": 0.01}
+        _regression,
+        partial(nn.Linear, _FEATURES, _OUTPUTS, bias=False),
+        {"partition": "shuffle"},
+        {"SGD": 0.1 * _OUTPUTS, "Adam": 0.01},  # The loss is a mean over the outputs.
+    ),
+    "resnet": Task(
+        pretrained.full_size_fashion,
+        pretrained.ResNet18,
+        _SKEWED,
+        {"SGD": 0.05},
+        32,
+        True,
+        3,
+        is_pretrained=True,
+    ),
+    "minilm": Task(
+        pretrained.docstrings, pretrained.MiniLM, _SKEWED, {"Adam": 3e-4}, 16, True, 3, is_pretrained=True
     ),
 }
 
 
 class Case(NamedTuple):
-    """One kind of run. Whatever it does not name has its default."""
+    """One kind of run, with a party on each rank. With several ``nodes``, it compresses in two levels."""
 
     task: str
     rounds: int
     strategy: str
     optimizer: str
     codec: str
+    ranks: int = RANKS
+    nodes: int = 1
 
     def config(self, seed: int) -> Config:
         """Return the configuration of a silent run that is evaluated once, or raise ConfigError."""
@@ -108,14 +138,14 @@ class Case(NamedTuple):
         lowered = self.optimizer == "Adam" and self.strategy in _SUMMED_MOMENTUM
         optimizer = {"name": self.optimizer, "lr": task.rates[self.optimizer] / (10 if lowered else 1)}
         training = {"batch_size": task.batch_size, "executor": "loop"}
-        local_steps = {} if self.strategy == "fedsgd" else {"steps": 5, "optimizer": optimizer}
+        local_steps = {} if self.strategy == "fedsgd" else {"steps": task.steps, "optimizer": optimizer}
         settings = {
             "seed": seed,
-            "parties": RANKS,
+            "parties": self.ranks,
             "rounds": self.rounds,
             "strategy": self.strategy,
             "training": training | local_steps,
-            "exchange": {"codec": CODECS.get(self.codec, DENSE)},
+            "exchange": {"codec": CODECS.get(self.codec, DENSE), "levels": min(self.nodes, 2)},
             "evaluate": {"every": self.rounds, "parties": False},
             "checkpoint": {"every": None},
             "comm": {"threads": 1},
@@ -126,7 +156,9 @@ class Case(NamedTuple):
     def warns(self) -> bool:
         """Return whether such a run warns at its start that compression may cost accuracy."""
         config = self.config(0)
-        return any(accuracy_warnings(config, RANKS, starts_ahead=may_step_ahead(config, RANKS)))
+        return any(
+            delay.accuracy_warnings(config, self.ranks, starts_ahead=may_step_ahead(config, self.ranks))
+        )
 
 
 def final_score(case: Case, seed: int, fashion: Path) -> float:
@@ -142,4 +174,15 @@ def final_score(case: Case, seed: int, fashion: Path) -> float:
             return 100 * (result.accuracy or 0.0) if task.by_accuracy else result.loss
 
         # The dense result does not depend on the ranks, beyond rounding.
-        return run_ranks(1 if case.codec == DENSE else RANKS, rank, _SECONDS)[0]
+        ranks = 1 if case.codec == DENSE else case.ranks
+        return run_ranks(ranks, rank, _SECONDS, hosts=[one * case.nodes // ranks for one in range(ranks)])[0]
+
+
+def score_and_alarm(case: Case, seed: int, fashion: Path) -> tuple[float, bool]:
+    """Return :func:`final_score`, and whether the oscillation guard has acted."""
+    logger, warnings = logging.getLogger(delay.__name__), BufferingHandler(capacity=case.rounds + 1)
+    logger.addHandler(warnings)
+    try:
+        return final_score(case, seed, fashion), bool(warnings.buffer)
+    finally:
+        logger.removeHandler(warnings)

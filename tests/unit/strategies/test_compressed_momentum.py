@@ -3,14 +3,15 @@
 from functools import partial
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
-from laws.interfaces import INTERFACES, unequal_features
+from laws.interfaces import INTERFACES, linear, unequal_features
 from laws.training_laws import config, params_of, run
 
 import hpc_fl
-from hpc_fl.bench.compression import compare
-from hpc_fl.bench.compression.tasks import TASKS, Case, final_score
+from hpc_fl.bench.compression import compare, compare_with_unrotated
+from hpc_fl.bench.compression.tasks import TASKS, Case, score_and_alarm
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings
 from hpc_fl.strategies.momentum import momentum_step
@@ -28,13 +29,15 @@ def test_the_extrapolation_keeps_the_step_of_a_steady_update(nesterov):
     assert steps == pytest.approx([7.0, 7.0])
 
 
-def test_fedavgm_with_one_bit_ends_near_its_dense_loss_on_unequal_features(capsys):
-    dense, compressed = (
-        final_score(Case("regression", 120, "fedavgm", "SGD", codec), 0, Path())
-        for codec in ("identity", "onebit")
+@pytest.mark.every_case
+@pytest.mark.parametrize(("codec", "needs_guard"), [("onebit", False), ("unrotated", True)])
+def test_fedavgm_with_one_bit_ends_near_its_dense_loss_on_unequal_features(codec, needs_guard):
+    (dense, _), (compressed, alarm) = (
+        score_and_alarm(Case("regression", 120, "fedavgm", "SGD", one), 0, Path())
+        for one in ("identity", codec)
     )
     assert compressed < 1.5 * dense
-    assert "residuals are now damped" in capsys.readouterr().err
+    assert alarm == needs_guard
 
 
 @pytest.mark.slow
@@ -51,7 +54,7 @@ def test_a_run_resumes_exactly_before_and_after_the_guard_has_acted(exchange, tm
     def weights(folder, *ends):
         for rounds in ends:
             settings = (
-                Case("regression", rounds, "fedavgm", "SGD", "onebit").config(0).model_dump(mode="json")
+                Case("regression", rounds, "fedavgm", "SGD", "unrotated").config(0).model_dump(mode="json")
             )
             settings["exchange"] |= exchange
             options = {"model": task.model, "dataset": task.data(Path()), "run_dir": folder, "resume": True}
@@ -91,24 +94,45 @@ def test_the_benchmark_accepts_a_warning_only_outside_the_main_strategies_with_o
     def holds(strategy, codec, lost):
         return compare(Case("fashion", 120, strategy, "Adam", codec), [80 - lost] * 3, [80.0] * 3).holds
 
-    assert (holds("fedavgm", "onebit", 1), holds("fedavgm", "onebit", 2)) == (True, False)
+    assert (holds("fedavgm", "onebit", 1), holds("fedavgm", "onebit", 2.5)) == (True, False)
     assert (holds("fedprox", "onebit", 2), holds("fedprox", "onebit", 4)) == (True, False)
     assert holds("fedavgm", "topk", 9)
     assert not holds("diloco", "topk", 9), "it starts ahead, and so does not warn"
     assert not holds("fedavgm", "qtopk", 2.5)
-    assert compare(Case("regression", 120, "fedavg", "SGD", "qtopk"), [2.1] * 3, [1.0] * 3).holds is False
+    regression = Case("regression", 120, "fedavg", "SGD", "onebit")
+    verdicts = [
+        compare(regression, [loss] * 3, [1.0] * 3, alarms).holds
+        for loss, alarms in ((1.9, 0), (2.1, 0), (1, 1))
+    ]
+    assert verdicts == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("found", "holds"), [([79, 81, 79.5], True), ([78, 79, 78.5], False), ([81] * 3, True)]
+)
+def test_the_benchmark_allows_one_bit_two_standard_errors_below_its_unrotated_form(found, holds):
+    assert (
+        compare_with_unrotated(Case("fashion", 120, "fedavg", "SGD", "onebit"), found, [80] * 3).holds
+        is holds
+    )
 
 
 @pytest.mark.parametrize(
     ("strategy", "optimizer", "codec", "rounds", "advice"),
     [
-        ("fedavg", "SGD", "topk", 30, "onebit, or train at least 60 rounds"),
+        ("fedavg", "SGD", "topk", 30, "4 ranks), or train at least 60 rounds"),
         ("fedavg", "SGD", "topk", 60, None),
         ("fedavg", "SGD", {"name": "topk", "ratio": 0.1}, 3, None),
         ("fedavg", "AdamW", "topk", 120, "at least 480 rounds"),
-        ("diloco", "Adam", "topk", 1000, "Use exchange.codec=qtopk or exchange.codec=onebit."),
+        (
+            "diloco",
+            "Adam",
+            "topk",
+            1000,
+            "Use exchange.codec=onebit (or exchange.codec=qtopk on up to 4 ranks).",
+        ),
         ("fedavgm", "Adam", "onebit", 30, None),
-        ("feddyn", "SGD", "onebit", 120, "Use exchange.codec=qtopk."),
+        ("feddyn", "SGD", "onebit", 120, "nearest}' (or exchange.codec=qtopk on up to 4 ranks)."),
         ("fedadagrad", "SGD", "qtopk", 120, "rounding: nearest"),
         ("fedavgm", "Adam", "qtopk", 30, None),
         ("feddyn", "SGD", {"name": "qsgd", "width": 4, "rounding": "nearest"}, 120, None),
@@ -129,13 +153,15 @@ def test_the_warning_is_among_the_first_events(tmp_path):
 @pytest.mark.parametrize("strategy", ["fedavgm", "diloco"])
 def test_the_extrapolation_is_stable_after_many_local_steps_on_elements_without_delay(strategy, tmp_path):
     """Rank 1 loses nothing of a matrix with one row."""
-    task, losses = TASKS["regression"], {}
+    whole, losses = TASKS["regression"].data(Path()), {}
+    x, y = whole.train.rows(np.arange(4000))
+    data = hpc_fl.from_arrays("one output", x, y[:, :1], x, y[:, :1])
     for codec in ("identity", "lowrank"):
         settings = Case("regression", 30, strategy, "SGD", "identity").config(0).model_dump(mode="json")
-        settings["training"]["steps"] = 20
+        settings["training"] |= {"steps": 20, "optimizer": {"lr": 0.1}}
         asked = hpc_fl.make_config(settings | {"parties": 2, "exchange": {"codec": codec}})
         start = partial(
-            hpc_fl.train, asked, model=task.model, dataset=task.data(Path()), run_dir=tmp_path / codec
+            hpc_fl.train, asked, model=lambda: linear(256), dataset=data, run_dir=tmp_path / codec
         )
         losses[codec] = run_ranks(2, lambda ranks, start=start: start(transport=ranks).loss)[0]
     assert losses["lowrank"] < 2 * losses["identity"]
