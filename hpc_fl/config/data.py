@@ -274,7 +274,7 @@ class SampleSection(Named):
 
 
 class Dirichlet(Named):
-    """Label skew: each class is shared out by a Dirichlet(alpha) draw; small alpha, strong skew."""
+    """Label skew (non-IID): each class is shared out by a Dirichlet draw; small alpha, strong skew."""
 
     name: Literal["dirichlet"] = "dirichlet"
     alpha: Positive = 0.5

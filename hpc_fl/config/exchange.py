@@ -186,6 +186,7 @@ class ExchangeSection(Section):
     """The settings for compressing, sending and aggregating updates.
 
     Attributes:
+        codec: How an update is encoded (compression). By default it is not (none), and stays float32 (dense).
         collective: ``auto`` takes the collective that reduces the codec's payloads. It takes allgather if
             there is none, or if momentum or the aggregator needs each party's own update.
         levels: With 2, the ranks of a node first sum their updates exactly, and only the nodes' sums are
@@ -194,7 +195,7 @@ class ExchangeSection(Section):
         delay_compensation: Correct the server's momentum and the parties' start for the delay of error
             feedback. None does so under a coarse codec, such as 1-bit or top-k.
         overlap: Exchange a round while the next one trains.
-        topology: The gossip graph. None means that there is one global model.
+        topology: The gossip graph. None means that there is one global model (allreduce).
         secure: Secure aggregation, under which a rank sees only the sum of all updates.
     """
 

@@ -5,21 +5,21 @@ from __future__ import annotations
 import json
 import logging
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar, get_args
+from typing import Any, Final, TypeVar
 
 import yaml
 from pydantic import BaseModel, ValidationError
 
 from hpc_fl.config.data import DIVISION, unset_division, with_private_partition
+from hpc_fl.config.hints import key_hint, value_hint
 from hpc_fl.config.numbers import read_value
 from hpc_fl.config.overrides import overridden
 from hpc_fl.config.run import Config
-from hpc_fl.config.section import Custom, expand, name_of
+from hpc_fl.config.section import Custom, expand, name_of, sections_in
 from hpc_fl.config.stored import upgrade_config
 from hpc_fl.config.surprises import surprising_rates
-from hpc_fl.config.torch_names import did_you_mean
 from hpc_fl.config.yaml_limits import MAX_DEPTH, MAX_SIZE, YamlLimitError
 from hpc_fl.errors import ConfigError, few
 
@@ -247,12 +247,12 @@ def _explain_one(item: Any, root: type[BaseModel]) -> str:
     (path, section), kind = _locate_key(item["loc"], root), item["type"]
     if kind == "extra_forbidden":
         known = list(section.model_fields)
-        hint = did_you_mean(_shortened(str(item["loc"][-1])), known)
+        hint = key_hint(root, path, known)
         return f"{path}: unknown key; allowed here: {', '.join(known)}{hint}"
     if kind in ("union_tag_invalid", "union_tag_not_found"):
         given = item["input"].get("name") if isinstance(item["input"], dict) else item["input"]
         known = [tag.strip("'") for tag in item["ctx"]["expected_tags"].split(", ") if tag != "'custom'"]
-        hint = did_you_mean(_shortened(str(given)), known)
+        hint = value_hint(root, path, _shortened(str(given)), known)
         return f"{path}.name: got {_shortened(repr(given))}, expected one of {', '.join(known)}{hint}"
     if kind == "missing":
         return f"{path}: missing; this key is needed"
@@ -264,6 +264,10 @@ def _explain_one(item: Any, root: type[BaseModel]) -> str:
     expected = re.sub(
         "^Input should be (a valid )?|, unable to parse string as an? (integer|number)", "", message
     )
+    if kind == "string_pattern_mismatch":  # The last part of a list's entry is its index.
+        expected = section.model_fields[path.rstrip(".0123456789").rpartition(".")[2]].description or expected
+    elif kind in ("literal_error", "model_type") and isinstance(item["input"], str):
+        expected += value_hint(root, path, _shortened(item["input"]), re.findall("'(.+?)'", expected))
     return f"{path}: got {_shortened(repr(item['input']))}, expected {expected}"
 
 
@@ -285,11 +289,3 @@ def _locate_key(loc: Sequence[str | int], root: type[BaseModel]) -> tuple[str, t
                 members = {name_of(one): one for one in sections_in(section.model_fields[part].annotation)}
                 section = next(iter(members.values()), section)
     return _shortened(".".join(path)), holder
-
-
-def sections_in(annotation: Any) -> Iterator[type[BaseModel]]:
-    """Yield the section classes within a type annotation, looking inside unions and ``Annotated``."""
-    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
-        yield annotation
-    for inner in get_args(annotation):
-        yield from sections_in(inner)

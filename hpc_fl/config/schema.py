@@ -144,7 +144,8 @@ class Comm(Section):
     interface: str | None = None
 
 
-Device = Annotated[str, Field(pattern=r"^(auto|cpu|cuda(:\d+)?)$")]
+_DEVICES = "auto, cpu, cuda or cuda:N"
+Device = Annotated[str, Field(pattern=r"^(auto|cpu|cuda(:\d+)?)$", description=_DEVICES)]
 
 
 class Parallel(Section):
@@ -160,7 +161,7 @@ class Parallel(Section):
 
     stages: Parts | None = None
     party_ranks: Count = 1
-    devices: Annotated[tuple[Device, ...], Field(min_length=1)] | None = None
+    devices: Annotated[tuple[Device, ...], Field(min_length=1)] | None = Field(None, description=_DEVICES)
     shards: Count = 1
     microbatches: Parts | None = None
     schedule: Literal["fill_drain", "1f1b", "zero_bubble"] = "1f1b"
@@ -185,9 +186,12 @@ class RunSchema(Section):
     """The keys of a run with their defaults, and the values derived from them.
 
     :class:`hpc_fl.config.Config` adds the checks across sections.
+
+    Attributes:
+        parties: The number of parties (clients).
     """
 
-    name: Annotated[Text, Field(pattern=r"^[\w.+-]+$")] = "digits"
+    name: Annotated[Text, Field(pattern=r"^[\w.+-]+$", description="letters, digits and _.+-")] = "digits"
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
     rounds: Annotated[int, Field(ge=1, le=MOST_ROUNDS)] = 30
     max_failed_rounds: Count | None = 3

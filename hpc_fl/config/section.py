@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar, Literal, Union
+from collections.abc import Iterator
+from typing import Annotated, Any, ClassVar, Literal, Union, get_args
 
 from pydantic import (
     AfterValidator,
@@ -86,6 +87,14 @@ def name_of(section: type[BaseModel]) -> str:
     """Return the name that selects a section: "custom" for user code, or "" if it is not a choice."""
     named = section.model_fields.get("name")
     return "custom" if issubclass(section, Custom) else "" if named is None else str(named.default)
+
+
+def sections_in(annotation: Any) -> Iterator[type[BaseModel]]:
+    """Yield the section classes within a type annotation, looking inside unions and ``Annotated``."""
+    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
+        yield annotation
+    for inner in get_args(annotation):
+        yield from sections_in(inner)
 
 
 def expand(value: Any) -> Any:

@@ -44,7 +44,7 @@ _PARSING: Final = Lock()
 
 def check_options(module: str, name: str, options: Mapping[str, Any]) -> None:
     """Raise ValueError unless the torch ``module`` has a class ``name`` that accepts all ``options``."""
-    if module == "torch.optim" and options.keys() <= set(_optimizer_arguments(name)):
+    if module == "torch.optim" and options.keys() <= set(optimizer_arguments(name)):
         return  # one file read instead of thirteen
     known = _optimizers() if module == "torch.optim" else _schedules()
     if name == "ReduceLROnPlateau":
@@ -65,7 +65,7 @@ def check_options(module: str, name: str, options: Mapping[str, Any]) -> None:
 
 def default_rate(name: str) -> float:
     """Return the learning rate that ``torch.optim.<name>`` has by default."""
-    return float(_optimizer_arguments(name)["lr"])
+    return float(optimizer_arguments(name)["lr"])
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
@@ -77,11 +77,11 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
 
 @cache
 def _optimizers() -> dict[str, _Arguments]:
-    found = {name: _optimizer_arguments(name) for name in _OPTIMIZERS}
+    found = {name: optimizer_arguments(name) for name in _OPTIMIZERS}
     return {name: arguments for name, arguments in found.items() if arguments}
 
 
-def _optimizer_arguments(name: str) -> _Arguments:
+def optimizer_arguments(name: str) -> _Arguments:
     """Return the arguments of a torch.optim class, or none if the installed torch lacks it."""
     files = [file for file in (name.lower(), f"_{name.lower()}") if (_optim_folder() / f"{file}.py").exists()]
     return _constructor_arguments(files[0]).get(name, {}) if files and name in _OPTIMIZERS else {}

@@ -115,7 +115,11 @@ class _OfTorch(Named):
 
 
 class Optimizer(_OfTorch):
-    """``torch.optim.<name>``."""
+    """``torch.optim.<name>``.
+
+    Attributes:
+        lr: The step size (learning rate).
+    """
 
     module = "torch.optim"
     name: str = "SGD"

@@ -51,7 +51,9 @@ class Policy(Section):
     max_delta: Annotated[float, Field(gt=0, lt=1)] = 1e-5
     ledger: Path | None = None
     files: tuple[Text, ...] | None = None
-    functions: tuple[Annotated[str, Field(pattern=r"^[\w.*]+:[\w*]+$")], ...] | None = None
+    functions: tuple[Annotated[str, Field(pattern=r"^[\w.*]+:[\w*]+$")], ...] | None = Field(
+        None, description="package.module:function, in which * stands for any text"
+    )
     refuse_undeclared_messages: bool = False
 
     @model_validator(mode="after")

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from hpc_fl.config import Config, make_config
+from hpc_fl.config.hints import key_hint
 from hpc_fl.config.load import make_section, parse_override
 from hpc_fl.config.overrides import is_bare_name, set_key
 from hpc_fl.config.schema import RunSchema
@@ -135,4 +136,4 @@ def _single_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
 def _require_known(key: str) -> None:
     in_mapping = any(key.startswith(f"{mapping}.") for mapping in (*SCOPES, *_OPEN_SECTIONS))
     if not (key in SCOPES or in_mapping or _is_section(key)):
-        raise ConfigError(f"{key}: unknown key{did_you_mean(key, SCOPES)}")
+        raise ConfigError(f"{key}: unknown key{key_hint(Config, key) or did_you_mean(key, SCOPES)}")

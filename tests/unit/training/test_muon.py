@@ -150,8 +150,8 @@ def test_muon_is_rejected_with_incompatible_settings(
 
 
 def test_muon_is_rejected_if_torch_lacks_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    has = torch_names._optimizer_arguments
-    monkeypatch.setattr(torch_names, "_optimizer_arguments", lambda name: () if name == "Muon" else has(name))
+    has = torch_names.optimizer_arguments
+    monkeypatch.setattr(torch_names, "optimizer_arguments", lambda name: () if name == "Muon" else has(name))
     monkeypatch.setattr(torch_names, "_optimizers", torch_names._optimizers.__wrapped__)
     with pytest.raises(ConfigError, match="'Muon' is not one of ASGD"):
         config(training={"optimizer": MUON})

@@ -1,0 +1,73 @@
+"""Finds the key or the value that a wrong setting was meant to be, anywhere in the schema.
+
+A term in parentheses in a docstring also leads to what it describes, as "(clients)" does to ``parties``.
+"""
+
+import re
+from collections.abc import Collection, Iterator
+from difflib import get_close_matches
+from typing import Final, NamedTuple
+
+from pydantic import BaseModel
+
+from hpc_fl.config.section import name_of, sections_in
+from hpc_fl.config.torch_names import did_you_mean, optimizer_arguments
+from hpc_fl.config.training import Optimizer
+
+_TERM: Final = re.compile(r"\(([\w -]{3,})\)")
+_ONE_TYPO: Final = 0.85
+"""The least similarity of a name in another section. Among hundreds of keys, a lower one finds any word."""
+
+
+class _Key(NamedTuple):
+    path: str
+    words: list[str]
+    values: dict[str, str]
+    """The components that the key selects, by their names and terms."""
+    needs: str
+    """The setting that selects the component with this key, or "" for the default one."""
+
+
+def _keys(section: type[BaseModel], prefix: str = "", needs: str = "") -> Iterator[_Key]:
+    docs = "\n".join(one.__doc__ or "" for one in section.__mro__)
+    for name, field in section.model_fields.items():
+        line = re.search(rf"^ *{name}: .*", docs, re.MULTILINE)
+        terms, default = _TERM.findall(line[0] if line else ""), getattr(field.default, "name", "null")
+        path, members = prefix + name, {name_of(one): one for one in sections_in(field.annotation)}
+        values = dict.fromkeys(terms + ["None"] * (field.default is None), default)
+        for value, member in members.items():
+            values |= dict.fromkeys([value, *_TERM.findall(member.__doc__ or "")], value)
+            chosen = needs if len(members) == 1 or value == default else f"{path}={value}"
+            yield from _keys(member, f"{path}.", chosen)
+        yield _Key(path, [name, *terms], values, needs)
+    if section is Optimizer:
+        yield from (_Key(prefix + name, [name], {}, needs) for name in optimizer_arguments(Optimizer().name))
+
+
+def key_hint(root: type[BaseModel], path: str, known: Collection[str] = ()) -> str:
+    """Return a hint with the keys that an unknown ``path`` may mean. Its section has the ``known`` ones."""
+    name, keys = path.rpartition(".")[2].casefold(), list(_keys(root))
+    words = {word for key in keys for word in key.words if not key.needs or word == name}
+    # The last word of a name such as local_epochs says what it is.
+    word = [*get_close_matches(name, {*words, *known}, 1, _ONE_TYPO), name.rpartition("_")[2]][0]
+
+    def distance(key: _Key) -> tuple[bool, bool, bool]:
+        return key.path != path, bool(key.needs), not key.path.startswith(path.partition(".")[0] + ".")
+
+    found: dict[str, str] = {}
+    for key in sorted(keys, key=distance) if word not in known else ():
+        if word in key.words and (key.needs or key.path != path):
+            found.setdefault(key.path, repr(key.path) + f" (with {key.needs})" * bool(key.needs))
+    if not found:
+        return did_you_mean(word if word in known else name, known)
+    return f"; did you mean {' or '.join([*found.values()][:3])}?"
+
+
+def value_hint(root: type[BaseModel], path: str, given: str, known: list[str]) -> str:
+    """Return a hint for a value of ``path`` that is not ``known``: the one meant, or the key that has it."""
+    keys = list(_keys(root))
+    values = {word.casefold(): one for key in keys if key.path == path for word, one in key.values.items()}
+    if close := get_close_matches(given.casefold(), values, 1, _ONE_TYPO):
+        return f"; did you mean {values[close[0]]!r}?"
+    owner = next((key.path for key in keys if given and given in key.values.values()), "")
+    return did_you_mean(given, known) + f" ({given!r} is a value of {owner})" * bool(owner)
