@@ -100,6 +100,16 @@ def legend_beside(axis: Axes) -> None:
     axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0), reverse=True)
 
 
+def legend_below(figure: Figure, axis: Axes) -> None:
+    """Add the legend of ``axis`` below the figure, in as many columns as fit, and make room for it."""
+    for columns in (4, 3, 2, 1):
+        figure.legends.clear()
+        made = figure.legend(*axis.get_legend_handles_labels(), loc="outside lower center", ncols=columns)
+        if (box := made.get_window_extent()).width < 0.95 * figure.bbox.width:  # An SVG's font may be wider.
+            break
+    figure.set_figheight(figure.get_figheight() + box.height / figure.dpi)
+
+
 def curve(axis: Axes, x: Sequence[float], y: Sequence[float], line: str = "-", **style: Any) -> None:
     """Plot a downsampled line, with markers if it has few points, so that a single point is visible."""
     x, y = downsample(x, y)

@@ -5,20 +5,22 @@ from __future__ import annotations
 import csv
 import operator
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import cycle
+from itertools import cycle, product
 from math import isnan
 from pathlib import Path
 from statistics import fmean
+from textwrap import fill
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from hpc_fl.core.telemetry.units import byte_unit, format_bytes, format_seconds, time_unit
-from hpc_fl.engine.report.groups import MEASURES, RunGroup, first_reaching, mean_and_spread, short_key
+from hpc_fl.engine.report.groups import ALLREDUCE, IDLE, MEASURES, RunGroup, first_reaching, mean_and_spread
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
+    from rich.console import Console, RenderableType
     from rich.table import Table
 
 _COMPARISONS: Final[dict[str, Callable[[float, float], bool]]] = {
@@ -27,7 +29,12 @@ _COMPARISONS: Final[dict[str, Callable[[float, float], bool]]] = {
     ">": operator.gt,
     "<": operator.lt,
 }
+_Columns = dict[str, list[str]]
+"""The cells of a table, by their column's title."""
 _ANY_WIDTH: Final = 10_000
+_CELL_WIDTH: Final = 24
+_LEGEND_WIDTH: Final = 130
+"""The characters of a legend's row that fit the width of a figure."""
 _REQUIREMENT: Final = re.compile(r"\s*(\w+)\s*(>=|<=|>|<)\s*(\S+)\s*")
 
 
@@ -68,79 +75,100 @@ def baseline_requirement(baseline: Sequence[RunGroup], tolerance: float) -> Requ
     return Requirement("accuracy", ">=", value - tolerance)
 
 
-def table(groups: Sequence[RunGroup], target: float | None, console: Console) -> Table:
+def table(groups: Sequence[RunGroup], target: float | None, console: Console) -> RenderableType:
     """Build a table with one row per group: the settings that differ, the scores, bytes and time.
 
-    With a ``target``, a column gives the cost of reaching that accuracy. If the table is too wide for
-    ``console``, all settings share one column.
+    With a ``target``, a column gives the cost of reaching that accuracy. A table that is too wide for
+    ``console`` loses the folders' names and wraps its cells, and then continues in further tables.
     """
-    keys = list(dict.fromkeys(key for group in groups for key in group.settings))
-    wide = _table(groups, target, {short_key(key, keys): [key] for key in keys})
-    needed = console.measure(wide, options=console.options.update(width=_ANY_WIDTH)).maximum
-    if not keys or needed <= console.width:
-        return wide
-    narrow = _table(groups, target, {"what differs": keys})
-    narrow.collapse_padding, narrow.pad_edge = True, False
-    return narrow
+    from rich.console import Group
+
+    def fits(columns: _Columns, share: float = 1.0) -> bool:
+        size = console.measure(_table(columns, ()), options=console.options.update(width=_ANY_WIDTH))
+        return size.maximum <= share * console.width
+
+    keys = dict.fromkeys(key for group in groups for key in group.settings)
+    settings = {_title(key): [_format_setting(group, key) for group in groups] for key in keys}
+    names = [group.runs[0].path.resolve().name + ", ..." * (len(group.runs) > 1) for group in groups]
+    measures = _measures(groups, target)
+    parts = [{"name": names, **settings, **measures}]
+    if not fits(parts[0]):
+        for title in measures.keys() - {f"to {target or 0:g}"}:
+            measures[title] = [cell.replace(" ± ", "\n± ") for cell in measures[title]]
+        labels = settings or {"name": names}
+        if not (fits(settings | measures) or fits(settings, 0.5)):  # Each further table repeats the labels.
+            labels = {"row": [str(number + 1) for number in range(len(groups))]}
+        parts = [labels]
+        for title, cells in (settings | measures).items():
+            if not fits(parts[-1] | {title: cells}):
+                parts.append(labels)
+            parts[-1] = parts[-1] | {title: cells}
+    return Group(*(_table(part, measures) for part in parts), *_footnotes(groups, target))
 
 
-def _table(groups: Sequence[RunGroup], target: float | None, columns: Mapping[str, Sequence[str]]) -> Table:
-    """Build the comparison table. ``columns`` maps each settings column's title to the keys that it shows."""
+def _table(columns: _Columns, numeric: Collection[str]) -> Table:
     from rich import box
     from rich.table import Table
 
+    result = Table(box=box.SIMPLE_HEAD, padding=(0, 0, 0, 1), pad_edge=False)
+    for title in columns:
+        result.add_column(title, justify="right" if title in numeric else "left", overflow="fold")
+    for row in zip(*columns.values(), strict=True):
+        result.add_row(*row)
+    return result
+
+
+def _measures(groups: Sequence[RunGroup], target: float | None) -> _Columns:
+    """Return the columns of scores and costs."""
     scores = [score for score in ("accuracy", "loss") if any(_has_score(group, score) for group in groups)]
     if all(_has_score(group, "accuracy") for group in groups):
         scores = ["accuracy"]
     further = "model_accuracy", "auroc", "bits_per_byte"
     scores += [more for more in further if any(_has_score(group, more) for group in groups)]
-    evaluates = any(any(group.values("evaluation_bytes")) for group in groups)
-    reached = [] if target is None else [f"to {target:g}"]
-    result = Table(box=box.SIMPLE_HEAD, caption=_footnotes(groups, target), caption_justify="left")
-    for title in ("name", *columns):
-        result.add_column(title, overflow="fold")
-    titles = ["own\nmodels" if score == "model_accuracy" else score for score in scores]
-    for title in (
-        "runs",
-        *titles,
-        "sent in\ntraining",
-        *["sent in\neval."] * evaluates,
-        "time",
-        *reached,
-    ):
-        result.add_column(title, justify="right", no_wrap=True)
+    columns: _Columns = defaultdict(list)
     for group in groups:
-        name = group.runs[0].path.resolve().name + ", ..." * (len(group.runs) > 1)
-        row = [name, *(_format_settings(group, keys) for keys in columns.values())]
-        row += [str(len(group.runs)), *(_format_score(group, score) for score in scores)]
-        row += [format_bytes(fmean(group.values("training_bytes"))) + "*" * _is_simulated(group)]
-        row += [format_bytes(fmean(group.values("evaluation_bytes")))] * evaluates
-        row += [format_seconds(fmean(group.values("seconds")))]
-        result.add_row(*row, *([] if target is None else [_format_cost_to_target(group, target)]))
-    return result
+        if any(len(one.runs) > 1 for one in groups):
+            columns["runs"].append(str(len(group.runs)))
+        for score in scores:
+            columns["own\nmodels" if score == "model_accuracy" else score].append(_format_score(group, score))
+        sent = format_bytes(fmean(group.values("training_bytes")))
+        columns["sent in\ntraining"].append(sent + "*" * _is_simulated(group))
+        if any(any(one.values("evaluation_bytes")) for one in groups):
+            columns["sent in\neval."].append(format_bytes(fmean(group.values("evaluation_bytes"))))
+        columns["time"].append(format_seconds(fmean(group.values("seconds"))))
+        if target is not None:
+            columns[f"to {target:g}"].append(_format_cost_to_target(group, target))
+    return columns
 
 
 def _is_simulated(group: RunGroup) -> bool:
     return any(run.totals.simulated for run in group.runs)
 
 
-def _footnotes(groups: Sequence[RunGroup], target: float | None) -> str | None:
+def _footnotes(groups: Sequence[RunGroup], target: float | None) -> list[str]:
     notes = ["* what the parties would send from a rank each"] if any(map(_is_simulated, groups)) else []
     runs = [run for group in groups for run in group.runs if run.estimated_rounds]
     if any(target is not None or run.totals.estimated for run in runs):
         notes.append("~ from an estimate of the mean model")
-    return "\n".join(notes) or None
+    settings = [setting for group in groups for setting in group.settings.items()]
+    notes += [f"† {IDLE}: train with -n 2 or more"] * any(IDLE in value for _, value in settings)
+    return notes + ["exchange.topology=null is an allreduce"] * (ALLREDUCE in settings)
 
 
 def _has_score(group: RunGroup, score: str) -> bool:
     return any(score in run.history.last_with for run in group.runs)
 
 
-def _format_settings(group: RunGroup, keys: Sequence[str]) -> str:
-    """Format a group's settings for one cell: the bare value for one key, or ``key=value`` for several."""
-    if len(keys) == 1:
-        return group.shown(keys[0])
-    return " ".join(f"{short_key(key, keys)}={group.shown(key)}" for key in keys if key in group.settings)
+def _title(key: str) -> str:
+    return "ranks\n(-n)" if key == "ranks" else key.replace(".", ".\n")
+
+
+def _format_setting(group: RunGroup, key: str) -> str:
+    return _wrap(group.shown(key).replace(f"({IDLE})", "†"), _CELL_WIDTH)
+
+
+def _wrap(text: str, width: int) -> str:
+    return fill(text, width, break_long_words=False, break_on_hyphens=False)
 
 
 def _format_score(group: RunGroup, score: str) -> str:
@@ -208,7 +236,15 @@ def draw(groups: Sequence[RunGroup], path: Path) -> None:
     Raises:
         ConfigError: If no run has an accuracy, or the file cannot be written.
     """
-    from hpc_fl.engine.report.canvas import STACK, curve, grid, integer_ticks, plotting, save_figure
+    from hpc_fl.engine.report.canvas import (
+        STACK,
+        curve,
+        grid,
+        integer_ticks,
+        legend_below,
+        plotting,
+        save_figure,
+    )
     from hpc_fl.engine.report.figures import training_label
 
     shown = [group for group in groups if group.curve]
@@ -218,21 +254,21 @@ def draw(groups: Sequence[RunGroup], path: Path) -> None:
     unit, time_name = time_unit(max(group.curve[-1][3] for group in shown))
     with plotting():
         figure, [axes] = grid(1, 3, height=3.6)
-        for group, colour in zip(shown, cycle(STACK), strict=False):
+        for group, (line, colour) in zip(shown, cycle(product(("-", "--", ":", "-."), STACK)), strict=False):
             rounds, accuracies, sent, seconds = zip(*group.curve, strict=True)
             estimated = any(run.estimated_rounds for run in group.runs)
-            label = f"{group.name} (partly estimated)" if estimated else group.name
+            label = _wrap(group.name + " (partly estimated)" * estimated, _LEGEND_WIDTH)
             costs = rounds, [one / size for one in sent], [one / unit for one in seconds]
             for axis, x in zip(axes, costs, strict=True):
                 axis.fill_between(
                     x, [*map(min, accuracies)], [*map(max, accuracies)], color=colour, alpha=0.15
                 )
-                curve(axis, x, [*map(fmean, accuracies)], color=colour, label=label)
+                curve(axis, x, [*map(fmean, accuracies)], line, color=colour, label=label)
         sent_label = training_label(simulated=all(map(_is_simulated, shown)))
         labels = "round", f"{sent_label} [{bytes_name}]", f"wall time [{time_name}]"
         for axis, label in zip(axes, labels, strict=True):
             axis.set(xlabel=label, ylabel="test accuracy" if axis is axes[0] else "")
         integer_ticks(axes[0])
         if len(shown) > 1:
-            figure.legend(*axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=4)
+            legend_below(figure, axes[0])
         save_figure(figure, path)

@@ -1,6 +1,7 @@
 """Grouping of runs for comparison. Runs whose configurations differ only by the seed form one group."""
 
 import json
+import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -22,6 +23,9 @@ _IGNORED_KEYS: Final = ("seed", "name", "runs", "telemetry", "trace", "checkpoin
 """Keys that are ignored when grouping, because they concern only a run's seed, name or outputs."""
 AUTOMATIC_KEYS: Final = ("comm.threads", "training.executor")
 """Keys that hpc_fl may choose automatically, differently from run to run. By default they split no group."""
+ALLREDUCE: Final = ("exchange.topology", "null")
+IDLE: Final = "encodes nothing on one rank"
+_FROM_PYTHON: Final = " from Python"
 
 
 def _last(key: str, run: RunRecords) -> float:
@@ -77,14 +81,12 @@ class RunGroup:
 
     @property
     def name(self) -> str:
-        """The group's distinguishing settings as a label, for legends and messages."""
-        named = (f"{short_key(key, self.settings)}={self.shown(key)}" for key in self.settings)
-        return ", ".join(named) or "all runs"
+        """The group's distinguishing settings as on a command line, for legends and messages."""
+        return " ".join(_as_typed(key, value) for key, value in self.settings.items()) or "all runs"
 
     def shown(self, key: str) -> str:
-        """Return a setting as a reader should see it. A run without a topology uses an allreduce."""
-        value = self.settings.get(key, "")
-        return "allreduce" if (key, value) == ("exchange.topology", "null") else value
+        """Return a setting's value, or "" if these runs have no such key."""
+        return self.settings.get(key, "")
 
     def values(self, measure: str) -> list[float]:
         """Return each run's value of ``measure``, a key of :data:`MEASURES`."""
@@ -105,6 +107,15 @@ class RunGroup:
                 series.add(mean._asdict() | dict(zip(names, accuracies, strict=True)))
         rows = zip(*map(series.column, ("round", "training", "elapsed", *names)), strict=True)
         return [(round_, each, sent, seconds) for round_, sent, seconds, *each in rows]
+
+
+def _as_typed(key: str, value: str) -> str:
+    if key == "ranks":
+        return f"-n {value}"
+    if _FROM_PYTHON in value:
+        return f"({key}: {value})"
+    remark = " (allreduce)" * ((key, value) == ALLREDUCE)
+    return f"{key}={shlex.quote(value) if value.startswith(('[', '{')) else value}{remark}"
 
 
 def short_key(key: str, keys: Iterable[str]) -> str:
@@ -144,6 +155,7 @@ def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[RunGrou
         }
         by_settings.setdefault(json.dumps(grouping_settings, sort_keys=True), []).append((run, settings))
     groups = [([run for run, _ in members], [one for _, one in members]) for members in by_settings.values()]
+    _name_sections([one for _, settings in groups for one in settings])
     # An option is not listed if all groups that have it agree: the component's name already differs.
     keys = _varying_keys([settings[0] for _, settings in groups])
     return [
@@ -158,6 +170,15 @@ def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[RunGrou
         )
         for runs, settings in groups
     ]
+
+
+def _name_sections(settings: Sequence[dict[str, str]]) -> None:
+    """Give a section that is null in some runs, such as ``training.dp``, a value in the others too."""
+    for section in {key for one in settings for key, value in one.items() if value == "null"}:
+        for one in settings:
+            inner = [f"{key}: {value}" for key, value in one.items() if key.startswith(f"{section}.")]
+            if options := ", ".join(text[len(section) + 1 :] for text in inner if not text.endswith("null")):
+                one.setdefault(section, f"{{{options}}}")
 
 
 def _varying_keys(settings: Sequence[Mapping[str, str]]) -> list[str]:
@@ -215,7 +236,7 @@ def _settings(run: RunRecords) -> dict[str, str]:
     if not run.finished:
         flat["rounds"] = f"{run.history.end.round:.0f} of {flat.get('rounds')}"
     for key in run.given:  # the configuration does not say what these were
-        description = f"{run.started.get('facts', {}).get(key)} from Python"
+        description = f"{run.started.get('facts', {}).get(key)}{_FROM_PYTHON}"
         if key == "model":
             description += f", {run.started.get('parameters', 0):,} parameters"
         flat = {name: value for name, value in flat.items() if name.partition(".")[0] != key} | {

@@ -3,8 +3,10 @@
 import csv
 import io
 import json
+import re
+import shlex
 from collections.abc import Sequence
-from itertools import permutations
+from itertools import permutations, product
 from pathlib import Path
 
 import pytest
@@ -12,10 +14,11 @@ from laws.training_laws import config
 from rich.console import Console
 from typer.testing import CliRunner
 
+from hpc_fl.checkpoint.migrations import FORMAT
 from hpc_fl.cli import app
 from hpc_fl.config import dump_config, make_config
 from hpc_fl.engine.report.comparison import Requirement, baseline_requirement, draw, table
-from hpc_fl.engine.report.groups import read_groups
+from hpc_fl.engine.report.groups import RunGroup, read_groups
 from hpc_fl.engine.session import train
 from hpc_fl.errors import ConfigError
 
@@ -23,7 +26,8 @@ from hpc_fl.errors import ConfigError
 def leave_run(folder: Path, accuracies: Sequence[float], **settings: object) -> Path:
     """What a run leaves that had these accuracies: a second and 100 bytes a round on each of 2 ranks."""
     folder.mkdir(parents=True)
-    (folder / "config.yaml").write_text(dump_config(make_config({"name": folder.name, **settings})))
+    text = dump_config(make_config({"name": folder.name, **settings}))
+    (folder / "config.yaml").write_text(f"format: {FORMAT}\n{text}")
     lines = [
         {
             "round": n,
@@ -54,7 +58,7 @@ def test_runs_that_differ_by_their_seed_are_one_group_in_any_order(sweep: Path) 
     for order in permutations(runs):
         groups = read_groups(order)
         found = {group.name: sorted(group.values("accuracy")) for group in groups}
-        assert found == {"codec=identity": [0.8, 0.9], "codec=topk": [0.5, 0.7]}
+        assert found == {"exchange.codec=identity": [0.8, 0.9], "exchange.codec=topk": [0.5, 0.7]}
     assert [group.mixed for group in groups] == [["comm.threads"]] * 2
     assert len(read_groups([sweep], ["comm.threads"])) == 4
 
@@ -65,9 +69,9 @@ def test_a_codec_that_had_nothing_to_encode_is_labelled_so(tmp_path: Path) -> No
     for codec in ("identity", "onebit", "signsgd"):
         train(config(exchange={"codec": codec}, **rest), run_dir=tmp_path / codec)
     assert [group.name for group in read_groups([tmp_path])] == [
-        "codec=identity",
-        "codec=onebit (encodes nothing on one rank)",
-        "codec=signsgd",
+        "exchange.codec=identity",
+        "exchange.codec=onebit (encodes nothing on one rank)",
+        "exchange.codec=signsgd",
     ]
 
 
@@ -203,4 +207,61 @@ def test_the_table_names_the_runs_and_their_exchange(tmp_path):
     leave_run(tmp_path / "second", (0.5,), exchange={"topology": "ring"})
     lines = CliRunner().invoke(app, ["compare", str(tmp_path)]).output.splitlines()
     rows = [line.split()[:2] for line in lines if "0.5000" in line]
-    assert rows == [["first", "allreduce"], ["second", "ring"]], lines
+    assert rows == [["first", "null"], ["second", "ring"]], lines
+    assert "exchange.topology=null is an allreduce" in lines
+
+
+def study(folder: Path, seeds: int = 1, **more: object) -> list[RunGroup]:
+    """The groups of {allreduce, gossip} x three codecs, with ``more`` settings under gossip."""
+    for topology, codec, seed in product(
+        (None, "exponential"), ("identity", "qtopk", "onebit"), range(seeds)
+    ):
+        settings = {"exchange": {"topology": topology, "codec": codec}, **(more if topology else {})}
+        name = f"exchange.topology-{topology}-exchange.codec-{codec}-{seed}"
+        leave_run(folder / name, (0.4 + seed / 5, 0.9 - seed / 10), seed=seed, **settings)
+    return read_groups([folder])
+
+
+MANY = {
+    "parties": 16, "partition": "shuffle", "model": "transformer", "rounds": 2, "deterministic": False,
+    "training": {"batch_size": 7, "epochs": 3, "clip_norm": 2.5, "optimizer": {"lr": 1e-5}},
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(("seeds", "more"), [(1, {}), (2, {}), (2, MANY)], ids=["plain", "seeds", "many"])
+def test_80_columns_hold_each_key_that_differs_and_break_no_word(tmp_path, seeds, more):
+    groups, console = study(tmp_path, seeds, **more), Console(width=80, record=True, file=io.StringIO())
+    console.print(table(groups, 0.5, console))
+    text = console.export_text()
+    settings = {setting for group in groups for setting in group.settings.items()}
+    words = {word for key, value in settings for word in (*key.replace(".", ". ").split(), value)}
+    assert words | {"accuracy", "training", "time"} <= set(text.split()), text
+    assert "…" not in text
+    assert more or re.search(r"^ qtopk +exponential ", text, re.MULTILINE), text
+
+
+@pytest.mark.parametrize("more", [{}, MANY], ids=["plain", "many"])
+def test_the_legend_stays_inside_the_plot(tmp_path, more):
+    from matplotlib.image import imread
+
+    draw(study(tmp_path / "runs", **more), tmp_path / "plot.png")
+    ink = imread(tmp_path / "plot.png")[:, :, :3].min(axis=2) < 0.6
+    assert not ink[:, [0, 1, -2, -1]].any()
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"exchange": {"topology": "ring", "codec": "qtopk"}},
+        {"exchange": {"transforms": [{"name": "clip", "norm": 2.0}]}},
+        {"exchange": {"secure": {}}},
+        {"stop": {"accuracy": 0.9}, "training": {"optimizer": {"lr": 1e-5}}},
+    ],
+    ids=["topology", "list", "section", "numbers"],
+)
+def test_a_groups_name_can_be_typed_and_gives_its_configuration(tmp_path, settings):
+    for name, tree in (("a", {}), ("b", settings)):
+        leave_run(tmp_path / name, [0.5], **tree)
+    for group, tree in zip(read_groups([tmp_path]), ({}, settings), strict=True):
+        typed = shlex.split(group.name.replace(" (allreduce)", ""))
+        assert make_config({}, typed) == make_config(tree)
