@@ -12,7 +12,7 @@ from math import prod
 import numpy as np
 import numpy.typing as npt
 
-from hpc_fl.data.source import Int64Array, Source
+from hpc_fl.data.source import Int64Array, Source, float_label_advice
 from hpc_fl.data.splits.rows import Rows, SampledRows, SlicedRows
 from hpc_fl.errors import DataError
 
@@ -327,9 +327,11 @@ def _quantity_weights(
 
 def _require_labels(source: Source, name: str) -> Int64Array:
     if source.labels is None:
+        y = source.rows(np.empty(0, np.int64))[1]
+        advice = float_label_advice(source) or f" A sample's target is {y.dtype} of shape {y.shape[1:]}."
         raise DataError(
-            f"{name} needs one label per sample, but this source has none: use partition=shuffle, sample or "
-            "quantity"
+            f"{name} needs one label per sample, as an integer.{advice} For data without classes, use "
+            "partition=shuffle, sample or quantity."
         )
     return source.labels
 

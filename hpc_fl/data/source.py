@@ -306,6 +306,15 @@ def has_flat_targets(source: Source) -> bool:
     return isinstance(source, ArraySource | BatchSource) and source.flat_targets
 
 
+def float_label_advice(source: Source) -> str:
+    """Return a sentence for an error about classes if the source has one float target a sample, or ""."""
+    if isinstance(source, ConcatSource):
+        return next(filter(None, map(float_label_advice, source.parts)), "")
+    y = source._y if isinstance(source, ArraySource) else source.rows(np.empty(0, np.int64))[1]
+    advice = f" The targets are {y.dtype}, which means regression. Give classes as int64 of shape (n,)."
+    return advice if y.dtype.kind == "f" and y.shape[1:] == (1,) else ""
+
+
 def is_lazy(source: Source) -> bool:
     """Return whether reading runs the user's code, which may be slow or random and so runs for each batch.
 

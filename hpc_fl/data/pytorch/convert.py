@@ -226,7 +226,10 @@ class Conversion:
         tops = {name: int(found.max()) + 1 for name, found in labels.items() if found is not None}
         integers = all(source.rows(np.empty(0, np.int64))[1].dtype.kind == "i" for source in sources.values())
         if self.classes is not None and not integers:
-            raise DataError(f"from_torch: classes={self.classes}, but the targets are floats. Leave it out.")
+            raise DataError(
+                f"from_torch: classes={self.classes}, but the targets are floats. Give the labels as int64, "
+                "or leave classes out for a regression."
+            )
         if self.classes is not None or (names and integers and all(map(_learns_classes, train.values()))):
             classes = int(self.classes or len(names or ()))
             if beyond := [name for name, top in tops.items() if top > classes]:

@@ -17,7 +17,7 @@ from hpc_fl.core.rng import key
 from hpc_fl.data.fingerprint import Fingerprint, fingerprint
 from hpc_fl.data.local import NO_POOLED_STREAMS, Preprocessing
 from hpc_fl.data.people import RunPeople
-from hpc_fl.data.source import BatchSource, Int64Array
+from hpc_fl.data.source import BatchSource, Int64Array, float_label_advice
 from hpc_fl.data.stores.streams import StreamStore
 from hpc_fl.engine.assemble.data.stores import Stores
 from hpc_fl.engine.assemble.parts import component
@@ -54,7 +54,8 @@ def _check_partition(name: str, source: BatchSource) -> None:
     if name in ("dirichlet", "shards") and source.labels is None:
         raise DataError(
             f"partition: {name} needs each sample's label, but the data set has no targets attribute or "
-            "label column. Pass labels to from_torch, or set partition=shuffle."
+            f"label column of integers.{float_label_advice(source)} Pass labels to from_torch, or set "
+            "partition=shuffle."
         )
     if name == "natural" and source.groups is None:
         raise DataError("partition: natural needs each sample's owner. Pass groups to from_torch.")

@@ -16,7 +16,7 @@ from hpc_fl.comm.gate.kinds.updates import CLASS_COUNTS, LABELS_KNOWN
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.forward import ModelCall
-from hpc_fl.data.source import has_flat_targets
+from hpc_fl.data.source import float_label_advice, has_flat_targets
 from hpc_fl.data.stores.on_demand import store_of
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.engine.assemble.data.parties import Parties
@@ -169,8 +169,10 @@ def _named_loss(name: str, dataset: data.Dataset, usual: str, *, predicts: bool 
     if name != "auto" and (name in ONE_CLASS) != (usual in ONE_CLASS):
         what = "has one class a sample" if usual == "cross_entropy" else "has no classes"
         other = f", or your own model with one output for each target for {name}" * (name not in ONE_CLASS)
+        floats = float_label_advice(dataset.train)
         raise ConfigError(
             f"training.loss: got {name!r}, but {dataset.name} {what}; expected {usual} or auto{other}"
+            + (floats and f".{floats}")
         )
     return LOSSES[usual if name == "auto" else name]
 
@@ -204,6 +206,8 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
         advice = f". {_FIRST_IS_SCORED}" * bool(trial.other_outputs)
         if targets.shape[1:2] == (1,) and scores_classes(outputs, targets.squeeze(1), 1):
             advice = ". If the targets are classes, remove their dimension of size 1."
+        if outputs.shape[1:].numel() > 1 and (floats := float_label_advice(dataset.train)):
+            advice = f"{advice.removesuffix('.')}.{floats}"
         raise ModelError(
             f"{given} for a sample, which the loss cannot compare with targets of shape "
             f"{tuple(targets.shape[1:])}: {str(error).partition(chr(10))[0]}{advice}"
