@@ -21,6 +21,7 @@ import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
+from heapq import heappop, heappush
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -79,10 +80,23 @@ class OpenedLog:
             self._read_members(path)
         self._in_folder = set(self._members)
         self._elsewhere: dict[SumKey, Path] = {}
+        # The folder is listed only once, so that a round's cost does not grow with the stored results.
+        self._sizes: dict[Path, int] = {}
+        self._oldest_first: list[tuple[int, Path]] = []
+        self._total = 0
+        for path in self._folder.glob("[1-9]*.sum"):
+            with suppress(FileNotFoundError):  # Another rank that shares the folder may have pruned it.
+                self._count(int(path.name.partition("-")[0]), path, path.stat().st_size)
         if self._copy is None:
             logger.warning(_NO_COPY, "there is no home folder; set XDG_CACHE_HOME")
         else:
             self._read_copy(self._copy)
+
+    def _count(self, round_: int, path: Path, size: int) -> None:
+        if path not in self._sizes:
+            heappush(self._oldest_first, (round_, path))
+        self._total += size - self._sizes.get(path, 0)
+        self._sizes[path] = size
 
     def _read_members(self, path: Path) -> None:
         # A last line without a newline was cut short by a crash, before its sum could be opened.
@@ -146,6 +160,8 @@ class OpenedLog:
         with temporary.open("wb") as file:
             file.writelines((sha256(data).digest(), data))
         temporary.replace(path)
+        if key[0]:  # The results of the set-up are never deleted.
+            self._count(key[0], path, _DIGEST + len(data))
 
     def result(self, key: SumKey) -> dict[str, NDArray[Any]]:
         """Return the arrays of all intact parts of a sum's result."""
@@ -160,10 +176,7 @@ class OpenedLog:
 
     def prune(self, first_round: int) -> None:
         """Delete the results of rounds before ``first_round``, and the oldest ones beyond 1 GiB."""
-        results = [(int(path.name.partition("-")[0]), path) for path in self._folder.glob("[1-9]*.sum")]
-        total = 0
-        for round_, path in sorted(results, reverse=True):
-            with suppress(FileNotFoundError):  # Another rank that shares the folder may have been faster.
-                total += path.stat().st_size
-                if round_ < first_round or total > _MAX_RESULT_BYTES:
-                    path.unlink()
+        while self._sizes and (self._oldest_first[0][0] < first_round or self._total > _MAX_RESULT_BYTES):
+            _, path = heappop(self._oldest_first)
+            self._total -= self._sizes.pop(path)
+            path.unlink(missing_ok=True)

@@ -238,3 +238,26 @@ def test_the_server_state_is_the_mean_of_the_parties_states_after_a_replay_and_a
     assert len(parties) == 4
     assert server.any()
     torch.testing.assert_close(server, parties.mean(0))
+
+
+def test_pruning_lists_no_folder_and_keeps_the_newest_results_within_the_limit(tmp_path, monkeypatch):
+    def keep(log: OpenedLog, *rounds: int) -> None:
+        for round_ in rounds:
+            log.keep((round_, "updates"), 0, {"sum": torch.ones(3).numpy()})
+
+    def stored() -> list[int]:
+        return [round_ for round_ in range(7) if (tmp_path / "opened" / f"{round_}-updates-0.sum").exists()]
+
+    (tmp_path / "opened").mkdir()
+    keep(OpenedLog(tmp_path, 0, b"run"), 0, 1, 2)
+    resumed = OpenedLog(tmp_path, 0, b"run")
+    size = (tmp_path / "opened" / "0-updates-0.sum").stat().st_size
+    monkeypatch.setattr("hpc_fl.privacy.opened_log._MAX_RESULT_BYTES", 3 * size)
+    monkeypatch.setattr(Path, "glob", None)
+    keep(resumed, 2, 3)
+    resumed.prune(2)
+    assert stored() == [0, 2, 3]
+    (tmp_path / "opened" / "2-updates-0.sum").unlink()  # as another rank in the folder does
+    keep(resumed, 6, 6, 4, 5)
+    resumed.prune(0)
+    assert stored() == [0, 4, 5, 6]
