@@ -290,5 +290,9 @@ class ProgressSink:
 def _start_table(event: events.RunStarted) -> str:
     """Return the run's name above its settings, in two aligned columns that are never wrapped."""
     rows = start_rows(event)
+    if rows.get("codec") == "identity":
+        del rows["codec"]
+    if event.world_size == 1:
+        rows.pop("transport", None)
     width = max(map(len, rows))
     return "\n".join([f"run {event.name}", *(f"  {key:<{width}}  {value}" for key, value in rows.items())])

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 SCORES: Final = {
     "accuracy": "accuracy",
     "f1": "F1",
+    "auroc": "AUROC",
     "loss": "loss",
     "bits_per_byte": "bits per byte",
     "train_loss": "train loss",
@@ -161,7 +162,6 @@ def outcome_table(finished: RunFinished, started: RunStarted | None, totals: Tot
 
     The strings and numbers of ``finished.summary`` follow under their own keys.
     """
-    from rich import box
     from rich.table import Table
     from rich.text import Text
 
@@ -172,17 +172,17 @@ def outcome_table(finished: RunFinished, started: RunStarted | None, totals: Tot
         "gossip": totals.gossip,
         **_traffic_rows(totals, "in all" if first == 1 else "since the run was resumed"),
         **_time_rows(totals),
-        "left out": f"{totals.left_out:,} updates" if totals.left_out else "none",
+        "left out": f"{totals.left_out:,} updates" if totals.left_out else "",
         "run folder": "" if started is None else str(started.run_dir or ""),
         **{key.replace("_", " "): _cell_text(value) for key, value in finished.summary.items()},
         "outside epsilon": _NOT_COVERED if totals.has_epsilon else "",
     }
+    if first == 1:  # The run has printed these scores when it began.
+        rows.pop("before training", None)
     name = "" if started is None else f"{started.name}: "
     rounds = _describe_rounds(first, finished.rounds_done)
     title = Text(f"{name}{finished.reason}, {rounds} in {format_seconds(finished.seconds)}")
-    table = Table(
-        title=title, title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, show_header=False
-    )
+    table = Table(title=title, title_justify="left", title_style="bold", box=None, show_header=False)
     table.add_column(no_wrap=True)
     table.add_column(overflow="fold")
     for key, value in rows.items():
@@ -200,15 +200,13 @@ def _describe_rounds(first: int, last: int) -> str:
 
 
 def _traffic_rows(totals: Totals, span: str) -> dict[str, str]:
-    by_rank = totals.bytes_by_rank
-    if not by_rank:
-        return {}
-    kinds = {kind: sum(sent) for kind, sent in totals.bytes_sent.items()}
+    by_rank, total = totals.bytes_by_rank or [0], totals.bytes_total
+    kinds = {kind: sum(sent) for kind, sent in totals.bytes_sent.items() if any(sent)}
     largest_first = sorted(kinds.items(), key=lambda item: -item[1])
-    least, mean, most = min(by_rank), sum(by_rank) / len(by_rank), max(by_rank)
+    least, mean, most = map(format_bytes, (min(by_rank), total / len(by_rank), max(by_rank)))
     return {
-        "bytes sent": f"{format_bytes(totals.bytes_total)} {span}",
-        "  by rank": f"{format_bytes(mean)} mean, {format_bytes(least)} to {format_bytes(most)}",
+        "bytes sent": f"{format_bytes(total)} {span}" if total else "",
+        "  by rank": (f"{mean} mean, {least} to {most}" if least != most else f"{mean} each") * bool(total),
         "  by kind": ", ".join(f"{kind} {format_bytes(sent)}" for kind, sent in largest_first),
         "parties would send": f"{format_bytes(totals.bytes_training)} in training, from a rank each"
         if totals.simulated
@@ -228,7 +226,7 @@ def _time_rows(totals: Totals) -> dict[str, str]:
     } | {
         f"  {phase}": f"{format_seconds(seconds):>7} {100 * seconds / whole:>4.0f} %"
         for phase, seconds in totals.phase_seconds.items()
-        if seconds > 0
+        if round(100 * seconds / whole)
     }
 
 

@@ -51,6 +51,7 @@ def describe_run(context: RunContext) -> dict[str, str]:
         "model": type(context.model.module).__name__ if context.own_model else config.model.name,
         "strategy": config.strategy.name,
         "codec": config.exchange.codec.name + (f" ({why_codec})" if why_codec else ""),
+        **({} if config.exchange.secure is None else {"aggregation": "secure"}),
         "executor": f"{choice.name} ({choice.reason})",
         **({"placement": str(context.training_placement)} if context.world.size > 1 else {}),
         "transport": context.transport.name,
@@ -179,8 +180,8 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
     exchange, strategy = context.config.exchange, context.config.strategy
     if codec_is_idle(context.config, context.transport.size):
         yield (
-            f"one rank: nothing is sent, so {exchange.codec.name} encodes nothing; "
-            "exchange.collective=allgather encodes each party's update"
+            f"one rank: nothing is sent, so {exchange.codec.name} encodes nothing and this run is dense. "
+            "Start more ranks with -n 2, or encode each party's update with exchange.collective=allgather."
         )
     is_allowed = not (context.own_hooks or context.before.starts_from_global_model)
     starts_ahead = is_allowed and may_step_ahead(context.config, context.transport.size)
