@@ -74,6 +74,7 @@ def submit(
     Writes the batch script into the run's folder, checks it and submits it. Put the defaults for all your
     jobs (partition, account, modules, launcher) in ~/.config/hpc_fl/slurm.yaml.
     """
+    from hpc_fl.cli.sweep import warn_of_idle_codecs
     from hpc_fl.cluster.slurm import submit as batch
     from hpc_fl.cluster.slurm.allocation import resolve_request
     from hpc_fl.cluster.slurm.defaults import read_cluster_defaults
@@ -104,6 +105,8 @@ def submit(
             run_dir = newest_run(settings or []) if resume and run_dir is None else run_dir
             words = with_elastic(settings or []) if elastic else settings or []
             runs = _configurations(sweep, words, run_dir if resume else None)
+            if array is not None and request.ranks == 1:
+                warn_of_idle_codecs(runs, "--ntasks-per-node 2")
             submission, script = batch.prepare(
                 runs, request, site,
                 run_dir=run_dir, resume=resume, at_once=sweep.at_once, dry_run=dry_run, spares=spares,

@@ -134,7 +134,7 @@ class _Request:
 def _sweep(
     array: str, settings: list[str], layout: Layout, folder: Path | None, *, resume: bool, dry_run: bool
 ) -> int:
-    from hpc_fl.cli.sweep import load_runs, run_sweep
+    from hpc_fl.cli.sweep import load_runs, run_sweep, warn_of_idle_codecs
     from hpc_fl.cluster.slurm.sweep import read_sweep
     from hpc_fl.comm.launchers import launched
 
@@ -144,6 +144,8 @@ def _sweep(
         )
     sweep = read_sweep(array)
     runs = load_runs(sweep, settings, folder, resume=resume)
+    if layout.ranks == 1 or not layout.words():
+        warn_of_idle_codecs(runs, "-n 2")
     if dry_run:
         typer.echo("\n".join(runs))
         return EXIT_OK

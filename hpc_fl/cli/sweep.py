@@ -54,6 +54,20 @@ def load_runs(
     return runs
 
 
+def warn_of_idle_codecs(runs: Mapping[str, Config], more_ranks: str) -> None:
+    """Warn of the runs that are dense on one rank. ``more_ranks`` is the option that starts two."""
+    if not any(config.exchange.compresses for config in runs.values()):
+        return
+    from hpc_fl.engine.assemble.exchanges.delay import codec_is_idle  # This loads torch.
+
+    if idle := dict.fromkeys(one.exchange.codec.name for one in runs.values() if codec_is_idle(one, 1)):
+        typer.echo(
+            f"warning: one rank sends nothing, so an allreduce with {' or '.join(idle)} repeats the dense "
+            f"run. Add {more_ranks}, or encode each party's update with exchange.collective=allgather.",
+            err=True,
+        )
+
+
 def run_sweep(
     runs: Mapping[str, Config], folder: Path | None, options: Sequence[str], at_once: int, ranks: int
 ) -> int:
