@@ -89,7 +89,7 @@ def lead(
     )
     typer.echo(
         f"waiting for {', '.join(names)} at port {hub.port}. There: hpc-fl site --lead HOST:{hub.port} --key "
-        f"{names[0]}.key --data '/data/*.csv'"
+        f"{names[0]}.key --data '/data/*.csv'\nthe run's folder: {folder}"
     )
     hub.wait_for_sites()
     again = ["--resume", "--run-dir", str(folder), "--listen", f"{address[0]}:{hub.port}"]

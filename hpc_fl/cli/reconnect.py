@@ -7,6 +7,7 @@ import os
 import shlex
 import sys
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -56,6 +57,14 @@ def sites_needed() -> int:
     return int(value) if value.isdecimal() else 0
 
 
+def arguments_with(options: Sequence[str]) -> list[str]:
+    """Return this process's arguments, in which ``options`` and their values replace those of their names."""
+    valued = {option for option, value in pairwise(options) if not value.startswith("--")}
+    names = {option for option in options if option.startswith("--")}
+    kept = (word for before, word in pairwise(sys.argv) if before not in names & valued)
+    return [*(word for word in kept if word.partition("=")[0] not in names), *options]
+
+
 def train_over(
     hub: LeadHub | SiteHub,
     config: Config,
@@ -68,8 +77,8 @@ def train_over(
 ) -> None:
     """Train over the hub, and re-execute this process if a connection is lost or a site rejoins.
 
-    The new process gets ``restart_args`` in addition to this one's arguments. It reads the policy again,
-    reviews the configuration again, and resumes once all have reconnected.
+    The new process gets ``restart_args`` in addition to this one's other arguments. It reads the policy
+    again, reviews the configuration again, and resumes once all have reconnected.
     """
     with lasting_imports():
         from hpc_fl.engine.session import train
@@ -92,7 +101,7 @@ def train_over(
         report_connection("the run resumes once all sites have reconnected")
         sys.stdout.flush()
         os.environ[RESTARTED] = str(needed)
-        os.execv(sys.executable, [*module_command(), *sys.argv[1:], *restart_args])
+        os.execv(sys.executable, [*module_command(), *arguments_with(restart_args)])
     if hub.rank:  # The lead has printed its own summary.
         why = f" ({result.outcome.reached})" if result.outcome.reached else ""
         typer.echo(
@@ -101,6 +110,5 @@ def train_over(
     if result.site_report is not None:
         typer.echo(f"this site's own report: {result.site_report}")
     if result.outcome.stopped:
-        more = () if RESTARTED in os.environ else restart_args  # A restart has added them already.
-        typer.echo(f"hpc-fl: to resume: {shlex.join(['hpc-fl', *sys.argv[1:], *more])}", err=True)
+        typer.echo(f"hpc-fl: to resume: {shlex.join(['hpc-fl', *arguments_with(restart_args)])}", err=True)
         raise typer.Exit(EXIT_RESUME)
