@@ -98,6 +98,7 @@ class Federation:
         checkpoints: Stores the checkpoints.
         recorder: Receives the run's events.
         callbacks: Further callbacks, which run after those that the configuration implies.
+        regrouped: Whether an elastic run continues after a change of its group.
 
     Attributes:
         round: The number of completed rounds.
@@ -114,6 +115,8 @@ class Federation:
         checkpoints: CheckpointStore | SeparateStores,
         recorder: Recorder,
         callbacks: Iterable[Callback] = (),
+        *,
+        regrouped: bool = False,
     ) -> None:
         self.rounds, self.model = rounds, context.model
         self.records = make_records(context)
@@ -154,10 +157,9 @@ class Federation:
         self._checkpoints = RoundCheckpoints(
             context, self.checkpointer, self.callbacks, self.records, recorder, monitor, self._clock
         )
-        self._elapsed, self._watches = (
-            0.0,
-            (ReplicationWatch(), MixingWatch(), EvaluationWatch(context.config)),
-        )
+        self._elapsed = 0.0
+        replication = ReplicationWatch(context.config.elastic, regrouped=regrouped)
+        self._watches = replication, MixingWatch(), EvaluationWatch(context.config)
 
     @property
     def params(self) -> Tensor:

@@ -14,6 +14,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import EXCLUSIONS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.elastic import Elastic
 from hpc_fl.core.telemetry.events import Notice, PartyLeftOut
 from hpc_fl.core.telemetry.totals import describe_gossip
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
@@ -105,11 +106,13 @@ def _disagreement(record: Mapping[str, Any]) -> str:
 
 
 class ReplicationWatch:
-    """Warns once if the commits of an elastic run send more than its exchanges."""
+    """Warns once if the commits of an elastic run send more than its exchanges, unless it has regrouped."""
 
-    def __init__(self) -> None:
+    def __init__(self, elastic: Elastic | None = None, *, regrouped: bool = False) -> None:
         self._rounds = self._replicated = self._exchanged = 0
-        self._has_warned = False
+        self._has_warned, elastic = regrouped, elastic or Elastic()
+        self._advice = "lower elastic.replicas, or " * (elastic.replicas > 1)
+        self._advice += "set elastic.residuals=drop, or " * (elastic.residuals != "drop")
 
     def notices(self, record: Mapping[str, Any]) -> Iterator[Notice]:
         """Count a round's record, and yield the warning when it is due."""
@@ -124,8 +127,8 @@ class ReplicationWatch:
             self._has_warned = True
             yield Notice(
                 f"warning: the replicas of the parties' state took {format_bytes(self._replicated)}, and the "
-                f"exchange only {format_bytes(self._exchanged)}. On a slow link, lower elastic.replicas, "
-                "keep elastic.residuals=drop, or rely on checkpoints instead of --elastic."
+                f"exchange only {format_bytes(self._exchanged)}. On a slow link, {self._advice}"
+                "rely on checkpoints instead of --elastic."
             )
 
 

@@ -243,7 +243,9 @@ class Session:
         callbacks = [
             one for one in (*optional, self._own_report, copies, *self._callbacks, commits) if one is not None
         ]
-        federation = Federation(context, rounds, storage.checkpoints, self._recorder, callbacks)
+        federation = Federation(
+            context, rounds, storage.checkpoints, self._recorder, callbacks, regrouped=recovering
+        )
         # The rounds call the hooks that act inside a round, and the loop calls the others.
         rounds.callbacks = CallbackGroup([*rounds.callbacks.members, *self._callbacks])
         return federation
