@@ -135,6 +135,7 @@ def data(
     else:
         dataset = as_dataset(opened)
         division = assemble.make_partition(config, dataset)
+    typer.echo(f"held out for testing, and not counted below: {len(dataset.test):,} samples")
     if dataset.train.labels is None:
         typer.echo(f"samples: {listed(division.sizes.tolist(), 40)}; the data have no class labels to show")
         return
