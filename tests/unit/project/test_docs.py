@@ -23,7 +23,8 @@ from hpc_fl.config import load_config, make_config
 from hpc_fl.engine.rundir import _CHANGEABLE_ON_RESUME
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-PAGES: Final = sorted([*ROOT.glob("*.md"), *ROOT.joinpath("docs").rglob("*.md")])
+FOLDER_PAGES: Final = [ROOT / folder / "README.md" for folder in ("kernels", "scripts", "slurm", "tests")]
+PAGES: Final = sorted([*ROOT.glob("*.md"), *ROOT.joinpath("docs").rglob("*.md"), *FOLDER_PAGES])
 IDS: Final = [str(page.relative_to(ROOT)) for page in PAGES]
 QUIET: Final = {"progress": False, "tensorboard": False, "report": False}
 
