@@ -227,7 +227,8 @@ class Federation:
             reason = self._checkpoints.save_round(
                 self.round, round_scores, due=ends or scheduled, continues=not done, timed=timed, stops=stops
             )
-            if not done and reason is None and (scheduled or timed):  # So can a checkpoint.
+            # Writing a checkpoint can take minutes, so check the signals and the time limit again.
+            if not done and reason is None and (scheduled or timed):
                 reason = self._due(signals, failure).stop_reason(signals)
                 if reason is not None and round_scores is None:
                     scores = self._evaluate()

@@ -74,7 +74,8 @@ def reduction_faults(state: State, n: int, prefix: str = "") -> Iterator[str]:
         elif not is_count(place[0], 0, n - len(server)) or not is_count(place[1], 1, MOST_RANKS):
             yield f"{prefix}{PLACE} is {place.tolist()}, which is no shard of {len(server)} of {n} elements"
     for name, numbers in state.items():
-        # It has the growth of a sparse sum's union, and then perhaps a threshold, a length and bounds.
+        # A sparse sum's `agreed` starts with the growth exponent of its union of indices. A split scheme
+        # appends its threshold, n and the shard bounds, so a valid vector has 1 or at least 3 elements.
         if name.rpartition(".")[2] == "agreed" and (numbers.dim() != 1 or len(numbers) in (0, 2)):
             yield f"{prefix}{name} has the shape {tuple(numbers.shape)}"
 

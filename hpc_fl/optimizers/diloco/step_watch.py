@@ -23,7 +23,8 @@ class StepWatch:
     Attributes:
         work: The steps since the last send.
         optimizers: The optimisers that have taken a step.
-        start: Is told of the first step. It is None once the islands have met.
+        start: Records the weights before the first step, to tell a loaded checkpoint from an update. It is
+            None once the islands have compared their starting weights.
     """
 
     _all: ClassVar[tuple[weakref.ref[StepWatch], ...]] = ()
