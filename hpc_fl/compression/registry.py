@@ -17,7 +17,7 @@ CODECS: Final[dict[str, type[Codec]]] = {
     name: resolve_name(f"{__package__}.{spec.made_by}") for name, spec in SPECS.items()
 }
 """The built-in codec classes by configuration name."""
-BUILT_IN: Final = (*CODECS.values(), RotatedOneBit)
+BUILT_IN: Final[tuple[type[Codec], ...]] = (*CODECS.values(), RotatedOneBit)
 _BY_ID: Final = {codec.id: codec for codec in BUILT_IN}
 
 

@@ -222,9 +222,10 @@ class RunSchema(Section):
     @field_validator("exchange")
     @classmethod
     def _unrotated_signs(cls, exchange: ExchangeSection, info: ValidationInfo) -> ExchangeSection:
-        """Give 1-bit plain blocks under gossip, and where pruned zeros should stay."""
+        """Give 1-bit plain blocks under gossip, for rules that compare elements, and for pruned zeros."""
         training = info.data.get("training")  # None if it is invalid
-        if exchange.codec.rotates and (exchange.topology or (training and training.prune)):
+        is_mean = exchange.topology is None and exchange.aggregator.name == "mean"
+        if exchange.codec.rotates and (not is_mean or (training and training.prune)):
             return exchange.model_copy(
                 update={"codec": exchange.codec.model_copy(update={"block": SIGN_BLOCK})}
             )

@@ -18,6 +18,7 @@ from hpc_fl.core.multidevice import DeviceLayout, place_like
 from hpc_fl.core.state import PartyStates, State
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.exchange.delivery import Delivery, DeliveryTracker
+from hpc_fl.exchange.exact_rows import ExactRows
 from hpc_fl.exchange.oscillation import OscillationGuard
 from hpc_fl.exchange.transform import Transforms
 from hpc_fl.training.context import Round, copy_with
@@ -126,6 +127,7 @@ class Exchange(ABC):
         sparse: Whether the codec sends only some elements of an update.
         lookahead: The rounds by which a server step with momentum should extrapolate the aggregate.
         guard: Decides when the residuals are damped, so that they do not make momentum oscillate.
+        exact_rows: The elements that bypass the codec, in a buffer of their own among ``layouts``.
 
     Attributes:
         left_out: The parties of this rank that the current call has excluded so far. The producer of the
@@ -145,6 +147,7 @@ class Exchange(ABC):
     sparse: bool = False
     lookahead: float = 0.0
     guard: OscillationGuard | None = None
+    exact_rows: ExactRows = field(default_factory=ExactRows)
     left_out: list[int] = field(default_factory=list, init=False)
     _ended: Callable[[Sequence[int]], Round] = field(default_factory=lambda: lambda _: Round(), init=False)
 
@@ -239,7 +242,11 @@ class Exchange(ABC):
                 for name in self.tracked:
                     for party, row in zip(update.party_ids, update.buffers[name], strict=True):
                         self._tracker.record(name, party, self._at_full_length(name, row))
-                self._add(update)
+                self._add(
+                    replace(update, buffers=self.exact_rows.added_to(update.buffers))
+                    if self.exact_rows.ranges
+                    else update
+                )
             del update  # This frees its memory before the next parties train.
 
     def _note_reported(self, updates: Updates, feedback: PartyStates) -> None:
@@ -260,6 +267,8 @@ class Exchange(ABC):
     def _finish(self) -> ExchangeResult:
         with self.spans("decode"):
             result = self._result()
+            if self.exact_rows.ranges:
+                result = copy_with(result, buffers=self.exact_rows.written_back(result.buffers))
             ended = self._ended([*result.left_out, *result.superseded])
             noise_only = not result.weight > 0 and not result.refused and self.transforms.always
             result = copy_with(result, counted=() if result.refused else ended.counted, noise_only=noise_only)

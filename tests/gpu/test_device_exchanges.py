@@ -68,6 +68,24 @@ def test_property_of_one_level_on_gpus(law, case):
     mpi.run_ranks("aaa", lambda transport: law(transport, CASES[case], "cuda"))
 
 
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_nodes_residual_is_gathered_on_its_gpus(backend):
+    def rank(transport):
+        x = torch.randn(N, generator=torch.Generator().manual_seed(transport.rank)).cuda()
+        with closing(reduction(transport, OneBit.rotated(), levels=2)) as summing:
+            summing.allreduce(x)
+            unsent, _ = summing.unsent(x, 0.25)
+            assert summing._on_gpus
+            assert unsent.is_cuda
+            return unsent.cpu(), summing.state()["residual"]
+
+    found, slices = zip(*BACKENDS[backend]("aabb", rank), strict=True)
+    assert all(
+        torch.equal(one, slices[at // 2 * 2] + slices[at // 2 * 2 + 1]) for at, one in enumerate(found)
+    )
+    assert found[0].any()
+
+
 REDUCTIONS = {
     "onebit": {"codec": OneBit()},
     "rotated": {"codec": OneBit.rotated()},

@@ -140,3 +140,33 @@ def test_whole_round_on_four_ranks_takes_at_most_8_synchronisations_and_24_launc
     for activity in run_ranks(4, work):
         assert len(activity.syncs) <= 8, activity.syncs
         assert 0 < len(activity.launches) <= 24, activity.launches
+
+
+def two_padded_embeddings():
+    first, second = (torch.nn.Embedding(40, 6, padding_idx=1) for _ in range(2))
+    return torch.nn.Sequential(first, torch.nn.Flatten(), torch.nn.Linear(18, 40), _Lookup(second))
+
+
+class _Lookup(torch.nn.Module):
+    """Adds a second embedding's row to the logits, so that each stage has a padding row."""
+
+    def __init__(self, embedding):
+        super().__init__()
+        self.embedding = embedding
+
+    def forward(self, logits):
+        return logits + self.embedding(logits.argmax(1)).sum(1, keepdim=True) * logits
+
+
+@pytest.mark.parametrize("devices", [GPU, SPLIT], ids=["gpu", "split"])
+def test_one_bit_keeps_the_padding_rows_on_any_devices(devices, tmp_path):
+    x = np.random.default_rng(0).integers(0, 40, (32, 3))
+    settings = {"parties": 2, "rounds": 2, "partition": "shuffle", "exchange": {"codec": "onebit"}}
+    training = {"training": {"steps": 1, "batch_size": 8, "executor": "loop"}, "telemetry": BASE["telemetry"]}
+    config, data = (
+        hpc_fl.make_config(settings | training | devices),
+        hpc_fl.from_arrays("ids", *[x, x[:, 0]] * 2),
+    )
+    given = {"model": two_padded_embeddings, "dataset": data, "run_dir": tmp_path}
+    state = run_ranks(2, lambda ranks: hpc_fl.train(config, transport=ranks, **given).model.state_dict())[0]
+    assert not any(state[name][1].any() for name in ("0.weight", "3.embedding.weight"))

@@ -271,10 +271,13 @@ class GlobalModelRounds(Rounds):
         return self.deadline(finished) if self.deadline.early else finished
 
     def _model_ahead(self, mine: Sequence[int], round_: int, total: float) -> Tensor | None:
-        """Return the start (n,) of ``mine`` under step-ahead error feedback, or None for the global model."""
+        """Return the start (n,) of ``mine`` under step-ahead error feedback, or None for the global model.
+
+        Every rank must call this, because the ranks of a node may share a residual.
+        """
         if self.ahead_by is None:
             return None
-        own = float(self._weights(round_, mine, self.samples[list(mine)]).sum())
+        own = float(self._weights(round_, mine, self.samples[list(mine)]).sum()) if mine else 0.0
         # A rank with little weight in this round may hold the residual of heavier parties.
         weight = max(own / (total or 1.0), 1 / self.exchange.transport.size)
         shared = self.model.shared
@@ -283,6 +286,8 @@ class GlobalModelRounds(Rounds):
         spare = self.ahead_by.spare()
         start = spare if spare is not None and shared == self.model.n else torch.zeros_like(self.params)
         write_shift(start[:shared], *unsent, self.strategy, self._server_state)
+        for row in self.exchange.exact_rows.ranges:  # Nothing of these is unsent.
+            start[row].zero_()
         return start.add_(self.params)
 
     def _as_updates(self, strategy: Strategy, training: Iterator[Trained], round_: int) -> Iterator[Updates]:

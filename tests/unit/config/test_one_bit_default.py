@@ -26,10 +26,11 @@ def codec_of(asked):
         ({"codec": {"name": "onebit", "block": None}}, {}, OneBit()),
         ({"codec": {"name": "onebit", "segments": True}}, {}, OneBit(segments=(3, 4))),
         ({"topology": "ring"}, {}, PLAIN),
+        ({"aggregator": "median"}, {}, PLAIN),
         ({}, {"training": {"prune": {"name": "magnitude", "keep": 0.5, "rounds": 2}}}, PLAIN),
     ],
 )
-def test_a_run_rotates_unless_it_sets_the_layout_gossips_or_prunes(exchange, changes, expected):
+def test_a_run_rotates_unless_it_sets_the_layout_prunes_or_takes_no_global_mean(exchange, changes, expected):
     asked = config(exchange={"codec": "onebit"} | exchange, **changes)
     assert codec_of(asked) == codec_of(make_config(asked.model_dump(mode="json"))) == expected
 

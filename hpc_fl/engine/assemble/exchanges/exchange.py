@@ -36,8 +36,11 @@ from hpc_fl.engine.assemble.exchanges.secure import SumOverRanks, make_private_e
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import Exchange
+from hpc_fl.exchange.exact_rows import EXACT_ROWS, ExactRows
 from hpc_fl.exchange.personal_sparsity import LocalResidualSparsifier, PersonalSparsifier
 from hpc_fl.strategies import Strategy
+
+_UNCOMPRESSED: Final = (STATISTICS, EXACT_ROWS)
 
 
 @dataclass(frozen=True)
@@ -97,16 +100,22 @@ def make_exchange(
     layouts = dict.fromkeys(strategy.travels, model.layout[start:stop])
     if model.buffer_segments:
         layouts[STATISTICS] = model.layout[model.trainable :]
-    lengths = {name: layout.n for name, layout in layouts.items()}
     config, attack = context.config, context.config.attack
+    tracked, exact = tracked_buffers(config, strategy), ExactRows()
+    # The parties' accounts and a simulated attack must see all of an update in one buffer.
+    if config.exchange.codec.rotates and not tracked and attack is None:
+        exact = ExactRows.of_padding(model.module, parameters, strategy.travels)
+    layouts = exact.layouts(layouts)
+    lengths = {name: layout.n for name, layout in layouts.items()}
     options: dict[str, Any] = {
         "lengths": lengths,
         "layouts": layouts,
         "device": model.device,
         "spans": context.spans,
         "sparse": declared_codec(config.exchange.codec).selects,
+        "exact_rows": exact,
     }
-    if tracked := tracked_buffers(config, strategy):
+    if tracked:
         damping = damping_of(context, parameters)
         options["tracked"] = tracked
         options["damping"] = dict.fromkeys(paired_buffers(config, strategy) if damping < 1 else (), damping)
@@ -135,7 +144,7 @@ def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
     context, config, codec = request.context, request.context.config, request.codec()
     encoders = {
         name: exchange.Plain(compression.Identity())
-        if name == STATISTICS
+        if name in _UNCOMPRESSED
         else make_encoder(config.exchange, codec, streams=config.streams)
         for name in options["lengths"]
     }
@@ -158,7 +167,9 @@ def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
     paired = paired_buffers(context.config, request.strategy) if context.transport.size > 1 else ()
     retained = retained_residual(context, request.segments) if paired else 1.0
     reductions = {
-        name: _plain_sum(context) if name == STATISTICS else _reduction(codec, context, paired=name in paired)
+        name: _plain_sum(context)
+        if name in _UNCOMPRESSED
+        else _reduction(codec, context, paired=name in paired)
         for name in options["lengths"]
     }
     return exchange.ReducedExchange(

@@ -1,0 +1,65 @@
+"""Rotated 1-bit leaves the padding rows of embeddings as a dense run does."""
+
+import numpy as np
+import pytest
+import torch
+from laws.training_laws import QUIET
+from torch import nn
+
+import hpc_fl
+from hpc_fl.comm.threads.transport import run_ranks
+
+PAD, TOKENS = 3, 90
+X = np.where(np.arange(8) < 3, np.random.default_rng(0).integers(4, TOKENS, (96, 8)), PAD)
+DATA = hpc_fl.from_arrays("padded", X, X[:, 0], X, X[:, 0], classes=TOKENS)
+
+
+class Pooled(nn.Module):
+    """Sums over the padding too. Tied, the output layer trains the padding row without sharing a module."""
+
+    def __init__(self, tied=False):
+        super().__init__()
+        self.bias, self.tied = nn.Parameter(torch.zeros(TOKENS)), tied
+        self.embedding, self.head = nn.Embedding(TOKENS, 7, padding_idx=PAD), nn.Linear(7, TOKENS, bias=False)
+
+    def forward(self, ids):
+        if not self.tied:
+            assert not self.embedding.weight[PAD].any(), "a party has started from a disturbed row"
+        weight = self.head.weight + self.embedding.weight if self.tied else self.head.weight
+        return self.embedding(ids).sum(1) @ weight.T + self.bias
+
+
+def padding_row(folder, exchange, *, tied=False, rounds=3, hosts="aaa", **keys):
+    asked = hpc_fl.make_config({
+        "parties": 4, "rounds": rounds, "partition": "shuffle", "exchange": exchange, "telemetry": QUIET,
+        "training": {"steps": 2, "batch_size": 8, "executor": "loop"}, "comm": {"threads": 1},
+    } | keys)  # fmt: skip
+    given = {"model": lambda: Pooled(tied), "dataset": DATA, "run_dir": folder}
+    results = run_ranks(len(hosts), lambda ranks: hpc_fl.train(asked, transport=ranks, **given), hosts=hosts)
+    return results[0].model.embedding.weight[PAD]
+
+
+@pytest.mark.parametrize(
+    ("exchange", "keys"),
+    [
+        ({}, {"strategy": "fedavgm"}),
+        ({}, {"strategy": "scaffold"}),
+        ({"levels": 2}, {"hosts": "aabb"}),
+        ({"collective": "allgather"}, {}),
+        ({"overlap": True}, {}),
+        ({"transforms": [{"name": "clip", "norm": 0.1}]}, {}),
+        ({}, {"strategy": {"name": "diloco", "fragments": 2}}),
+        ({}, {"comm": {"servers": 1}}),
+    ],
+    ids=str,
+)
+def test_a_padding_row_stays_zero(exchange, keys, tmp_path):
+    assert not padding_row(tmp_path, {"codec": "onebit"} | exchange, **keys).any()
+
+
+def test_a_padding_row_that_the_output_trains_gets_its_exact_update(tmp_path):
+    dense, found = (
+        padding_row(tmp_path / one, {"codec": one}, tied=True, rounds=1) for one in ("identity", "onebit")
+    )
+    assert dense.any()
+    torch.testing.assert_close(found, dense)
