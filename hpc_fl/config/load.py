@@ -265,7 +265,8 @@ def _explain_one(item: Any, root: type[BaseModel]) -> str:
         "^Input should be (a valid )?|, unable to parse string as an? (integer|number)", "", message
     )
     if kind == "string_pattern_mismatch":  # The last part of a list's entry is its index.
-        expected = section.model_fields[path.rstrip(".0123456789").rpartition(".")[2]].description or expected
+        field = section.model_fields.get(path.rstrip(".0123456789").rpartition(".")[2])
+        expected = (field and field.description) or expected
     elif kind in ("literal_error", "model_type") and isinstance(item["input"], str):
         expected += value_hint(root, path, _shortened(item["input"]), re.findall("'(.+?)'", expected))
     return f"{path}: got {_shortened(repr(item['input']))}, expected {expected}"

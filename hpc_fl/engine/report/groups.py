@@ -1,6 +1,7 @@
 """Grouping of runs for comparison. Runs whose configurations differ only by the seed form one group."""
 
 import json
+import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -237,6 +238,8 @@ def _settings(run: RunRecords) -> dict[str, str]:
         flat["rounds"] = f"{run.history.end.round:.0f} of {flat.get('rounds')}"
     for key in run.given:  # the configuration does not say what these were
         description = f"{run.started.get('facts', {}).get(key)}{_FROM_PYTHON}"
+        if samples := (run.facts.get("data") or {}).get("training samples"):  # A party's depend on the seed.
+            description = re.sub(r"\d+ to \d+ samples a party", f"{samples} samples", description)
         if key == "model":
             description += f", {run.started.get('parameters', 0):,} parameters"
         flat = {name: value for name, value in flat.items() if name.partition(".")[0] != key} | {

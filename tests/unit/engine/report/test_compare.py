@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from itertools import permutations, product
 from pathlib import Path
 
+import numpy as np
 import pytest
 from laws.training_laws import config
 from rich.console import Console
@@ -17,6 +18,7 @@ from typer.testing import CliRunner
 from hpc_fl.checkpoint.migrations import FORMAT
 from hpc_fl.cli import app
 from hpc_fl.config import dump_config, make_config
+from hpc_fl.data import from_arrays
 from hpc_fl.engine.report.comparison import Requirement, baseline_requirement, draw, table
 from hpc_fl.engine.report.groups import RunGroup, read_groups
 from hpc_fl.engine.session import train
@@ -265,3 +267,12 @@ def test_a_groups_name_can_be_typed_and_gives_its_configuration(tmp_path, settin
     for group, tree in zip(read_groups([tmp_path]), ({}, settings), strict=True):
         typed = shlex.split(group.name.replace(" (allreduce)", ""))
         assert make_config({}, typed) == make_config(tree)
+
+
+def test_seeds_of_a_data_set_from_python_share_a_row_although_their_parties_differ(tmp_path: Path) -> None:
+    x = np.random.default_rng(0).normal(size=(200, 5)).astype(np.float32)
+    y = (x[:, 0] > 0).astype(np.int64)
+    for seed, samples in ((0, 200), (1, 200), (2, 150)):
+        data = from_arrays("mine", x[:samples], y[:samples], x, y)
+        train(config(seed=seed, rounds=1), dataset=data, run_dir=tmp_path / str(seed))
+    assert [len(group.runs) for group in read_groups(sorted(tmp_path.iterdir()))] == [2, 1]
