@@ -7,7 +7,6 @@ because importing torch takes longer than a run.
 import argparse
 import subprocess
 import sys
-from dataclasses import replace
 from itertools import product
 from math import isnan
 from pathlib import Path
@@ -20,7 +19,7 @@ from hpc_fl.comm.launch.python import module_command
 from hpc_fl.comm.launchers import launched
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.report.comparison import draw
-from hpc_fl.engine.report.groups import RunGroup, read_groups
+from hpc_fl.engine.report.groups import read_groups
 from hpc_fl.errors import EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
 
 DIGITS: Final = (
@@ -34,8 +33,8 @@ DIGITS: Final = (
 )
 """The digits example with fewer local steps and evaluations, so that six runs finish soon."""
 TOPOLOGIES: Final = ("null", "exponential")
-CODECS: Final = ("identity", "{name: topk, ratio: 0.05}", "onebit")
-CODEC_LABELS: Final = {"identity": "dense", "topk": "top-k", "onebit": "1-bit"}
+CODECS: Final = ("identity", "qtopk", "onebit")
+CODEC_LABELS: Final = {"identity": "dense", "qtopk": "top-k", "onebit": "1-bit"}
 ROW: Final = "{:<10} {:<9} {:>9} {:>11} {:>17} {:>14}"
 
 
@@ -64,7 +63,7 @@ def labels(settings: list[str]) -> tuple[str, str]:
 
 
 def run_name(settings: list[str]) -> str:
-    """Return a folder name such as digits, digits_topk or digits_gossip_onebit."""
+    """Return a folder name such as digits, digits_qtopk or digits_gossip_onebit."""
     exchange = load(settings).exchange
     gossip = "" if exchange.topology is None else "_gossip"
     return f"digits{gossip}_{exchange.codec.name}".removesuffix("_identity")
@@ -94,7 +93,7 @@ def train_in_separate_jobs(runs: dict[str, list[str]], folder: Path, options: li
 
 def compare(runs: dict[str, list[str]], folder: Path) -> None:
     """Print the table of the finished runs, and write their plot."""
-    groups: list[RunGroup] = []
+    groups = read_groups([folder / name for name in runs])
     print(
         "\n" + ROW.format("exchange", "codec", "accuracy", "own models", "sent in training", "in evaluation")
     )
@@ -104,7 +103,6 @@ def compare(runs: dict[str, list[str]], folder: Path) -> None:
         scores = (group.values(key)[0] for key in ("accuracy", "model_accuracy"))
         sent = (format_bytes(group.values(key)[0]) for key in ("training_bytes", "evaluation_bytes"))
         print(ROW.format(exchange, codec, *("-" if isnan(one) else f"{one:.1%}" for one in scores), *sent))
-        groups.append(replace(group, settings={"exchange": exchange, "codec": codec}))
     print("\nGossip's accuracy is that of the mean of the parties' own models.")
     if any(group.runs[0].totals.simulated for group in groups):
         print("One rank sends nothing. The bytes are what the parties would send from a rank each.")
