@@ -90,7 +90,8 @@ def compare(case: Case, found: Sequence[float], dense: Sequence[float], alarms: 
     else:
         ratios = np.divide(found, dense)
         title += f": {ratios.mean():.2f} ± {_standard_error(ratios):.2f} times the loss{notes}"
-        most = {"onebit": 2.0, "topk": None if case.strategy == "fedadam" else 4.0}.get(case.codec)
+        of_top_k = None if case.strategy == "fedadam" else 4.0
+        most = {"onebit": 2.0, "qtopk": 2.0, "topk": of_top_k}.get(case.codec)
         record = Record.of(title, fmean(found), "dense", fmean(dense), most, unit="loss", ranks=case.ranks)
     if alarms and is_main and case.codec == "onebit":
         return replace(record, holds=False)

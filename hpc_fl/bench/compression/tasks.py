@@ -137,6 +137,7 @@ class Case(NamedTuple):
         task = TASKS[self.task]
         lowered = self.optimizer == "Adam" and self.strategy in _SUMMED_MOMENTUM
         optimizer = {"name": self.optimizer, "lr": task.rates[self.optimizer] / (10 if lowered else 1)}
+        optimizer |= {"fused": True} if task.is_pretrained else {}  # Unfused Adam takes half of a step.
         training = {"batch_size": task.batch_size, "executor": "loop"}
         local_steps = {} if self.strategy == "fedsgd" else {"steps": task.steps, "optimizer": optimizer}
         settings = {

@@ -56,7 +56,7 @@ PARTITIONS: Final[Mapping[str, Any]] = {
 }
 DENSE: Final = "dense"
 CODECS: Final[Mapping[str, Any]] = {
-    "onebit": "onebit",
+    "onebit": {"name": "onebit", "block": 64},  # Allreduce then has the codec of gossip.
     "topk5": {"name": "topk", "ratio": 0.05},
     "topk1": {"name": "topk", "ratio": 0.01},
     "qtopk": "qtopk",

@@ -53,7 +53,7 @@ MOMENTUM: Final = "fedavgm"
 _OVERLAP: Final = {"strategy": {"name": "dpsgd", "overlap": True}}
 METHODS: Final[Mapping[str, Mapping[str, Any]]] = {
     DENSE: {},
-    ONE_BIT: {"exchange": {"codec": "onebit"}},
+    ONE_BIT: {"exchange": {"codec": {"name": "onebit", "block": 64}}},
     "fedavg-overlap": {"exchange": {"overlap": True}},
     MOMENTUM: {"strategy": {"name": "fedavgm", "momentum": 0.8}},  # 0.9 needs more rounds.
     "ring": {"exchange": {"topology": "ring", "codec": "onebit"}},

@@ -59,7 +59,7 @@ class DiLoCo(OuterLoop):
         momentum: The outer momentum.
         nesterov: Whether the outer momentum is Nesterov's.
         codec: The codec of each shard's updates, with error feedback if needed. A name gets the defaults of
-            ``train``. None sends float32.
+            ``train``, but 1-bit does not rotate. None sends float32.
         delay_compensation: Whether the outer momentum is corrected for the delay of error feedback under a
             coarse codec, such as 1-bit or top-k. None corrects new runs, and a saved state keeps its method.
         local: Whether the elements that a sparsifying codec does not send stay in the island's own model. Use

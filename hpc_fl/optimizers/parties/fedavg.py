@@ -43,7 +43,7 @@ class FedAvg:
         model: The model. Pass the DDP wrapper if there is one.
         comm: The ranks across the parties, such as ``party_mesh()["across"]``. None means all ranks.
         weight: The party's weight in the mean, usually the size of its data set.
-        codec: A codec or its name, which gets the settings that ``train`` would give it. None sends float32.
+        codec: A codec, or None for float32. A name gets the defaults of ``train``, but 1-bit does not rotate.
         strategy: A server optimiser of :mod:`hpc_fl.strategies` or its name: fedavg, fedavgm, fedadam,
             fedyogi or fedadagrad. With a topology it is dpsgd or sgp. The first of each is the default.
         topology: A graph or its name, such as "ring". Each party then keeps its own model, and mixes it with

@@ -48,13 +48,13 @@ def test_every_operation_is_compared_with_its_baselines(monkeypatch: pytest.Monk
 
 SETS = tuple(load().sets)
 BASELINES = {
-    "torch.add": 24 * len(SETS) + 4,  # 10 operations of gaussian and heavy data, 2 of ties and crowds
+    "torch.add": 26 * len(SETS) + 4,  # 11 operations of gaussian and heavy data, 2 of ties and crowds
     "torch.add in place": 2 * len(SETS),
     "torch topk path": 4,
     "torch + packbits path": 2,
     "torch topk of chunks": 2,
-    "allowed": 11,
-    "one thread": 12,
+    "allowed": 12,
+    "one thread": 13,
 }
 
 
@@ -65,7 +65,7 @@ def test_every_instruction_set_of_the_processor_has_its_rows(isa: str) -> None:
         record.case.removesuffix(f", gaussian, {isa}") for record in first if record.case.endswith(isa)
     }
     assert operations == {
-        *("top-k 1%", "top-k 0.1% hinted", "1-bit", "1-bit unpack + add", "4-bit"),
+        *("top-k 1%", "top-k 0.1% hinted", "1-bit", "1-bit unpack + add", "rotated 1-bit", "4-bit"),
         "chunks, 64 of 4,096 in 2 bits",
         *(f"nearest, {width} bits" for width in (8, 4, 2)),
         *(f"adaptive, {width} bits" for width in (8, 4)),

@@ -88,13 +88,13 @@ def test_a_named_codec_gets_the_settings_of_train():
             make(), run_ranks(1, lambda transport: transport)[0], codec=codec, **options
         )._rounds.codec
 
-    for name, topology in (("onebit", None), ("topk", None), ("topk", "complete")):
+    for name, topology in (("onebit", "complete"), ("topk", None), ("topk", "complete")):
         section = hpc_fl.make_config({"exchange": {"codec": name, "topology": topology}}).exchange.codec
         found = settings(name, topology=topology)
         assert all(
             getattr(found, key) == section.options()[key] for key in {"ratio", "block"} & {*vars(found)}
         )
-    assert settings(OneBit()) == settings("onebit")
+    assert settings(OneBit()) == settings("onebit") == OneBit(block=64)
 
 
 @pytest.mark.parametrize(

@@ -72,7 +72,8 @@ def test_a_run_resumes_exactly_before_and_after_the_guard_has_acted(exchange, tm
     [
         ("fedadam", "topk", True),
         ({"name": "diloco", "fragments": 2}, "onebit", True),
-        ("fedavg", "onebit", False),
+        ("fedavg", {"name": "onebit", "block": 64}, False),
+        ("fedavg", "onebit", True),
         ("fedavgm", "bf16", False),
     ],
 )

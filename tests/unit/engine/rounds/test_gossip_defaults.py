@@ -50,7 +50,8 @@ def test_own_models_on_non_iid_data_keep_up_with_dense_gossip(topology, codec, l
     [({}, 64), ({"block": None}, None), ({"block": 8}, 8), ({"segments": True}, None)],
 )
 def test_one_bit_has_a_scale_per_block_unless_the_scales_are_set(given, block):
-    assert make_config({"exchange": {"codec": {"name": "onebit", **given}}}).exchange.codec.block == block
+    exchange = {"codec": {"name": "onebit", **given}, "topology": "ring"}
+    assert make_config({"exchange": exchange}).exchange.codec.block == block
 
 
 @pytest.mark.parametrize(
