@@ -223,7 +223,7 @@ def law_a_record_says_what_compression_saved(transport: Transport, folder: Path)
         return
     n, size = session.federation.model.n, transport.size
     for record in read_jsonl(folder / "run" / "metrics.jsonl"):
-        payload = -(-n // 8) + 4 * -(-n // 64)  # a bit per element, and a scale per block
+        payload = 34 * -(-n // 256)  # a bit for each element of whole blocks, and their bf16 scales
         assert set(record["bytes_sent"]) == {"allgather", "headers", "control"}
         assert record["payload_bytes"] == 6 * payload
         assert record["payload_ratio"] == payload / (4 * n)
