@@ -140,13 +140,14 @@ class Case(NamedTuple):
         optimizer |= {"fused": True} if task.is_pretrained else {}  # Unfused Adam takes half of a step.
         training = {"batch_size": task.batch_size, "executor": "loop"}
         local_steps = {} if self.strategy == "fedsgd" else {"steps": task.steps, "optimizer": optimizer}
+        levels = 1 if self.codec == DENSE else min(self.nodes, 2)
         settings = {
             "seed": seed,
             "parties": self.ranks,
             "rounds": self.rounds,
             "strategy": self.strategy,
             "training": training | local_steps,
-            "exchange": {"codec": CODECS.get(self.codec, DENSE), "levels": min(self.nodes, 2)},
+            "exchange": {"codec": CODECS.get(self.codec, DENSE), "levels": levels},
             "evaluate": {"every": self.rounds, "parties": False},
             "checkpoint": {"every": None},
             "comm": {"threads": 1},

@@ -91,6 +91,11 @@ def test_one_rank_encodes_nothing_and_so_corrects_nothing(tmp_path):
     torch.testing.assert_close(params_of(idle), params_of(dense))
 
 
+def test_the_benchmark_compresses_in_two_levels_on_several_nodes_beside_a_dense_run():
+    cases = (Case("fashion", 1, "fedavg", "SGD", codec, 4, 2) for codec in ("identity", "onebit"))
+    assert [case.config(0).exchange.levels for case in cases] == [1, 2]
+
+
 def test_the_benchmark_accepts_a_warning_only_outside_the_main_strategies_with_one_bit():
     def holds(strategy, codec, lost):
         return compare(Case("fashion", 120, strategy, "Adam", codec), [80 - lost] * 3, [80.0] * 3).holds
