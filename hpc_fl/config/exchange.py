@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, field_validator, model_validator
 
-from hpc_fl.compression.specs import default_options
+from hpc_fl.compression.specs import SIGN_BLOCK, default_options
 from hpc_fl.config.aggregators import Aggregator, Mean
 from hpc_fl.config.codecs import AUTO_BLOCK, SECTIONS, Codec, CustomCodec
 from hpc_fl.config.privacy import AdaptiveClipSection, ClipSection, NoiseSection, Secure
@@ -235,6 +235,12 @@ class ExchangeSection(Section):
         """Add the defaults that a section lacks on its own, as inside a chain: the block of 1-bit."""
         defaults = default_options(codec.name, codec.model_dump(exclude_unset=True))
         return codec.model_copy(update=defaults | {"block": AUTO_BLOCK} if "block" in defaults else defaults)
+
+    def unrotated(self) -> Self:
+        """Return this section with plain blocks in place of rotated 1-bit."""
+        if not self.codec.rotates:
+            return self
+        return self.model_copy(update={"codec": self.codec.model_copy(update={"block": SIGN_BLOCK})})
 
     @property
     def noise(self) -> NoiseSection | None:

@@ -7,7 +7,6 @@ from typing import Annotated, Literal
 
 from pydantic import Field, ValidationInfo, field_validator
 
-from hpc_fl.compression.specs import SIGN_BLOCK
 from hpc_fl.config.cohort import All, Cohort
 from hpc_fl.config.data import Data, Digits, Dirichlet, Partition
 from hpc_fl.config.elastic import Elastic
@@ -225,11 +224,7 @@ class RunSchema(Section):
         """Give 1-bit plain blocks under gossip, for rules that compare elements, and for pruned zeros."""
         training = info.data.get("training")  # None if it is invalid
         is_mean = exchange.topology is None and exchange.aggregator.name == "mean"
-        if exchange.codec.rotates and (not is_mean or (training and training.prune)):
-            return exchange.model_copy(
-                update={"codec": exchange.codec.model_copy(update={"block": SIGN_BLOCK})}
-            )
-        return exchange
+        return exchange.unrotated() if not is_mean or (training and training.prune) else exchange
 
     @property
     def mode(self) -> Mode:

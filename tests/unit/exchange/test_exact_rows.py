@@ -57,6 +57,32 @@ def test_a_padding_row_stays_zero(exchange, keys, tmp_path):
     assert not padding_row(tmp_path, {"codec": "onebit"} | exchange, **keys).any()
 
 
+@pytest.mark.parametrize(
+    ("exchange", "keys"),
+    [
+        ({"transforms": [{"name": "clip", "norm": 0.1}]}, {"strategy": "scaffold"}),
+        ({"collective": "allgather"}, {"simulate": {"attack": {"name": "sign_flip", "parties": 1}}}),
+    ],
+    ids=["accounts", "attack"],
+)
+def test_a_run_that_cannot_send_the_rows_apart_keeps_plain_blocks(exchange, keys, tmp_path):
+    default, plain = (
+        padding_row(tmp_path / str(number), {"codec": codec} | exchange, tied=True, **keys)
+        for number, codec in enumerate(["onebit", {"name": "onebit", "block": 64}])
+    )
+    assert torch.equal(default, plain)
+
+
+def test_a_padding_row_gets_the_noise_of_differential_privacy(tmp_path):
+    transforms = [{"name": "clip", "norm": 0.1}, {"name": "noise", "multiplier": 1000.0, "where": "local"}]
+    exchange, strategy = (
+        {"codec": "onebit", "transforms": transforms},
+        {"name": "fedavg", "weighting": "equal"},
+    )
+    # The noise of the mean has a standard deviation of 50, and no clipped update exceeds 0.1.
+    assert padding_row(tmp_path, exchange, tied=True, rounds=1, strategy=strategy).norm() > 1
+
+
 def test_a_padding_row_that_the_output_trains_gets_its_exact_update(tmp_path):
     dense, found = (
         padding_row(tmp_path / one, {"codec": one}, tied=True, rounds=1) for one in ("identity", "onebit")

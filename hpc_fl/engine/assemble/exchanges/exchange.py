@@ -102,9 +102,13 @@ def make_exchange(
         layouts[STATISTICS] = model.layout[model.trainable :]
     config, attack = context.config, context.config.attack
     tracked, exact = tracked_buffers(config, strategy), ExactRows()
-    # The parties' accounts and a simulated attack must see all of an update in one buffer.
-    if config.exchange.codec.rotates and not tracked and attack is None:
+    if config.exchange.codec.rotates and config.exchange.noise is None:  # Privacy noise covers every row.
         exact = ExactRows.of_padding(model.module, parameters, strategy.travels)
+    if exact.ranges and (tracked or attack is not None):
+        # The parties' accounts and a simulated attack must see all of an update in one buffer. Plain blocks
+        # disturb the padding less than a rotation does.
+        config, exact = config.model_copy(update={"exchange": config.exchange.unrotated()}), ExactRows()
+        context = replace(context, config=config)
     layouts = exact.layouts(layouts)
     lengths = {name: layout.n for name, layout in layouts.items()}
     options: dict[str, Any] = {
