@@ -28,4 +28,4 @@ def write_shift(out: Tensor, unsent: Tensor, weight: float, strategy: Strategy, 
     if isinstance(gain, Tensor):
         out.copy_(gain).clamp_(max=_MOST_SHIFT).mul_(unsent).div_(weight)
     else:
-        out.copy_(unsent).mul_(min(gain, _MOST_SHIFT) / weight)
+        out.mul_(min(gain, _MOST_SHIFT) / weight)

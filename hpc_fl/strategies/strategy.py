@@ -68,7 +68,10 @@ class Averaging(StrategySpec, AgreedNames, ABC):
         return 0.0
 
     def step_gain(self, unsent: Tensor, weight: float, state: ServerState, share: float) -> Tensor | float:
-        """Return ``share`` of the server's gain for the update ``unsent / weight``. It may overwrite that."""
+        """Return ``share`` of the server's gain for the update ``unsent / weight``.
+
+        A gain for each element may overwrite ``unsent``. A single number must leave it as it is.
+        """
         return share
 
     def longest_lookahead(self) -> float:
