@@ -221,6 +221,14 @@ def test_a_folder_is_in_use_until_its_job_reaches_a_final_state(desk: Desk, stat
     assert "#SBATCH" in desk.submit("--run-dir=runs/r")
 
 
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_submitted_codec_sweep_warns_only_on_one_rank(desk: Desk, ranks: int) -> None:
+    words = ["--array", "exchange.codec=identity,qtopk", f"--ntasks-per-node={ranks}"]
+    done = CliRunner().invoke(app, ["submit", "--dry-run", *words])
+    assert "#SBATCH" in done.stdout
+    assert ("qtopk repeats the dense run. Add --ntasks-per-node 2" in done.stderr) == (ranks == 1)
+
+
 def test_a_rejected_submission_restores_the_files(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """That it could not start the job now, as where nodes are drained, is no refusal: sbatch queues it."""
     run = desk.folder / "runs" / "r"
