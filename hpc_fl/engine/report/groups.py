@@ -83,7 +83,8 @@ class RunGroup:
     @property
     def name(self) -> str:
         """The group's distinguishing settings as on a command line, for legends and messages."""
-        return " ".join(_as_typed(key, value) for key, value in self.settings.items()) or "all runs"
+        typed = " ".join(_as_typed(key, value) for key, value in self.settings.items())
+        return typed + " (allreduce)" * (ALLREDUCE in self.settings.items()) or "all runs"
 
     def shown(self, key: str) -> str:
         """Return a setting's value, or "" if these runs have no such key."""
@@ -115,8 +116,7 @@ def _as_typed(key: str, value: str) -> str:
         return f"-n {value}"
     if _FROM_PYTHON in value:
         return f"({key}: {value})"
-    remark = " (allreduce)" * ((key, value) == ALLREDUCE)
-    return f"{key}={shlex.quote(value) if value.startswith(('[', '{')) else value}{remark}"
+    return f"{key}={shlex.quote(value) if value.startswith(('[', '{')) else value}"
 
 
 def short_key(key: str, keys: Iterable[str]) -> str:

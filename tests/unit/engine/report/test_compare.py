@@ -254,7 +254,7 @@ def test_the_legend_stays_inside_the_plot(tmp_path, more):
 @pytest.mark.parametrize(
     "settings",
     [
-        {"exchange": {"topology": "ring", "codec": "qtopk"}},
+        {"exchange": {"topology": "ring", "codec": "qtopk"}, "deterministic": False},
         {"exchange": {"transforms": [{"name": "clip", "norm": 2.0}]}},
         {"exchange": {"secure": {}}},
         {"stop": {"accuracy": 0.9}, "training": {"optimizer": {"lr": 1e-5}}},
@@ -265,7 +265,7 @@ def test_a_groups_name_can_be_typed_and_gives_its_configuration(tmp_path, settin
     for name, tree in (("a", {}), ("b", settings)):
         leave_run(tmp_path / name, [0.5], **tree)
     for group, tree in zip(read_groups([tmp_path]), ({}, settings), strict=True):
-        typed = shlex.split(group.name.replace(" (allreduce)", ""))
+        typed = shlex.split(group.name.removesuffix(" (allreduce)"))
         assert make_config({}, typed) == make_config(tree)
 
 
