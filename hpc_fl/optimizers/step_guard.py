@@ -24,6 +24,8 @@ GUARD: Final = "guard"
 """The prefix of a guard's entries in a state of DDP or Horovod."""
 _SKETCH: Final = 1021
 """A prime does not match a layer's width."""
+_SIGN_RATIO: Final = 1 / 32
+"""The share of a float that 1-bit sends. It stands in for the ratio of a codec that sends every element."""
 _STATE: Final = "reversals"
 _COUNTERS: Final = 6
 """Stored states have room for so many, before the last sketch."""
@@ -89,8 +91,9 @@ class StepGuard:
         oscillation = delay.guard(0.0, warn, always=True)
         assert oscillation is not None
         selection = codec.sparsifier if isinstance(codec, ChainSpec) else codec
-        # A codec that sends no fixed share, such as 1-bit, is given the time of the usual top-k.
-        ratio = (selection.ratio if isinstance(selection, SparsitySpec) else None) or USUAL_RATIO
+        # A selection of no fixed share is given the time of the usual top-k.
+        usual = USUAL_RATIO if getattr(selection, "selects", False) else _SIGN_RATIO
+        ratio = (selection.ratio if isinstance(selection, SparsitySpec) else None) or usual
         oscillation.waiting = codec.size / codec.keep if isinstance(codec, ChunksSpec) else 1 / ratio
         self._oscillation, self._may_overshoot = oscillation, reversals
         self.restore({})

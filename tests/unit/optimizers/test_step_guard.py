@@ -52,7 +52,7 @@ def swing(lengths):
         (TopK(0.05), 20),
         (Chain(TopK(0.02), OneBit()), 50),
         (QTopK(256, 8), 32),
-        (OneBit(), 100),
+        (OneBit(), 32),
     ],
 )
 def test_moderate_growth_is_an_alarm_only_once_the_residuals_have_filled_also_after_a_resume(codec, steps):
