@@ -22,7 +22,7 @@ from hpc_fl.core.multidevice import HostFallbackWarning
 TOPK = {"name": "topk", "ratio": 0.01}
 EXCHANGES = {
     "topk-allreduce": ({"codec": TOPK}, "topk_collect"),
-    "onebit-allreduce": ({"codec": "onebit"}, "sign_pack"),
+    "onebit-allreduce": ({"codec": "onebit"}, "rounding_add"),
     "topk-gossip": ({"codec": TOPK, "topology": "ring"}, "topk_collect"),
     "onebit-gossip": ({"codec": "onebit", "topology": "ring"}, "lookahead_encode"),
 }

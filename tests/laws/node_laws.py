@@ -70,6 +70,11 @@ def law_weights_count_as_without_compression(transport, options, device):
         return
     options = options | {"codec": TopK(ratio=1.0) if isinstance(codec, TopK) else codec}
     weights, signs = [float(rank % 3) for rank in range(transport.size)], buffer(0, N).sign()
+    tolerance = {}
+    if codec.rotates_by_round:  # It keeps whole blocks that it has decoded, up to the rounding of its scales.
+        signs = buffer(0, 12 * codec.grain)
+        codec.decode(codec.encode(signs), signs)
+        tolerance = {"rtol": 0.01, "atol": 1e-5}
     for mean in (True, False):
         with closing(reduction(transport, mean=mean, **options)) as reducer:
             x = signs * (transport.rank + 1 if weights[transport.rank] else torch.nan)
@@ -78,9 +83,10 @@ def law_weights_count_as_without_compression(transport, options, device):
             expected = signs * total / (sum(weights) if mean else 1)
             if isinstance(codec, QSGD):  # It is not exact even for signs, but it keeps their mean magnitude.
                 assert abs((x * signs).mean() / expected.abs().mean() - 1) < 0.05
-                reducer.clear_residuals()
             else:
-                torch.testing.assert_close(x, expected)
+                torch.testing.assert_close(x, expected, **tolerance)
+            if tolerance or isinstance(codec, QSGD):
+                reducer.clear_residuals()
             assert (outcome.weight, outcome.left_out) == (sum(weights), ())
             assert reduced(reducer, signs, device, 0.0)[0].abs().max() < 1e-5
 

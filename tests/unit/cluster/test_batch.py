@@ -221,8 +221,9 @@ def test_a_folder_is_in_use_until_its_job_reaches_a_final_state(desk: Desk, stat
     assert "#SBATCH" in desk.submit("--run-dir=runs/r")
 
 
+@pytest.mark.usefixtures("desk")
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_a_submitted_codec_sweep_warns_only_on_one_rank(desk: Desk, ranks: int) -> None:
+def test_a_submitted_codec_sweep_warns_only_on_one_rank(ranks: int) -> None:
     words = ["--array", "exchange.codec=identity,qtopk", f"--ntasks-per-node={ranks}"]
     done = CliRunner().invoke(app, ["submit", "--dry-run", *words])
     assert "#SBATCH" in done.stdout

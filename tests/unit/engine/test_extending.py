@@ -126,7 +126,7 @@ def test_the_codec_sends_the_bytes_of_a_reduction_and_resumes(mine: Any, tmp_pat
 @pytest.mark.parametrize(
     ("own", "name", "args", "collective"),
     [
-        ("OneBit", "onebit", {}, "sharded"),
+        ("OneBit", "onebit", {"block": 64}, "sharded"),
         ("QSGD", "qsgd", {}, "sharded"),
         ("TopK", "topk", {"ratio": 0.2}, "sparse"),
         ("RandomK", "randomk", {"ratio": 0.2}, "linear"),
