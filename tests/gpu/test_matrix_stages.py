@@ -123,6 +123,9 @@ def cases_named(*names):
     ids=lambda case: case.name,
 )
 def test_two_shards_match_cpu(case, tmp_path):
+    if hpc_fl.make_config(case.settings).exchange.codec.rotates:
+        # Shards round their sums differently. That can flip a rotated sign, which moves all of its block.
+        case = replace(case, tolerance=1e-3)
     assert_matches_cpu(case, train_and_resume(case, SHARDS, tmp_path / "split"), tmp_path / "cpu")
 
 
