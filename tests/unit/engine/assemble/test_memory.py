@@ -28,8 +28,13 @@ def buffers() -> float:
         warnings.simplefilter("ignore")  # some modules have attributes that warn when they are looked at
         tensors = [one for one in gc.get_objects() if type(one) in (torch.Tensor, torch.nn.Parameter)]
         tensors = [one for one in tensors if one.layout == torch.strided]
-    sizes = {one.untyped_storage().data_ptr(): one.untyped_storage().nbytes() for one in tensors}
-    return float(sum(size for size in sizes.values() if size > N)) / (4 * N)
+    # A parameter has a storage of its own inside the flat buffer, so storages overlap and share addresses.
+    storages = {(one.untyped_storage().data_ptr(), one.untyped_storage().nbytes()) for one in tensors}
+    total = counted_to = 0
+    for start, size in sorted(one for one in storages if one[1] > N):
+        total += max(0, start + size - max(start, counted_to))
+        counted_to = max(counted_to, start + size)
+    return total / (4 * N)
 
 
 @pytest.mark.parametrize(
