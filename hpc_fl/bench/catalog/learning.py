@@ -10,18 +10,34 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     "compression": Benchmark(
         "The accuracy that 1-bit and top-k cost each strategy, against its dense run.",
         25, "tasks=regression strategies=fedavgm optimizers=SGD codecs=onebit seeds=0 rounds=30", {
-        "tasks": ("fashion,characters,regression", "Tasks. Also the pretrained resnet and minilm."),
+        "tasks": (
+            "fashion,characters,regression",
+            "Tasks. Also factors, pooled, physical, siren, surrogate, normed, adapters, raw, separable, "
+            "table, and the pretrained resnet and minilm.",
+        ),
         "strategies": (
             "fedavg,fedavgm,fedadam,diloco,fedyogi,fedadagrad,fedprox,fednova,scaffold,feddyn,admm,easgd,"
             "ditto,fedsgd",
-            "Strategies. Characters and regression run only the first four.",
+            "Strategies. Tasks that are judged by their loss run only the first four.",
         ),
         "optimizers": ("SGD,Adam", "Local optimisers."),
         "codecs": ("onebit,qtopk,topk", "Codecs to compare with dense. Also unrotated, fourbit, bf16."),
         "rounds": ("120", "Lengths of the runs."),
+        "steps": ("", "Numbers of local steps in a round (default: each task's own)."),
         "ranks": ("4", "Numbers of ranks, each of which hosts one party."),
         "nodes": ("1", "Nodes that the ranks are on. Several compress in two levels."),
         "seeds": SEEDS,
+        "jobs": (None, "Concurrent runs (default: one for each core)."),
+        "fashion": FASHION,
+    }),
+    "panel": Benchmark(
+        "The accuracy and the warnings of compression's defaults, against the last release.",
+        15, "rows=physical,raw codecs=onebit seeds=0", {
+        "rows": (None, "Rows of the panel (default: all)."),
+        "codecs": ("onebit,qtopk", "Codecs besides dense."),
+        "seeds": SEEDS,
+        "baseline": (None, "Recorded scores to compare with, or empty (default: the last release's)."),
+        "record": ("", "Write the scores to this file, as a later baseline."),
         "jobs": (None, "Concurrent runs (default: one for each core)."),
         "fashion": FASHION,
     }),

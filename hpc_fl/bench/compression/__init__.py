@@ -6,15 +6,15 @@ not miss at all under the four main strategies.
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
-from itertools import product
+from itertools import product, starmap
 from math import nan, sqrt
 from multiprocessing import get_context
 from pathlib import Path
 from statistics import fmean
-from typing import Final
+from typing import Final, TypeVar
 
 import numpy as np
 
@@ -25,6 +25,7 @@ from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
 from hpc_fl.strategies.specs import SPECS as STRATEGIES
 
+T = TypeVar("T")
 _MAIN_STRATEGIES: Final = ("fedavg", "fedavgm", "fedadam", "diloco")
 _MAIN_MARGINS: Final = {"onebit": {"SGD": 1.0, "Adam": 2.0}, "qtopk": {"SGD": 2.0, "Adam": 2.0}}
 _PRETRAINED_MARGINS: Final = {"onebit": 1.5}
@@ -36,7 +37,6 @@ _LONG_RUN: Final = 120
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Train all selected cases, and yield the record of each as it finishes."""
     opts = BenchmarkOptions("compression", options, jobs=str(len(os.sched_getaffinity(0))))
-    seeds, fashion = opts.numbers("seeds", 0), Path(opts["fashion"])
     grid = product(
         opts.names("tasks", TASKS),
         opts.numbers("rounds"),
@@ -45,11 +45,12 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         (DENSE, *sorted(opts.names("codecs", CODECS), key=lambda name: name != "unrotated")),
         opts.numbers("ranks", 2),
         [opts.number("nodes")],
+        opts.numbers("steps") or [None],
     )
     # Only the main strategies run on the tasks that are judged by their loss. FedSGD has no local optimiser.
     cases = [
         case
-        for case in map(Case._make, grid)
+        for case in starmap(Case, grid)
         if (TASKS[case.task].by_accuracy or case.strategy in _MAIN_STRATEGIES)
         and (case.strategy, case.optimizer) != ("fedsgd", "Adam")
         and case.optimizer in TASKS[case.task].rates
@@ -58,19 +59,31 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         case.config(0)  # Reject an invalid case before any run.
         if case.ranks % case.nodes:
             raise ConfigError(f"nodes: got {case.nodes}, expected a divisor of the {case.ranks} ranks")
-    pool, scores = ProcessPoolExecutor(opts.number("jobs"), get_context("spawn")), dict[Case, list[float]]()
+    by_title = {_title(case): case for case in cases}
+    scores: dict[Case, list[float]] = {}
+    for title, runs in in_processes(score_and_alarm, by_title, opts):
+        case = by_title[title]
+        found, alarms = zip(*runs, strict=True)
+        scores[case] = list(found)
+        if case.codec != DENSE:
+            yield [compare(case, found, scores[case._replace(codec=DENSE)], sum(alarms))]
+        if case.codec == "onebit" and (unrotated := scores.get(case._replace(codec="unrotated"))):
+            yield [compare_with_unrotated(case, found, unrotated)]
+
+
+def in_processes(
+    train: Callable[[Case, int, Path], T], cases: Mapping[str, Case], opts: BenchmarkOptions
+) -> Iterator[tuple[str, list[T]]]:
+    """Train the cases with each of the ``seeds`` in ``jobs`` processes. Yield titles and results in order."""
+    seeds = opts.numbers("seeds", 0)
+    pool = ProcessPoolExecutor(opts.number("jobs"), get_context("spawn"))
     try:
         pending = {
-            _title(case): (case, [pool.submit(score_and_alarm, case, seed, fashion) for seed in seeds])
-            for case in cases
+            title: (title, [pool.submit(train, case, seed, Path(opts["fashion"])) for seed in seeds])
+            for title, case in cases.items()
         }
-        for case, runs in track(pending):
-            found, alarms = zip(*(one.result() for one in runs), strict=True)
-            scores[case] = list(found)
-            if case.codec != DENSE:
-                yield [compare(case, found, scores[case._replace(codec=DENSE)], sum(alarms))]
-            if case.codec == "onebit" and (unrotated := scores.get(case._replace(codec="unrotated"))):
-                yield [compare_with_unrotated(case, found, unrotated)]
+        for title, runs in track(pending):
+            yield title, [one.result() for one in runs]
     finally:
         pool.shutdown(cancel_futures=True)  # Start no further run after an interrupt.
 
@@ -82,14 +95,14 @@ def compare(case: Case, found: Sequence[float], dense: Sequence[float], alarms: 
     notes = ", warns" * warns + f", the guard acts in {alarms}" * bool(alarms)
     if task.by_accuracy:
         changes = np.subtract(found, dense)
-        title += f": {changes.mean():+.1f} ± {_standard_error(changes):.1f} points{notes}"
+        title += f": {changes.mean():+.1f} ± {standard_error(changes):.1f} points{notes}"
         is_short = case.codec == "qtopk" and case.rounds < _LONG_RUN
         margin = _MAIN_MARGINS[case.codec][case.optimizer] if is_main and not is_short else _MARGIN
         allowed = _PRETRAINED_MARGINS.get(case.codec) if task.is_pretrained else margin
         record = Record.accuracy(title, fmean(found), "dense", fmean(dense), allowed, ranks=case.ranks)
     else:
         ratios = np.divide(found, dense)
-        title += f": {ratios.mean():.2f} ± {_standard_error(ratios):.2f} times the loss{notes}"
+        title += f": {ratios.mean():.2f} ± {standard_error(ratios):.2f} times the loss{notes}"
         of_top_k = None if case.strategy == "fedadam" else 4.0
         most = {"onebit": 2.0, "qtopk": 2.0, "topk": of_top_k}.get(case.codec)
         record = Record.of(title, fmean(found), "dense", fmean(dense), most, unit="loss", ranks=case.ranks)
@@ -102,15 +115,17 @@ def compare_with_unrotated(case: Case, found: Sequence[float], unrotated: Sequen
     """Compare 1-bit's scores with those of plain blocks. They may be worse by two standard errors."""
     by_accuracy = TASKS[case.task].by_accuracy
     losses = np.subtract(unrotated, found) if by_accuracy else np.subtract(found, unrotated)
-    allowed, unit = float(np.nan_to_num(2 * _standard_error(losses))), "%" if by_accuracy else "loss"
+    allowed, unit = float(np.nan_to_num(2 * standard_error(losses))), "%" if by_accuracy else "loss"
     more = {"holds": bool(losses.mean() <= allowed), "unit": unit, "ranks": case.ranks}
     return Record.of(_title(case), fmean(found), "unrotated", fmean(unrotated), None, **more)
 
 
-def _standard_error(values: np.typing.NDArray[np.float64]) -> float:
+def standard_error(values: np.typing.NDArray[np.float64]) -> float:
+    """Return the standard error of the mean, or NaN for a single value."""
     return float(values.std(ddof=1)) / sqrt(len(values)) if len(values) > 1 else nan
 
 
 def _title(case: Case) -> str:
     ranks = f"{case.ranks} ranks" + f" on {case.nodes} nodes" * (case.nodes > 1)
-    return f"{case.task}, {ranks}, {case.rounds} rounds, {case.strategy}, {case.optimizer}, {case.codec}"
+    rounds = f"{case.rounds} rounds" + f" of {case.steps} steps" * bool(case.steps)
+    return f"{case.task}, {ranks}, {rounds}, {case.strategy}, {case.optimizer}, {case.codec}"

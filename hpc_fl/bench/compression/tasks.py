@@ -1,9 +1,11 @@
 """The tasks of ``hpc-fl bench compression``, and one run of a task, whose ranks are threads."""
 
 import logging
+import sys
 import tempfile
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import cache, partial
 from logging.handlers import BufferingHandler
 from pathlib import Path
@@ -12,16 +14,19 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from torch import nn
 
-from hpc_fl.bench.compression import pretrained
+from hpc_fl.bench.compression import pretrained, small
 from hpc_fl.bench.gossip.defaults import pooled_fashion
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
+from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.data import Dataset, from_arrays, text
 from hpc_fl.engine.assemble.exchanges import delay
 from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
-from hpc_fl.engine.session import train
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.session import Result, train
 from hpc_fl.models import mlp
+from hpc_fl.strategies.delay import TRAIN
 
 RANKS: Final = 4
 DENSE: Final = "identity"
@@ -39,6 +44,7 @@ _FEATURES: Final = 256
 _OUTPUTS: Final = 16
 """The regression's weights fill a chunk of ``qtopk``, of which a shorter one sends a larger share."""
 _SKEWED: Final = {"partition": {"name": "dirichlet", "alpha": 0.3, "min_samples": 8}}
+_SHUFFLED: Final = {"partition": "shuffle"}
 _SUMMED_MOMENTUM: Final = ("fedavgm", "diloco")
 """The strategies whose momentum multiplies a steady update by about ten, so that Adam needs a lower rate."""
 
@@ -72,6 +78,7 @@ class Task:
         by_accuracy: Whether the task is judged by its accuracy in per cent, and not by its loss.
         steps: The local steps of a round.
         is_pretrained: Whether the model is a large one, which is only fine-tuned briefly.
+        optimizer_groups: The options of the parameters that differ from the others, by name.
     """
 
     data: Callable[[Path], Dataset]
@@ -82,6 +89,7 @@ class Task:
     by_accuracy: bool = False
     steps: int = 5
     is_pretrained: bool = False
+    optimizer_groups: Mapping[str, Any] = field(default_factory=dict)
 
 
 TASKS: Final[Mapping[str, Task]] = {
@@ -102,8 +110,45 @@ TASKS: Final[Mapping[str, Task]] = {
     "regression": Task(
         _regression,
         partial(nn.Linear, _FEATURES, _OUTPUTS, bias=False),
-        {"partition": "shuffle"},
+        _SHUFFLED,
         {"SGD": 0.1 * _OUTPUTS, "Adam": 0.01},  # The loss is a mean over the outputs.
+    ),
+    "factors": Task(small.ratings, small.Factors, _SHUFFLED, {"Adam": 0.05}, steps=10),
+    "pooled": Task(small.padded_sentences, small.BagOfWords, _SHUFFLED, {"Adam": 0.02}, by_accuracy=True),
+    "physical": Task(
+        small.measurements,
+        small.CorrectedLaw,
+        _SHUFFLED,
+        {"Adam": 0.005},
+        optimizer_groups={"k": {"lr": 1e-5}},
+    ),
+    "siren": Task(small.waves, small.Siren, _SHUFFLED, {"Adam": 5e-4}),
+    "surrogate": Task(small.smooth_function, small.surrogate, _SHUFFLED, {"Adam": 0.005}, steps=10),
+    "normed": Task(
+        small.small_digits,
+        small.normed_cnn,
+        {"partition": {"name": "dirichlet", "alpha": 0.5}},
+        {"SGD": 0.2},
+        by_accuracy=True,
+    ),
+    "adapters": Task(small.shifted_layer, small.Adapters, _SHUFFLED, {"Adam": 0.002}),
+    "raw": Task(
+        small.raw_columns, partial(nn.Linear, 64, 8), _SHUFFLED, {"Adam": 0.01}, by_accuracy=True, steps=10
+    ),
+    "separable": Task(
+        small.separable_classes,
+        partial(mlp, (30,), 5, hidden=(64,)),
+        _SHUFFLED,
+        {"Adam": 0.01},
+        by_accuracy=True,
+    ),
+    "table": Task(
+        small.unscaled_table,
+        partial(mlp, (30,), 2, hidden=(64,)),
+        _SHUFFLED,
+        {"Adam": 0.001},
+        by_accuracy=True,
+        steps=10,
     ),
     "resnet": Task(
         pretrained.full_size_fashion,
@@ -121,8 +166,21 @@ TASKS: Final[Mapping[str, Task]] = {
 }
 
 
+class _Watcher(Callback):
+    """Sees each party's update, which rules out step-ahead error feedback."""
+
+    def on_trained(self, *_: Any, **__: Any) -> None:
+        """Do nothing."""
+
+
 class Case(NamedTuple):
-    """One kind of run, with a party on each rank. With several ``nodes``, it compresses in two levels."""
+    """One kind of run, with a party on each rank.
+
+    Attributes:
+        nodes: With several, the run compresses in two levels.
+        steps: The local steps of a round, or None for those of the task.
+        is_watched: Whether a callback keeps the parties from starting ahead.
+    """
 
     task: str
     rounds: int
@@ -131,6 +189,8 @@ class Case(NamedTuple):
     codec: str
     ranks: int = RANKS
     nodes: int = 1
+    steps: int | None = None
+    is_watched: bool = False
 
     def config(self, seed: int) -> Config:
         """Return the configuration of a silent run that is evaluated once, or raise ConfigError."""
@@ -139,14 +199,16 @@ class Case(NamedTuple):
         optimizer = {"name": self.optimizer, "lr": task.rates[self.optimizer] / (10 if lowered else 1)}
         optimizer |= {"fused": True} if task.is_pretrained else {}  # Unfused Adam takes half of a step.
         training = {"batch_size": task.batch_size, "executor": "loop"}
-        local_steps = {} if self.strategy == "fedsgd" else {"steps": task.steps, "optimizer": optimizer}
+        if self.strategy != "fedsgd":
+            training["steps"] = self.steps or task.steps
+            training |= {"optimizer": optimizer, "optimizer_groups": task.optimizer_groups}
         levels = 1 if self.codec == DENSE else min(self.nodes, 2)
         settings = {
             "seed": seed,
             "parties": self.ranks,
             "rounds": self.rounds,
             "strategy": self.strategy,
-            "training": training | local_steps,
+            "training": training,
             "exchange": {"codec": CODECS.get(self.codec, DENSE), "levels": levels},
             "evaluate": {"every": self.rounds, "parties": False},
             "checkpoint": {"every": None},
@@ -163,28 +225,76 @@ class Case(NamedTuple):
         )
 
 
-def final_score(case: Case, seed: int, fashion: Path) -> float:
-    """Train a case, and return the final accuracy in per cent or the final loss."""
-    task, config = TASKS[case.task], case.config(seed)
-    dataset = task.data(fashion)
-    with tempfile.TemporaryDirectory() as folder:
+class Run(NamedTuple):
+    """The end of one run.
 
-        def rank(transport: Transport) -> float:
-            result = train(
-                config, model=task.model, dataset=dataset, run_dir=Path(folder, "run"), transport=transport
+    Attributes:
+        score: The accuracy in per cent, or the loss if the task is judged by that.
+        loss: The test loss.
+        noise: The share by which 1-bit's noise moved the final loss, if the run measured that.
+        warns: Whether a warning recommended 4 bits.
+        warns_of_noise: Whether such a warning was about the measured noise.
+    """
+
+    score: float
+    loss: float
+    noise: float | None = None
+    warns: bool = False
+    warns_of_noise: bool = False
+
+
+@contextmanager
+def _logged(name: str) -> Iterator[list[logging.LogRecord]]:
+    """Collect the records of the logger ``name`` and of its children."""
+    handler = BufferingHandler(capacity=sys.maxsize)
+    logging.getLogger(name).addHandler(handler)
+    try:
+        yield handler.buffer
+    finally:
+        logging.getLogger(name).removeHandler(handler)
+
+
+def train_case(case: Case, seed: int, fashion: Path) -> Run:
+    """Train a case through :func:`hpc_fl.train`."""
+    task = TASKS[case.task]
+    config = case.config(seed)
+    dataset = task.data(fashion)
+    with tempfile.TemporaryDirectory() as folder, _logged("hpc_fl") as records:
+        run_dir = Path(folder, "run")
+
+        def rank(transport: Transport) -> Result:
+            callbacks = [_Watcher()] if case.is_watched else []
+            return train(
+                config,
+                model=task.model,
+                dataset=dataset,
+                run_dir=run_dir,
+                transport=transport,
+                callbacks=callbacks,
             )
-            return 100 * (result.accuracy or 0.0) if task.by_accuracy else result.loss
 
         # The dense result does not depend on the ranks, beyond rounding.
         ranks = 1 if case.codec == DENSE else case.ranks
-        return run_ranks(ranks, rank, _SECONDS, hosts=[one * case.nodes // ranks for one in range(ranks)])[0]
+        result = run_ranks(ranks, rank, _SECONDS, hosts=[one * case.nodes // ranks for one in range(ranks)])[
+            0
+        ]
+        last_round = read_jsonl(run_dir / "metrics.jsonl")[-1]
+    warnings = [text for one in records if TRAIN.four_bits in (text := one.getMessage())]
+    return Run(
+        score=100 * (result.accuracy or 0.0) if task.by_accuracy else result.loss,
+        loss=result.loss,
+        noise=last_round.get("codec_noise"),
+        warns=bool(warnings),
+        warns_of_noise=any("noise" in text for text in warnings),
+    )
+
+
+def final_score(case: Case, seed: int, fashion: Path) -> float:
+    """Train a case, and return the final accuracy in per cent or the final loss."""
+    return train_case(case, seed, fashion).score
 
 
 def score_and_alarm(case: Case, seed: int, fashion: Path) -> tuple[float, bool]:
     """Return :func:`final_score`, and whether the oscillation guard has acted."""
-    logger, warnings = logging.getLogger(delay.__name__), BufferingHandler(capacity=case.rounds + 1)
-    logger.addHandler(warnings)
-    try:
-        return final_score(case, seed, fashion), bool(warnings.buffer)
-    finally:
-        logger.removeHandler(warnings)
+    with _logged(delay.__name__) as alarms:
+        return final_score(case, seed, fashion), bool(alarms)

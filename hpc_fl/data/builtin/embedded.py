@@ -44,13 +44,18 @@ def breast_cancer(*, holdout: int = 114) -> Dataset:
     Raises:
         DataError: If scikit-learn is not installed, or ``holdout`` leaves a part empty.
     """
-    rows = _table("breast_cancer.csv", "load_breast_cancer", header_lines=1)
-    x, y = rows[:, :-1], rows[:, -1].astype(np.int64)
+    x, y = raw_breast_cancer()
     train, test = stratified_split(y, holdout)
     std = x[train].std(axis=0)
     std[std == 0] = 1.0
     x = ((x - x[train].mean(axis=0)) / std).astype(np.float32)
     return _dataset("breast_cancer", x, y, train, test)
+
+
+def raw_breast_cancer() -> tuple[Array, Int64Array]:
+    """Return the features (569, 30) of :func:`breast_cancer` as they were measured, and the labels."""
+    rows = _table("breast_cancer.csv", "load_breast_cancer", header_lines=1)
+    return rows[:, :-1], rows[:, -1].astype(np.int64)
 
 
 def _dataset(name: str, x: Array, y: Int64Array, train: Int64Array, test: Int64Array) -> Dataset:
