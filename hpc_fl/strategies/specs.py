@@ -73,6 +73,11 @@ class StrategySpec:
     lazy: ClassVar[bool] = False
     pairwise: ClassVar[bool] = False
 
+    @classmethod
+    def is_of_family(cls, *families: Family) -> bool:
+        """Return whether any base class has one of the ``families``. A user's class may combine several."""
+        return any(vars(base).get("family") in families for base in cls.__mro__)
+
 
 @dataclass(frozen=True, kw_only=True)
 class GlobalModelSpec(StrategySpec):

@@ -59,9 +59,9 @@ class Checkpointer:
         self._spread = context.stages is not None and any(allgather_json(self._world, spread))
         self._model_file: Path | None = None
         self._host_tensors: dict[str, Tensor] = {}
-        family = getattr(rounds, "strategy", config.strategy.spec).family
+        strategy = getattr(rounds, "strategy", config.strategy.spec)
         # These runs end with another module than the one that they train.
-        assembles = config.mode is Mode.VERTICAL or family == "ensemble"
+        assembles = config.mode is Mode.VERTICAL or strategy.is_of_family("ensemble")
         self._frozen = FrozenWeights(context, {} if assembles else frozen_keys(context))
         self._has_stored_frozen = False
 

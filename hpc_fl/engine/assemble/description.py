@@ -14,6 +14,7 @@ from hpc_fl.comm.mpi.library import hidden_mpi_warning
 from hpc_fl.comm.runtime import is_torch
 from hpc_fl.config import Config
 from hpc_fl.config.aggregators import Robust
+from hpc_fl.config.modes import Mode
 from hpc_fl.core.slots import running_statistics
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.engine.assemble.context import RunContext
@@ -27,10 +28,12 @@ from hpc_fl.engine.assemble.models.stages import (
     pipeline_notice,
     unsharded_warning,
 )
+from hpc_fl.engine.assemble.parts import make_strategy, streams
 from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.models.frozen_norms import held_norms
 from hpc_fl.parallel.split import host_memory_warning
+from hpc_fl.strategies import Strategy
 from hpc_fl.training.executors.batched import VmapExecutor
 from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per_parameter
 
@@ -87,6 +90,7 @@ def run_notices(context: RunContext) -> Iterator[str]:
     yield from _on_model_parallelism(context)
     yield from _on_optimizer(context)
     yield from _on_exchange(context)
+    yield from _on_streaming(config)
     if config.training.local is not None and keeps_metrics_private(config):
         yield "training.local: only the loss is recorded, because other metrics would describe single parties"
     if config.evaluate.estimate and not config.estimates_mean:
@@ -154,6 +158,17 @@ def _on_model_parallelism(context: RunContext) -> Iterator[str]:
         yield (
             "BatchNorm normalises each micro-batch by itself. Lower parallel.microbatches for results that "
             "are closer to those of the unsplit model."
+        )
+
+
+def _on_streaming(config: Config) -> Iterator[str]:
+    if config.mode is Mode.GOSSIP:
+        return
+    strategy = make_strategy(config)
+    if streams(strategy) and type(strategy).hook is not Strategy.hook:
+        yield (
+            f"warning: streaming does not call the hook of {type(strategy).__name__}, so local steps get no "
+            "correction, such as FedProx's term. If they need one, use fragments: 1 and delay: 0."
         )
 
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from inspect import signature
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 import torch
@@ -144,6 +144,12 @@ def make_strategy(config: Config) -> strategies.Strategy:
         strategy, strategies.Strategy, config.strategy, "exchange.topology, which it is for"
     )
     return strategy
+
+
+def streams(strategy: strategies.Strategy) -> bool:
+    """Return whether a strategy streams fragments. The configuration cannot know that of a user's DiLoCo."""
+    outer = cast(strategies.DiLoCo, strategy)
+    return strategy.is_of_family("outer_optimizer") and bool(outer.fragments > 1 or outer.delay)
 
 
 def personal_patterns(config: Config) -> tuple[str, ...]:

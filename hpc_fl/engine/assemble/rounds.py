@@ -19,7 +19,7 @@ from hpc_fl.engine.assemble.exchanges.link_saving import warn_of_full_link
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties, warn_of_few_sites
 from hpc_fl.engine.assemble.exchanges.step_ahead import start_ahead
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
-from hpc_fl.engine.assemble.parts import make_decentralised, make_strategy
+from hpc_fl.engine.assemble.parts import make_decentralised, make_strategy, streams
 from hpc_fl.engine.assemble.party_weights import weighting_arguments
 from hpc_fl.engine.assemble.privacy import as_trial
 from hpc_fl.engine.assemble.scheduler import make_scheduler
@@ -99,10 +99,8 @@ def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:
     if context.config.mode is Mode.GOSSIP:
         return _gossip(context, measured)
     strategy = make_strategy(context.config)
-    # A user's subclass of DiLoCo can stream too, which the configuration cannot know.
-    outer = cast(DiLoCo, strategy)
-    if strategy.family == "outer_optimizer" and (outer.fragments > 1 or outer.delay):
-        return _streaming(context, outer, measured)
+    if streams(strategy):
+        return _streaming(context, cast(DiLoCo, strategy), measured)
     return _global_model(context, strategy, measured)
 
 
@@ -181,7 +179,7 @@ def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums
     if strategy.sums_updates and allows_absent_sites(config):
         lossless = not config.exchange.compresses
         yield StateRestart(context.parties.sizes.tolist(), lossless, prints=context.transport.rank == 0)
-    if strategy.family == "distillation":
+    if strategy.is_of_family("distillation"):
         parts = context.work, context.parties, context.transport, context.ledger, context.spans
         yield make_distillation(cast(Distil, strategy), model, *parts)
     if config.training.prune is not None:

@@ -40,14 +40,23 @@ def strategy_of(given: AnyStrategy | str | None, *, gossips: bool) -> AnyStrateg
         and spec.any_local_steps
         and not (spec.keeps_optimizer or spec.pairwise)
     }
+    if not gossips:
+        table = {name: kind for name, kind in table.items() if _only_steps(kind)}
     if given is None or (isinstance(given, str) and given in table):
         return table[given or next(iter(table))]()
     if isinstance(given, str) or type(given) not in table.values() or getattr(given, "overlap", False):
         raise ConfigError(
             f"strategy: got {given!r} {'with' if gossips else 'without'} a topology, expected one of "
-            f"{', '.join(table)}. The others change the local loop, so they need hpc_fl.train."
+            f"{', '.join(table)}. The others change the local loop or what is sent, so they need "
+            "hpc_fl.train."
         )
     return given
+
+
+def _only_steps(kind: type[AnyStrategy]) -> bool:
+    """Return whether a strategy sends the plain update and applies it by ``step``, as a script does."""
+    base = strategies.Strategy
+    return all(getattr(kind, name) == getattr(base, name) for name in ("report", "travels", "apply"))
 
 
 def topology_of(given: graphs.Topology | str, parties: int) -> graphs.Topology:

@@ -12,14 +12,16 @@ import torch
 from laws import interfaces
 from laws.training_laws import config, params_of, run
 
+import hpc_fl
 from hpc_fl import optimizers
 from hpc_fl.collectives.plan import prefers_two_levels
-from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import BF16, QSGD, Codec, OneBit, TopK
 from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
 from hpc_fl.errors import ConfigError
 from hpc_fl.horovod.compressors import Encoding
-from hpc_fl.strategies import FedAvg, FedAvgM, Strategy
+from hpc_fl.optimizers.parties.settings import strategy_of
+from hpc_fl.strategies import DiLoCo, Ensemble, FedAvg, FedAvgM, FedProx, Strategy
 from hpc_fl.strategies.delay import momentum_of
 
 TESTS = Path(__file__).parents[2]
@@ -185,3 +187,39 @@ def test_a_subclass_inherits_no_privacy_claim(own):
     config(**plain, exchange=noise)
     with pytest.raises(ConfigError, match="test_declarations"):
         config(**plain | own | {"exchange": noise | own.get("exchange", {})})
+
+
+@dataclass(frozen=True)
+class ProximalDiLoCo(FedProx, DiLoCo):
+    mu: float = 0.0
+    step = DiLoCo.step
+
+
+@dataclass(frozen=True)
+class ProximalEnsemble(FedProx, Ensemble):
+    mu: float = 0.0
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("name", "kind", "options"),
+    [
+        ("diloco", "ProximalDiLoCo", {"lr": 0.7, "fragments": 2, "delay": 1}),
+        ("ensemble", "ProximalEnsemble", {}),
+    ],
+)
+def test_a_strategy_with_two_bases_keeps_the_rounds_of_the_second(name, kind, options, caplog):
+    def loss(strategy):
+        asked = config(strategy=strategy, training={"steps": 4, "executor": "loop"})
+        return hpc_fl.train(asked, transport=solo()).loss
+
+    assert loss({"name": f"{__name__}:{kind}", "args": options}) == loss({"name": name, **options})
+    assert caplog.text.count("does not call the hook") == (name == "diloco")
+
+
+@pytest.mark.parametrize("member", ["report", "travels", "apply"])
+def test_a_script_refuses_a_built_in_strategy_that_needs_more_than_its_step(member, monkeypatch):
+    assert strategy_of("fedavgm", gossips=False) == FedAvgM()
+    monkeypatch.setattr(FedAvgM, member, object())
+    with pytest.raises(ConfigError, match=r"need hpc_fl\.train"):
+        strategy_of("fedavgm", gossips=False)

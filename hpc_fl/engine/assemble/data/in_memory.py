@@ -42,7 +42,7 @@ def options_needing_random_access(config: Config) -> list[str]:
             "training.steps_by without training.speeds": bool(training.steps_by and training.speeds is None),
             "cohort: power_of_choice": config.cohort.name == "power_of_choice",
             f"strategy: {config.strategy.name} with full gradients": strategy.whole_gradient,
-            "strategy: distil without strategy.shared": strategy.family == "distillation"
+            "strategy: distil without strategy.shared": strategy.is_of_family("distillation")
             and not cast(Distil, strategy).shared,
             "student": config.student is not None,
         }
@@ -78,9 +78,12 @@ def require_supported_batches(
         collated: Whether a ``collate_fn`` makes the batches, so that their shapes may vary.
         classes_first: Whether a cross-entropy takes the classes from the logits' second dimension.
     """
-    family, inputs = _strategy(config).family, example.inputs
-    distilling = _chosen({"strategy: distil": family == "distillation", "student": bool(config.student)})
-    combining = [*distilling, *_chosen({"strategy: ensemble": family == "ensemble"})]
+    strategy = _strategy(config)
+    inputs = example.inputs
+    distilling = _chosen(
+        {"strategy: distil": strategy.is_of_family("distillation"), "student": bool(config.student)}
+    )
+    combining = [*distilling, *_chosen({"strategy: ensemble": strategy.is_of_family("ensemble")})]
     stacks = isinstance(inputs, Tensor) and (inputs.is_floating_point() or not collated) and not call.shifted
     stacks = stacks and example.rows == len(example)
     unmet = {

@@ -98,7 +98,7 @@ def local_obstacle(
     if model is not None and (kept := state_that_training_reads(model)):
         return f"each party keeps its own {kept[0]}"
     strategy = make_strategy(config)  # The configuration cannot know the base class of a user's strategy.
-    if strategy.paired or strategy.family in ("outer_optimizer", "distillation", "ensemble"):
+    if strategy.paired or strategy.is_of_family("outer_optimizer", "distillation", "ensemble"):
         return f"{type(strategy).__name__} ties parties to ranks"
     return None if config.comm.move_parties else _doubt(parties, callbacks)
 

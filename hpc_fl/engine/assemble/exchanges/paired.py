@@ -32,7 +32,7 @@ def tracked_buffers(config: Config, strategy: Strategy) -> tuple[str, ...]:
     """Return the buffers whose applied rows are needed and can differ from the reported ones."""
     section = config.exchange
     altered = bool(section.transforms) or section.aggregator.name != "mean"
-    if strategy.family == "distillation":  # The teachers are the models that the server has accepted.
+    if strategy.is_of_family("distillation"):  # The teachers are the models that the server has accepted.
         return ("update",) if altered or config.attack is not None else ()
     feedback, secure = section.error_feedback, section.secure
     delivers_all = not section.compresses or (section.keeps and feedback.decay == 1 and not feedback.momentum)

@@ -186,7 +186,7 @@ def score_model(context: RunContext, model: FlatModel, loss: Loss) -> Scores:
 def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: UserMetrics | None) -> Evaluator:
     """Build the evaluator of a global model, or of an ensemble. Every rank must call this."""
     targets = targets_of(context.parties.recipe, context.work.loss) if context.model.call.plain else ()
-    if strategy.family != "ensemble":
+    if not strategy.is_of_family("ensemble"):
         return make_evaluator(Evaluator, context, metrics, targets=targets)
     if context.parties.test is None:
         raise ConfigError(
