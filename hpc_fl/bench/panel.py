@@ -8,13 +8,13 @@ import json
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from importlib.metadata import version
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
 
 import numpy as np
 
-from hpc_fl import __version__
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.compression import in_processes, standard_error
 from hpc_fl.bench.compression.tasks import CODECS, DENSE, RANKS, TASKS, Case, Run, train_case
@@ -69,7 +69,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         for codec in (DENSE, *opts.names("codecs", CODECS))
     }
     release, baseline = _read_baseline(opts["baseline"], list(cases), seeds)
-    recorded: dict[str, Any] = {"release": __version__, "hardware": hardware(), "scores": {}}
+    recorded: dict[str, Any] = {"release": version("hpc_fl"), "hardware": hardware(), "scores": {}}
     _write(opts["record"], recorded)
     dense: Sequence[Run] = ()
     for title, runs in in_processes(train_case, cases, opts):

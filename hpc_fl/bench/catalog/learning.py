@@ -32,7 +32,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     }),
     "panel": Benchmark(
         "The accuracy and the warnings of compression's defaults, against the last release.",
-        15, "rows=physical,raw codecs=onebit seeds=0", {
+        10, "rows=physical,raw codecs=onebit seeds=0", {
         "rows": (None, "Rows of the panel (default: all)."),
         "codecs": ("onebit,qtopk", "Codecs besides dense."),
         "seeds": SEEDS,
