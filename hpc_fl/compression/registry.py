@@ -6,11 +6,12 @@ from pkgutil import resolve_name
 from typing import Final
 
 from hpc_fl.compression.codec import Buffer, Codec
+from hpc_fl.compression.defaults import GOSSIP, UNROTATED
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.rotated_signs import RotatedOneBit
 from hpc_fl.compression.signs import OneBit
 from hpc_fl.compression.sparse import TopK
-from hpc_fl.compression.specs import SPECS, default_options
+from hpc_fl.compression.specs import SPECS
 from hpc_fl.errors import CodecError, WireError
 
 CODECS: Final[dict[str, type[Codec]]] = {
@@ -18,7 +19,21 @@ CODECS: Final[dict[str, type[Codec]]] = {
 }
 """The built-in codec classes by configuration name."""
 BUILT_IN: Final[tuple[type[Codec], ...]] = (*CODECS.values(), RotatedOneBit)
-_BY_ID: Final = {codec.id: codec for codec in BUILT_IN}
+
+
+def _by_id(codecs: Iterable[type[Codec]]) -> dict[int, type[Codec]]:
+    """Index the codecs by their id in a payload's header. Raise CodecError if two share one."""
+    found: dict[int, type[Codec]] = {}
+    for codec in codecs:
+        if (other := found.setdefault(codec.id, codec)) is not codec:
+            raise CodecError(
+                f"{other.__name__} and {codec.__name__} both have the id {codec.id}. Give the new codec an "
+                "id that docs/algorithms/codecs.md does not list."
+            )
+    return found
+
+
+_BY_ID: Final = _by_id(BUILT_IN)
 
 
 def named_codec(
@@ -38,7 +53,8 @@ def named_codec(
         return given
     if given not in CODECS:
         raise CodecError(f"codec: got {given!r}, expected a codec or one of {', '.join(CODECS)}")
-    kind, options = CODECS[given], default_options(given, {}, gossips=gossips)
+    kind = CODECS[given]
+    options = (GOSSIP if gossips else UNROTATED).options(given, {})
     for option in fields(kind):
         if option.name == "shapes":
             options["shapes"] = tuple(map(tuple, shapes))
@@ -46,6 +62,11 @@ def named_codec(
             call = f"hpc_fl.compression.{kind.__name__}({option.name})"
             raise CodecError(f"codec: {given!r} has no default for {option.name}. Pass {call}.")
     return None if kind.sends_float32 else kind(**options)
+
+
+def with_sign_blocks(codec: Codec) -> Codec:
+    """Return ``codec``, but for a bare ``OneBit()`` what its name means in a script."""
+    return OneBit(**UNROTATED.options(OneBit.name, {})) if codec == OneBit() else codec
 
 
 def decode(payload: Payload, out: Buffer) -> None:

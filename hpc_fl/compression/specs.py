@@ -6,7 +6,6 @@ fast.
 """
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Final, Literal
 
@@ -44,6 +43,7 @@ class Spec(ValidatedOptions):
         sends_float32: Whether the payload is the buffer itself.
         half_format: The 16-bit format in which a dense allreduce may sum the buffers, if any.
         scales_signs: Whether it sends every sign with a mean magnitude, which delays nearly every element.
+        has_rotated_form: Whether it has the options of :class:`OneBitSpec`, so ``block`` may be ``auto``.
         rotates_by_round: Whether it rotates its blocks, differently in each round, so that no element waits
             for long. Parties may then start ahead under the sharded collective.
         selects_in_chunks: Whether it sends quantised values of equally many elements in each :attr:`grain`.
@@ -70,6 +70,7 @@ class Spec(ValidatedOptions):
     sends_float32: ClassVar[bool] = False
     half_format: ClassVar[Literal["fp16", "bf16"] | None] = None
     scales_signs: ClassVar[bool] = False
+    has_rotated_form: ClassVar[bool] = False
     rotates_by_round: ClassVar[bool] = False
     selects_in_chunks: ClassVar[bool] = False
     adapts_levels: ClassVar[bool] = False
@@ -269,7 +270,7 @@ class OneBitSpec(Spec):
     block: Annotated[int, Field(ge=1, lt=2**31)] | None = None
 
     name, made_by, id, size = "onebit", "signs:OneBit", 6, "ceil(n/8) + 4S"
-    lossy = coarse = scales_signs = prefers_two_levels = True
+    lossy = coarse = scales_signs = has_rotated_form = prefers_two_levels = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -469,16 +470,6 @@ class QTopKSpec(ChunksSpec):
 SPECS: Final[dict[str, type[Spec]]] = {
     one.name: one
     for one in list(vars().values())
-    if isinstance(one, type) and issubclass(one, Spec) and "id" in vars(one) and not one.rotates_by_round
+    if isinstance(one, type) and issubclass(one, Spec) and "id" in vars(one) and one is not RotatedOneBitSpec
 }
 """The specifications of all built-in codecs, by configuration name. Rotated 1-bit is a form of ``onebit``."""
-
-
-def default_options(name: str, given: Mapping[str, object], *, gossips: bool = False) -> dict[str, Any]:
-    """Return the options that a codec gets beside those ``given``, when it is chosen by its name."""
-    kind = SPECS.get(name, Spec)
-    if kind.scales_signs and not {"block", "segments"} & given.keys():
-        return {"block": SIGN_BLOCK}  # One scale for a whole buffer loses too much.
-    if issubclass(kind, SparsitySpec) and "ratio" not in given and given.get("k") is None:
-        return {"ratio": kind.gossip_ratio if gossips else USUAL_RATIO}
-    return {}

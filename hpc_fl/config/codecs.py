@@ -9,15 +9,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast, get_
 from pydantic import create_model, model_validator
 
 from hpc_fl.compression import limits, specs
-from hpc_fl.compression.specs import SPECS, Spec, default_options
+from hpc_fl.compression.defaults import AUTO_BLOCK, SECTION, UNROTATED
+from hpc_fl.compression.specs import SPECS, Spec
 from hpc_fl.config.section import Custom, Named, Section, one_of
 from hpc_fl.core.limits import Count
 from hpc_fl.errors import CodecError
 
 S = TypeVar("S", bound=Spec)
 _PERSONAL: Final = "personal"
-AUTO_BLOCK: Final = "auto"
-"""The ``block`` of 1-bit that selects its rotated form. ``RunSchema`` replaces it where that does not fit."""
 
 
 @dataclass(frozen=True)
@@ -50,7 +49,7 @@ class CodecSection(Named):
     def _default_ratio(cls, given: Any) -> Any:
         if "ratio" not in cls.model_fields or not isinstance(given, dict):
             return given
-        return default_options(cls.model_fields["name"].default, given) | given
+        return SECTION.options(cls.model_fields["name"].default, given) | given
 
     @model_validator(mode="after")
     def _check_options(self) -> Self:
@@ -77,6 +76,10 @@ class CodecSection(Named):
     def rotates(self) -> bool:
         """Whether this is 1-bit with ``block: auto``."""
         return getattr(self, "block", None) == AUTO_BLOCK
+
+    def unrotated(self) -> Self:
+        """Return this section with plain blocks in place of rotated 1-bit."""
+        return self.model_copy(update={"block": UNROTATED.block}) if self.rotates else self
 
     @property
     def spec(self) -> Spec:
@@ -106,7 +109,8 @@ class CodecSection(Named):
         if self.rotates:
             if self.options()["segments"]:
                 raise CodecError("onebit: give either segments or block")
-            return cast(S, cast(type[specs.OneBitSpec], kind).rotated())
+            one_bit = cast(type[specs.OneBitSpec], kind)
+            return cast(S, one_bit.rotated())
         known = {option.name for option in fields(kind)}
         given = {key: convert(key, option) for key, option in self.options().items()}
         return kind(**given, **{key: value for key, value in run.items() if key in known})
@@ -130,7 +134,7 @@ def _section_class(kind: type[Spec]) -> type[CodecSection]:
     }
     if kind.selects and not kind.linear:  # selects by magnitude, not at random
         keys[_PERSONAL] = bool, False
-    if kind.scales_signs:
+    if kind.has_rotated_form:
         keys["block"] = keys["block"][0] | Literal["auto"], None
     keys = {"name": (Literal[kind.name], kind.name), **keys}
     return create_model(kind.__name__, __base__=CodecSection, __doc__=kind.__doc__, **keys)
@@ -140,9 +144,8 @@ def _key_definition(option: Field[Any]) -> tuple[Any, Any]:
     """Return the pydantic (type, default) pair for a codec's option."""
     if isinstance(option.default, Spec):
         default_name = option.default.name
-        return one_of(default_name, *(SECTIONS[kind.name] for kind in get_args(option.type))), SECTIONS[
-            default_name
-        ]()
+        choices = [SECTIONS[kind.name] for kind in get_args(option.type)]
+        return one_of(default_name, *choices), SECTIONS[default_name]()
     return option.type, ... if option.default is MISSING else option.default
 
 

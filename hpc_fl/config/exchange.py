@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, field_validator, model_validator
 
-from hpc_fl.compression.specs import SIGN_BLOCK, default_options
+from hpc_fl.compression.defaults import GOSSIP, TRAIN
 from hpc_fl.config.aggregators import Aggregator, Mean
-from hpc_fl.config.codecs import AUTO_BLOCK, SECTIONS, Codec, CustomCodec
+from hpc_fl.config.codecs import SECTIONS, Codec, CustomCodec
 from hpc_fl.config.privacy import AdaptiveClipSection, ClipSection, NoiseSection, Secure
 from hpc_fl.config.section import Custom, Named, Section, expand, one_of
 from hpc_fl.core.limits import Count, Fraction, Positive, Share
@@ -227,20 +227,19 @@ class ExchangeSection(Section):
         codec = expand(given.get("codec"))
         if not isinstance(codec, dict):
             return given
-        return given | {"codec": default_options(str(codec.get("name")), codec, gossips=True) | codec}
+        return given | {"codec": GOSSIP.options(str(codec.get("name")), codec) | codec}
 
     @field_validator("codec")
     @classmethod
     def _codec_defaults(cls, codec: Codec) -> Codec:
         """Add the defaults that a section lacks on its own, as inside a chain: the block of 1-bit."""
-        defaults = default_options(codec.name, codec.model_dump(exclude_unset=True))
-        return codec.model_copy(update=defaults | {"block": AUTO_BLOCK} if "block" in defaults else defaults)
+        return codec.model_copy(update=TRAIN.options(codec.name, codec.model_dump(exclude_unset=True)))
 
     def unrotated(self) -> Self:
         """Return this section with plain blocks in place of rotated 1-bit."""
         if not self.codec.rotates:
             return self
-        return self.model_copy(update={"codec": self.codec.model_copy(update={"block": SIGN_BLOCK})})
+        return self.model_copy(update={"codec": self.codec.unrotated()})
 
     @property
     def noise(self) -> NoiseSection | None:

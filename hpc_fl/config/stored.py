@@ -15,9 +15,9 @@ from typing import Any, Final, cast
 from pydantic import ValidationError
 
 from hpc_fl.checkpoint.migrations import FORMAT, migrate_config
+from hpc_fl.compression.defaults import AUTO_BLOCK
 from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK, USUAL_RATIO
 from hpc_fl.config.aggregators import Counting, Robust
-from hpc_fl.config.codecs import AUTO_BLOCK
 from hpc_fl.config.compatibility.exchange import compares_too_few_updates, ignores_global_k
 from hpc_fl.config.compatibility.strategy import votes_over_tracked_updates
 from hpc_fl.config.exchange import ExchangeSection

@@ -11,7 +11,7 @@ from functools import reduce
 from operator import add
 from typing import Final, Self
 
-from torch import Tensor, nn
+from torch import Tensor
 
 from hpc_fl.core.flat import Segment
 from hpc_fl.core.multidevice import DeviceLayout, concatenate
@@ -28,15 +28,12 @@ class ExactRows:
     ranges: Sequence[slice] = ()
 
     @classmethod
-    def of_padding(cls, module: nn.Module, segments: Sequence[Segment], names: Sequence[str]) -> Self:
-        """Find the rows that the embeddings among consecutive ``segments`` declare by ``padding_idx``."""
-        modules, ranges = dict(module.named_modules(remove_duplicate=False)), []
+    def of(cls, segments: Sequence[Segment], names: Sequence[str], padding: Mapping[str, int]) -> Self:
+        """Locate the ``padding`` rows, which are given by parameter name, among consecutive ``segments``."""
+        ranges = []
         for segment in segments:
-            owner = modules.get(segment.name.rpartition(".")[0])
-            if not isinstance(owner, nn.Embedding | nn.EmbeddingBag) or owner.padding_idx is None:
-                continue
-            if len(segment.shape) == 2 and owner.padding_idx < segment.shape[0]:
-                start = segment.start - segments[0].start + owner.padding_idx * segment.shape[1]
+            if segment.name in padding:
+                start = segment.start - segments[0].start + padding[segment.name] * segment.shape[1]
                 ranges.append(slice(start, start + segment.shape[1]))
         return cls(names, ranges)
 

@@ -13,6 +13,7 @@ from hpc_fl.collectives.probe import measure_world
 from hpc_fl.collectives.reduction import Route
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import QSGD, Codec, LowRank, OneBit, QTopK, TopK
+from hpc_fl.compression.defaults import HOROVOD, HOROVOD_BLOCK
 from hpc_fl.compression.specs import LowRankSpec
 from hpc_fl.optimizers.delay_compensation import needs_correction
 from hpc_fl.optimizers.method import DEFAULT_RATIO, Method
@@ -77,7 +78,7 @@ class Encoding:
             return LowRank(self.codec.rank, tuple(shapes))
         n = sum(map(prod, shapes))
         chosen = choose_codec(measure_world(transport), n, shapes, per_step=True)
-        options = {"block": 256} if chosen.codec == OneBit.name else chosen.options
+        options = {**HOROVOD.options(chosen.codec, chosen.options), **chosen.options}
         codec = Candidate(chosen.codec, options).made(n, shapes)
         assert codec is not None
         return codec
@@ -136,7 +137,7 @@ class Compression:
         return Encoding(QTopK(), route=Route(levels))
 
     @staticmethod
-    def onebit(block: int = 256, *, levels: int | None = None) -> Encoding:
+    def onebit(block: int = HOROVOD_BLOCK, *, levels: int | None = None) -> Encoding:
         """Return 1-bit quantisation, which sends signs and one mean magnitude per ``block`` elements."""
         return Encoding(OneBit(block=block), route=Route(levels))
 

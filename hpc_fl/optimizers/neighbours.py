@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import Codec, Identity, OneBit
+from hpc_fl.compression import Codec, Identity
 from hpc_fl.compression.arrays import all_finite, as_array
-from hpc_fl.compression.specs import SIGN_BLOCK
+from hpc_fl.compression.registry import with_sign_blocks
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -82,7 +82,7 @@ class NeighbourGossip:
         plain = TrainingMixers(codec, period=1 if schedule.static else None, step=step)
         self._plain = Choice(plain, plain)
         """The method of the first releases, which their saved states and an explicit ``step`` keep."""
-        codec = OneBit(block=SIGN_BLOCK) if codec == OneBit() else codec
+        codec = with_sign_blocks(codec)
         self._run = GossipRun(codec, len(params), schedule, strategy, local_momentum, is_per_step=is_per_step)
         self._has_begun = self._is_restored = False
         self._exchange = self._connect(choose(self._run) if step is None else self._plain)

@@ -22,7 +22,7 @@ from hpc_fl.config import Config, make_config
 from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.data import Dataset, from_arrays, text
 from hpc_fl.engine.assemble.exchanges import delay
-from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
+from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.session import Result, train
 from hpc_fl.models import mlp
@@ -220,9 +220,9 @@ class Case(NamedTuple):
     def warns(self) -> bool:
         """Return whether such a run warns at its start that compression may cost accuracy."""
         config = self.config(0)
-        return any(
-            delay.accuracy_warnings(config, self.ranks, starts_ahead=may_step_ahead(config, self.ranks))
-        )
+        hook = "on_trained" if self.is_watched else None
+        plan = plan_compression(config, self.ranks, watching_hook=lambda: hook)
+        return any(delay.accuracy_warnings(config, self.ranks, starts_ahead=plan.starts_ahead))
 
 
 class Run(NamedTuple):

@@ -47,9 +47,10 @@ class QuantisedSum(Compressed):
         if excess > _NOTABLE_EXCESS and ranks > 1 and self._transport.rank == 0:
             warn_once(
                 f"{self.codec} on {ranks}",
-                f"The exact sum of {self.codec.name} over {ranks} ranks sends about {excess:.1f} times the "
+                f"The exact sum of {self.codec.name} over {ranks} ranks sends at most {excess:.1f} times the "
                 "bytes of rotated 1-bit, because every rank receives every payload. 1-bit sends less: use "
-                "exchange.codec=onebit, or OneBit.rotated() in a script.",
+                'exchange.codec=onebit, or "onebit" in a script, whose plain blocks take up to 1.4 times '
+                "those bytes.",
             )
 
     @classmethod

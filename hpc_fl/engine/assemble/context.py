@@ -33,6 +33,7 @@ from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.site_division import is_by_site, with_sites_as_parties
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
 from hpc_fl.engine.assemble.exchanges.codec import with_own_codec_collective
+from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.models.changing_frozen import changing_frozen_notices
 from hpc_fl.engine.assemble.models.devices import main_device
@@ -59,7 +60,7 @@ from hpc_fl.engine.assemble.training.work import (
     with_speeds,
 )
 from hpc_fl.engine.callbacks.base import Callback
-from hpc_fl.engine.callbacks.group import implemented_hooks
+from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.topology import Schedule
 from hpc_fl.parallel import Split
@@ -109,6 +110,7 @@ class RunContext:
         continues: Whether the run continues from a checkpoint or a commit, and not from the model as built.
         training_placement: Whether each cohort is divided among the ranks, and if not, why.
         own_hooks: Whether one of the user's callbacks on this rank sees local training.
+        compression: The encoding, and whether parties start ahead.
     """
 
     config: Config
@@ -140,6 +142,7 @@ class RunContext:
     continues: bool = False
     training_placement: TrainingPlacement = field(default_factory=TrainingPlacement)
     own_hooks: bool = False
+    compression: CompressionPlan = field(default_factory=CompressionPlan)
 
     @property
     def record(self) -> PrivacyRecord:
@@ -243,7 +246,7 @@ def make_context(
         del opened
         given = _FromPython(model is not None, local, own_schedule, callbacks)
         with deterministic_cudnn([device], enabled=asked.deterministic):  # Executors are timed here.
-            placed = place_model(asked, built, parties, world, transport, party, before)
+            placed = place_model(asked, built, parties, world, transport, party, before, callbacks)
             context = _with_training(placed, read, world, transport, party, spans, given)
         context.parties.start()
     except BaseException:
@@ -286,7 +289,7 @@ class _FromPython:
 
     @property
     def own_hooks(self) -> bool:
-        return bool(implemented_hooks(self.callbacks, ("step_hook", "on_trained")))
+        return bool(implemented_hooks(self.callbacks, TRAINING_HOOKS))
 
 
 def _with_training(
@@ -348,6 +351,7 @@ def _with_training(
         own_model=given.own_model,
         training_placement=training_placement,
         own_hooks=given.own_hooks,
+        compression=placed.compression,
         why_codec=placed.why_codec,
         schedule=schedule,
         ledger=ledger,
@@ -382,7 +386,8 @@ def _plan_training(
     if placed.before.resets_adafactor and work.optimizer.name == "Adafactor":
         work = replace(work, keep_optimizer=False)
     if not placed.before.fixed_groups:
-        buffers = RunBuffers(config, built, flat.device, len(parties.store.party_ids), transport.size)
+        hosted = len(parties.store.party_ids)
+        buffers = RunBuffers(config, built, flat.device, hosted, transport.size, placed.compression)
         work = with_group_size(work, buffers, parties.store, transport.local_size)
     require_usable_groups(work.optimizer, flat)
     if config.training.steps_by is not None and config.training.speeds is None:

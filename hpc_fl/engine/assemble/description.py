@@ -21,7 +21,6 @@ from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.exchanges.delay import accuracy_warnings, codec_is_idle
 from hpc_fl.engine.assemble.exchanges.gossip import gossip_notices
 from hpc_fl.engine.assemble.exchanges.host_copies import host_copy_warnings
-from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
 from hpc_fl.engine.assemble.models.devices import why_unsharded
 from hpc_fl.engine.assemble.models.stages import (
     options_with_partial_norms,
@@ -41,11 +40,6 @@ from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per
 def describe_run(context: RunContext) -> dict[str, str]:
     """Return short descriptions of the run's data, model and methods, by topic."""
     config, choice = context.config, context.executor_choice
-    why_codec = (
-        "encodes nothing on one rank"
-        if codec_is_idle(context.config, context.transport.size)
-        else context.why_codec
-    )
     unpartitioned = config.data.local and context.parties.linked is None
     return {
         **({} if context.schedule is None else {"topology": _describe_topology(context.schedule, config)}),
@@ -53,7 +47,7 @@ def describe_run(context: RunContext) -> dict[str, str]:
         "partition": "each rank's own" if unpartitioned else config.partition.name,
         "model": type(context.model.module).__name__ if context.own_model else config.model.name,
         "strategy": config.strategy.name,
-        "codec": config.exchange.codec.name + (f" ({why_codec})" if why_codec else ""),
+        "codec": _describe_codec(context),
         **({} if config.exchange.secure is None else {"aggregation": "secure"}),
         "executor": f"{choice.name} ({choice.reason})",
         **({"placement": str(context.training_placement)} if context.world.size > 1 else {}),
@@ -61,6 +55,14 @@ def describe_run(context: RunContext) -> dict[str, str]:
         "device": ", ".join(map(str, context.model.devices)),
         "threads": str(torch.get_num_threads()),
     }
+
+
+def _describe_codec(context: RunContext) -> str:
+    name = context.config.exchange.codec.name
+    if codec_is_idle(context.config, context.transport.size):
+        return f"{name} (encodes nothing on one rank)"
+    remarks = "; ".join(filter(None, [*context.compression.remarks(), context.why_codec]))
+    return f"{name} ({remarks})" if remarks else name
 
 
 def _describe_topology(schedule: Schedule, config: Config) -> str:
@@ -198,8 +200,7 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
             f"one rank: nothing is sent, so {exchange.codec.name} encodes nothing and this run is dense. "
             "Start more ranks with -n 2, or encode each party's update with exchange.collective=allgather."
         )
-    is_allowed = not (context.own_hooks or context.before.starts_from_global_model)
-    starts_ahead = is_allowed and may_step_ahead(context.config, context.transport.size)
+    starts_ahead = context.compression.starts_ahead
     yield from accuracy_warnings(context.config, context.transport.size, starts_ahead=starts_ahead)
     updates, rule = context.config.expected_updates, exchange.aggregator
     if isinstance(rule, Robust) and rule.is_mean(updates):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +23,8 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan, plan_compression
+from hpc_fl.engine.assemble.exchanges.step_ahead import watching_hook
 from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
@@ -39,6 +41,7 @@ from hpc_fl.engine.assemble.models.stages import (
     make_stages,
 )
 from hpc_fl.engine.assemble.training.function import trained_by_function
+from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.errors import ConfigError
 from hpc_fl.parallel import Split
 
@@ -55,6 +58,7 @@ class PlacedModel:
     stages: Split | None
     identity: ModelIdentity
     before: ResumeInfo
+    compression: CompressionPlan
 
 
 def module_for_parties(
@@ -97,11 +101,15 @@ def place_model(
     transport: Transport,
     party: Transport | None,
     before: ResumeInfo,
+    callbacks: Sequence[Callback],
 ) -> PlacedModel:
-    """Check that the model fits, and put it whole or split on this rank's devices."""
+    """Plan the compression, check that the model fits, and put it whole or split on this rank's devices."""
     workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
     config, why_codec = _with_parties_and_codec(asked, parties, built.shared_shapes, world)
-    footprint = RunBuffers(config, built, device, len(parties.store.party_ids), transport.size).footprint()
+    hook = partial(watching_hook, callbacks, transport)
+    compression = plan_compression(config, transport.size, built.module, before=before, watching_hook=hook)
+    hosted = len(parties.store.party_ids)
+    footprint = RunBuffers(config, built, device, hosted, transport.size, compression).footprint()
     if workers is None:
         require_whole_fit(built.module, footprint, device, declare(world, MACHINE))
         built = materialized(built)
@@ -123,7 +131,8 @@ def place_model(
             chosen = config.parallel.model_copy(update={"microbatches": stages.plan.options.microbatches})
             config = config.model_copy(update={"parallel": chosen})
     require_writable(flat.state_dict())
-    return PlacedModel(config, why_codec, parties, built, flat, stages, ModelIdentity.of(flat, party), before)
+    identity = ModelIdentity.of(flat, party)
+    return PlacedModel(config, why_codec, parties, built, flat, stages, identity, before, compression)
 
 
 def _with_parties_and_codec(

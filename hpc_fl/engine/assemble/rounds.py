@@ -121,7 +121,9 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     config, model, parties = context.config, context.model, context.parties
     opened = make_opened_sums(context)
     warn_of_few_sites(context)
-    exchange = make_exchange(replace(context.exchange_context(), opened=opened), strategy)
+    exchange = make_exchange(
+        replace(context.exchange_context(), opened=opened), strategy, context.compression
+    )
     scheduler, cohort, executor = make_scheduler(
         context.executors, context.cohort, context.executor, model, context.work, context.buffers
     )
@@ -131,8 +133,8 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         arguments["local_models"] = exchange.encoders["update"]
     if (division := context.training_placement.division) is not None:
         arguments["visits"] = Visits(division, model, context.buffers, context.transport)
-    if not context.before.starts_from_global_model:
-        arguments["ahead_by"] = start_ahead(config, exchange, own_hooks=context.own_hooks)
+    if context.compression.starts_ahead:
+        arguments["ahead_by"] = start_ahead(config, exchange)
     if strategy.whole_gradient:
         work = frozen_epoch(context.work)
         # Separate buffers, so that the extra pass does not change those of the parties.
@@ -229,7 +231,8 @@ def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | Non
     assert steps is not None
     fragments = [
         Fragment(
-            slice(part[0].start, part[-1].stop), make_exchange(context.exchange_context(), strategy, part)
+            slice(part[0].start, part[-1].stop),
+            make_exchange(context.exchange_context(), strategy, context.compression, part),
         )
         for part in split_into_fragments(model.shared_segments, strategy.fragments)
     ]

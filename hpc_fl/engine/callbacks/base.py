@@ -100,6 +100,13 @@ class Callback:
     They then run for each round in order, when the ranks of a gossip run next meet.
     """
 
+    allows_step_ahead: ClassVar[bool] = False
+    """Whether ``step_hook`` and ``on_trained`` still work if parties start ahead of the global model.
+
+    Either hook otherwise turns step-ahead error feedback off. Under it, ``params + trained.update`` is not a
+    party's model, and a step hook's ``received`` is not the global model.
+    """
+
     def register_state(self, registry: StateRegistry) -> None:
         """Register the callback's tensors, so that checkpoints save them and a resume restores them.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,6 +22,8 @@ if TYPE_CHECKING:  # The rounds package imports this module.
 
 C = TypeVar("C", bound=Callback)
 T = TypeVar("T")
+TRAINING_HOOKS: Final = ("on_trained", "step_hook")
+"""The hooks that see local training."""
 
 
 class CallbackGroup(Callback):

@@ -4,8 +4,8 @@ from pkgutil import resolve_name
 from typing import Final, TypeAlias
 
 from hpc_fl import strategies
-from hpc_fl.compression import Codec, Identity, OneBit
-from hpc_fl.compression.registry import CODECS, named_codec
+from hpc_fl.compression import Codec, Identity
+from hpc_fl.compression.registry import CODECS, named_codec, with_sign_blocks
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.gossip import topology as graphs
 from hpc_fl.strategies.specs import SPECS
@@ -20,15 +20,15 @@ _GRAPHS: Final = (
 
 def codec_of(given: Codec | str | None, *, gossips: bool) -> Codec | None:
     """Return the codec for an object or a name, or None for float32."""
-    # Here a plain OneBit() stands for its name. Each rank later puts in the shapes of its shard.
-    given = named_codec("onebit" if given == OneBit() else given, gossips=gossips)
+    # Each rank later puts in the shapes of its shard.
+    given = named_codec(given, gossips=gossips)
     if given is None or type(given) is Identity:
         return None
     if not isinstance(given, Codec):
         raise CodecError(f"codec: got {given!r}, expected a codec or one of {', '.join(CODECS)}")
     if gossips and not given.mixed_by:
         raise CodecError(f'codec: {given.name} cannot gossip. Use "onebit" or "topk", or no topology.')
-    return given
+    return with_sign_blocks(given)
 
 
 def strategy_of(given: AnyStrategy | str | None, *, gossips: bool) -> AnyStrategy:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from hpc_fl.compression import Payload, accumulate, decode
 from hpc_fl.compression.indices import max_index_bytes, read_indices, write_indices
-from hpc_fl.compression.registry import CODECS
+from hpc_fl.compression.registry import BUILT_IN
 from hpc_fl.errors import WireError
 
 N = 40
@@ -129,11 +129,10 @@ def test_indices_that_do_not_ascend_below_n_are_refused(indices: list[int]) -> N
 
 
 def test_ids_are_those_of_the_format() -> None:
-    assert [(codec.id, codec.name) for codec in CODECS.values()] == [
+    assert [(codec.id, codec.name) for codec in BUILT_IN] == [
         (0, "identity"), (1, "fp16"), (2, "bf16"), (3, "topk"), (4, "randomk"), (5, "threshold"),
         (6, "onebit"), (7, "signsgd"), (8, "qsgd"), (9, "ternary"), (10, "lowrank"), (11, "chain"),
-        (12, "chunks"),
-        (13, "qtopk"),
+        (12, "chunks"), (13, "qtopk"), (14, "onebit"),
     ]  # fmt: skip
 
 

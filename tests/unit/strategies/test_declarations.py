@@ -17,7 +17,7 @@ from hpc_fl import optimizers
 from hpc_fl.collectives.plan import prefers_two_levels
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import BF16, QSGD, Codec, OneBit, TopK
-from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
+from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.errors import ConfigError
 from hpc_fl.horovod.compressors import Encoding
 from hpc_fl.optimizers.parties.settings import strategy_of
@@ -158,7 +158,10 @@ class Ahead(FedAvgM):
 @pytest.mark.every_case
 @pytest.mark.parametrize(("kind", "is_ahead"), [("Inherits", False), ("FedAvgM", False), ("Ahead", True)])
 def test_a_users_strategy_starts_from_the_global_model_unless_it_declares_otherwise(kind, is_ahead):
-    assert may_step_ahead(config(strategy=f"{__name__}:{kind}", exchange={"codec": "topk"}), 2) == is_ahead
+    assert (
+        plan_compression(config(strategy=f"{__name__}:{kind}", exchange={"codec": "topk"}), 2).starts_ahead
+        == is_ahead
+    )
 
 
 @pytest.mark.every_case

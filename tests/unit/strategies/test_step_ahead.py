@@ -13,7 +13,7 @@ from hpc_fl.bench.compression.tasks import Case, final_score
 from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit, TopK, decode
-from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
+from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.strategies import DiLoCo, FedAdam, FedAvg, FedAvgM
 from hpc_fl.strategies.step_ahead import write_shift
@@ -45,9 +45,14 @@ class Inspector(Callback):
         """Stand for code that takes ``params + trained.update`` for a party's model."""
 
 
+class Observer(Inspector):
+    allows_step_ahead = True
+
+
 @pytest.mark.every_case
 @pytest.mark.parametrize(
-    ("switch", "callbacks", "share"), [(None, [], 0.15), (False, [], 0), (None, [Inspector()], 0)]
+    ("switch", "callbacks", "share"),
+    [(None, [], 0.15), (False, [], 0), (None, [Inspector()], 0), (None, [Observer()], 0.15)],
 )
 def test_parties_start_ahead_unless_it_is_off_or_a_rank_inspects_them(switch, callbacks, share, tmp_path):
     asked = hpc_fl.make_config({
@@ -144,8 +149,8 @@ def test_the_shift_follows_the_servers_gain_up_to_a_stable_bound(strategy, facto
     ids=["DP-SGD", "clipping", "own training", "overlap", "unrotated", "FedProx", "own strategy"],
 )
 def test_private_runs_own_code_and_unmeasured_methods_start_from_the_global_model(changes):
-    assert may_step_ahead(config(exchange={"codec": "topk"}), 2)
-    assert not may_step_ahead(config(**{"exchange": {"codec": "topk"}} | changes), 2)
+    assert plan_compression(config(exchange={"codec": "topk"}), 2).starts_ahead
+    assert not plan_compression(config(**{"exchange": {"codec": "topk"}} | changes), 2).starts_ahead
 
 
 @pytest.mark.parametrize(

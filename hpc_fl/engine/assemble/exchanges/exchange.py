@@ -24,6 +24,7 @@ from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.core.flat import STATISTICS, Segment
 from hpc_fl.engine.assemble.exchanges.aggregation import make_aggregator, make_statistics_rule
 from hpc_fl.engine.assemble.exchanges.codec import declared_codec, make_codec, uses_feedback
+from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
 from hpc_fl.engine.assemble.exchanges.delay import compensation_options
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.paired import (
@@ -81,13 +82,17 @@ def sparse_scheme(section: ExchangeSection) -> str:
 
 
 def make_exchange(
-    context: ExchangeContext, strategy: Strategy, segments: Sequence[Segment] | None = None
+    context: ExchangeContext,
+    strategy: Strategy,
+    plan: CompressionPlan,
+    segments: Sequence[Segment] | None = None,
 ) -> Exchange:
     """Build the configured exchange, with its buffers on the model's devices. Every rank must call it.
 
     Args:
         context: The model and the ranks that the exchange serves.
         strategy: The strategy, which names the buffers that are sent.
+        plan: The encoding, and what bypasses it.
         segments: The consecutive parameters that this exchange covers. None means all shared parameters.
 
     Raises:
@@ -100,15 +105,12 @@ def make_exchange(
     layouts = dict.fromkeys(strategy.travels, model.layout[start:stop])
     if model.buffer_segments:
         layouts[STATISTICS] = model.layout[model.trainable :]
-    config, attack = context.config, context.config.attack
-    tracked, exact = tracked_buffers(config, strategy), ExactRows()
-    if config.exchange.codec.rotates and config.exchange.noise is None:  # Privacy noise covers every row.
-        exact = ExactRows.of_padding(model.module, parameters, strategy.travels)
-    if exact.ranges and (tracked or attack is not None):
-        # The parties' accounts and a simulated attack must see all of an update in one buffer. Plain blocks
-        # disturb the padding less than a rotation does.
-        config, exact = config.model_copy(update={"exchange": config.exchange.unrotated()}), ExactRows()
-        context = replace(context, config=config)
+    codec = plan.codec_of(one.name for one in parameters)
+    section = context.config.exchange.model_copy(update={"codec": codec})
+    config = context.config.model_copy(update={"exchange": section})
+    context = replace(context, config=config)
+    tracked = tracked_buffers(config, strategy)
+    exact = ExactRows.of(parameters, strategy.travels, plan.padding)
     layouts = exact.layouts(layouts)
     lengths = {name: layout.n for name, layout in layouts.items()}
     options: dict[str, Any] = {
@@ -125,8 +127,8 @@ def make_exchange(
         options["damping"] = dict.fromkeys(paired_buffers(config, strategy) if damping < 1 else (), damping)
     if config.exchange.secure is None:
         options |= compensation_options(context, strategy, tracked=bool(paired_buffers(config, strategy)))
-    if attack is not None and attack.name == "nan" and not model.shared:
-        options["failing"] = attack.parties
+    if config.attack is not None and config.attack.name == "nan" and not model.shared:
+        options["failing"] = config.attack.parties
     build = EXCHANGES["sharded" if config.comm.servers else config.exchange.carrier]
     plain = partial(build, _Request(context, strategy, parameters))
     if config.exchange.secure is not None or config.exchange.noise is not None:

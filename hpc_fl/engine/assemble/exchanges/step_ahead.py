@@ -1,15 +1,22 @@
 """Decides which runs use the step-ahead error feedback of :mod:`hpc_fl.strategies.step_ahead`."""
 
+from collections.abc import Sequence
+from itertools import compress
 from typing import Final, cast
 
 from hpc_fl.collectives import Compressed, DenseFirst
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.updates import UPDATES
+from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config import options as o
 from hpc_fl.config.compatibility.settings import restricted_settings
 from hpc_fl.config.modes import Mode
 from hpc_fl.engine.assemble.exchanges.delay import delay_of
-from hpc_fl.engine.assemble.parts import make_strategy
+from hpc_fl.engine.assemble.parts import make_strategy, streams
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
 from hpc_fl.exchange import Exchange, ReducedExchange
 from hpc_fl.strategies import Strategy
 
@@ -34,30 +41,49 @@ _GUARDED_GROWTH: Final = 4.0
 """Starting ahead ends the swings that hardly grow, so the guard waits for a run that blows up."""
 
 
-def may_step_ahead(config: Config, ranks: int) -> bool:
-    """Return whether a run's options allow it. Under the sharded collective, it needs a rotation."""
+def why_no_step_ahead(config: Config, ranks: int) -> str | None:
+    """Return why a run's options rule out step-ahead error feedback, or None if they allow it."""
     exchange = config.exchange
-    is_rotated = exchange.carrier == "sharded" and exchange.codec.spec.rotates_by_round
-    is_wanted = (is_rotated or exchange.carrier == "sparse") and exchange.delay_compensation is not False
-    is_plain = is_wanted and config.mode is Mode.SYNCHRONOUS and not config.data.local
-    unlisted = {one.option for one in restricted_settings(config)} - _ALLOWED
-    if is_plain and unlisted == {"strategy=custom"}:
-        # What the strategy inherits from a built-in one stands in a specification, and does not count.
-        own = (vars(kind) for kind in type(make_strategy(config)).__mro__ if issubclass(kind, Strategy))
-        unlisted = set() if next((one["steps_ahead"] for one in own if "steps_ahead" in one), 0) else unlisted
-    return is_plain and not unlisted and delay_of(config, ranks).is_long
+    if config.mode is not Mode.SYNCHRONOUS:
+        return f"of {config.mode} mode"
+    delay = delay_of(config, ranks)
+    is_rotated = exchange.codec.spec.rotates_by_round
+    reasons = {
+        "exchange.delay_compensation is false": exchange.delay_compensation is False,
+        "of data.local": config.data.local,
+        **{f"of {option}": True for option in _unlisted_options(config)},
+        "the strategy streams": streams(make_strategy(config)),
+        f"of the {exchange.carrier} collective": exchange.carrier not in ("sharded", "sparse"),
+        "the codec does not rotate": exchange.carrier == "sharded" and not is_rotated,
+        "there is no error feedback": not delay.has_residuals,
+        "the codec is not coarse": not delay.is_long,
+    }
+    return next((reason for reason, applies in reasons.items() if applies), None)
 
 
-def start_ahead(config: Config, exchange: Exchange, *, own_hooks: bool) -> Compressed | None:
-    """Return the reduction by whose residual a new run starts ahead, if any, and relax the exchange's guard.
+def _unlisted_options(config: Config) -> list[str]:
+    """Return the options that are set and not allowed. A user's strategy may declare ``steps_ahead``."""
+    # What the strategy inherits from a built-in one stands in a specification, and does not count.
+    own = (vars(kind) for kind in type(make_strategy(config)).__mro__ if issubclass(kind, Strategy))
+    declares = next((one["steps_ahead"] for one in own if "steps_ahead" in one), False)
+    allowed = _ALLOWED | {"strategy=custom"} if declares else _ALLOWED
+    return [one.option for one in restricted_settings(config) if one.option not in allowed]
 
-    Every rank must call this. ``own_hooks`` says whether a callback of this rank sees local training, and so
-    may take the global model for its start.
+
+def watching_hook(callbacks: Sequence[Callback], transport: Transport) -> str | None:
+    """Return a hook by which a callback of any rank may take the global model for a party's start.
+
+    Every rank must call this, because often only rank 0 has a callback.
     """
-    if not (isinstance(exchange, ReducedExchange) and may_step_ahead(config, exchange.transport.size)):
-        return None
-    if allgather_integers(exchange.transport, int(own_hooks)).any():
-        return None
+    watchers = [one for one in callbacks if not getattr(one, "allows_step_ahead", False)]
+    counts = [len(implemented_hooks(watchers, [hook])) for hook in TRAINING_HOOKS]
+    on_any_rank = allgather_integers(declare(transport, UPDATES), *counts).any(axis=0)
+    return next(compress(TRAINING_HOOKS, on_any_rank.tolist()), None)
+
+
+def start_ahead(config: Config, exchange: Exchange) -> Compressed:
+    """Return the reduction by whose residual the parties start ahead, and relax the exchange's guard."""
+    assert isinstance(exchange, ReducedExchange)
     if exchange.guard is not None:
         exchange.guard.growth, exchange.guard.is_bounded = _GUARDED_GROWTH, False
     found = exchange.reductions["update"]

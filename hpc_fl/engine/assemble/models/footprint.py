@@ -20,9 +20,9 @@ from hpc_fl.compression.registry import CODECS
 from hpc_fl.config import Config
 from hpc_fl.config.exchange import CHANGING, DIRECTED
 from hpc_fl.config.section import Custom
+from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
 from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
 from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
-from hpc_fl.engine.assemble.exchanges.step_ahead import may_step_ahead
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.assemble.parts import component, graph_period, make_decentralised, make_strategy
 from hpc_fl.errors import CodecError, TopologyError
@@ -69,6 +69,7 @@ class RunBuffers:
         device: The rank's main device. Messages are in host memory, so they count only on the CPU.
         hosted: The number of parties that the rank hosts.
         ranks: The number of ranks that exchange updates.
+        compression: The encoding, and whether parties start ahead.
     """
 
     config: Config
@@ -76,6 +77,7 @@ class RunBuffers:
     device: torch.device
     hosted: int
     ranks: int
+    compression: CompressionPlan
 
     def needs(self) -> list[Need]:
         """Return the buffers that exist during local training, without temporaries."""
@@ -188,7 +190,7 @@ class RunBuffers:
             copies += self._grouped  # The mean of the group.
         elif exchange.carrier in ("sharded", "vote") and self.ranks > 1:
             copies += (1 if self._on_cpu else 2) / self.ranks
-        if may_step_ahead(config, self.ranks):
+        if self.compression.starts_ahead:
             # Without running statistics or personal parameters, the start fits into the idle residual buffer,
             # unless that lacks a part: the own shard of a split model, or the other slices of a node.
             names = (name for name, _ in self.built.module.named_buffers())
@@ -377,7 +379,7 @@ class RunBuffers:
     @cached_property
     def _codec(self) -> Codec | None:
         """The built-in codec, or None for a user's own and for one that does not fit the model."""
-        section, shapes = self.config.exchange.codec, self.built.shared_shapes
+        section, shapes = self.compression.codec, self.built.shared_shapes
         if section.name not in CODECS:
             return None
         lengths = tuple(map(prod, shapes))

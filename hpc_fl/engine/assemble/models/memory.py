@@ -23,6 +23,7 @@ from hpc_fl.core.telemetry.units import format_bytes, plain_table
 from hpc_fl.data.loading.loader import LoadedSource
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.party_data import make_parties
+from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole_fit, single_layers_fit
 from hpc_fl.engine.assemble.models.footprint import Need, RunBuffers
@@ -96,8 +97,9 @@ class MemoryPlan:
         self.fallback = self._built.fallback
         peers = self.ranks // config.parallel.party_ranks
         hosts = 1 if config.data.local else max(1, peers - config.comm.servers)
+        compression = plan_compression(self._config, peers, self._built.module)
         self.buffers = RunBuffers(
-            self._config, self._built, self._device, -(-self._config.parties // hosts), peers
+            self._config, self._built, self._device, -(-self._config.parties // hosts), peers, compression
         )
 
     @property

@@ -3,9 +3,12 @@
 import pytest
 from laws.training_laws import config
 
+from hpc_fl import Callback
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit, TopK
+from hpc_fl.compression.defaults import describe_signs
 from hpc_fl.compression.registry import named_codec
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.ddp.codecs import resolve_codec
 from hpc_fl.engine.session import Session
 from hpc_fl.horovod.compressors import Compression
@@ -58,6 +61,37 @@ def test_the_choices_of_train(exchange, keys, codec, starts_ahead, tmp_path):
         return choices(session.federation.rounds)
 
     assert run_ranks(2, rank) == [(codec, starts_ahead)] * 2
+
+
+class Watcher(Callback):
+    def on_trained(self, trained, params, weights):
+        """Stand for code that reads a party's model."""
+
+
+@pytest.mark.parametrize(
+    ("exchange", "callbacks", "expected"),
+    [
+        ({}, [], "onebit (rotated, 1/30; step-ahead)"),
+        ({}, [Watcher()], "onebit (rotated, 1/30; no step-ahead, because a callback has on_trained)"),
+        (
+            {"transforms": CLIP},
+            [],
+            "onebit (rotated, 1/30; no step-ahead, because of exchange.transforms=clip)",
+        ),
+        ({"topology": "ring"}, [], "onebit (blocks of 64, 1/21; no step-ahead, because of gossip mode)"),
+        ({"codec": "topk"}, [], "topk (1% of the elements; step-ahead)"),
+        ({"codec": "bf16"}, [], "bf16"),
+    ],
+)
+def test_the_header_says_what_the_run_got(exchange, callbacks, expected, tmp_path):
+    asked = config(exchange={"codec": "onebit"} | exchange, rounds=1)
+    run_ranks(2, lambda one: Session(asked, one, run_dir=tmp_path, callbacks=callbacks * one.rank).run())
+    assert read_jsonl(tmp_path / "events.jsonl")[0]["facts"]["codec"] == expected
+
+
+@pytest.mark.parametrize(("block", "codec"), [("auto", ROTATED), (64, PLAIN), (None, OneBit())])
+def test_the_share_in_the_header_is_that_of_a_large_payload(block, codec):
+    assert describe_signs({"block": block}).endswith(f"1/{4 * 2**20 / codec.nbytes(2**20):.0f}")
 
 
 def test_the_choices_of_the_scripts():

@@ -1,0 +1,96 @@
+"""Decides once how a run compresses. The exchange, the header and the memory plan read the result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+
+from torch import nn
+
+from hpc_fl.compression.defaults import describe_signs
+from hpc_fl.config import Config
+from hpc_fl.config.codecs import SECTIONS, CodecSection
+from hpc_fl.config.modes import Mode
+from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.exchanges.exact import padding_rows
+from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
+from hpc_fl.engine.assemble.exchanges.step_ahead import why_no_step_ahead
+from hpc_fl.engine.assemble.parts import make_strategy
+
+
+@dataclass(frozen=True)
+class CompressionPlan:
+    """The encoding of a run, and whether its parties start ahead.
+
+    Attributes:
+        configured: The codec of the configuration, with the defaults of :mod:`hpc_fl.compression.defaults`.
+        why_not_ahead: Why the run has no step-ahead error feedback, or None if it has.
+        padding: By parameter name, the row of an embedding that is sent as float32.
+        unrotated: The parameters whose exchange takes plain blocks in place of a rotation.
+    """
+
+    configured: CodecSection = field(default_factory=SECTIONS["identity"])
+    why_not_ahead: str | None = "there is no codec"
+    padding: Mapping[str, int] = field(default_factory=dict)
+    unrotated: frozenset[str] = frozenset()
+
+    @property
+    def starts_ahead(self) -> bool:
+        """Whether the run has step-ahead error feedback."""
+        return self.why_not_ahead is None
+
+    @property
+    def codec(self) -> CodecSection:
+        """The codec of an exchange of the whole model."""
+        return self.codec_of(self.unrotated)
+
+    def codec_of(self, names: Iterable[str]) -> CodecSection:
+        """Return the codec of an exchange of these parameters, such as a streamed fragment."""
+        return self.configured if self.unrotated.isdisjoint(names) else self.configured.unrotated()
+
+    def remarks(self) -> list[str]:
+        """Return what a run's header says after the codec's name."""
+        remarks = []
+        if self.codec.spec.has_rotated_form or self.codec.rotates:
+            remarks.append(describe_signs(self.codec.options()))
+        elif ratio := self.codec.options().get("ratio"):
+            remarks.append(f"{100 * ratio:g}% of the elements")
+        if self.starts_ahead:
+            remarks.append("step-ahead")
+        elif self.codec.spec.coarse:
+            remarks.append(f"no step-ahead, because {self.why_not_ahead}")
+        return remarks
+
+
+def plan_compression(
+    config: Config,
+    ranks: int,
+    module: nn.Module | None = None,
+    *,
+    before: ResumeInfo = NEW_RUN,
+    watching_hook: Callable[[], str | None] = lambda: None,
+) -> CompressionPlan:
+    """Decide how a run compresses.
+
+    Args:
+        config: The configuration, whose codec is no longer ``auto``.
+        ranks: The number of ranks that exchange updates.
+        module: The whole model, which may be deferred. With None, no parameter is treated apart.
+        before: What a resumed run keeps from its beginning.
+        watching_hook: Returns the name of a callback's hook that relies on parties starting from the global
+            model. It is called only if nothing else decides, so that it may communicate.
+    """
+    why_not_ahead = why_no_step_ahead(config, ranks)
+    if why_not_ahead is None and before.starts_from_global_model:
+        why_not_ahead = "the run began without it"
+    if why_not_ahead is None and (hook := watching_hook()):
+        why_not_ahead = f"a callback has {hook}"
+    plan = CompressionPlan(config.exchange.codec, why_not_ahead)
+    if module is None or config.mode in (Mode.GOSSIP, Mode.VERTICAL):
+        return plan
+    padding = padding_rows(config, module)
+    if tracked_buffers(config, make_strategy(config)) or config.attack is not None:
+        # The parties' accounts and a simulated attack must see all of an update in one buffer. Plain blocks
+        # disturb the padding less than a rotation does.
+        return replace(plan, unrotated=frozenset(padding))
+    return replace(plan, padding=padding)
