@@ -287,7 +287,16 @@ class From9(Migration):
     """
 
 
-STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4, From5, From6, From7, From8, From9)
+class From10(Migration):
+    """Upgrade from format 10, in which DiLoCo had the usual step-ahead shift, and every tensor was encoded.
+
+    ``ResumeInfo`` has what its runs keep.
+    """
+
+
+STEPS: Final[tuple[type[Migration], ...]] = (
+    From1, From2, From3, From4, From5, From6, From7, From8, From9, From10,
+)  # fmt: skip
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""
 COMMIT_FORMATS: Final = range(4, FORMAT + 1)

@@ -23,6 +23,8 @@ _SPARSE_UPDATES: Final = {"growth": 1.05, "filling": 2.0}
 # but SGD counts as Adam.
 _LOSE_WITH_QTOPK: Final = {("fedadagrad", "SGD"), ("fedadagrad", "Adam"), ("scaffold", "Adam")}
 _LOSERS: Final = {"qtopk": _LOSE_WITH_QTOPK, "onebit": _LOSE_WITH_QTOPK | {("feddyn", "SGD")}}
+_NEEDS_STEP_AHEAD: Final = ("diloco", "Adam")
+"""This loses under rotated 1-bit, unless its parties start ahead."""
 _QTOPK_RANKS: Final = 4
 """On more ranks, ``qtopk`` sends more than rotated 1-bit."""
 _MEASURED_RATIO: Final = 0.01
@@ -128,6 +130,12 @@ class FeedbackDelay:
         if not self.is_long:
             return
         codec, local = getattr(self.codec, "name", ""), "Adam" if local_is_adaptive else "SGD"
+        lacks_step_ahead = (strategy, local) == _NEEDS_STEP_AHEAD and not starts_ahead
+        if lacks_step_ahead and getattr(self.codec, "rotates_by_round", False):
+            yield (
+                f"this run has no step-ahead error feedback, without which rotated 1-bit cost {strategy} "
+                f"with local {local} up to 21 points in our benchmark. Use {self.interface.four_bits}."
+            )
         keeps = {name: (strategy, local) not in losers for name, losers in _LOSERS.items()}
         better = self.interface.named_codec.format("onebit") if keeps["onebit"] else self.interface.four_bits
         if keeps["qtopk"]:

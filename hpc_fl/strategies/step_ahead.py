@@ -3,29 +3,48 @@
 A party that starts from the global model x does not see what its rank has yet to send, so it learns the same
 change again and again. It starts from here instead, and its update is measured from there:
 
-    x + 0.15 G e
+    x + min(0.15 G, 1.5) e
 
 e is the rank's residual in units of an update, and G is how far the server will move the model for one such
 unit. Nothing is dropped. SA-PEF: Step-Ahead Partial Error Feedback for Efficient Federated Learning, arXiv
 2601.20738.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from torch import Tensor
 
 from hpc_fl.strategies.strategy import ServerState, Strategy
 
-_SHARE: Final = 0.15
-"""A share of 1 is far worse on non-IID data, and 0.05 too little."""
-_MOST_SHIFT: Final = 1.5
-"""Local training may undo the whole shift. Beyond twice the residual, that would make the residual grow."""
+
+class Shift(NamedTuple):
+    """How far parties start ahead: by a ``share`` of the server's gain, and at ``most`` so many residuals."""
+
+    share: float
+    most: float
 
 
-def write_shift(out: Tensor, unsent: Tensor, weight: float, strategy: Strategy, state: ServerState) -> None:
-    """Write 0.15 G e to ``out``. e is the residual ``unsent`` over its rank's share of the ``weight``."""
-    gain = strategy.step_gain(out.copy_(unsent), weight, state, _SHARE)
+USUAL_SHIFT: Final = Shift(share=0.15, most=1.5)
+"""A share of 1 is far worse on non-IID data, and 0.05 too little. Local training may undo the whole shift.
+Beyond twice the residual, that would make the residual grow.
+"""
+LONG_SHIFT: Final = Shift(share=0.3, most=2.0)
+"""For DiLoCo with an adaptive local optimiser under rotated 1-bit, whose short runs lose several points with
+the usual shift. DiLoCo's default gain of 7 reaches the bound.
+"""
+
+
+def write_shift(
+    out: Tensor,
+    unsent: Tensor,
+    weight: float,
+    strategy: Strategy,
+    state: ServerState,
+    shift: Shift = USUAL_SHIFT,
+) -> None:
+    """Write the shift to ``out``. e is the residual ``unsent`` over its rank's share of the ``weight``."""
+    gain = strategy.step_gain(out.copy_(unsent), weight, state, shift.share)
     if isinstance(gain, Tensor):
-        out.copy_(gain).clamp_(max=_MOST_SHIFT).mul_(unsent).div_(weight)
+        out.copy_(gain).clamp_(max=shift.most).mul_(unsent).div_(weight)
     else:
-        out.mul_(min(gain, _MOST_SHIFT) / weight)
+        out.mul_(min(gain, shift.most) / weight)

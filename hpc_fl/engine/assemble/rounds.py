@@ -135,6 +135,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         arguments["visits"] = Visits(division, model, context.buffers, context.transport)
     if context.compression.starts_ahead:
         arguments["ahead_by"] = start_ahead(config, exchange)
+        arguments["shift"] = context.compression.shift
     if strategy.whole_gradient:
         work = frozen_epoch(context.work)
         # Separate buffers, so that the extra pass does not change those of the parties.

@@ -32,7 +32,7 @@ from hpc_fl.engine.rounds.visits import Visits
 from hpc_fl.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.strategies import legacy
-from hpc_fl.strategies.step_ahead import write_shift
+from hpc_fl.strategies.step_ahead import USUAL_SHIFT, Shift, write_shift
 from hpc_fl.strategies.strategy import Strategy
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.context import Round, round_of, with_round
@@ -86,6 +86,7 @@ class GlobalModelRounds(Rounds):
         tokens: The number of tokens in a sample, where parties are weighted by tokens.
         visits: Names this rank's part of each cohort. With None, parties train on their home ranks.
         ahead_by: The reduction by whose residual training starts ahead of the global model, if it does.
+        shift: How far training starts ahead.
     """
 
     samples: NDArray[np.int64]
@@ -102,6 +103,7 @@ class GlobalModelRounds(Rounds):
     tokens: int = 1
     visits: Visits | None = None
     ahead_by: Compressed | None = None
+    shift: Shift = USUAL_SHIFT
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -285,7 +287,7 @@ class GlobalModelRounds(Rounds):
             return None
         spare = self.ahead_by.spare()
         start = spare if spare is not None and shared == self.model.n else torch.zeros_like(self.params)
-        write_shift(start[:shared], *unsent, self.strategy, self._server_state)
+        write_shift(start[:shared], *unsent, self.strategy, self._server_state, self.shift)
         for row in self.exchange.exact_rows.ranges:  # Nothing of these is unsent.
             start[row].zero_()
         return start.add_(self.params)

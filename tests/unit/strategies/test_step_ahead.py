@@ -14,9 +14,10 @@ from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit, TopK, decode
 from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
+from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.strategies import DiLoCo, FedAdam, FedAvg, FedAvgM
-from hpc_fl.strategies.step_ahead import write_shift
+from hpc_fl.strategies.step_ahead import USUAL_SHIFT, write_shift
 
 X, Y = torch.randn(40, 12, generator=torch.Generator().manual_seed(0)).split([11, 1], 1)
 OWNERS = np.repeat([0, 1], [30, 10])
@@ -167,6 +168,64 @@ def test_a_sampled_run_resumes_exactly(exchange, tmp_path):
         )
 
     run_ranks(3, rank)
+
+
+ADAM = {"steps": 2, "executor": "loop", "optimizer": {"name": "AdamW", "lr": 0.01}}
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("changes", "residuals"),
+    [
+        ({}, 2.0),
+        ({"training": {"steps": 2}}, 1.05),
+        ({"exchange": {"codec": "qtopk"}}, 1.05),
+        ({"strategy": "fedavgm"}, 1.5),
+        ({"strategy": {"name": "diloco", "lr": 1, "momentum": 0}}, 0.15),
+    ],
+)
+def test_only_diloco_with_an_adaptive_optimiser_and_one_bit_starts_two_residuals_ahead(changes, residuals):
+    asked = config(**{"strategy": "diloco", "training": ADAM, "exchange": {"codec": "onebit"}} | changes)
+    write_shift(out := torch.empty(11), X[0], 1.0, make_strategy(asked), {}, plan_compression(asked, 2).shift)
+    torch.testing.assert_close(out, residuals * X[0])
+
+
+def test_a_run_of_format_10_resumes_with_its_shorter_shift(tmp_path):
+    def train(name, rounds, **more):
+        keys = {"strategy": "diloco", "training": ADAM, "exchange": {"codec": "onebit"}, "rounds": rounds}
+        return run_ranks(2, lambda one: params_of(run(one, tmp_path / name, **keys, **more)))[0]
+
+    with pytest.MonkeyPatch.context() as earlier_release:
+        earlier_release.setattr(f"{plan_compression.__module__}.LONG_SHIFT", USUAL_SHIFT)
+        earlier_release.setattr("hpc_fl.engine.rundir.FORMAT", 10)
+        train("earlier", 2)
+        whole = train("whole", 4)
+    train("earlier", 3, resume=True)
+    assert torch.equal(train("earlier", 4, resume=True), whole)
+    assert not torch.allclose(train("new", 4), whole)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("changes", "callbacks", "warns"),
+    [
+        ({}, [], False),
+        ({}, [Inspector()], True),
+        ({"strategy": {"name": "diloco", "fragments": 2}}, [], True),
+        ({"strategy": "hpc_fl.strategies:DiLoCo"}, [], True),
+        ({"strategy": {"name": "diloco", "momentum": 0}}, [Inspector()], False),
+        ({"training": {"steps": 2, "executor": "loop"}}, [Inspector()], False),
+        ({"exchange": {"codec": {"name": "onebit", "block": 64}}}, [], False),
+    ],
+)
+def test_diloco_with_adam_names_four_bits_if_it_cannot_start_ahead(
+    changes, callbacks, warns, tmp_path, caplog
+):
+    asked = config(**{"strategy": "diloco", "training": ADAM, "exchange": {"codec": "onebit"}} | changes)
+    run_ranks(
+        2, lambda one: hpc_fl.train(asked, transport=one, run_dir=tmp_path, callbacks=callbacks * one.rank)
+    )
+    assert sum("step-ahead" in text and "width: 4" in text for text in caplog.messages) == warns
 
 
 def test_fedavgm_with_top_k_ends_near_its_dense_loss_without_damping(capsys):

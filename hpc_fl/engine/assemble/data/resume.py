@@ -38,6 +38,7 @@ _MATCHES_NODE_NAMES_SINCE: Final = 8
 _STEPS_AHEAD_SINCE: Final = {1: 9, 2: 10}
 """By ``exchange.levels``."""
 _SEPARATES_WINDOWS_SINCE: Final = 9
+_LONG_SHIFT_SINCE: Final = 11
 
 
 def read_resume_info(
@@ -100,6 +101,7 @@ def read_resume_info(
         earlier_windows=since < _SEPARATES_WINDOWS_SINCE,
         starts_from_global_model=since < _STEPS_AHEAD_SINCE[config.exchange.levels] or uncompensated,
         uncompensated=uncompensated,
+        usual_shift=since < _LONG_SHIFT_SINCE,
     )
 
 

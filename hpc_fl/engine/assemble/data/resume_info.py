@@ -42,6 +42,7 @@ class ResumeInfo:
             windows of a shuffled role.
         starts_from_global_model: The run began in a release that gave it no step-ahead error feedback.
         uncompensated: The run has a user's codec, and began in a release that gave those no extrapolation.
+        usual_shift: The run began in a release in which DiLoCo started no further ahead than others.
     """
 
     recipe: Preprocessing | None = None
@@ -69,6 +70,7 @@ class ResumeInfo:
     earlier_windows: bool = False
     starts_from_global_model: bool = False
     uncompensated: bool = False
+    usual_shift: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:

@@ -12,10 +12,12 @@ from hpc_fl.config import Config
 from hpc_fl.config.codecs import SECTIONS, CodecSection
 from hpc_fl.config.modes import Mode
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.exchanges.delay import has_outer_momentum, is_adaptive
 from hpc_fl.engine.assemble.exchanges.exact import padding_rows
 from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
 from hpc_fl.engine.assemble.exchanges.step_ahead import why_no_step_ahead
 from hpc_fl.engine.assemble.parts import make_strategy
+from hpc_fl.strategies.step_ahead import LONG_SHIFT, USUAL_SHIFT, Shift
 
 
 @dataclass(frozen=True)
@@ -25,12 +27,14 @@ class CompressionPlan:
     Attributes:
         configured: The codec of the configuration, with the defaults of :mod:`hpc_fl.compression.defaults`.
         why_not_ahead: Why the run has no step-ahead error feedback, or None if it has.
+        shift: How far the parties start ahead, if they do.
         padding: By parameter name, the row of an embedding that is sent as float32.
         unrotated: The parameters whose exchange takes plain blocks in place of a rotation.
     """
 
     configured: CodecSection = field(default_factory=SECTIONS["identity"])
     why_not_ahead: str | None = "there is no codec"
+    shift: Shift = USUAL_SHIFT
     padding: Mapping[str, int] = field(default_factory=dict)
     unrotated: frozenset[str] = frozenset()
 
@@ -86,6 +90,9 @@ def plan_compression(
     if why_not_ahead is None and (hook := watching_hook()):
         why_not_ahead = f"a callback has {hook}"
     plan = CompressionPlan(config.exchange.codec, why_not_ahead)
+    rotates_ahead = plan.starts_ahead and plan.codec.spec.rotates_by_round
+    if rotates_ahead and is_adaptive(config) and has_outer_momentum(config) and not before.usual_shift:
+        plan = replace(plan, shift=LONG_SHIFT)
     if module is None or config.mode in (Mode.GOSSIP, Mode.VERTICAL):
         return plan
     padding = padding_rows(config, module)

@@ -10,7 +10,8 @@ from hpc_fl.config import Config
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.engine.assemble.exchanges.codec import declared_codec, uses_feedback
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
-from hpc_fl.strategies import Strategy
+from hpc_fl.engine.assemble.parts import make_strategy
+from hpc_fl.strategies import DiLoCo, FedAvg, Strategy
 from hpc_fl.strategies.delay import TRAIN, FeedbackDelay, momentum_of
 
 
@@ -25,8 +26,15 @@ def delay_of(config: Config, ranks: int) -> FeedbackDelay:
     return FeedbackDelay(codec, is_in_use and uses_feedback(section, codec), TRAIN)
 
 
-def _is_adaptive(config: Config) -> bool:
+def is_adaptive(config: Config) -> bool:
+    """Return whether the local optimiser scales its steps itself. Every one but SGD counts as such."""
     return config.training.optimizer.name != "SGD"
+
+
+def has_outer_momentum(config: Config) -> bool:
+    """Return whether the strategy is DiLoCo or a subclass, with the momentum that a delay harms."""
+    strategy = make_strategy(config)
+    return strategy.is_of_family("outer_optimizer") and bool(momentum_of(strategy))
 
 
 def compensation_options(context: ExchangeContext, strategy: Strategy, *, tracked: bool) -> dict[str, Any]:
@@ -44,15 +52,20 @@ def compensation_options(context: ExchangeContext, strategy: Strategy, *, tracke
 
     delay = delay_of(config, transport.size)
     if guard := None if tracked else delay.guard(momentum_of(strategy), warn):
-        guard.is_bounded = _is_adaptive(config)
-    lookahead = delay.extrapolation(strategy, local_is_adaptive=_is_adaptive(config))
+        guard.is_bounded = is_adaptive(config)
+    lookahead = delay.extrapolation(strategy, local_is_adaptive=is_adaptive(config))
     return {"lookahead": 0.0 if context.uncompensated else lookahead, "guard": guard}
 
 
 def accuracy_warnings(config: Config, ranks: int, *, starts_ahead: bool = False) -> Iterator[str]:
     """Yield a warning for the kinds of run that lose over 3 points in ``hpc-fl bench compression``."""
-    delay, name = delay_of(config, ranks), config.strategy.name
+    delay = delay_of(config, ranks)
+    if not delay.is_long:
+        return
+    name = config.strategy.name
+    if config.exchange.codec.rotates and make_strategy(config).is_of_family("outer_optimizer"):
+        name = DiLoCo.name if has_outer_momentum(config) else FedAvg.name  # also for a user's subclass
     for text in delay.accuracy_warnings(
-        name, local_is_adaptive=_is_adaptive(config), rounds=config.rounds, starts_ahead=starts_ahead
+        name, local_is_adaptive=is_adaptive(config), rounds=config.rounds, starts_ahead=starts_ahead
     ):
         yield f"warning: exchange.codec: {text}"

@@ -24,8 +24,7 @@ def test_automatic_settings_are_resolved_and_stored(tmp_path: Path) -> None:
     context = make_context(asked, solo(), Spans())
     assert context.config.training.executor == context.executor_choice.name != "auto"
     assert context.config.exchange.codec.name != "auto"
-    assert context.facts()["codec"].startswith(f"{context.config.exchange.codec.name} (")
-    assert context.facts()["codec"].endswith(f"{context.why_codec})")
+    assert context.facts()["codec"] == f"{context.config.exchange.codec.name} ({context.why_codec})"
     write_beginning(RunDir(tmp_path / "law-20260101-000000"), context, ())
     assert newest_run(tmp_path, "law").kept_config() == context.config
 
