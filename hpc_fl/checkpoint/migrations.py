@@ -293,6 +293,10 @@ class From10(Migration):
     ``ResumeInfo`` has what its runs keep.
     """
 
+    @staticmethod
+    def config(tree: Tree) -> None:
+        _add_missing(tree.get("exchange"), exact=None)
+
 
 STEPS: Final[tuple[type[Migration], ...]] = (
     From1, From2, From3, From4, From5, From6, From7, From8, From9, From10,

@@ -187,6 +187,8 @@ class ExchangeSection(Section):
 
     Attributes:
         codec: How an update is encoded (compression). By default it is not (none), and stays float32 (dense).
+        exact: Name patterns of the parameters that bypass the codec, and are sent as float32. None takes the
+            small tensors to which ``training.optimizer_groups`` gives another learning rate.
         collective: ``auto`` takes the collective that reduces the codec's payloads. It takes allgather if
             there is none, or if momentum or the aggregator needs each party's own update.
         levels: With 2, the ranks of a node first sum their updates exactly, and only the nodes' sums are
@@ -202,6 +204,7 @@ class ExchangeSection(Section):
     transforms: tuple[Transform, ...] = ()
     aggregator: Aggregator = Mean()
     codec: Codec = SECTIONS["identity"]()
+    exact: tuple[str, ...] | None = None
     error_feedback: Annotated[ErrorFeedbackSection, BeforeValidator(_expand_error_feedback)] = (
         ErrorFeedbackSection()
     )

@@ -87,7 +87,7 @@ _FOREGROUND: Final = frozenset({"training.keep_optimizer", "parallel.stages", "c
 """For modes in which the main thread trains."""
 
 _ANY_EXECUTOR: Final = _FOREGROUND | o.CONCURRENT_EXECUTORS | {"training.solver=svrg"}
-_ALLREDUCE: Final = o.SUMMED_COMPRESSION | o.REDUCTIONS | o.UPDATE_ATTACKS
+_ALLREDUCE: Final = o.SUMMED_COMPRESSION | o.EXACT | o.REDUCTIONS | o.UPDATE_ATTACKS
 _GLOBAL_MODEL: Final = (
     _WHOLE_MODELS | _UNBROKEN_ROUNDS | _ALLREDUCE | o.PRUNING | o.BOUNDING_RULES | {"comm.servers"}
 )

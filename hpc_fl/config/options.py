@@ -99,6 +99,7 @@ PUSH_PULL: Final = keys("pace", "push pull")
 # The exchange.
 CLIPPING: Final = choices("exchange.transforms", "clip adaptive_clip custom")
 SUMMED_COMPRESSION: Final = keys("exchange", "codec collective error_feedback warmup sparse sparse.global_k")
+EXACT: Final = keys("exchange", "exact")
 REDUCTIONS: Final = keys("exchange", "dense.algorithm error_feedback.momentum levels")
 OWN_ELEMENTS: Final = keys("exchange", "codec.personal error_feedback.local")
 MIXING: Final = keys("exchange.gossip", "method step weights radius") | {"exchange.topology"}

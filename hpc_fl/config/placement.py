@@ -27,6 +27,7 @@ MOVABLE: Final = (
     | o.DRAWN_COHORTS
     | choices("cohort", "clustered power_of_choice")
     | o.SUMMED_COMPRESSION
+    | o.EXACT
     | keys("exchange", "dense.algorithm levels")
     | choices("exchange.transforms", "clip adaptive_clip")
     | o.MAJORITY_RULES

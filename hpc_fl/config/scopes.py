@@ -51,7 +51,8 @@ _SHARED: Final = (
     | keys("parallel", "deferred_batchnorm")
     | keys("cohort", "name first within late size rate candidates threshold memory rounds")
     | keys("strategy", " ".join(["name args", *_STRATEGY])) - _STRATEGY_FILES
-    | keys("exchange", "collective levels warmup delay_compensation overlap dense.algorithm secure.bits")
+    | keys("exchange", "exact collective levels warmup delay_compensation overlap")
+    | keys("exchange", "dense.algorithm secure.bits")
     | keys("exchange.aggregator", "name args bucket trim attackers norm radius steps")
     | keys("exchange.codec", " ".join([_SPARSIFIER, "args", *_CODEC - {"schedule", "sparsifier", "values"}]))
     | keys("exchange.codec.sparsifier", _SPARSIFIER)

@@ -1,11 +1,13 @@
-"""Sends the padding rows of embeddings as float32, beside a codec that would disturb them.
+"""Sends chosen tensors and the padding rows of embeddings as float32, beside the codec.
+
+They are taken from an update after its transforms, so they do not bypass clipping.
 
 A rotation spreads a block's error over all its elements, so the global model has a little noise in rows that
 no party trains. A model that pools over its padding multiplies that noise by the padding's length, and can
 diverge. The rows are sent, and not just reset, because an output layer may share and train them.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from operator import add
@@ -22,20 +24,38 @@ EXACT_ROWS: Final = "exact_rows"
 
 @dataclass(frozen=True)
 class ExactRows:
-    """The ``ranges`` of elements that are sent exactly, in each buffer that has one of these ``names``."""
+    """The elements that are sent exactly.
+
+    Attributes:
+        names: The buffers that have such elements.
+        ranges: The elements in each of these buffers.
+        hidden: The ranges in which the codec gets zeros, so that they do not affect their neighbours' scale
+            or selection. Padding rows are not among them, which keeps the results of stored runs.
+    """
 
     names: Sequence[str] = ()
     ranges: Sequence[slice] = ()
+    hidden: Sequence[slice] = ()
 
     @classmethod
-    def of(cls, segments: Sequence[Segment], names: Sequence[str], padding: Mapping[str, int]) -> Self:
-        """Locate the ``padding`` rows, which are given by parameter name, among consecutive ``segments``."""
-        ranges = []
+    def of(
+        cls,
+        segments: Sequence[Segment],
+        names: Sequence[str],
+        exact: Container[str],
+        padding: Mapping[str, int],
+    ) -> Self:
+        """Locate the ``exact`` parameters and the ``padding`` row of others among consecutive segments."""
+        tensors = []
+        rows = []
         for segment in segments:
-            if segment.name in padding:
-                start = segment.start - segments[0].start + padding[segment.name] * segment.shape[1]
-                ranges.append(slice(start, start + segment.shape[1]))
-        return cls(names, ranges)
+            start = segment.start - segments[0].start
+            if segment.name in exact and segment.stop > segment.start:
+                tensors.append(slice(start, segment.stop - segments[0].start))
+            elif segment.name in padding:
+                start += padding[segment.name] * segment.shape[1]
+                rows.append(slice(start, start + segment.shape[1]))
+        return cls(names, tensors + rows, tensors)
 
     def layouts(self, others: Mapping[str, DeviceLayout]) -> dict[str, DeviceLayout]:
         """Return the layouts of the ``others`` buffers, and that of the rows if there are any."""
@@ -46,8 +66,14 @@ class ExactRows:
         """Return the parties' ``buffers`` (B, length), and a copy of their rows as one more."""
         return {**buffers, EXACT_ROWS: concatenate(self._views(buffers))}
 
+    def hide(self, buffers: Mapping[str, Tensor]) -> None:
+        """Zero the ``hidden`` ranges of ``buffers`` (length,), which :meth:`written_back` fills again."""
+        for name in self.names:
+            for one in self.hidden:
+                buffers[name][one].zero_()
+
     def written_back(self, buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Overwrite the rows of the aggregated ``buffers`` with the exact ones, and drop that buffer."""
+        """Overwrite the rows of ``buffers`` (length,) with the exact ones, and drop that buffer."""
         start = 0
         for view in self._views(buffers):
             view.copy_(buffers[EXACT_ROWS][start : start + len(view)])

@@ -18,7 +18,7 @@ from hpc_fl.core.multidevice import DeviceLayout, place_like
 from hpc_fl.core.state import PartyStates, State
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.exchange.delivery import Delivery, DeliveryTracker
-from hpc_fl.exchange.exact_rows import ExactRows
+from hpc_fl.exchange.exact_rows import EXACT_ROWS, ExactRows
 from hpc_fl.exchange.oscillation import OscillationGuard
 from hpc_fl.exchange.transform import Transforms
 from hpc_fl.training.context import Round, copy_with
@@ -161,6 +161,11 @@ class Exchange(ABC):
     def robust(self) -> bool:
         """Whether a robust rule aggregates the updates."""
         return False
+
+    @property
+    def _dense_length(self) -> int:
+        """The number of elements that a dense exchange would send, which has no second copy of exact ones."""
+        return sum(layout.n for name, layout in self.layouts.items() if name != EXACT_ROWS)
 
     def serve(self, round_: Round, ended: Callable[[Sequence[int]], Round]) -> None:
         """Tell the transforms and the aggregator which round the next call belongs to.

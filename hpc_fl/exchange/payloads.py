@@ -121,6 +121,7 @@ class PayloadExchange(Exchange):
         if not math.isfinite(loss):
             raise NotFiniteError(f"party {party}: its loss is not finite")
         payloads = list[Payload]()
+        self.exact_rows.hide(rows)
         try:
             for name, encoder in self.encoders.items():
                 payloads.append(encoder.encode(party, self._round, rows[name]))
@@ -128,6 +129,8 @@ class PayloadExchange(Exchange):
             for encoder in list(self.encoders.values())[: len(payloads)]:
                 encoder.take_back()
             raise
+        finally:
+            self.exact_rows.written_back(rows)  # The rows are the caller's.
         return tuple(payloads)
 
     def _phases(self, stop: bool) -> Phases[None]:
@@ -165,8 +168,8 @@ class PayloadExchange(Exchange):
             left_out=left_out,
             stop=any(message.stop for message in messages),
             payload_bytes=sum(payload.nbytes for _, one in received for payload in one.payloads),
-            plain_bytes=len(received) * sum(buffer.nbytes for buffer in self._buffers.values()),
-            dense_bytes=dense_bytes(sum(map(len, self._buffers.values())), self.transport.size),
+            plain_bytes=len(received) * 4 * self._dense_length,
+            dense_bytes=dense_bytes(self._dense_length, self.transport.size),
         )
 
     def _combine(

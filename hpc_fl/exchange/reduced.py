@@ -102,6 +102,7 @@ class ReducedExchange(Exchange):
         """Share this rank's weight with all ranks. Return 1 if its sum takes part, and 0 otherwise."""
         outbox = self._outbox
         outbox.clear_if_stale()
+        self.exact_rows.hide(outbox.buffers)
         self._facts = gather_round_totals(self.transport, self.ledger, outbox.sums, len(self.left_out), stop)
         weight = float(self._facts.sums[:, 0].sum())
         outbox.rescale(outbox.total, weight)
@@ -135,7 +136,7 @@ class ReducedExchange(Exchange):
             parties=round(parties),
             left_out=names,
             stop=facts.stop,
-            dense_bytes=dense_bytes(sum(map(len, outbox.buffers.values())), self.transport.size),
+            dense_bytes=dense_bytes(self._dense_length, self.transport.size),
         )
 
     def _charge_error(self, name: str, retained: float, own_weight: float, weight: float) -> None:

@@ -222,6 +222,10 @@ class OptimizerSpec:
                     )
         return found
 
+    def has_own_rate(self, name: str) -> bool:
+        """Return whether a group gives a parameter another learning rate than the optimiser's."""
+        return bool(self.options_of(name).get("lr", self._base_rate) != self._base_rate)
+
     def _grouped(self, parameters: Sequence[Tensor], names: Iterable[str], lr: float) -> list[dict[str, Any]]:
         groups: dict[str, dict[str, Any]] = {}
         for parameter, name in zip_longest(parameters, names):

@@ -45,6 +45,7 @@ _VALUE_CHECKS: Final[tuple[Check, ...]] = (
     privacy.check_dp_sgd,
     privacy.check_budget,
     exchange.check_collective,
+    exchange.check_exact,
     exchange.check_error_feedback,
     exchange.check_own_elements,
     exchange.check_servers,

@@ -16,22 +16,14 @@ def check_collective(config: RunSchema) -> Iterator[str]:
     """Yield an error if the collective cannot carry the codec, or sums updates that are needed singly."""
     if config.mode is Mode.GOSSIP:
         return
-    exchange, attack = config.exchange, config.attack
+    exchange = config.exchange
     codec, collective = exchange.codec, exchange.carrier
-    needs_single_updates = {
-        f"exchange.aggregator: got {exchange.aggregator.name!r}": exchange.aggregator.name != "mean",
-        f"exchange.error_feedback.momentum: got {exchange.error_feedback.momentum}": (
-            exchange.error_feedback.momentum
-        ),
-        f"{exchange.own_elements}: got true": exchange.own_elements,
-    }
-    if attack is not None and f"simulate.attack={attack.name}" in UPDATE_ATTACKS:
-        needs_single_updates[f"simulate.attack: got {attack.name!r}"] = True
-    for got in (got for got, given in needs_single_updates.items() if given and collective != "allgather"):
-        yield (
-            f"{got} with exchange.collective: {collective}, which sums the updates on each rank before "
-            "they are sent. Set exchange.collective: allgather."
-        )
+    if collective != "allgather":
+        for got in settings_on_whole_updates(config):
+            yield (
+                f"{got} with exchange.collective: {collective}, which sums the updates on each rank before "
+                "they are sent. Set exchange.collective: allgather."
+            )
     if collective not in codec.spec.carried_by:
         yield (
             f"exchange.collective: got {exchange.collective!r} with exchange.codec: {codec.name}, "
@@ -60,6 +52,26 @@ def check_collective(config: RunSchema) -> Iterator[str]:
             f"exchange.sparse.global_k: got true with {instead}, but only the sparse collective selects "
             "elements of the sum. Remove exchange.sparse.global_k."
         )
+
+
+def settings_on_whole_updates(config: RunSchema) -> Iterator[str]:
+    """Yield the beginning of an error for each setting that works on every party's whole update."""
+    exchange = config.exchange
+    if exchange.aggregator.name != "mean":
+        yield f"exchange.aggregator: got {exchange.aggregator.name!r}"
+    if exchange.error_feedback.momentum:
+        yield f"exchange.error_feedback.momentum: got {exchange.error_feedback.momentum}"
+    if exchange.own_elements:
+        yield f"{exchange.own_elements}: got true"
+    if config.attack is not None and f"simulate.attack={config.attack.name}" in UPDATE_ATTACKS:
+        yield f"simulate.attack: got {config.attack.name!r}"
+
+
+def check_exact(config: RunSchema) -> Iterator[str]:
+    """Yield an error if tensors that bypass the codec would also bypass another setting."""
+    if config.exchange.exact:
+        for got in settings_on_whole_updates(config):
+            yield f"{got} with exchange.exact, whose tensors would bypass that setting. Remove one of them."
 
 
 def _check_levels(config: RunSchema) -> Iterator[str]:

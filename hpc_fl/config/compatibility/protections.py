@@ -78,6 +78,7 @@ SECURE_AGGREGATION: Final = Protection(
         **dict.fromkeys(o.OWN_ELEMENTS, "every rank learns which party sent which elements"),
         "cohort=power_of_choice": "the cohort is chosen from each party's loss",
         "exchange.dense.algorithm": "masked sums use their own collective",
+        "exchange.exact": "every element that is sent has to be in the masked sum",
         "exchange.levels": "the ranks of a node would see each other's updates",
     },
 )
@@ -92,6 +93,7 @@ UPDATE_NOISE: Final = Protection(
             _SAMPLE_BASED_COHORTS | o.UPDATE_BASED_COHORTS | {"cohort=power_of_choice"},
             "the cohort depends on the parties' data",
         ),
+        "exchange.exact": "every element that is sent has to be in the noisy sum",
         "cohort.first": "removing one party lets another take its place",
         "student": "the student learns from the parties' samples without noise",
         "training.personal": "the final model holds the mean of the personal parameters without noise",
@@ -111,6 +113,7 @@ DP_SGD: Final = Protection(
     | choices("pace", "asynchronous ssp")
     | keys("cohort", "first late")
     | o.PUSH_PULL
+    | o.EXACT
     | o.REDUCTIONS
     | o.OWN_ELEMENTS
     | o.MIXING
@@ -132,7 +135,7 @@ LOCAL_FUNCTION: Final = Protection(
     "the function takes the local steps, which hpc_fl can then neither change nor rely on",
     o.LOCAL_STEPS | o.HALF_PRECISION | o.REPEATED_SAMPLES | o.strategies(lambda one: one.any_local_steps)
     | o.DRAWN_COHORTS | o.UPDATE_BASED_COHORTS | o.DEADLINES | o.PUSH_PULL
-    | o.CLIPPING | o.SUMMED_COMPRESSION | o.REDUCTIONS | o.OWN_ELEMENTS | o.MIXING
+    | o.CLIPPING | o.SUMMED_COMPRESSION | o.EXACT | o.REDUCTIONS | o.OWN_ELEMENTS | o.MIXING
     | o.BOUNDING_RULES | o.MAJORITY_RULES | o.LOCAL_ATTACKS | o.UPDATE_ATTACKS
     | choices("cohort", "clustered power_of_choice") | choices("pace", "asynchronous ssp")
     | keys("training", "stragglers personal") | keys("comm", "servers balance")

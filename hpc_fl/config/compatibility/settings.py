@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from hpc_fl.config.modes import Mode
-from hpc_fl.config.options import CHOICES, PARAMETERS, UNRESTRICTED
+from hpc_fl.config.options import CHOICES, EXACT, PARAMETERS, UNRESTRICTED
 from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.section import Custom, Named, Section
 
@@ -43,6 +43,8 @@ def restricted_settings(config: RunSchema) -> list[Setting]:
     """Return the settings of ``config`` that its mode and its privacy features have to support."""
     # `simulate` with only an attack leaves the clock alone, and several keys can imply pipeline stages.
     inactive = UNRESTRICTED | {"parallel.stages"} | ({"simulate"} if config.timing is None else set())
+    if not config.exchange.exact:  # An empty list only switches the default off.
+        inactive |= EXACT
     found = [setting for setting in _walk(config, "") if setting.option not in inactive]
     if config.parallel.total > 1:
         found.append(Setting("parallel.stages", "parallel.stages", config.parallel.total))

@@ -39,6 +39,7 @@ _STEPS_AHEAD_SINCE: Final = {1: 9, 2: 10}
 """By ``exchange.levels``."""
 _SEPARATES_WINDOWS_SINCE: Final = 9
 _LONG_SHIFT_SINCE: Final = 11
+_EXACT_TENSORS_SINCE: Final = 11
 
 
 def read_resume_info(
@@ -102,6 +103,7 @@ def read_resume_info(
         starts_from_global_model=since < _STEPS_AHEAD_SINCE[config.exchange.levels] or uncompensated,
         uncompensated=uncompensated,
         usual_shift=since < _LONG_SHIFT_SINCE,
+        encodes_all=since < _EXACT_TENSORS_SINCE,
     )
 
 

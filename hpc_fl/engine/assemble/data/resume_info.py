@@ -43,6 +43,7 @@ class ResumeInfo:
         starts_from_global_model: The run began in a release that gave it no step-ahead error feedback.
         uncompensated: The run has a user's codec, and began in a release that gave those no extrapolation.
         usual_shift: The run began in a release in which DiLoCo started no further ahead than others.
+        encodes_all: The run began in a release that had no default for ``exchange.exact``.
     """
 
     recipe: Preprocessing | None = None
@@ -71,6 +72,7 @@ class ResumeInfo:
     starts_from_global_model: bool = False
     uncompensated: bool = False
     usual_shift: bool = False
+    encodes_all: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:

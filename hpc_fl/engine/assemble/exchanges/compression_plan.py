@@ -12,11 +12,12 @@ from hpc_fl.config import Config
 from hpc_fl.config.codecs import SECTIONS, CodecSection
 from hpc_fl.config.modes import Mode
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
-from hpc_fl.engine.assemble.exchanges.delay import has_outer_momentum, is_adaptive
-from hpc_fl.engine.assemble.exchanges.exact import padding_rows
+from hpc_fl.engine.assemble.exchanges.delay import codec_is_idle, has_outer_momentum, is_adaptive
+from hpc_fl.engine.assemble.exchanges.exact import default_exact, named_exact, padding_rows
 from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
 from hpc_fl.engine.assemble.exchanges.step_ahead import why_no_step_ahead
 from hpc_fl.engine.assemble.parts import make_strategy
+from hpc_fl.errors import few
 from hpc_fl.strategies.step_ahead import LONG_SHIFT, USUAL_SHIFT, Shift
 
 
@@ -28,6 +29,7 @@ class CompressionPlan:
         configured: The codec of the configuration, with the defaults of :mod:`hpc_fl.compression.defaults`.
         why_not_ahead: Why the run has no step-ahead error feedback, or None if it has.
         shift: How far the parties start ahead, if they do.
+        exact: The names of the parameters that are sent as float32.
         padding: By parameter name, the row of an embedding that is sent as float32.
         unrotated: The parameters whose exchange takes plain blocks in place of a rotation.
     """
@@ -35,6 +37,7 @@ class CompressionPlan:
     configured: CodecSection = field(default_factory=SECTIONS["identity"])
     why_not_ahead: str | None = "there is no codec"
     shift: Shift = USUAL_SHIFT
+    exact: frozenset[str] = frozenset()
     padding: Mapping[str, int] = field(default_factory=dict)
     unrotated: frozenset[str] = frozenset()
 
@@ -63,6 +66,8 @@ class CompressionPlan:
             remarks.append("step-ahead")
         elif self.codec.spec.coarse:
             remarks.append(f"no step-ahead, because {self.why_not_ahead}")
+        if self.exact:
+            remarks.append(f"float32 for {few(sorted(self.exact), 3)}")
         return remarks
 
 
@@ -83,6 +88,9 @@ def plan_compression(
         before: What a resumed run keeps from its beginning.
         watching_hook: Returns the name of a callback's hook that relies on parties starting from the global
             model. It is called only if nothing else decides, so that it may communicate.
+
+    Raises:
+        ConfigError: If ``exchange.exact`` does not fit the model or the strategy.
     """
     why_not_ahead = why_no_step_ahead(config, ranks)
     if why_not_ahead is None and before.starts_from_global_model:
@@ -95,6 +103,10 @@ def plan_compression(
         plan = replace(plan, shift=LONG_SHIFT)
     if module is None or config.mode in (Mode.GOSSIP, Mode.VERTICAL):
         return plan
+    takes_default = config.exchange.exact is None and not before.encodes_all
+    exact = default_exact(config, module) if takes_default else named_exact(config, module)
+    if config.exchange.compresses and not codec_is_idle(config, ranks):
+        plan = replace(plan, exact=exact)
     padding = padding_rows(config, module)
     if tracked_buffers(config, make_strategy(config)) or config.attack is not None:
         # The parties' accounts and a simulated attack must see all of an update in one buffer. Plain blocks

@@ -1,10 +1,59 @@
 """Finds the parts of a model that bypass the codec, which :mod:`hpc_fl.exchange.exact_rows` sends."""
 
+from fnmatch import fnmatchcase
+from typing import Final
+
 from torch import nn
 
+from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK
 from hpc_fl.config import Config
+from hpc_fl.config.compatibility.exchange import settings_on_whole_updates
 from hpc_fl.core.flat import personal_names
-from hpc_fl.engine.assemble.parts import personal_patterns
+from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
+from hpc_fl.engine.assemble.parts import make_strategy, personal_patterns
+from hpc_fl.engine.assemble.training.work import optimizer_of
+from hpc_fl.errors import ConfigError, few
+
+_SMALL: Final = ROTATED_BLOCK
+"""A tensor with fewer elements shares its scale with its neighbours, whose error can drown its updates."""
+
+
+def named_exact(config: Config, module: nn.Module) -> frozenset[str]:
+    """Return the names of the parameters that ``exchange.exact`` matches.
+
+    Raises:
+        ConfigError: If a pattern matches no parameter that is sent, or the run cannot send any apart.
+    """
+    names = list(_shared_parameters(config, module))
+    found: set[str] = set()
+    for pattern in config.exchange.exact or ():
+        if not (matching := [name for name in names if fnmatchcase(name, pattern)]):
+            raise ConfigError(
+                f"exchange.exact: {pattern!r} matches no parameter that is sent. Their names are "
+                f"{few(names)}; correct the pattern, or remove it."
+            )
+        found.update(matching)
+    if found and config.exchange.compresses and tracked_buffers(config, make_strategy(config)):
+        raise ConfigError(
+            f"exchange.exact: given with strategy: {config.strategy.name} and cohort: {config.cohort.name}, "
+            "whose parties must account for what this run's transforms or codec drop from a whole update. "
+            "Remove exchange.exact, or use no transform and a codec with plain error feedback."
+        )
+    return frozenset(found)
+
+
+def default_exact(config: Config, module: nn.Module) -> frozenset[str]:
+    """Return the names of the small tensors with a learning rate of their own, if the run supports that."""
+    is_protected = config.exchange.noise is not None or config.exchange.secure is not None
+    if (
+        is_protected
+        or any(settings_on_whole_updates(config))
+        or tracked_buffers(config, make_strategy(config))
+    ):
+        return frozenset()
+    optimizer = optimizer_of(config.training)
+    small = (name for name, one in _shared_parameters(config, module).items() if one.numel() < _SMALL)
+    return frozenset(filter(optimizer.has_own_rate, small))
 
 
 def padding_rows(config: Config, module: nn.Module) -> dict[str, int]:

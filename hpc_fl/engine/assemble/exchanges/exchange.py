@@ -110,7 +110,7 @@ def make_exchange(
     config = context.config.model_copy(update={"exchange": section})
     context = replace(context, config=config)
     tracked = tracked_buffers(config, strategy)
-    exact = ExactRows.of(parameters, strategy.travels, plan.padding)
+    exact = ExactRows.of(parameters, strategy.travels, plan.exact, plan.padding)
     layouts = exact.layouts(layouts)
     lengths = {name: layout.n for name, layout in layouts.items()}
     options: dict[str, Any] = {

@@ -31,6 +31,7 @@ _ALLOWED: Final = (
     | o.REPEATED_SAMPLES
     | o.DRAWN_COHORTS
     | o.SUMMED_COMPRESSION
+    | o.EXACT
     | o.keys("training", "accumulate autocast balance_classes keep_optimizer")
     | {"stop", "student", "evaluate.holdout", "exchange.dense.algorithm", "exchange.levels"}
 )

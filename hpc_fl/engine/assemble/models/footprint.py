@@ -161,6 +161,7 @@ class RunBuffers:
             Need("server state", _copies(strategy.init(_PROBE, torch.device("cpu")).values())),
             Need("strategy state", party=config.strategy.spec.keeps + own_model),
             Need("exchange buffers", sums),
+            Need("tensors that bypass the codec", sums * self._exact),
             Need("error-feedback residuals", *residuals),
         ]
 
@@ -322,6 +323,12 @@ class RunBuffers:
     def _shared(self) -> float:
         """The fraction of the trainable parameters that parties exchange."""
         return sum(map(prod, self.built.shared_shapes)) / self._elements
+
+    @cached_property
+    def _exact(self) -> float:
+        """The fraction of the shared parameters that bypass the codec."""
+        exact = sum(self._trained[name].numel() for name in self.compression.exact)
+        return exact / max(1, sum(map(prod, self.built.shared_shapes)))
 
     @cached_property
     def _optimizer_state(self) -> float:

@@ -127,6 +127,12 @@ def ring_warm_up_is_followed_by_the_global_top_k(probe):
     assert run.moves[1:].count_nonzero(1).tolist() == [2, 2]
 
 
+@checks("exchange.exact")
+def exact_tensors_bypass_the_codec(probe):
+    run = probe.run({"exchange.codec": {"name": "topk", "k": 1}, "exchange.exact": ["*weight"]}, ranks=2)
+    assert_close(run.moves[0], run.mean_update(0))
+
+
 @checks("exchange.levels")
 def only_the_sums_of_nodes_are_compressed(probe):
     settings = {"exchange.codec": {"name": "topk", "ratio": 1.0}, "exchange.levels": 2}

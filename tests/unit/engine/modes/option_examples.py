@@ -20,6 +20,7 @@ _VALUES = {
     "exchange.error_feedback": False,
     "exchange.error_feedback.local": True,
     "exchange.error_feedback.momentum": 0.5,
+    "exchange.exact": ["*weight"],
     "exchange.gossip.method": "dense",
     "exchange.gossip.radius": 1.0,
     "exchange.gossip.step": "codec",
