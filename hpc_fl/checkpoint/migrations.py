@@ -296,6 +296,7 @@ class From10(Migration):
     @staticmethod
     def config(tree: Tree) -> None:
         _add_missing(tree.get("exchange"), exact=None)
+        _add_missing(tree.get("evaluate"), codec_noise=True)
 
 
 STEPS: Final[tuple[type[Migration], ...]] = (

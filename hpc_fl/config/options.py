@@ -50,7 +50,7 @@ UNRESTRICTED: Final = frozenset(
     # This only switches a correction off.
     | {"exchange.delay_compensation"}
     | choices("partition", "dirichlet shards quantity shuffle natural")
-    | keys("evaluate", "every parties metrics monitor mode samples estimate")
+    | keys("evaluate", "every parties metrics monitor mode samples estimate codec_noise")
     | keys("checkpoint", "every keep best seconds frozen load_frozen")
     | keys("telemetry", "progress tensorboard report mlflow wandb audit")
     | keys("comm", "transport threads timeout key interface")

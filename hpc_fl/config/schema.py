@@ -38,6 +38,7 @@ class Evaluate(Section):
             run, and otherwise half as many as the rounds train on. The test scores always use all.
         estimate: Whether gossip scores a compressed estimate of the mean model, except at checkpoints and at
             the end. None does so under a codec, unless ``every``, ``monitor`` or ``stop`` is set.
+        codec_noise: Whether a run under rotated 1-bit measures how far the codec's noise moves the loss.
     """
 
     every: Count | None = None
@@ -48,6 +49,7 @@ class Evaluate(Section):
     mode: Literal["max", "min"] | None = None
     samples: Count | Literal["all"] | None = None
     estimate: bool | None = None
+    codec_noise: bool = True
 
 
 class CheckpointSection(Section):

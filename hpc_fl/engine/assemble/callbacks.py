@@ -28,6 +28,7 @@ from hpc_fl.engine.assemble.parts import empty_batch
 from hpc_fl.engine.assemble.training.function import keeps_metrics_private
 from hpc_fl.engine.callbacks.balancing import LoadBalancing
 from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.codec_noise import CodecNoise
 from hpc_fl.engine.callbacks.distillation import Distillation
 from hpc_fl.engine.callbacks.early_stopping import EarlyStopping
 from hpc_fl.engine.callbacks.failed_rounds import FailedRoundLimit
@@ -76,9 +77,12 @@ def make_loop_callbacks(
     """
     may_join = config.cohort.within is not None or allows_absent_sites(config)
     yield PartyNames(list(parties.store.names), parties.dataset.classes, parties.sizes, may_join)
-    yield EarlyStopping(
+    stopping = EarlyStopping(
         config.stop or Stop(), loss.classifies, monitor, own_models=own_models, default=loss.default_score
     )
+    if (noise := rounds.callbacks.find(CodecNoise)) is not None:
+        noise.may_stop = lambda done: stopping.has_last_chance and done % (config.evaluate.every or 1) == 0
+    yield stopping
     yield InitialScores(rounds.initial_scores)
     if config.training.local is not None:
         among = None if keeps_metrics_private(config) else transport

@@ -11,8 +11,10 @@ from hpc_fl.comm.gate.kinds.updates import PARTY_MODELS, SELECTION_SCORES
 from hpc_fl.config.modes import Mode
 from hpc_fl.engine.assemble.callbacks import make_distillation, make_pruning
 from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
 from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
+from hpc_fl.engine.assemble.exchanges.delay import codec_is_idle
 from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
 from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange, recorded_choice
 from hpc_fl.engine.assemble.exchanges.link_saving import warn_of_full_link
@@ -33,6 +35,7 @@ from hpc_fl.engine.assemble.training.evaluation import (
 from hpc_fl.engine.assemble.training.executor import make_executor
 from hpc_fl.engine.assemble.vertical import make_vertical
 from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.codec_noise import CodecNoise
 from hpc_fl.engine.callbacks.duality_gap import DualityGap
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.model_checks import ModelChecks
@@ -90,7 +93,29 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
         reset = rounds.reset_params if isinstance(rounds, GossipRounds) else lambda: None
         checks = ModelChecks(guard, checks_updates=context.config.training.dp is None, reset_params=reset)
         rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
+    if isinstance(rounds, GlobalModelRounds) and _measures_noise(context):
+        noise = CodecNoise(
+            evaluator=rounds.evaluator,
+            exact=rounds.exchange.exact_rows.ranges,
+            warmup=context.config.exchange.warmup,
+            rounds=context.config.rounds,
+            warn=rounds.warnings.append,
+        )
+        rounds.callbacks = CallbackGroup([*rounds.callbacks.members, noise])
     return rounds
+
+
+def _measures_noise(context: RunContext) -> bool:
+    """Return whether a run with a global model measures the noise of rotated 1-bit."""
+    config = context.config
+    obstacles = (
+        codec_is_idle(config, context.transport.size),
+        is_private(config) or config.exchange.secure is not None or config.data.local,
+        config.mode.trains_in_background,  # That thread draws from the generators meanwhile.
+        context.party is not None,  # A rank that failed would leave the other ranks of its party waiting.
+        context.model.shared != context.model.trainable,  # The global model lacks the personal parameters.
+    )
+    return config.evaluate.codec_noise and context.compression.codec.rotates and not any(obstacles)
 
 
 def _of_mode(context: RunContext, measured: UserMetrics | None) -> Rounds:

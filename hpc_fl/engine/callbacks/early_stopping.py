@@ -72,6 +72,11 @@ class EarlyStopping(Callback):
         self.idle = 0 if self._watched.key in better else self.idle + 1
         self.best |= better
 
+    @property
+    def has_last_chance(self) -> bool:
+        """Whether the patience runs out unless the next evaluation improves."""
+        return self.stop.patience is not None and self.idle + 1 >= self.stop.patience
+
     def stop_reason(self) -> str | None:
         for monitor, target in self._targets:
             value = self.last.get(monitor.key)

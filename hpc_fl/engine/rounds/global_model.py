@@ -20,6 +20,7 @@ from hpc_fl.collectives import Compressed
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.multidevice import concatenate
 from hpc_fl.core.state import PartyStates
+from hpc_fl.engine.callbacks.codec_noise import CodecNoise
 from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
 from hpc_fl.engine.callbacks.state_restart import StateRestart
 from hpc_fl.engine.rounds.asynchronous.scheduler import Scheduler
@@ -224,7 +225,9 @@ class GlobalModelRounds(Rounds):
             if strategy.gradient_only
             else nullcontext()
         )
-        with self.spans("decode"), frozen:
+        noise = self.callbacks.find(CodecNoise)
+        measuring = nullcontext() if noise is None else noise.around_server_step(self.params)
+        with measuring, self.spans("decode"), frozen:
             if self.additive:
                 mixed.buffers["update"].mul_(ended.share)
             shared = self.params if self.model.shared == self.model.n else self.params[: self.model.shared]

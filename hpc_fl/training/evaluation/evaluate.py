@@ -1,6 +1,6 @@
 """Evaluates the global model, or each party's own model and the mean of those models."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from copy import copy
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property
@@ -23,7 +23,14 @@ from hpc_fl.data.stores.on_demand import store_of
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.training.evaluation.auroc_interval import Census
 from hpc_fl.training.evaluation.binary_metrics import Integers
-from hpc_fl.training.evaluation.measure import Measure, Values, rank_sample_indices, ratios, scores_of
+from hpc_fl.training.evaluation.measure import (
+    Measure,
+    Values,
+    evaluation_mode,
+    rank_sample_indices,
+    ratios,
+    scores_of,
+)
 from hpc_fl.training.evaluation.own_models import OwnModelScores, OwnTest
 from hpc_fl.training.evaluation.pooling import Pooling, ScoreMasking
 from hpc_fl.training.evaluation.sampling import ScoreSample
@@ -200,17 +207,34 @@ class Evaluator:
 
         This also tries the user's metrics, as :meth:`try_metrics` does.
         """
-        module, values = self.model.module, self.model.values.clone()
-        modes = {layer: layer.training for layer in module.modules()}
-        module.eval()
-        sums, metrics = self._shared_sums()
+        values = self.model.values.clone()
+        with evaluation_mode(self.model.module):
+            sums, metrics = self._shared_sums()
         if not self.pooling.withholds_all:
             loss, accuracy, f1 = scores_of(self.pooling.add(sums))
             self.initial = Scores(loss, accuracy, None, f1=f1, metrics=metrics)
-        module.train(modes[module])
-        for layer, training in modes.items():
-            layer.training = training
         self.model.load(values)  # A forward pass may write to weights, as nn.Embedding(max_norm=...) does.
+
+    def sampled_loss(self, samples: int) -> Callable[[], float]:
+        """Return a function that sums the loaded model's loss over this rank's part of some test samples.
+
+        All ranks together take about that many ``samples``, evenly spaced. Nothing is sent, and neither the
+        user's metrics nor later scores are affected.
+        """
+        share = self._share
+        total = int(share.counts.sum())
+        # A store that is divided by batches has the samples of all ranks. One sample is too few for a batch.
+        wanted = max(2, samples * self._part[1] // self.transport.size)
+        chosen = np.linspace(0, total, min(wanted, total), endpoint=False, dtype=np.int64)
+        starts = dict(zip(share.party_ids, share.counts.cumsum() - share.counts, strict=True))
+
+        def rows_of(party: int, count: int) -> Integers:
+            rows: Integers = chosen - starts[party]
+            return rows[(rows >= 0) & (rows < count)]
+
+        store = share.subset(rows_of)
+        measure = copy(self._measure)
+        return lambda: float(measure.total(store, self._part)[0, 0])
 
     @torch.no_grad()
     def try_metrics(self) -> None:

@@ -1,13 +1,13 @@
 """Computes per-sample losses and accuracies for evaluation, and reduces them over the ranks."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from typing import Any, Final
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
+from torch import Tensor, nn
 
 from hpc_fl.comm.gate import MessageKind, declare
 from hpc_fl.comm.gate.kinds.scores import SITE_SCORES
@@ -58,6 +58,19 @@ def read_samples(source: Source, indices: Int64Array, device: torch.device) -> t
 def rank_sample_indices(source: Source, transport: Transport) -> Int64Array:
     """Return the indices of this rank's contiguous share of the samples."""
     return np.array_split(np.arange(len(source)), transport.size)[transport.rank]
+
+
+@contextmanager
+def evaluation_mode(module: nn.Module) -> Iterator[None]:
+    """Put a module into evaluation mode, and afterwards give each layer its own mode back."""
+    modes = {layer: layer.training for layer in module.modules()}
+    module.eval()
+    try:
+        yield
+    finally:
+        module.train(modes[module])
+        for layer, training in modes.items():
+            layer.training = training
 
 
 class Measure:

@@ -1,0 +1,178 @@
+"""Measures how far the noise of rotated 1-bit moves the loss, and warns if a model is too sensitive to it.
+
+A rotation gives all elements of a block an equal error. That ruins a model whose loss depends far more on a
+few weights than on their neighbours. To find such a model without a dense run, the last server step is
+replaced by its own encoding. The noise is the mean share by which that changes the loss on some test samples.
+"""
+
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from math import ceil, pi
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl.compression import Codec, RotatedOneBit
+from hpc_fl.core.multidevice import place_like
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.models.compiled import eager_trial
+from hpc_fl.strategies.delay import TRAIN
+from hpc_fl.training.determinism import restored_generators
+from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
+from hpc_fl.training.evaluation.measure import Values, evaluation_mode
+
+logger = logging.getLogger(__name__)
+
+_KEY: Final = "codec_noise"
+_SAMPLES: Final = 256
+_ROTATIONS: Final = 8
+_FIRST_ROTATION: Final = 10**6
+"""A step consists of signs in its own round's rotation, which would therefore encode it without error."""
+_EARLY_ROUNDS: Final = 10
+_EARLY_LIMIT: Final = 0.5
+_FINAL_LIMIT: Final = 0.2
+"""The limits separate the ruined runs of ``hpc-fl bench panel`` from the healthy ones."""
+_CHUNKS: Final = 16
+"""The step is encoded in this many parts, whose temporaries fit into the memory of the freed gradients."""
+
+
+@dataclass(eq=False, kw_only=True)
+class CodecNoise(Callback):
+    """Measures the noise in an early round and in the last one. Nothing that the run computes changes.
+
+    Attributes:
+        evaluator: Has the working model and the test samples.
+        exact: The ranges of the model that bypass the codec.
+        warmup: The number of initial rounds that are not compressed.
+        rounds: The number of rounds of the run.
+        warn: Receives the text of the warning.
+        may_stop: Returns whether early stopping may end the run after this many rounds.
+    """
+
+    evaluator: Evaluator
+    exact: Sequence[slice]
+    warmup: int
+    rounds: int
+    warn: Callable[[str], None]
+    may_stop: Callable[[int], bool] = lambda _: False
+
+    def __post_init__(self) -> None:
+        self._rounds_done = 0
+        self._measured_after = 0
+        self._noise: float | None = None
+        self._has_warned = False
+
+    def before_round(self, round_: int) -> None:
+        self._rounds_done = round_ + 1
+
+    @contextmanager
+    def around_server_step(self, params: Tensor) -> Iterator[None]:
+        """Measure the step that the block takes on ``params`` (n,), if the round is due (collective).
+
+        The working model is overwritten with the new ``params`` then.
+        """
+        done = self._rounds_done
+        is_early = done == self.warmup + _EARLY_ROUNDS
+        if done <= self.warmup or not (is_early or done == self.rounds or self.may_stop(done)):
+            yield
+            return
+        previous = None
+        with _logging_failure():
+            previous = torch.empty(len(params), dtype=params.dtype, device="cpu").copy_(params)
+        yield
+        # A rank that fails still takes part in the sum, and its NaNs tell the others.
+        sums = np.full(1 + _ROTATIONS, np.nan)
+        if previous is not None:
+            with _logging_failure():
+                sums = self._summed_losses(previous, params)
+        self.evaluator.transport.allreduce(sums)
+        is_valid = np.isfinite(sums).all() and sums[0] > 0
+        self._noise = float(np.abs(sums[1:] / sums[0] - 1).mean()) if is_valid else None
+        self._measured_after = done
+        if is_early:
+            self._warn_from(_EARLY_LIMIT)
+
+    @torch.no_grad()
+    def _summed_losses(self, previous: Tensor, params: Tensor) -> Values:
+        """Return the summed loss of this rank's samples: at ``params``, and then for each rotation."""
+        model = self.evaluator.model
+        model.load(params)
+        with evaluation_mode(model.module), eager_trial():
+            summed_loss = self.evaluator.sampled_loss(_SAMPLES)
+            losses = []
+            try:
+                for rotation in (None, *range(_FIRST_ROTATION, _FIRST_ROTATION + _ROTATIONS)):
+                    if rotation is not None:
+                        self._load_encoded_step(previous, params, RotatedOneBit(rotation))
+                    with restored_generators():  # A model that draws in evaluation draws alike in each pass.
+                        losses.append(summed_loss())
+            finally:
+                model.load(params)
+        return np.array(losses)
+
+    def _load_encoded_step(self, previous: Tensor, params: Tensor, codec: Codec) -> None:
+        """Load ``previous``, plus the encoding of its step to ``params``, into the working model."""
+        model = self.evaluator.model
+        for place in self.exact:  # The codec sees no step there.
+            previous[place].copy_(params[place])
+        model.values.copy_(params)
+        length = codec.grain * ceil(model.shared / (_CHUNKS * codec.grain))
+        for first in range(0, model.shared, length):
+            chunk = slice(first, min(first + length, model.shared))
+            values = model.values[chunk]
+            start = place_like(previous[chunk], values)
+            codec.decode(codec.encode(values.sub_(start)), values)
+            # One encoding sends 2/pi of the step. Error feedback sends the rest later, so that is no noise.
+            values.mul_(pi / 2).add_(start)
+        for place in self.exact:
+            model.values[place].copy_(params[place])
+        model.publish()
+
+    @property
+    def _current(self) -> float | None:
+        """The noise of the latest round, if it was measured."""
+        return self._noise if self._measured_after == self._rounds_done else None
+
+    def _warn_from(self, limit: float) -> None:
+        if self._has_warned or self._current is None or self._current < limit:
+            return
+        self._has_warned = True
+        self.warn(
+            f"exchange.codec: the noise of 1-bit moves this model's loss by {self._current:.0%} in round "
+            f"{self._rounds_done}, so the run may end far worse than a dense one. Standardise the inputs, "
+            f"name the sensitive parameters in exchange.exact, or send 4 bits with {TRAIN.four_bits}."
+        )
+
+    def final_scores(self, scores: Scores) -> Scores:
+        self._warn_from(_FINAL_LIMIT)
+        return scores
+
+    def metrics(self) -> Mapping[str, Any]:
+        return {} if self._current is None else {_KEY: self._current}
+
+    def checkpoint_meta(self) -> Mapping[str, Any]:
+        return {_KEY: [self._measured_after, self._noise, self._has_warned]}
+
+    def restore_meta(self, meta: Mapping[str, Any]) -> None:
+        if _KEY in meta:
+            self._measured_after, self._noise, self._has_warned = meta[_KEY]
+
+    def summary(self) -> Mapping[str, str]:
+        if not self._measured_after:
+            return {}
+        if self._noise is None:
+            return {"1-bit noise": "unknown: the loss is not positive and finite, or the measurement failed"}
+        return {"1-bit noise": f"{self._noise:.1%} of the loss, in round {self._measured_after}"}
+
+
+@contextmanager
+def _logging_failure() -> Iterator[None]:
+    """Log any error of the block instead of raising it, because a diagnostic must not end a run."""
+    try:
+        yield
+    except Exception:
+        logger.info("the noise of 1-bit could not be measured", exc_info=True)
