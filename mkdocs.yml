@@ -153,6 +153,7 @@ nav:
   - Benchmarks:
       - benchmarks/README.md
       - benchmarks/compression.md
+      - benchmarks/panel.md
       - benchmarks/final-loss.md
       - benchmarks/nodes.md
       - benchmarks/hsdp.md

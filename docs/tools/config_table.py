@@ -23,7 +23,7 @@ from pydantic import BaseModel, Tag
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from hpc_fl.compression.specs import SPECS, Spec
+from hpc_fl.compression.specs import SPECS, RotatedOneBitSpec, Spec
 from hpc_fl.config import Config
 from hpc_fl.config.options import keys
 from hpc_fl.config.section import Custom, FunctionName, Named
@@ -184,13 +184,16 @@ _FACTS: Final[dict[str, Callable[[Spec], str]]] = {
 def _of_codecs(match: re.Match[str]) -> str:
     """A table of codecs, rewritten from their specifications; the last column is kept."""
     facts, (title, _, *old) = match[1].split(", "), match[2].splitlines()
-    last = {line.split("`")[1]: line.rsplit("|", 2)[1].strip() for line in old}
+    last = {line.split("|")[1].strip(): line.rsplit("|", 2)[1].strip() for line in old}
     titles = ["codec", *facts, title.rsplit("|", 2)[1].strip()]
     rows = [f"| {' | '.join(titles)} |", "|---" * len(titles) + "|"]
-    for name, kind in SPECS.items():
+    kinds = {f"`{name}`": kind for name, kind in SPECS.items()}
+    if "id" in facts:  # This form has no name of its own, but its payloads have an id.
+        kinds["`onebit`, rotated"] = RotatedOneBitSpec
+    for name, kind in kinds.items():
         known = {option.name for option in dataclasses.fields(kind)}
         codec = kind(**{key: value for key, value in _OPTIONS.items() if key in known})
-        cells = [f"`{name}`", *(_FACTS[fact](codec) for fact in facts), last.get(name, "")]
+        cells = [name, *(_FACTS[fact](codec) for fact in facts), last.get(name, "")]
         rows.append(f"| {' | '.join(cells)} |")
     return "\n".join((f"<!-- codecs: {match[1]} -->", *rows, "<!-- end -->"))
 

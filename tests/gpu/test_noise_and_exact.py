@@ -19,7 +19,7 @@ def test_the_noise_is_that_of_the_cpu_and_raises_no_peak(parallel, tmp_path):
         case = make_case(
             "noise",
             ranks=1,
-            rounds=2,
+            rounds=3,
             parties=1,
             model={"name": "hpc_fl.bench.split_memory:stack", "args": {"features": 32}},
             data={"samples": 8, "test_samples": 4, "shape": [32]},

@@ -1,12 +1,14 @@
 """What ``onebit`` and ``topk`` mean in each interface. Released programs rely on every row."""
 
+from pathlib import Path
+
 import pytest
 from laws.training_laws import config
 
 from hpc_fl import Callback
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit, TopK
-from hpc_fl.compression.defaults import describe_signs
+from hpc_fl.compression.defaults import GOSSIP, HOROVOD, SECTION, TRAIN, UNROTATED, describe_signs
 from hpc_fl.compression.registry import named_codec
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.ddp.codecs import resolve_codec
@@ -92,6 +94,16 @@ def test_the_header_says_what_the_run_got(exchange, callbacks, expected, tmp_pat
 @pytest.mark.parametrize(("block", "codec"), [("auto", ROTATED), (64, PLAIN), (None, OneBit())])
 def test_the_share_in_the_header_is_that_of_a_large_payload(block, codec):
     assert describe_signs({"block": block}).endswith(f"1/{4 * 2**20 / codec.nbytes(2**20):.0f}")
+
+
+def test_the_table_of_the_manual_has_the_defaults():
+    page = (Path(__file__).parents[4] / "docs/algorithms/codecs.md").read_text()
+    table = page.split("## What each interface gets")[1].split("\n## ")[0]
+    cells = [line.split(" | ")[1:3] for line in table.splitlines() if line.startswith("| ")][1:]
+    assert cells == [
+        [describe_signs(row.options("onebit", {})), f"{row.options('topk', {})['ratio']:.0%}"]
+        for row in (TRAIN, UNROTATED, GOSSIP, UNROTATED, SECTION, HOROVOD)
+    ]
 
 
 def test_the_choices_of_the_scripts():
