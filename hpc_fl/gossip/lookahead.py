@@ -45,6 +45,7 @@ from hpc_fl.compression.rotation import Rotation
 from hpc_fl.compression.sections import sections_of
 from hpc_fl.compression.specs import SIGN_BLOCK
 from hpc_fl.core.multidevice import parts_of, place_like
+from hpc_fl.core.norms import dot
 from hpc_fl.core.state import PartyStates
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, NotFiniteError
@@ -362,4 +363,4 @@ def _unselected_share(values: Array, whole: float) -> float:
 
 
 def _squared_norm(x: Tensor) -> float:
-    return sum(float(torch.dot(part, part)) for part in parts_of(x))
+    return sum(float(dot(part, part)) for part in parts_of(x))

@@ -25,6 +25,7 @@ import numpy as np
 import torch
 
 from hpc_fl.compression import Codec
+from hpc_fl.core.norms import l2_norm
 from hpc_fl.errors import CodecError
 from hpc_fl.gossip.topology import MixingMatrix
 from hpc_fl.gossip.topology.spectrum import eigenvalues
@@ -103,7 +104,7 @@ def gaussian_energy_share(codec: Codec, n: int) -> float:
     x = drawn.repeat(-(-length // len(drawn)))[:length].contiguous()
     decoded = torch.empty_like(x)
     first.decode(first.encode(x), decoded)
-    lost = decoded.sub_(x).norm() / x.norm()
+    lost = l2_norm(decoded.sub_(x)) / l2_norm(x)
     return round(1.0 - float(lost) ** 2, 3)
 
 

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.norms import dot
 from hpc_fl.core.slots import as_bytes
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.parties import PartyStore, Request
@@ -367,7 +368,7 @@ class _IntegratedLoss:
             self._backward()
             self._gradient = self._model.collect_grads().clone()
         lowest, point, gradient = self._best
-        value = lowest + (gradient + self._gradient).dot(self._model.params - point) / 2
+        value = lowest + dot(gradient + self._gradient, self._model.params - point) / 2
         if value < lowest:
             self._best = value, self._model.params.clone(), self._gradient
         self._restore_grads()

@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import softshrink
 
+from hpc_fl.core.norms import l2_norm
 from hpc_fl.core.state import PartyStates
 from hpc_fl.strategies.dual import WAY, Dual, proximal_dual_hook
 from hpc_fl.strategies.specs import AdmmSpec
@@ -64,4 +65,4 @@ class ADMM(AdmmSpec, Dual):
             move = wanted - params
         for moving in (params, state[WAY]):
             moving.add_(move)
-        torch.mul(torch.linalg.vector_norm(move), self.rho, out=state[_RESIDUAL])
+        torch.mul(l2_norm(move), self.rho, out=state[_RESIDUAL])

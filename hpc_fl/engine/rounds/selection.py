@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.core.flat import STATISTICS, FlatModel
+from hpc_fl.core.norms import dot, l2_norm
 from hpc_fl.core.rng import extend_keys, key
 from hpc_fl.core.state import PartyStates
 from hpc_fl.data.stores.parties import PartyStore
@@ -115,7 +116,7 @@ class _NormBased(Selection):
         for one in held:
             rows = torch.cat([buffer for name, buffer in one.buffers.items() if name != STATISTICS], 1)
             valid = finite_rows(rows) & one.losses.isfinite().to(rows.device)
-            lengths = rows.norm(dim=1).where(valid, 0.0).cpu().numpy() * one.weights
+            lengths = l2_norm(rows, dim=1).where(valid, 0.0).cpu().numpy() * one.weights
             found[:, [places[party] for party in one.party_ids]] = lengths, ~valid.cpu().numpy()
         self.measure.reduce(found, "control")
         return places, found[0], found[1] > 0
@@ -179,7 +180,7 @@ class Predicted(_NormBased):
             for party, row, weight in zip(one.party_ids, one.buffers["update"], one.weights, strict=True):
                 kept = self.parties.setdefault(party, {"update": torch.zeros_like(row)})["update"]
                 if row.isfinite().all():
-                    products += float(weight) ** 2 * np.array([float(row @ kept), float(kept @ kept)])
+                    products += float(weight) ** 2 * np.array([float(dot(row, kept)), float(dot(kept, kept))])
                 row.sub_(kept.mul_(persistence))
         self.measure.reduce(products, "control")
         if products[1] > 0:
@@ -236,7 +237,7 @@ class Lazy(Selection):
             for party, place, row, loss in entering:
                 known = self.parties.setdefault(party, {"update": torch.zeros_like(row)})["update"]
                 # If either is not finite, the party sends, and the exchange excludes and reports it.
-                length = float(row.sub_(known).norm()) + 0 * float(loss)
+                length = float(l2_norm(row.sub_(known))) + 0 * float(loss)
                 if sends[place] or not self.shares[party] * length <= limit:
                     sends[place] = 1
                     known += row if np.isfinite(length) else 0

@@ -21,6 +21,7 @@ from hpc_fl.collectives.sharded_state import SERVER
 from hpc_fl.comm.phases import Phases, complete
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, Codec
+from hpc_fl.core.norms import l2_norm
 from hpc_fl.core.state import flatten_state
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, NotFiniteError
@@ -194,7 +195,7 @@ class BucketReductions:
     def _begin_damping(self, bucket: Bucket) -> Tensor | None:
         """Reset the bucket's damping, and return the norm of its local gradient if the method needs that."""
         bucket.damping = 1.0
-        return torch.linalg.vector_norm(bucket.flat) if self._damps else None
+        return l2_norm(bucket.flat) if self._damps else None
 
     def reduce(self, bucket: Bucket) -> None:
         """Reduce ``bucket.flat`` in place (collective).
@@ -231,7 +232,7 @@ class BucketReductions:
         self.of(bucket).deliver(bucket.flat)
         if small is not None:
             bucket.flat.index_copy_(0, self._small[bucket.number], small)
-        return None if own is None else (own, torch.linalg.vector_norm(bucket.flat))
+        return None if own is None else (own, l2_norm(bucket.flat))
 
     def _gather_norms(self, own: float) -> NDArray[np.float32]:
         """Return each rank's norm as (ranks, 1), or copies of the own if no other is used (collective)."""

@@ -12,6 +12,7 @@ from threading import Lock
 import torch
 from torch import Tensor
 
+from hpc_fl.core.norms import l2_norm
 from hpc_fl.core.rng import key
 from hpc_fl.training.batching.feed import StepBatch, TensorFeed
 from hpc_fl.training.determinism import seed_generators
@@ -106,7 +107,7 @@ class HogwildExecutor(LoopExecutor):
         """
         model = self._model
         if self._work.clip_norm is not None:
-            norms = torch.stack([torch.linalg.vector_norm(part) for part in gradients if part is not None])
+            norms = torch.stack([l2_norm(part) for part in gradients if part is not None])
             if norms.is_cpu:
                 rate *= min(1.0, self._work.clip_norm / max(float(norms.norm()), 1e-30))
             else:  # Reading the norm would stall the device, so the gradients are scaled there.

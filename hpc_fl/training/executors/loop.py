@@ -19,6 +19,7 @@ from torch import Tensor
 from hpc_fl.core import activity
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.multidevice import parts_of
+from hpc_fl.core.norms import l2_norm
 from hpc_fl.core.rng import key
 from hpc_fl.core.slots import ModelShare
 from hpc_fl.core.state import PartyStates, State
@@ -314,7 +315,7 @@ def clip_rows_(grads: Tensor, norm: float, share: ModelShare | None = None) -> N
         norm: The largest L2 norm of a row.
         share: Sums the squared norms over ranks, if other ranks hold the rest of each row.
     """
-    norms = torch.linalg.vector_norm(grads, dim=1, keepdim=True)
+    norms = l2_norm(grads, dim=1).unsqueeze(1)
     if share is not None and share.ranks > 1:
         norms = share.together(norms.double().square()).sqrt().float()
     grads.mul_(torch.where(norms > norm, norm / norms, torch.ones_like(norms)))
