@@ -75,11 +75,15 @@ class Chunks(ChunksSpec, KernelCodec):
         except CodecError as error:
             raise WireError(f"payload of {error}") from error
         site = validation_site(payload, like)
-        n, form, backend = payload.n, (codec.size, codec.keep, codec.bits), backend_of(site)
+        n = payload.n
+        form = codec.size, codec.keep, codec.bits
         layout = ("float32", -(-n // codec.size)), ("uint8", code_bytes(n, *form)), ("uint8", None)
         scales, codes, unary = validated_parts(payload, site, *layout)
         require(unary.size <= codec._most_unary(n), payload, "its unary codes are too long")
         require_scales(scales, payload)
+        # The decoded indices and values have eight times the payload's bytes, so a GPU decodes them itself.
+        scales, codes, unary = move_all_like([scales, codes, unary], like)
+        backend = backend_of(unary)
         k = selected_count(n, codec.size, codec.keep)
         ones, indices = backend.empty(k, "int32"), backend.empty(k, "int32")
         values = backend.empty(k, "float32")
@@ -88,7 +92,7 @@ class Chunks(ChunksSpec, KernelCodec):
         backend.decode_chunks(codes, scales, ones, n, *form, indices, values)
         backend.check()
         nonzero = values != 0
-        return sparse_reading(*move_all_like([indices[nonzero], values[nonzero]], like))
+        return sparse_reading(indices[nonzero], values[nonzero])
 
 
 @dataclass(frozen=True)
@@ -97,5 +101,5 @@ class QTopK(QTopKSpec, Chunks):
 
     Top-k spends three quarters of its bytes on float32 values. For the bytes of ``TopK(ratio=0.01)``, this
     codec sends 5.5% of the elements, so each waits less in the residual. Every rank receives every payload,
-    and from 7 ranks on, 1-bit sends less.
+    and from 5 ranks on, 1-bit sends less.
     """
