@@ -73,10 +73,16 @@ class MeanEstimate:
         self._sent = self.value = self._shard = torch.empty(0)
 
     def restart(self, total: Tensor, term: Tensor) -> None:
-        """Take ownership of the exact ``total`` and of this rank's ``term`` in it, and drop all errors."""
-        self.value, self._sent, self._updates = total, term[: self._compressed], 0
-        # The changes that this rank's shard has received, and those that it has passed on.
-        self._shard = total.new_zeros(2, self._counts[self._transport.rank] // _WIDTH * ROTATED_BLOCK)
+        """Copy the exact ``total`` and this rank's ``term`` in it, and drop all errors."""
+        if not len(self.value):
+            self.value = torch.empty_like(total)
+            self._sent = total.new_empty(self._compressed)
+            # The changes that this rank's shard has received, and those that it has passed on.
+            self._shard = total.new_empty(2, self._counts[self._transport.rank] // _WIDTH * ROTATED_BLOCK)
+        self.value.copy_(total)
+        self._sent.copy_(term[: self._compressed])
+        self._shard.zero_()
+        self._updates = 0
 
     def update(self, term: Tensor) -> bool:
         """Move ``value`` to about the sum of all ranks' new terms, given this rank's ``term``.

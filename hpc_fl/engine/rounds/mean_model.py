@@ -34,7 +34,7 @@ class EstimatedMeanModel:
 
     def start_from(self, mean: Tensor, rows: Tensor) -> None:
         """Start the estimate from the known ``mean`` (n,) of the models, without communicating."""
-        self._estimate.restart(gather(mean, self._device).clone(), self._term(rows).clone())
+        self._estimate.restart(gather(mean, self._device), self._term(rows))
         self._is_exact = False
 
     def models_changed(self) -> None:
