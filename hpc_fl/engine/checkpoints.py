@@ -13,6 +13,7 @@ from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.checkpointer import Checkpointer
 from hpc_fl.engine.callbacks.base import Callback, PendingCheckpoint
 from hpc_fl.engine.metrics import RoundRecords
+from hpc_fl.engine.notices import CheckpointWatch
 from hpc_fl.engine.round_clock import RoundClock
 from hpc_fl.engine.rounds.monitor import Monitor
 from hpc_fl.errors import CheckpointError
@@ -55,6 +56,9 @@ class RoundCheckpoints:
         """The best score so far, with the sign that makes higher better."""
         self._unsaved: bool | None = None
         """The ``UNSAVED`` entry of the restored snapshot."""
+        self._watch = CheckpointWatch(self._settings)
+        self._first_round = 0
+        self._began = time.perf_counter()
 
     def is_scheduled(self, rounds_done: int) -> bool:
         """Return whether ``checkpoint.every`` asks for a checkpoint after this number of rounds."""
@@ -62,6 +66,7 @@ class RoundCheckpoints:
 
     def save_start(self, rounds_done: int, *, continues: bool) -> str | None:
         """Write the checkpoint that a restored state still lacks, if any. Return a callback's stop reason."""
+        self._first_round = rounds_done
         unsaved, self._unsaved = self._unsaved, None
         due, best = unsaved is not None, bool(unsaved)
         return self._save(rounds_done, None, due=due, best=best, continues=continues, is_start=True)
@@ -140,7 +145,12 @@ class RoundCheckpoints:
         with self._spans("checkpoint"), self._clock.timing("checkpoint"):
             meta = self.meta() | ({TIMED: True} if timed else {})
             path = self._checkpointer.write(rounds_done, meta, best=best)
-        self._recorder.emit(CheckpointWritten(rounds_done, path, best, time.perf_counter() - began))
+        now = time.perf_counter()
+        self._recorder.emit(CheckpointWritten(rounds_done, path, best, now - began))
+        if timed or self.is_scheduled(rounds_done):
+            rounds = rounds_done - self._first_round
+            for notice in self._watch.notices(now - began, now - self._began, rounds, timed=timed):
+                self._recorder.emit(notice)
 
     def meta(self) -> dict[str, Any]:
         """Return a checkpoint's metadata: the best score, the elapsed time and the callbacks' entries."""

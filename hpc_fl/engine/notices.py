@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from math import ceil, isclose
+from math import ceil, inf, isclose
 from statistics import fmean
 from typing import Any, Final
 
@@ -15,6 +15,7 @@ from hpc_fl.comm.gate.kinds.control import EXCLUSIONS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.elastic import Elastic
+from hpc_fl.config.schema import CheckpointSection
 from hpc_fl.core.telemetry.events import Notice, PartyLeftOut
 from hpc_fl.core.telemetry.totals import describe_gossip
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
@@ -31,6 +32,9 @@ _LOSS_GAP: Final = 0.05
 _SLOW_EVALUATION: Final = 0.25
 _SLOW_EVALUATIONS: Final = 2.0
 """The seconds of one evaluation and of all so far, below which their cost is not worth a notice."""
+_SLOW_CHECKPOINTS: Final = 120.0
+_CHECKPOINT_SHARE: Final = 0.1
+"""The seconds of all checkpoints, and their share of the time, above which the run says so."""
 
 
 def gather_causes(transport: Transport, causes: Mapping[int, str]) -> dict[int, str]:
@@ -129,6 +133,33 @@ class ReplicationWatch:
                 f"warning: the replicas of the parties' state took {format_bytes(self._replicated)}, and the "
                 f"exchange only {format_bytes(self._exchanged)}. On a slow link, {self._advice}"
                 "rely on checkpoints instead of --elastic."
+            )
+
+
+class CheckpointWatch:
+    """Says once what to set if checkpoints have taken minutes, and over a tenth of the time."""
+
+    def __init__(self, settings: CheckpointSection) -> None:
+        self._settings = settings
+        self._writing = 0.0
+        self._has_warned = False
+
+    def notices(self, seconds: float, elapsed: float, rounds: int, *, timed: bool) -> Iterator[Notice]:
+        """Count a checkpoint of so many ``seconds``, after this job's ``elapsed`` seconds and ``rounds``."""
+        if timed and self._settings.seconds == "auto":  # That interval follows the cost by itself.
+            return
+        self._writing += seconds
+        # A resumed job may write its first checkpoint after only a part of the interval.
+        is_typical = timed or rounds >= (self._settings.every or inf)
+        is_slow = self._writing > max(_SLOW_CHECKPOINTS, _CHECKPOINT_SHARE * elapsed)
+        if is_typical and is_slow and not self._has_warned:
+            self._has_warned = True
+            remedy = (
+                "checkpoint.seconds" if timed else "checkpoint.every, or set it to null for timed ones only"
+            )
+            yield Notice(
+                f"warning: checkpoints have taken {format_seconds(self._writing)}, which is "
+                f"{self._writing / elapsed:.0%} of the time. Raise {remedy}."
             )
 
 

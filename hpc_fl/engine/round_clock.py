@@ -104,6 +104,7 @@ class RoundClock:
             return Due.SIGNAL
         # A round is only kept if its evaluation and a checkpoint fit in as well.
         next_round = sum(map(max, self._seconds.values())) + lag * max(self._seconds["train"])
+        next_round += max(self._seconds["checkpoint"])  # A busy file system may take twice as long.
         if not self._limit.allows(_HEADROOM * next_round + _CLOSING_SECONDS):
             return Due.OUT_OF_TIME
         return Due.CHECKPOINT if self._now() - self._saved_at >= self._seconds_apart() else Due.NOTHING

@@ -157,6 +157,17 @@ def test_the_default_interval_is_five_minutes_or_twenty_checkpoints():
     assert (due_after(1199), due_after(2)) == (Due.NOTHING, Due.CHECKPOINT)
 
 
+@pytest.mark.parametrize(("left", "due"), [(1500, Due.OUT_OF_TIME), (2500, Due.NOTHING)])
+def test_the_last_checkpoint_may_take_twice_its_usual_time(left, due, monkeypatch):
+    monkeypatch.setenv(time_limit.END_TIME, str(int(time.time()) + left))
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    now = [0.0]
+    clock = RoundClock(solo(), None, lambda: now[0])
+    with clock.timing("checkpoint"):
+        now[0] += 1000
+    assert clock.due(StopSignals()) == due
+
+
 @pytest.fixture
 def long_rounds(monkeypatch):
     """Let each round take 1,000 s of a job that has 3,500 s left. The callback passes the time."""
