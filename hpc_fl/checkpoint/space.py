@@ -14,17 +14,25 @@ from hpc_fl.errors import CheckpointError
 
 
 def require_space(
-    folder: Path, nbytes: int, keep: int, transport: Transport, note: Callable[[str], None], frozen: int = 0
+    folder: Path,
+    nbytes: int,
+    keep: int,
+    transport: Transport,
+    note: Callable[[str], None],
+    frozen: int = 0,
+    estimate: int = 0,
 ) -> None:
     """Check the free disk space in each rank's ``folder``, where it is reported. Every rank must call this.
 
     Args:
         folder: This rank's run folder.
-        nbytes: The size of one checkpoint.
+        nbytes: The least size of one checkpoint.
         keep: The number of checkpoints that are kept.
         transport: All ranks of the run.
         note: Called with a warning if there is no room for ``keep`` checkpoints and the one being written.
         frozen: The size of the frozen weights, of which the final model has a second copy.
+        estimate: The expected size of the checkpoints that the folder has yet to take, with all ranks' state.
+            It can cause the warning, but not the error.
 
     Raises:
         CheckpointError: On every rank, if any folder has no room for one checkpoint.
@@ -38,11 +46,13 @@ def require_space(
     summary = f"rank {transport.rank} has no room for a checkpoint"
     if found := all_problems(transport, full if free is not None and free < nbytes else "", summary):
         raise CheckpointError(found)
-    needed = (keep + 1) * nbytes + 2 * frozen
-    short = (
-        f"{room} {keep + 1} checkpoints take at least {format_bytes(needed)}: make room, or set "
-        f"checkpoint.{'frozen=false' if 4 * frozen > needed else 'keep=1'}"
-    )
+    least = (keep + 1) * nbytes
+    needed = max(least, estimate) + 2 * frozen
+    size = "the checkpoints will take about" if estimate > least else f"{keep + 1} checkpoints take at least"
+    remedy = "set checkpoint.keep=1" if keep > 1 else "choose another folder with --run-dir"
+    if 4 * frozen > needed:
+        remedy = "set checkpoint.frozen=false"
+    short = f"{room} {size} {format_bytes(needed)}: make room, or {remedy}"
     summary = f"rank {transport.rank} has no room for {keep + 1} checkpoints"
     if found := all_problems(transport, short if free is not None and free < needed else "", summary):
         note(f"warning: {found}")

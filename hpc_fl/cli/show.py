@@ -163,6 +163,7 @@ def plan(
     console.print(memory.buffer_table())
     typer.echo(f"\npeak of the whole run (ranks: {memory.ranks}, parties per rank: {memory.buffers.hosted})")
     console.print(memory.peak_table())
+    typer.echo(f"\n{memory.describe_checkpoints()}")
     try:
         memory.require_fit()
     except ModelError as error:

@@ -227,6 +227,11 @@ class Compressed(Reduction):
         """Return memory (n,) that is idle until the next call, if any. Its use ends a :meth:`savepoint`."""
         return None if self._residual is None else self._residual.spare()
 
+    @property
+    def gathers_on_gpus(self) -> bool:
+        """Whether :meth:`unsent` gathers the residual of a node directly between its GPUs."""
+        return False
+
     def unsent(self, like: Tensor, share: float) -> tuple[Tensor, float] | None:
         """Return the residual that this rank's buffer feeds, if there is one. Every rank must call this.
 

@@ -43,6 +43,9 @@ from hpc_fl.errors import NotFiniteError
 
 SLICE: Final = "slice"
 """The prefix of the state that is equal only among the ranks of one slice."""
+_OWN_SLICE: Final = "residual_slice"
+_OWN_PLACE: Final = "residual_place"
+"""The names of a rank's slice of the residual, and of the slice's start with the whole length."""
 _ALIGNMENT: Final = 16
 """Slices start at multiples of a cache line's elements."""
 _PAUSES: Final = 2
@@ -54,6 +57,17 @@ def _slice_width(places: int, grain: int, n: int) -> int:
     """Return the length of a slice. The last slices are shorter or empty."""
     grain = int(np.lcm(grain, _ALIGNMENT)) if n >= grain * places else _ALIGNMENT
     return max(1, -(-n // (grain * places))) * grain
+
+
+def with_whole_residual(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a reduction's state, with any slice of the residual padded by zeros on the host."""
+    whole = dict(state)
+    if _OWN_SLICE in whole:
+        own = whole.pop(_OWN_SLICE)
+        start, n = whole.pop(_OWN_PLACE).tolist()
+        whole[RESIDUAL] = torch.zeros(n, dtype=torch.float32)
+        whole[RESIDUAL][start : start + len(own)].copy_(own)
+    return whole
 
 
 @dataclass(eq=False)
@@ -68,6 +82,8 @@ class NodeSumCompression(Compressed):
         nodes: The groups of ranks.
         between: The reduction of this rank's slice, over ``nodes.across``. It is closed with this object.
         shares_nodes: Whether the caller closes ``nodes``.
+        saves_slice: Whether :meth:`state` omits the zeros around this rank's slice of the residual. Pass such
+            a state through :func:`with_whole_residual` to restore it.
     """
 
     name = "two levels"
@@ -76,6 +92,7 @@ class NodeSumCompression(Compressed):
     nodes: Nodes
     between: Compressed
     shares_nodes: bool = False
+    saves_slice: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -86,6 +103,10 @@ class NodeSumCompression(Compressed):
         """The part of a restored residual outside this rank's slice, until it has joined the node's sum."""
         self._on_gpus = False
         """Whether the ranks of the last call have sent from their GPUs."""
+
+    @property
+    def gathers_on_gpus(self) -> bool:
+        return self._on_gpus
 
     def describe(self) -> str:
         nodes, places = self.nodes.ranks.shape
@@ -161,7 +182,10 @@ class NodeSumCompression(Compressed):
 
     def unsent(self, like: Tensor, share: float) -> tuple[Tensor, float] | None:
         """Return the node's residual, whose slices are gathered inside the node, and the node's share."""
-        inside, n, whole, shares = self.nodes.inside, like.numel(), torch.zeros_like(like), np.array([share])
+        inside = self.nodes.inside
+        n = like.numel()
+        # The slices are gathered where they are kept, so that a GPU receives the result only once.
+        whole = torch.zeros_like(like) if self._on_gpus else torch.zeros(n, dtype=like.dtype)
         mine = self._slice(n, inside.rank).of(whole)
         if len(mine) and (found := self.between.unsent(mine, share)) is not None:
             mine.copy_(found[0])
@@ -169,10 +193,9 @@ class NodeSumCompression(Compressed):
             NodeSlices(inside, whole, self._width(n)).allgather(checks := Checks())
             checks.wait()
         else:
-            with on_host(whole) as host:
-                self.nodes.memory.spread(floats(host), self._slices(n))
-        inside.allreduce(shares, "sum")
-        return whole, float(shares[0])
+            self.nodes.memory.spread(floats(whole), self._slices(n))
+        inside.allreduce(shares := np.array([share]), "sum")
+        return place_like(whole, like), float(shares[0])
 
     def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
         n, inside = x.numel(), self.nodes.inside
@@ -224,22 +247,23 @@ class NodeSumCompression(Compressed):
         return [self, self.between]
 
     def state(self) -> dict[str, Tensor]:
-        """Return the state in the form of one level, on the host. ``residual`` is 0 outside the slice."""
+        """Return the state in the form of one level, unless ``saves_slice`` is set."""
         inner = self.between.state()
         state = flatten_state({SLICE: {k: v for k, v in inner.items() if k not in (RESIDUAL, SERVER, PLACE)}})
         if not self.feedback or self._n is None:
             return state
         mine = self._slice(self._n, self.nodes.inside.rank)
         elsewhere = self._elsewhere
-        state[RESIDUAL] = (
-            torch.zeros(self._n, dtype=torch.float32) if elsewhere is None else elsewhere.clone()
-        )
-        if RESIDUAL in inner:
-            mine.of(state[RESIDUAL]).copy_(inner[RESIDUAL])
+        own = inner[RESIDUAL] if RESIDUAL in inner else torch.zeros(len(mine), dtype=torch.float32)
+        if elsewhere is None:
+            state |= {_OWN_SLICE: own, _OWN_PLACE: torch.tensor([mine.start, self._n])}
+        else:
+            state[RESIDUAL] = elsewhere.clone()
+            mine.of(state[RESIDUAL]).copy_(own)
         if SERVER in inner:
             place = torch.tensor([mine.start + int(inner[PLACE][0]), self._transport.size])
             state |= {SERVER: inner[SERVER], PLACE: place}
-        return state
+        return state if self.saves_slice else with_whole_residual(state)
 
     def restore(self, *states: Mapping[str, Tensor]) -> None:
         """Load the :meth:`state` of one or several ranks, of one level or two."""

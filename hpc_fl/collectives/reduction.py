@@ -335,3 +335,10 @@ class DenseFirst(Reduction):
     def close(self) -> None:
         self._dense.close()
         self._compressed.close()
+
+
+def compressed_part(reduction: Reduction) -> Compressed:
+    """Return a built-in reduction itself, or the one that follows its warm-up."""
+    found = reduction._compressed if isinstance(reduction, DenseFirst) else reduction
+    assert isinstance(found, Compressed)
+    return found

@@ -74,6 +74,12 @@ class CheckpointSection(Section):
     frozen: bool = True
     load_frozen: bool = False
 
+    def most_at_once(self, rounds: int) -> int:
+        """Return how many checkpoints a run may have on disk, including the one being written."""
+        scheduled = 1 if self.every is None else -(-rounds // self.every)
+        timed = 0 if self.seconds is None else min(self.keep, 2)  # These last while among the two newest.
+        return min(rounds, min(scheduled, self.keep + self.best + 1) + timed)
+
 
 class Stop(Section):
     """Early stopping.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from torch import Tensor, nn
@@ -202,6 +202,7 @@ class Federation:
             if meetings is None:
                 with self._clock.timing("train"):
                     cohort, mixed = self.step(stop=False)
+                mixed = replace(mixed, buffers={})  # Holding the aggregate could cost a copy of it.
             else:
                 cohort, mixed = self._train_until_meeting(meetings, signals)
             failure = self.callbacks.failure()

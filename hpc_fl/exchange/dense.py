@@ -12,7 +12,7 @@ the same time: the total weight, the training loss, the counts of parties, and t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import reduce
 from itertools import accumulate, pairwise
 from operator import add
@@ -20,6 +20,7 @@ from typing import Final
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from hpc_fl.collectives import Collective, Handle, dense_bytes
 from hpc_fl.core.multidevice import DeviceLayout
@@ -38,9 +39,12 @@ class DenseExchange(Exchange):
 
     Args:
         collective: The allreduce.
+        memory: A vector whose beginning serves as the outbox, or None to allocate one. It may hold the update
+            of a single party.
     """
 
     collective: Collective
+    memory: Tensor | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -48,7 +52,8 @@ class DenseExchange(Exchange):
         # On the device of the last element, the tail needs no transfer of its own.
         devices = [self.device, *(span.device for layout in layouts for span in layout.spans)]
         layouts.append(DeviceLayout.of([(_TAIL, devices[-1])]))
-        self._message = reduce(add, layouts).zeros()
+        whole = reduce(add, layouts)
+        self._message = whole.zeros() if self.memory is None else self.memory[: whole.n]
         bounds = accumulate((layout.n for layout in layouts), initial=0)
         *buffers, self._tail = (self._message[start:stop] for start, stop in pairwise(bounds))
         self._host_tail = self._tail.numpy() if self._tail.is_cpu else None

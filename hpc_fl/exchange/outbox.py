@@ -41,7 +41,7 @@ class Outbox:
 
     def __init__(self, buffers: Mapping[str, Tensor], *, negative_zeros: bool = False) -> None:
         self.buffers, self._negative_zeros = buffers, negative_zeros
-        self.open(1.0)
+        self.open(1.0, clear=False)
 
     def open(self, total: float, *, clear: bool = True) -> None:
         """Begin a new sum.

@@ -14,6 +14,8 @@ from torch import Tensor
 
 from hpc_fl.collectives import Compressed, Handle, Reduced, Reduction, dense_bytes
 from hpc_fl.collectives.collective import Running
+from hpc_fl.collectives.node_sum import with_whole_residual
+from hpc_fl.collectives.reduction import compressed_part
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.comm.phases import Phases
 from hpc_fl.core.multidevice import place_like
@@ -39,6 +41,8 @@ class ReducedExchange(Exchange):
             units of that total, so that a residual keeps its value in a round with another cohort.
         retained: For tracked buffers whose reduction has error feedback, the fraction of the residual that is
             sent in later rounds. The rest is lost, and is subtracted from what this rank's parties applied.
+        memory: A vector whose beginning serves as the outbox of ``update``, or None to allocate one. It may
+            hold the update of a single party. Only then may the reduction of ``update`` be ``deferred``.
     """
 
     reductions: Mapping[str, Reduction]
@@ -47,10 +51,14 @@ class ReducedExchange(Exchange):
     hosted: Sequence[int]
     paired: Sequence[str] = ()
     retained: Mapping[str, float] = field(default_factory=dict)
+    memory: Tensor | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._outbox = Outbox({name: layout.zeros() for name, layout in self.layouts.items()})
+        lent = {} if self.memory is None else {"update": self.memory[: self.lengths["update"]]}
+        self._outbox = Outbox(
+            {name: lent[name] if name in lent else layout.zeros() for name, layout in self.layouts.items()}
+        )
         self._home, self._round = min(self.hosted, default=None), 0
         self._in_flight: list[Running[Reduced]] = []
         self._reduced: list[Reduced] = []
@@ -115,6 +123,8 @@ class ReducedExchange(Exchange):
         if self._in_flight:
             self._reduced, self._in_flight = [handle.wait() for handle in self._in_flight], []
         outbox, facts = self._outbox, self._facts
+        if self.memory is not None:
+            compressed_part(self.reductions["update"]).deliver(outbox.buffers["update"])
         lost = sorted({rank for reduced in self._reduced for rank in reduced.left_out})
         entered = facts.sums.copy()
         entered[lost] = 0
@@ -171,5 +181,5 @@ class ReducedExchange(Exchange):
     def restore(self, state: PartyStates) -> None:
         """See :meth:`Exchange.restore`. Every rank must call this."""
         for name, reduction in self.reductions.items():
-            reduction.restore(*party_substates(state, name).values())
+            reduction.restore(*map(with_whole_residual, party_substates(state, name).values()))
             reduction.agree_on_state()

@@ -52,6 +52,7 @@ class Resharding:
             if whole[name].shape == (self.before.n,):
                 vector = whole.pop(name)
                 by_rank[name] = {rank: self.before.select(vector, rank) for rank in self.before.local}
+        _pad_residual_slices(by_rank)
         _fold_server_residuals(by_rank)
         return self._vectors(by_rank) | self._updates_in_flight(whole, by_rank)
 
@@ -97,6 +98,20 @@ class Resharding:
         return {_DUE: torch.zeros(schedules[0].shape), EARLY: torch.tensor(early, dtype=torch.int64)}
 
 
+def _pad_residual_slices(by_rank: ByRank) -> None:
+    """Give the slices that two levels store the length of a whole residual."""
+    for prefix in [name.removesuffix("_slice") for name in by_rank if name.endswith(".residual_slice")]:
+        places = by_rank.pop(f"{prefix}_place")
+        for rank, part in by_rank.pop(f"{prefix}_slice").items():
+            first, length = materialize(places[rank]).tolist()
+            by_rank.setdefault(prefix, {})[rank] = _padded(part, first, length)
+
+
+def _padded(part: Tensor, first: int, length: int) -> Tensor:
+    """Lazily put ``part`` at element ``first`` of a vector of zeros."""
+    return concatenated([_zeros(first), Range(part, 0, part.numel()), _zeros(length - first - part.numel())])
+
+
 def _fold_server_residuals(by_rank: ByRank) -> None:
     """Add what each shard's owner has yet to send to its own residual, which preserves their sum."""
     for prefix in [name.removesuffix(".server") for name in by_rank if name.endswith(".server")]:
@@ -108,8 +123,7 @@ def _fold_server_residuals(by_rank: ByRank) -> None:
 
 def _added_at(vector: Tensor, shard: Tensor, first: int) -> Tensor:
     """Lazily add ``shard`` to the elements of ``vector`` from ``first`` on."""
-    rest = vector.numel() - first - shard.numel()
-    padded = concatenated([_zeros(first), Range(shard, 0, shard.numel()), _zeros(rest)])
+    padded = _padded(shard, first, vector.numel())
 
     def read(start: int, stop: int) -> Tensor:
         return read_range(vector, start, stop) + read_range(padded, start, stop)

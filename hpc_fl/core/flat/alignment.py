@@ -22,14 +22,17 @@ _OFFSET: Final = 2
 """The storage offset that marks a tensor as misaligned. ``view_as_complex`` needs an even one."""
 _MARGIN: Final = 128
 """Unused elements before a buffer. Their 512 bytes keep the alignment of torch's GPU allocator."""
+ROOM: Final = 8
+"""Unused elements after a buffer on one device, in which a dense exchange can send its totals."""
 
 
 def allocate(layout: DeviceLayout, segments: Sequence[Segment]) -> Tensor:
     """Allocate the flat buffer (n,), with room for an offset of its first tensor if any may need one."""
     device = layout.spans[0].device
-    if len(layout.spans) == 1 and device.type == "cuda" and any(4 * s.start % ALIGNMENT for s in segments):
-        return torch.empty(_MARGIN + layout.n, dtype=torch.float32, device=device)[_MARGIN:]
-    return layout.empty()
+    if len(layout.spans) > 1:
+        return layout.empty()
+    margin = _MARGIN if device.type == "cuda" and any(4 * s.start % ALIGNMENT for s in segments) else 0
+    return torch.empty(margin + layout.n + ROOM, dtype=torch.float32, device=device)[margin:-ROOM]
 
 
 def storage_offsets(values: Tensor, segments: Sequence[Segment]) -> dict[str, int]:

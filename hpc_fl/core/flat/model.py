@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from hpc_fl.core.flat.alignment import allocate, forget_compiled_code, storage_offsets
+from hpc_fl.core.flat.alignment import ROOM, allocate, forget_compiled_code, storage_offsets
 from hpc_fl.core.flat.layers import adapt_layers, channels_last_warning, restore_layers
 from hpc_fl.core.flat.rules import Rule, buffers_by_rule, check_rules, check_tensors, personal_names
 from hpc_fl.core.flat.segments import Segment, lay_out
@@ -167,6 +167,10 @@ class FlatModel:
         if offset := self._offsets.get(segment.name):
             return with_own_storage(segment.of(self._memory), offset)
         return with_own_storage(segment.of(self.values))
+
+    def values_with_room(self) -> Tensor:
+        """Return the memory of ``values`` and a few unused elements after it, for a model on one device."""
+        return self._memory.as_strided((self.n + ROOM,), (1,))
 
     def place(self, tensor: Tensor) -> Tensor:
         """Return ``tensor`` on the devices where this model's state belongs.

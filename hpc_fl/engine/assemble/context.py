@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from math import ceil
 
 from torch import nn
 
@@ -37,7 +38,6 @@ from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.models.changing_frozen import changing_frozen_notices
 from hpc_fl.engine.assemble.models.devices import main_device
-from hpc_fl.engine.assemble.models.footprint import RunBuffers
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import BuiltModule, takes_float64
 from hpc_fl.engine.assemble.models.stages import (
@@ -111,6 +111,7 @@ class RunContext:
         training_placement: Whether each cohort is divided among the ranks, and if not, why.
         own_hooks: Whether one of the user's callbacks on this rank sees local training.
         compression: The encoding, and whether parties start ahead.
+        checkpoint_bytes: An estimate of a checkpoint's shared files, and of the files of all ranks.
     """
 
     config: Config
@@ -143,6 +144,7 @@ class RunContext:
     training_placement: TrainingPlacement = field(default_factory=TrainingPlacement)
     own_hooks: bool = False
     compression: CompressionPlan = field(default_factory=CompressionPlan)
+    checkpoint_bytes: tuple[int, int] = (0, 0)
 
     @property
     def record(self) -> PrivacyRecord:
@@ -351,7 +353,8 @@ def _with_training(
         own_model=given.own_model,
         training_placement=training_placement,
         own_hooks=given.own_hooks,
-        compression=placed.compression,
+        compression=placed.buffers.compression,
+        checkpoint_bytes=placed.buffers.checkpoint_bytes(nodes=ceil(world.size / world.local_size)),
         why_codec=placed.why_codec,
         schedule=schedule,
         ledger=ledger,
@@ -386,9 +389,7 @@ def _plan_training(
     if placed.before.resets_adafactor and work.optimizer.name == "Adafactor":
         work = replace(work, keep_optimizer=False)
     if not placed.before.fixed_groups:
-        hosted = len(parties.store.party_ids)
-        buffers = RunBuffers(config, built, flat.device, hosted, transport.size, placed.compression)
-        work = with_group_size(work, buffers, parties.store, transport.local_size)
+        work = with_group_size(work, placed.buffers, parties.store, transport.local_size)
     require_usable_groups(work.optimizer, flat)
     if config.training.steps_by is not None and config.training.speeds is None:
         config = with_speeds(config, flat, parties, work, transport)

@@ -23,7 +23,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
-from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan, plan_compression
+from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.assemble.exchanges.step_ahead import watching_hook
 from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
@@ -42,6 +42,7 @@ from hpc_fl.engine.assemble.models.stages import (
 )
 from hpc_fl.engine.assemble.training.function import trained_by_function
 from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
 from hpc_fl.errors import ConfigError
 from hpc_fl.parallel import Split
 
@@ -58,7 +59,7 @@ class PlacedModel:
     stages: Split | None
     identity: ModelIdentity
     before: ResumeInfo
-    compression: CompressionPlan
+    buffers: RunBuffers
 
 
 def module_for_parties(
@@ -109,7 +110,9 @@ def place_model(
     hook = partial(watching_hook, callbacks, transport)
     compression = plan_compression(config, transport.size, built.module, before=before, watching_hook=hook)
     hosted = len(parties.store.party_ids)
-    footprint = RunBuffers(config, built, device, hosted, transport.size, compression).footprint()
+    own_hooks = bool(implemented_hooks(callbacks, TRAINING_HOOKS))
+    buffers = RunBuffers(config, built, device, hosted, transport.size, compression, own_hooks)
+    footprint = buffers.footprint()
     if workers is None:
         require_whole_fit(built.module, footprint, device, declare(world, MACHINE))
         built = materialized(built)
@@ -132,7 +135,7 @@ def place_model(
             config = config.model_copy(update={"parallel": chosen})
     require_writable(flat.state_dict())
     identity = ModelIdentity.of(flat, party)
-    return PlacedModel(config, why_codec, parties, built, flat, stages, identity, before, compression)
+    return PlacedModel(config, why_codec, parties, built, flat, stages, identity, before, buffers)
 
 
 def _with_parties_and_codec(

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, cast
 
+from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import PARTY_MODELS, SELECTION_SCORES
 from hpc_fl.config.modes import Mode
@@ -21,6 +22,7 @@ from hpc_fl.engine.assemble.exchanges.link_saving import warn_of_full_link
 from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties, warn_of_few_sites
 from hpc_fl.engine.assemble.exchanges.step_ahead import start_ahead
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
+from hpc_fl.engine.assemble.models import lean
 from hpc_fl.engine.assemble.parts import make_decentralised, make_strategy, streams
 from hpc_fl.engine.assemble.party_weights import weighting_arguments
 from hpc_fl.engine.assemble.privacy import as_trial
@@ -45,7 +47,7 @@ from hpc_fl.engine.rounds import GlobalModelRounds, GossipRounds, RoundDeadline,
 from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
 from hpc_fl.engine.rounds.visits import Visits
 from hpc_fl.errors import ConfigError
-from hpc_fl.exchange import PayloadExchange
+from hpc_fl.exchange import Exchange, PayloadExchange
 from hpc_fl.exchange.mixing_probe import MixingProbe
 from hpc_fl.exchange.personal_sparsity import PersonalSparsifier
 from hpc_fl.exchange.robust.consensus import RobustConsensusEvaluator
@@ -60,6 +62,7 @@ from hpc_fl.training.evaluation.measure import Measure
 from hpc_fl.training.evaluation.user_metrics import Metric, UserMetrics
 from hpc_fl.training.executor import LocalBuffers
 from hpc_fl.training.executors.cocoa import Cocoa
+from hpc_fl.training.executors.loop import LoopExecutor
 from hpc_fl.training.executors.whole_gradient import WholeGradients, frozen_epoch
 from hpc_fl.training.objectives.objective import reads_batches
 
@@ -100,6 +103,7 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
             warmup=context.config.exchange.warmup,
             rounds=context.config.rounds,
             warn=rounds.warnings.append,
+            keeps_working_model=rounds.is_lean,
         )
         rounds.callbacks = CallbackGroup([*rounds.callbacks.members, noise])
     return rounds
@@ -139,6 +143,7 @@ def _common_arguments(context: RunContext, metrics: UserMetrics | None) -> dict[
         "buffers": context.buffers,
         "spans": context.spans,
         "metrics": metrics,
+        "rolls_back_on_host": lean.is_alone_on_gpu(context.model.device, len(context.parties.store)),
     }
 
 
@@ -146,9 +151,11 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     config, model, parties = context.config, context.model, context.parties
     opened = make_opened_sums(context)
     warn_of_few_sites(context)
-    exchange = make_exchange(
-        replace(context.exchange_context(), opened=opened), strategy, context.compression
+    is_lean = context.training_placement.division is None and lean.is_lean(
+        config, model.device, len(parties.store), context.transport.size, own_hooks=context.own_hooks
     )
+    exchange_context = replace(context.exchange_context(), opened=opened, is_lean=is_lean)
+    exchange = make_exchange(exchange_context, strategy, context.compression)
     scheduler, cohort, executor = make_scheduler(
         context.executors, context.cohort, context.executor, model, context.work, context.buffers
     )
@@ -159,8 +166,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     if (division := context.training_placement.division) is not None:
         arguments["visits"] = Visits(division, model, context.buffers, context.transport)
     if context.compression.starts_ahead:
-        arguments["ahead_by"] = start_ahead(config, exchange)
-        arguments["shift"] = context.compression.shift
+        arguments |= _step_ahead_arguments(context, exchange, is_lean=is_lean)
     if strategy.whole_gradient:
         work = frozen_epoch(context.work)
         # Separate buffers, so that the extra pass does not change those of the parties.
@@ -187,6 +193,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         own_test=evaluator.own_test,
         initial_scores=evaluator.initial,
         scheduler=scheduler,
+        is_lean=is_lean,
         selection=make_selection(
             config, strategy, parties, model, context.buffers, measure, arguments.get("amounts")
         ),
@@ -196,6 +203,18 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
         or (scheduler.additive and not isinstance(strategy, Dual)),
         **arguments,
     )
+
+
+def _step_ahead_arguments(context: RunContext, exchange: Exchange, *, is_lean: bool) -> dict[str, Any]:
+    """Return the arguments with which :class:`GlobalModelRounds` starts ahead (collective)."""
+    in_place = is_lean and type(context.executor) is LoopExecutor
+    if context.config.exchange.levels == 2:  # The ranks of a node must gather their residual equally often.
+        in_place = bool(allgather_integers(exchange.transport, int(in_place)).all())
+    return {
+        "ahead_by": start_ahead(exchange),
+        "shift": context.compression.shift,
+        "starts_in_place": in_place,
+    }
 
 
 def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums) -> Iterator[Callback]:

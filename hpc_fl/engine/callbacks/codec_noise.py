@@ -7,8 +7,9 @@ replaced by its own encoding. The noise is the mean share by which that changes 
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from math import ceil, pi
 from typing import Any, Final
 
@@ -50,6 +51,7 @@ class CodecNoise(Callback):
         warmup: The number of initial rounds that are not compressed.
         rounds: The number of rounds of the run.
         warn: Receives the text of the warning.
+        keeps_working_model: Whether the working model holds the aggregate, and must get its values back.
         may_stop: Returns whether early stopping may end the run after this many rounds.
     """
 
@@ -58,6 +60,7 @@ class CodecNoise(Callback):
     warmup: int
     rounds: int
     warn: Callable[[str], None]
+    keeps_working_model: bool = False
     may_stop: Callable[[int], bool] = lambda _: False
 
     def __post_init__(self) -> None:
@@ -65,16 +68,15 @@ class CodecNoise(Callback):
         self._measured_after = 0
         self._noise: float | None = None
         self._has_warned = False
+        self._if_last: Callable[[], None] | None = None
+        """Measures the latest step, in case early stopping ends the run with it."""
 
     def before_round(self, round_: int) -> None:
         self._rounds_done = round_ + 1
 
     @contextmanager
     def around_server_step(self, params: Tensor) -> Iterator[None]:
-        """Measure the step that the block takes on ``params`` (n,), if the round is due (collective).
-
-        The working model is overwritten with the new ``params`` then.
-        """
+        """Measure the step that the block takes on ``params`` (n,), if the round is due (collective)."""
         done = self._rounds_done
         is_early = done == self.warmup + _EARLY_ROUNDS
         if done <= self.warmup or not (is_early or done == self.rounds or self.may_stop(done)):
@@ -82,8 +84,17 @@ class CodecNoise(Callback):
             return
         previous = None
         with _logging_failure():
-            previous = torch.empty(len(params), dtype=params.dtype, device="cpu").copy_(params)
+            previous = _host_copy(params)
         yield
+        if is_early or done == self.rounds:
+            self._measure(previous, params)
+        else:
+            self._if_last = partial(self._measure, previous, params)
+        if is_early:
+            self._warn_from(_EARLY_LIMIT)
+
+    def _measure(self, previous: Tensor | None, params: Tensor) -> None:
+        """Measure the step from ``previous``, which is None if it could not be kept (collective)."""
         # A rank that fails still takes part in the sum, and its NaNs tell the others.
         sums = np.full(1 + _ROTATIONS, np.nan)
         if previous is not None:
@@ -92,26 +103,26 @@ class CodecNoise(Callback):
         self.evaluator.transport.allreduce(sums)
         is_valid = np.isfinite(sums).all() and sums[0] > 0
         self._noise = float(np.abs(sums[1:] / sums[0] - 1).mean()) if is_valid else None
-        self._measured_after = done
-        if is_early:
-            self._warn_from(_EARLY_LIMIT)
+        self._measured_after = self._rounds_done
 
     @torch.no_grad()
     def _summed_losses(self, previous: Tensor, params: Tensor) -> Values:
         """Return the summed loss of this rank's samples: at ``params``, and then for each rotation."""
         model = self.evaluator.model
-        model.load(params)
-        with evaluation_mode(model.module), eager_trial():
+        with ExitStack() as undo:
+            if self.keeps_working_model:
+                undo.callback(model.values.copy_, _host_copy(model.values))
+            model.load(params)
+            undo.enter_context(evaluation_mode(model.module))
+            undo.enter_context(eager_trial())
+            undo.callback(model.load, params)
             summed_loss = self.evaluator.sampled_loss(_SAMPLES)
             losses = []
-            try:
-                for rotation in (None, *range(_FIRST_ROTATION, _FIRST_ROTATION + _ROTATIONS)):
-                    if rotation is not None:
-                        self._load_encoded_step(previous, params, RotatedOneBit(rotation))
-                    with restored_generators():  # A model that draws in evaluation draws alike in each pass.
-                        losses.append(summed_loss())
-            finally:
-                model.load(params)
+            for rotation in (None, *range(_FIRST_ROTATION, _FIRST_ROTATION + _ROTATIONS)):
+                if rotation is not None:
+                    self._load_encoded_step(previous, params, RotatedOneBit(rotation))
+                with restored_generators():  # A model that draws in evaluation draws alike in each pass.
+                    losses.append(summed_loss())
         return np.array(losses)
 
     def _load_encoded_step(self, previous: Tensor, params: Tensor, codec: Codec) -> None:
@@ -148,8 +159,13 @@ class CodecNoise(Callback):
         )
 
     def final_scores(self, scores: Scores) -> Scores:
+        if self._if_last is not None:
+            self._if_last()
         self._warn_from(_FINAL_LIMIT)
         return scores
+
+    def after_record(self, rounds_done: int, bytes_sent: Mapping[str, int]) -> None:
+        self._if_last = None  # This frees the copy of the model before a checkpoint.
 
     def metrics(self) -> Mapping[str, Any]:
         return {} if self._current is None else {_KEY: self._current}
@@ -167,6 +183,10 @@ class CodecNoise(Callback):
         if self._noise is None:
             return {"1-bit noise": "unknown: the loss is not positive and finite, or the measurement failed"}
         return {"1-bit noise": f"{self._noise:.1%} of the loss, in round {self._measured_after}"}
+
+
+def _host_copy(vector: Tensor) -> Tensor:
+    return torch.empty(len(vector), dtype=vector.dtype, device="cpu").copy_(vector)
 
 
 @contextmanager

@@ -7,7 +7,7 @@ executor does the local training, and the strategy defines what is sent and how 
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any, Protocol
 
@@ -25,15 +25,17 @@ from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
 from hpc_fl.engine.callbacks.state_restart import StateRestart
 from hpc_fl.engine.rounds.asynchronous.scheduler import Scheduler
 from hpc_fl.engine.rounds.deadline import RoundDeadline
+from hpc_fl.engine.rounds.lent_aggregate import LentAggregate
 from hpc_fl.engine.rounds.placement import model_placement
 from hpc_fl.engine.rounds.registry import RoundState
 from hpc_fl.engine.rounds.rounds import Rounds
 from hpc_fl.engine.rounds.selection import Selection
+from hpc_fl.engine.rounds.start_ahead import StartAhead, Train
 from hpc_fl.engine.rounds.visits import Visits
 from hpc_fl.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.strategies import legacy
-from hpc_fl.strategies.step_ahead import USUAL_SHIFT, Shift, write_shift
+from hpc_fl.strategies.step_ahead import USUAL_SHIFT, Shift
 from hpc_fl.strategies.strategy import Strategy
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.context import Round, round_of, with_round
@@ -88,6 +90,8 @@ class GlobalModelRounds(Rounds):
         visits: Names this rank's part of each cohort. With None, parties train on their home ranks.
         ahead_by: The reduction by whose residual training starts ahead of the global model, if it does.
         shift: How far training starts ahead.
+        is_lean: Whether the exchange uses the working model as its outbox.
+        starts_in_place: Whether only the working model holds the start of a party that starts ahead.
     """
 
     samples: NDArray[np.int64]
@@ -105,6 +109,8 @@ class GlobalModelRounds(Rounds):
     visits: Visits | None = None
     ahead_by: Compressed | None = None
     shift: Shift = USUAL_SHIFT
+    is_lean: bool = False
+    starts_in_place: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -117,6 +123,7 @@ class GlobalModelRounds(Rounds):
         personal = self.local_models.bind(self.params, self._party_state) or self._trains_personal_models
         self.evaluator.own = self._party_state if personal else {}
         self._seen: set[int] = set()
+        self._aggregate = LentAggregate()
         self.renew(self.cohort)
         self._register_state()
 
@@ -151,6 +158,7 @@ class GlobalModelRounds(Rounds):
 
     def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
         """Run one round: draw the cohort, train its parties, exchange their updates, and step the server."""
+        self._aggregate.reclaim()
         self.scheduler.begin_round(round_, self.params, self._background_hook)
 
         # 1. Draw the cohort.
@@ -191,6 +199,8 @@ class GlobalModelRounds(Rounds):
         if (restart := self.callbacks.find(StateRestart)) is not None:
             restart.end_round(round_, self._server_state, self._party_state, replayed=bool(mixed.replayed))
         self.scheduler.end_round(round_, self.params, self._background_hook)
+        if self.is_lean:
+            mixed = replace(mixed, buffers=self._aggregate.lend(mixed.buffers))
         return cohort, mixed
 
     def _round_context(self, round_: int, cohort: tuple[int, ...], weights: NDArray[np.float32]) -> Round:
@@ -270,30 +280,30 @@ class GlobalModelRounds(Rounds):
             turns = self.deadline.turns(mine, round_, self.executor.side_by_side)
         else:
             turns = self.visits.division.turns(mine)
-        ahead = self._model_ahead(mine, round_, total)
-        training = (self._train(strategy, turn, round_, hook, ahead) for turn in turns)
-        finished = self.spans.each("train", chain.from_iterable(training))
+
+        def train(start: Tensor | None) -> Iterator[Trained]:
+            return chain.from_iterable(self._train(strategy, turn, round_, hook, start) for turn in turns)
+
+        finished = self.spans.each("train", self._from_start(train, mine, round_, total))
         return self.deadline(finished) if self.deadline.early else finished
 
-    def _model_ahead(self, mine: Sequence[int], round_: int, total: float) -> Tensor | None:
-        """Return the start (n,) of ``mine`` under step-ahead error feedback, or None for the global model.
-
-        Every rank must call this, because the ranks of a node may share a residual.
-        """
+    def _from_start(self, train: Train, mine: Sequence[int], round_: int, total: float) -> Iterator[Trained]:
+        """Return the training of ``mine``, with step-ahead error feedback if the run has it (collective)."""
         if self.ahead_by is None:
-            return None
+            return train(None)
         own = float(self._weights(round_, mine, self.samples[list(mine)]).sum()) if mine else 0.0
         # A rank with little weight in this round may hold the residual of heavier parties.
-        weight = max(own / (total or 1.0), 1 / self.exchange.transport.size)
-        shared = self.model.shared
-        if (unsent := self.ahead_by.unsent(self.params[:shared], weight)) is None or not mine:
-            return None
-        spare = self.ahead_by.spare()
-        start = spare if spare is not None and shared == self.model.n else torch.zeros_like(self.params)
-        write_shift(start[:shared], *unsent, self.strategy, self._server_state, self.shift)
-        for row in self.exchange.exact_rows.ranges:  # Nothing of these is unsent.
-            start[row].zero_()
-        return start.add_(self.params)
+        share = max(own / (total or 1.0), 1 / self.exchange.transport.size)
+        ahead = StartAhead(
+            reduction=self.ahead_by,
+            shift=self.shift,
+            strategy=self.strategy,
+            state=self._server_state,
+            params=self.params,
+            model=self.model,
+            exact=self.exchange.exact_rows.ranges,
+        )
+        return ahead.train_in_place(train, share) if self.starts_in_place else train(ahead.stored(share))
 
     def _as_updates(self, strategy: Strategy, training: Iterator[Trained], round_: int) -> Iterator[Updates]:
         """Yield each result of ``training`` as weighted updates, and note why the exchange excludes any."""
@@ -378,12 +388,14 @@ class GlobalModelRounds(Rounds):
         return self.evaluator.module()
 
     def evaluate(self) -> Scores:
+        self._aggregate.reclaim()
         self.model.load(self.params)
         guard = self.callbacks.find(OpenedRounds)
         return self.evaluator() if guard is None else guard.evaluate(self.evaluator)
 
     def state(self) -> RoundState:
         """Return the registered state, listing every party that has trained even if it is stateless."""
+        self._aggregate.reclaim()  # A checkpoint loads the global model into the working model.
         state = super().state()
         return RoundState(state.shared, {party: {} for party in self._seen} | state.parties)
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 
 from torch import Tensor
 
-from hpc_fl.core.state import PartyStates
+from hpc_fl.core.state import PartyStates, State
 from hpc_fl.training.executor import StepHook
 from hpc_fl.training.hooks import chain_hooks
+
+FromHost = Callable[[State], State]
+"""Puts a party's tensors back on their devices."""
 
 
 class PartyStateRollback:
@@ -21,21 +24,24 @@ class PartyStateRollback:
     """
 
     def __init__(self) -> None:
-        self._tracked: list[tuple[PartyStates, PartyStates]] = []
+        self._tracked: list[tuple[PartyStates, PartyStates, FromHost | None]] = []
 
-    def track(self, states: PartyStates) -> None:
-        """Include a live dictionary of party states in the rollback. The state registry calls this."""
-        self._tracked.append((states, {}))
+    def track(self, states: PartyStates, from_host: FromHost | None = None) -> None:
+        """Include a live dictionary of party states. With ``from_host``, earlier tensors wait on the host."""
+        self._tracked.append((states, {}, from_host))
 
     def begin(self, parties: Sequence[int]) -> None:
-        """Remember the current tensors of these parties, without copying them."""
-        for states, before in self._tracked:
-            if states:
-                before.update({party: dict(states[party]) for party in parties if party in states})
+        """Remember the current tensors of these parties. Only those that wait on the host are copied."""
+        for states, before, from_host in self._tracked:
+            for party in states.keys() & parties:
+                if from_host is None:
+                    before[party] = dict(states[party])
+                else:
+                    before[party] = {name: tensor.cpu() for name, tensor in states[party].items()}
 
     def writes(self, parties: Sequence[int]) -> None:
         """Replace the remembered tensors that these parties still hold by copies, which they may change."""
-        for states, before in self._tracked:
+        for states, before, _ in self._tracked:
             for party in parties if before else ():
                 current = states.get(party, {})
                 for name, tensor in before.get(party, {}).items():
@@ -44,7 +50,7 @@ class PartyStateRollback:
 
     def end(self, parties: Sequence[int], counted: Container[int]) -> None:
         """Revert the state of the parties that are not in ``counted``, and commit that of the others."""
-        for states, before in self._tracked:
+        for states, before, from_host in self._tracked:
             for party in parties if states or before else ():
                 previous: dict[str, Tensor] | None = before.pop(party, None)
                 if party in counted:
@@ -54,7 +60,7 @@ class PartyStateRollback:
                 else:
                     current = states.setdefault(party, {})
                     current.clear()
-                    current.update(previous)
+                    current.update(previous if from_host is None else from_host(previous))
 
     def guard(self, hook: StepHook | None) -> StepHook | None:
         """Wrap a strategy's hook so that the hook may change party state in place."""

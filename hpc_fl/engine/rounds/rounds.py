@@ -53,6 +53,7 @@ class Rounds(ABC):
         own_test: The samples on which the parties' own models are scored, if they are.
         initial_scores: The test scores of the model as it was built, if it was scored.
         amounts: Every party's tokens or given weight, where these replace its samples in the weights.
+        rolls_back_on_host: Whether the optimiser state from before a round waits in host memory.
         params: The global model (n,) that was evaluated last, bitwise identical on every rank.
         causes: The reason for each hosted party that was excluded from the last round.
         warnings: Texts that rank 0 has yet to emit, which it does with the next record.
@@ -70,6 +71,7 @@ class Rounds(ABC):
     own_test: OwnTest | None = None
     initial_scores: Scores | None = None
     amounts: NDArray[np.float64] | None = None
+    rolls_back_on_host: bool = False
 
     def __post_init__(self) -> None:
         self.params = self.model.values.clone()
@@ -82,7 +84,10 @@ class Rounds(ABC):
         add = partial(self.registry.add_party_dict, rollback=True, optional=True)
         add("buffer", self.buffers.state(), Placement(self.buffers.place))
         add("function", self.buffers.function_state)
-        add("optimizer", self.executor.optimizers, optimizer_placement(self.model, optimizer))
+        placement = optimizer_placement(self.model, optimizer)
+        add("optimizer", self.executor.optimizers, placement, rollback=False)
+        from_host = placement.apply if self.rolls_back_on_host else None
+        self.registry.rollback.track(self.executor.optimizers, from_host)
 
     def _register_transforms(
         self, transforms: Transforms, prefix: str = "transforms", fragment: slice | None = None

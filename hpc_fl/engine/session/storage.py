@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import torch
 
-from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot, common_folder
+from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot, common_folder, layout
 from hpc_fl.checkpoint.rejoin import read_for_rejoin
 from hpc_fl.checkpoint.space import require_space
 from hpc_fl.comm.gate import declare
@@ -60,13 +61,14 @@ def open_storage(
     """
     transport, keep = declare(context.world, FOLDERS), context.config.checkpoint.keep
     path, same_folder = common_folder(first, local, transport, note, keep_own=context.config.data.local)
+    folder = RunDir(path)
     # A checkpoint holds at least the flat parameters and the model file.
     checkpoint_bytes = 2 * int(context.model.share.together(torch.tensor([4 * context.model.n])))
     if not recovery.repeated:  # A run that is in progress pauses if the disk is full.
         frozen = sum(one.nbytes for one in context.model.module.parameters() if not one.requires_grad)
         is_unwritten = context.config.checkpoint.frozen and not resume
-        require_space(path, checkpoint_bytes, keep, transport, note, frozen if is_unwritten else 0)
-    folder = RunDir(path)
+        estimate = _further_bytes(context, folder, same_folder.size)
+        require_space(path, checkpoint_bytes, keep, transport, note, frozen if is_unwritten else 0, estimate)
     store = CheckpointStore(folder.checkpoints, keep, warn=note)
     checkpoints = store if same_folder is transport else SeparateStores(store, same_folder)
     rejoins = allows_absent_sites(context.config)
@@ -79,6 +81,15 @@ def open_storage(
     if resume and snapshot is None:
         note(f"no checkpoint in {path}: starting from the first round")
     return Storage(folder, checkpoints, same_folder.rank == 0, snapshot)
+
+
+def _further_bytes(context: RunContext, folder: RunDir, ranks: int) -> int:
+    """Estimate how much the checkpoints will add to a folder into which so many ``ranks`` write."""
+    shared, of_all_ranks = context.checkpoint_bytes
+    count = context.config.checkpoint.most_at_once(context.config.rounds)
+    with suppress(OSError):  # Reading the checkpoints reports that.
+        count -= len(layout.rounds(folder.checkpoints))
+    return max(1, count) * (shared + of_all_ranks * ranks // context.world.size)
 
 
 def open_record_copies(

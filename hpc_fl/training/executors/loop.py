@@ -22,7 +22,7 @@ from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.norms import l2_norm
 from hpc_fl.core.rng import key
 from hpc_fl.core.slots import ModelShare
-from hpc_fl.core.state import PartyStates, State
+from hpc_fl.core.state import PartyStates
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.training.batching.batches import BatchPlan
 from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
@@ -57,6 +57,9 @@ class LoopExecutor:
 
     The generators of the CPU and of the model's GPUs are seeded for each party and round, so dropout masks
     depend neither on the rank that hosts a party nor on whether the run was resumed.
+
+    A single party may receive ``model.values`` itself. Its ``update`` is then the trained model, from which
+    the caller subtracts the start.
     """
 
     name = "loop"
@@ -112,9 +115,11 @@ class LoopExecutor:
         self._buffers.enter(party_id)
         take_step = self._steps_of(feed, party_id, plan)
         steps = range(int(plan.steps[0]))[self.part]
-        stepper = LocalStepper(
-            model, work, party_id, received, round_, hook, self.optimizers.get(party_id, {}), steps.start
-        )
+        optimizer_state = dict(self.optimizers.get(party_id, {}))
+        keeps_optimizer = work.keep_optimizer and plan.steps[0]
+        if keeps_optimizer:  # Only the rollback may hold the earlier tensors while the party trains.
+            self.optimizers[party_id] = {}
+        stepper = LocalStepper(model, work, party_id, received, round_, hook, optimizer_state, steps.start)
         total = torch.zeros((), device=model.device)
         for step in steps:
             self.before_step()
@@ -123,7 +128,7 @@ class LoopExecutor:
         # A party without samples has not trained, and is not in the mean of those that have.
         valid = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()
-        if work.keep_optimizer and plan.steps[0]:
+        if keeps_optimizer:
             self.optimizers[party_id] = stepper.remembered()
         update = stepper.update()
         if model.share.ranks > 1:  # All ranks that hold a party's layers must agree on its exclusion.
@@ -191,7 +196,7 @@ class LocalStepper:
     received: Tensor
     round_: int
     hook: StepHook | None
-    optimizer_state: State
+    optimizer_state: dict[str, Tensor]
     taken: int
 
     @torch.no_grad()
@@ -205,7 +210,8 @@ class LocalStepper:
         self._optimizer = work.optimizer.stepper(
             self._leaves, lr, model.hidden, (one.name for one in model.segments)
         )
-        load_optimizer_state(self._optimizer, self._leaves, self.optimizer_state)
+        for name in list(self.optimizer_state):  # Each tensor is released before the next one is copied.
+            load_optimizer_state(self._optimizer, self._leaves, {name: self.optimizer_state.pop(name)})
         if self.hook is not None:
             self.hook.start((self.party,), self._row(self.received))
             self._publish()
@@ -300,7 +306,9 @@ class LocalStepper:
         """End the local work and return the update (n,), which overwrites the model's own buffer."""
         if self.hook is not None:
             self.hook.end((self.party,), self._row(self.model.params), self._row(self.received))
-        values = self.model.values.sub_(self.received)
+        values = self.model.values
+        if self.received is not values:
+            values.sub_(self.received)
         if self.work.gradient_only:
             torch.neg(self.model.grads, out=values[: self.model.trainable])
         return values

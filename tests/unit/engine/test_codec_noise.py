@@ -100,6 +100,7 @@ def test_the_early_measurement_has_the_higher_limit(noise, rounds, tmp_path, cap
 def test_a_run_that_loses_its_patience_measures_its_last_round(tmp_path):
     result, found = train(tmp_path, given={"dataset": arrays(300)}, rounds=99, stop={"patience": 2})
     assert max(found) == result.outcome.rounds_done < 99
+    assert found.keys() <= {10, max(found)}
 
 
 class Drawing(nn.Sequential):

@@ -12,6 +12,7 @@ from torch import Tensor
 from hpc_fl import collectives, compression, exchange
 from hpc_fl.collectives.compressed_sum import MakeCollective
 from hpc_fl.collectives.dense.auto import ALGORITHMS
+from hpc_fl.collectives.node_sum import NodeSumCompression
 from hpc_fl.collectives.reduction import REDUCTIONS
 from hpc_fl.collectives.sparse.quantised import QuantisedSum
 from hpc_fl.comm.control import allgather_integers
@@ -121,6 +122,8 @@ def make_exchange(
         "sparse": declared_codec(config.exchange.codec).selects,
         "exact_rows": exact,
     }
+    if context.is_lean:
+        options["memory"] = model.values_with_room()
     if tracked:
         damping = damping_of(context, parameters)
         options["tracked"] = tracked
@@ -232,12 +235,15 @@ def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> colle
     elif section.carrier == "sharded" or (paired and section.carrier == "halves"):
         # For 16-bit codecs this sends as many bytes as the ring, and has a residual.
         options = {"collective": collectives.Sharded}
+    options["deferred"] = context.is_lean
     options["levels"] = section.levels
     options["decay"] = 1.0 if paired else section.error_feedback.decay
     feedback = uses_feedback(section, codec) or (paired and section.compresses)
     compressed = collectives.reduction(
         context.transport, codec, feedback=feedback, mean=False, ledger=context.ledger, **options
     )
+    if isinstance(compressed, NodeSumCompression):
+        compressed.saves_slice = True
     if not section.warmup:
         return compressed
     return collectives.DenseFirst(_plain_sum(context), compressed, section.warmup)

@@ -37,6 +37,7 @@ class ExchangeContext:
         unrotated_gossip: Whether the run began before top-k gossip rotated its basis.
         unnamed_gossip_rules: Whether the run began before the rules of compressed gossip had names.
         uncompensated: Whether the run began before a user's codec could get the server's extrapolation.
+        is_lean: Whether the working model serves as the outbox, and as the second buffer of its residual.
     """
 
     config: Config
@@ -55,6 +56,7 @@ class ExchangeContext:
     unrotated_gossip: bool = False
     unnamed_gossip_rules: bool = False
     uncompensated: bool = False
+    is_lean: bool = False
 
     @property
     def hosted(self) -> Sequence[int]:

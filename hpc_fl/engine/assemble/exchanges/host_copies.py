@@ -24,7 +24,7 @@ LARGE_UPDATE: Final = 1 << 20
 def host_copy_warnings(
     config: Config, world: Transport, ranks: Sequence[GpuUse], elements: int
 ) -> Iterator[str]:
-    """Yield the advice to use NCCL, if it would work for this run and save copies of a large update.
+    """Yield the advice to use NCCL, if two levels lack it, or if it would save copies of a large update.
 
     Args:
         config: The run's configuration.
@@ -32,6 +32,14 @@ def host_copy_warnings(
         ranks: The GPUs of each rank.
         elements: The length of an update, which excludes frozen weights.
     """
+    has_two_levels = config.exchange.levels == 2 and 1 < world.local_size < world.size
+    if has_two_levels and all(use["gpus"] for use in ranks) and not takes_device_memory(world):
+        yield (
+            "exchange.levels=2 copies up to 12 bytes a parameter between GPU and host in each round, and "
+            "encodes on the CPU. Two levels on GPUs want NCCL (comm.transport=torch, with a GPU for each "
+            "rank) or a CUDA-aware MPI."
+        )
+        return
     over_mpi = not is_torch(world) and world.name != InProcessTransport.name
     own_gpus = all(use["gpus"] for use in ranks) and not any(shared_gpus(ranks))
     if elements < LARGE_UPDATE or not (over_mpi and own_gpus and dist.is_nccl_available()):

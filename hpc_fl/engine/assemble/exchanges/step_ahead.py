@@ -2,9 +2,10 @@
 
 from collections.abc import Sequence
 from itertools import compress
-from typing import Final, cast
+from typing import Final
 
-from hpc_fl.collectives import Compressed, DenseFirst
+from hpc_fl.collectives import Compressed
+from hpc_fl.collectives.reduction import compressed_part
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import UPDATES
@@ -20,7 +21,7 @@ from hpc_fl.engine.callbacks.group import TRAINING_HOOKS, implemented_hooks
 from hpc_fl.exchange import Exchange, ReducedExchange
 from hpc_fl.strategies import Strategy
 
-_ALLOWED: Final = (
+PLAIN_OPTIONS: Final = (
     o.strategies(lambda one: one.steps_ahead)
     | o.LOCAL_STEPS
     | o.WHOLE_MODEL_STEPS
@@ -67,7 +68,7 @@ def _unlisted_options(config: Config) -> list[str]:
     # What the strategy inherits from a built-in one stands in a specification, and does not count.
     own = (vars(kind) for kind in type(make_strategy(config)).__mro__ if issubclass(kind, Strategy))
     declares = next((one["steps_ahead"] for one in own if "steps_ahead" in one), False)
-    allowed = _ALLOWED | {"strategy=custom"} if declares else _ALLOWED
+    allowed = PLAIN_OPTIONS | {"strategy=custom"} if declares else PLAIN_OPTIONS
     return [one.option for one in restricted_settings(config) if one.option not in allowed]
 
 
@@ -78,14 +79,13 @@ def watching_hook(callbacks: Sequence[Callback], transport: Transport) -> str | 
     """
     watchers = [one for one in callbacks if not getattr(one, "allows_step_ahead", False)]
     counts = [len(implemented_hooks(watchers, [hook])) for hook in TRAINING_HOOKS]
-    on_any_rank = allgather_integers(declare(transport, UPDATES), *counts).any(axis=0)
+    on_any_rank = allgather_integers(declare(transport, UPDATES), *counts).sum(axis=0)
     return next(compress(TRAINING_HOOKS, on_any_rank.tolist()), None)
 
 
-def start_ahead(config: Config, exchange: Exchange) -> Compressed:
+def start_ahead(exchange: Exchange) -> Compressed:
     """Return the reduction by whose residual the parties start ahead, and relax the exchange's guard."""
     assert isinstance(exchange, ReducedExchange)
     if exchange.guard is not None:
         exchange.guard.growth, exchange.guard.is_bounded = _GUARDED_GROWTH, False
-    found = exchange.reductions["update"]
-    return found.at(config.exchange.warmup) if isinstance(found, DenseFirst) else cast(Compressed, found)
+    return compressed_part(exchange.reductions["update"])

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import torch
 
 from hpc_fl.compression import Codec
+from hpc_fl.compression.backends.cupy_launcher import why_no_cupy
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.config import Config
 from hpc_fl.config.exchange import CHANGING, DIRECTED
@@ -23,6 +24,7 @@ from hpc_fl.config.section import Custom
 from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
 from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
 from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
+from hpc_fl.engine.assemble.models import lean
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.engine.assemble.parts import component, graph_period, make_decentralised, make_strategy
 from hpc_fl.errors import CodecError, TopologyError
@@ -70,6 +72,7 @@ class RunBuffers:
         hosted: The number of parties that the rank hosts.
         ranks: The number of ranks that exchange updates.
         compression: The encoding, and whether parties start ahead.
+        own_hooks: Whether one of the user's callbacks on this rank sees local training.
     """
 
     config: Config
@@ -78,6 +81,7 @@ class RunBuffers:
     hosted: int
     ranks: int
     compression: CompressionPlan
+    own_hooks: bool = False
 
     def needs(self) -> list[Need]:
         """Return the buffers that exist during local training, without temporaries."""
@@ -109,6 +113,34 @@ class RunBuffers:
             gathers=self._flat_gradient,
             master_weights=True,
         )
+
+    def on_host(self) -> float:
+        """Count the copies that a GPU's rank keeps in host memory, to roll its party's optimiser back."""
+        is_kept = self.config.keeps_optimizer and lean.is_alone_on_gpu(self.device, self.hosted)
+        return self._optimizer_state if is_kept else 0
+
+    def checkpoint_bytes(self, nodes: int) -> tuple[int, int]:
+        """Estimate a checkpoint without frozen weights: its shared files, and the files of all ranks."""
+        config = self.config
+        trained = min(config.parties, config.expected_updates * config.rounds)
+        parties = config.parties if self._gossip else trained
+        own = parties * sum(need.party for need in self.needs())
+        shared = 2.0  # The flat global model, and the module's file.
+        if not self._gossip:
+            # Streaming also stores the updates in flight.
+            shared += self._shared * (self._server_state + config.streams)
+            own += self._shared * self._stored_residuals(nodes)
+        return round(4 * self._elements * shared), round(4 * self._elements * own)
+
+    def _stored_residuals(self, nodes: int) -> int:
+        """Count the residuals that belong to ranks or nodes, and not to parties."""
+        exchange = self.config.exchange
+        if exchange.carrier in ("dense", "halves", "allgather") or exchange.keeps is False:
+            return 0
+        # A single node has one level.
+        senders = nodes if exchange.levels == 2 and nodes > 1 else min(self.ranks, self.config.parties)
+        of_sums = exchange.carrier == "sharded" and self.ranks > 1
+        return len(make_strategy(self.config).travels) * (senders + of_sums)
 
     def batched_copies(self) -> float:
         """Count the copies for each party of a vmap group, besides the gradients of its backward pass."""
@@ -157,10 +189,12 @@ class RunBuffers:
         per_party = feedback * (1 + bool(exchange.error_feedback.momentum))
         own_model = config.streams or bool(exchange.own_elements)
         residuals = (per_party, per_party) if exchange.carrier == "allgather" else (2 * feedback, 0)
+        if self._is_lean and exchange.carrier in ("sharded", "sparse"):
+            residuals = (feedback, 0)
         return [
-            Need("server state", _copies(strategy.init(_PROBE, torch.device("cpu")).values())),
+            Need("server state", self._server_state),
             Need("strategy state", party=config.strategy.spec.keeps + own_model),
-            Need("exchange buffers", sums),
+            Need("exchange buffers", 0 if self._is_lean else sums),
             Need("tensors that bypass the codec", sums * self._exact),
             Need("error-feedback residuals", *residuals),
         ]
@@ -171,13 +205,20 @@ class RunBuffers:
             _MIXER_STATE.get(one, 0) for one in (self._method, self.config.exchange.method)
         )
         per_party = (of_model + of_others * (mixed - 1)) * self._links
-        estimates = self.config.estimates_mean and self.ranks > 1 and self._on_cpu
         return [
             Need("party models and mixed buffers", party=mixed),
             Need("strategy state", party=state),
-            Need("estimate of the mean model", (3 + 2 / self.ranks) * estimates),
+            Need("estimate of the mean model", self._mean_estimate()),
             Need("compressed gossip state", *((per_party, 0) if self._grouped else (0, per_party))),
         ]
+
+    def _mean_estimate(self) -> float:
+        """Count this rank's term of gossip's mean model, and the estimate unless that is on the host."""
+        if not self.config.estimates_mean or self.ranks == 1:
+            return 0
+        if self._has_several_gpus or (not self._on_cpu and why_no_cupy()):
+            return 1
+        return 3 + 2 / self.ranks
 
     def _feature_state(self) -> float:
         """Count further buffers that last from round to round, whose number or use is not certain."""
@@ -189,9 +230,12 @@ class RunBuffers:
             copies += encodes * (mixed - (self._method == "lookahead")) * self._links
             copies += mixed * self.hosted * make_decentralised(config).overlap
             copies += self._grouped  # The mean of the group.
-        elif exchange.carrier in ("sharded", "vote") and self.ranks > 1:
+        elif exchange.carrier in ("sharded", "vote") and self.ranks > 1 and not self._has_several_gpus:
+            # The sums of the own shard. On several GPUs, they take the place of that shard's residual.
             copies += (1 if self._on_cpu else 2) / self.ranks
-        if self.compression.starts_ahead:
+        if self.compression.starts_ahead and self._is_lean:
+            copies += config.training.executor not in ("auto", "loop")  # The others need a stored start.
+        elif self.compression.starts_ahead:
             # Without running statistics or personal parameters, the start fits into the idle residual buffer,
             # unless that lacks a part: the own shard of a split model, or the other slices of a node.
             names = (name for name, _ in self.built.module.named_buffers())
@@ -219,6 +263,8 @@ class RunBuffers:
         if config.rounds == 1 or config.strategy.spec.family == "ensemble":
             return 0
         optimizer = self._optimizer_state * config.keeps_optimizer + 1 - self._shared
+        if config.training.executor != "vmap":  # That executor itself holds the earlier state.
+            optimizer -= self.on_host()
         if self._gossip:  # Each party is accepted as soon as it has trained.
             hooked = config.strategy.spec.corrects or config.strategy.spec.adds_local_momentum
             return optimizer + self._gossip_buffers[1] * hooked
@@ -283,6 +329,14 @@ class RunBuffers:
             or any(one.dtype != torch.float32 for one in self._trained.values())
         )
 
+    @cached_property
+    def _server_state(self) -> int:
+        return _copies(make_strategy(self.config).init(_PROBE, torch.device("cpu")).values())
+
+    @cached_property
+    def _is_lean(self) -> bool:
+        return lean.is_lean(self.config, self.device, self.hosted, self.ranks, own_hooks=self.own_hooks)
+
     @property
     def _gossip(self) -> bool:
         return self.config.exchange.topology is not None
@@ -298,6 +352,11 @@ class RunBuffers:
     @property
     def _on_cpu(self) -> bool:
         return self.device.type == "cpu"
+
+    @property
+    def _has_several_gpus(self) -> bool:
+        parallel = self.config.parallel
+        return not self._on_cpu and (parallel.total > parallel.party_ranks or parallel.shards > 1)
 
     @property
     def _active(self) -> int:

@@ -181,7 +181,19 @@ class MemoryPlan:
         for need in (*needs, total):
             cells = (format_bytes(4 * n * count) if count else "" for count in (need.rank, need.party))
             table.add_row(need.what, *cells, end_section=need is needs[-1])
+        if on_host := self.buffers.on_host():
+            table.add_row("also in host memory, for the rollback", format_bytes(4 * n * on_host), "")
         return table
+
+    def describe_checkpoints(self) -> str:
+        """Return a line on the disk space that the checkpoints need, without frozen weights."""
+        each = sum(self.buffers.checkpoint_bytes(nodes=self.buffers.ranks))
+        count = self._config.checkpoint.most_at_once(self._config.rounds)
+        total = format_bytes(count * each)
+        line = f"checkpoints: about {format_bytes(each)} each, and {total} for {count} at once"
+        if self._config.exchange.levels == 2:
+            line += " (less where the ranks of a node share a residual)"
+        return line
 
     def peak_table(self) -> Table:
         """Return the predicted peaks next to the memory that is free on this machine."""
