@@ -125,6 +125,11 @@ def test_two_levels_through_the_host_copy_twelve_bytes_and_say_what_they_want(tm
     assert caplog.text.count("Two levels on GPUs want NCCL") == 1
 
 
+def test_unequal_nodes_have_one_level_and_get_no_advice_about_two(tmp_path, caplog):
+    assert copied(tmp_path, "aab", exchange=TWO_LEVELS) < 2
+    assert "Two levels on GPUs want NCCL" not in caplog.text
+
+
 def test_qtopk_uploads_only_the_payloads(tmp_path):
     assert 0 < copied(tmp_path, "aa", exchange={"codec": "qtopk"}) < 3 * 0.08
 

@@ -114,10 +114,13 @@ def cluster_notices(context: RunContext) -> list[str]:
     world, cause = context.world, _why_on_cpu(context)
     if world.size == 1 or gate_of(world) is not None:  # Sites do not describe their machines to each other.
         return [f"warning: {text}" for text in unused_gpu_warnings([cause])]
-    uses, causes = zip(*allgather_json(world, [gpu_use(context.model.devices), cause]), strict=True)
+    mine = [gpu_use(context.model.devices), cause, world.local_size]
+    uses, causes, node_sizes = zip(*allgather_json(world, mine), strict=True)
     wasted = next((text for text, some_idle in shared_gpus(uses) if some_idle), "")
     hidden = hidden_mpi_warning() if world.rank == 0 and not is_torch(world) else ""
-    copies = host_copy_warnings(context.config, world, uses, context.model.shared)
+    copies = host_copy_warnings(
+        context.config, world, uses, context.model.shared, has_equal_nodes=len(set(node_sizes)) == 1
+    )
     return [f"warning: {text}" for text in (*unused_gpu_warnings(causes), wasted, hidden, *copies) if text]
 
 

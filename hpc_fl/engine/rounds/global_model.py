@@ -7,7 +7,7 @@ executor does the local training, and the strategy defines what is sent and how 
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, Protocol
 
@@ -200,7 +200,7 @@ class GlobalModelRounds(Rounds):
             restart.end_round(round_, self._server_state, self._party_state, replayed=bool(mixed.replayed))
         self.scheduler.end_round(round_, self.params, self._background_hook)
         if self.is_lean:
-            mixed = replace(mixed, buffers=self._aggregate.lend(mixed.buffers))
+            mixed = self._aggregate.lend(mixed)
         return cohort, mixed
 
     def _round_context(self, round_: int, cohort: tuple[int, ...], weights: NDArray[np.float32]) -> Round:

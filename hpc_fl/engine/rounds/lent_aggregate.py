@@ -6,9 +6,12 @@ copy is therefore made, and only if somebody reads the aggregate or still holds 
 
 import weakref
 from collections.abc import Callable, Iterator, Mapping
+from typing import Any
 
 import torch
 from torch import Tensor
+
+from hpc_fl.exchange.exchange import ExchangeResult
 
 
 class _Buffers(Mapping[str, Tensor]):
@@ -38,6 +41,14 @@ class _Buffers(Mapping[str, Tensor]):
         return len(self._tensors)
 
 
+class _LentResult(ExchangeResult):
+    """A result that shows its buffers as the plain dictionary that a callback may save or copy."""
+
+    def __getattribute__(self, name: str) -> Any:
+        value = super().__getattribute__(name)
+        return dict(value) if isinstance(value, _Buffers) else value
+
+
 class LentAggregate:
     """Hands out the aggregates of a run. All rounds share one copy, as they would share an outbox."""
 
@@ -45,11 +56,11 @@ class LentAggregate:
         self._copies: dict[str, Tensor] = {}
         self._lent: Callable[[], _Buffers | None] = lambda: None
 
-    def lend(self, buffers: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-        """Return ``buffers`` in a form that outlasts :meth:`reclaim`."""
-        lent = _Buffers(buffers, self._copies)
+    def lend(self, result: ExchangeResult) -> ExchangeResult:
+        """Return ``result`` with buffers that outlast :meth:`reclaim`."""
+        lent = _Buffers(result.buffers, self._copies)
         self._lent = weakref.ref(lent)
-        return lent
+        return _LentResult(**vars(result) | {"buffers": lent})
 
     def reclaim(self) -> None:
         """Free the working model for other values."""

@@ -22,7 +22,7 @@ LARGE_UPDATE: Final = 1 << 20
 
 
 def host_copy_warnings(
-    config: Config, world: Transport, ranks: Sequence[GpuUse], elements: int
+    config: Config, world: Transport, ranks: Sequence[GpuUse], elements: int, *, has_equal_nodes: bool = True
 ) -> Iterator[str]:
     """Yield the advice to use NCCL, if two levels lack it, or if it would save copies of a large update.
 
@@ -31,8 +31,9 @@ def host_copy_warnings(
         world: All ranks of the run.
         ranks: The GPUs of each rank.
         elements: The length of an update, which excludes frozen weights.
+        has_equal_nodes: Whether each node has as many ranks, without which there is only one level.
     """
-    has_two_levels = config.exchange.levels == 2 and 1 < world.local_size < world.size
+    has_two_levels = config.exchange.levels == 2 and has_equal_nodes and 1 < world.local_size < world.size
     if has_two_levels and all(use["gpus"] for use in ranks) and not takes_device_memory(world):
         yield (
             "exchange.levels=2 copies up to 12 bytes a parameter between GPU and host in each round, and "

@@ -161,7 +161,7 @@ class ReadsUpdates(Reads):
     "make",
     [
         lambda: Reads(lambda result: result.buffers["update"].tolist),
-        lambda: Reads(lambda result: lambda: bits(result.buffers)),
+        lambda: Reads(lambda result: lambda: (type(result.buffers), bits(result.buffers))),
         lambda: ReadsUpdates(None),
     ],
     ids=["the aggregate", "the result", "an update"],
