@@ -1,4 +1,7 @@
-"""Detection of the launcher that started this process. Only the standard library is imported."""
+"""Detection of the launcher that started this process.
+
+Only the standard library is imported, unless the launcher tells the job's size to MPI alone.
+"""
 
 import os
 import sys
@@ -10,6 +13,7 @@ from hpc_fl.comm.inherited import ancestor_uses_mpi, claim, is_inherited, lineag
 from hpc_fl.comm.launch.liveness import REPORT_FILE, ROLL_FOLDER
 from hpc_fl.comm.launch.mpirun import in_step_of_srun
 from hpc_fl.comm.membership_protocol import TICKET_VARIABLE
+from hpc_fl.comm.mpi.library import world_size
 from hpc_fl.errors import ConfigError
 
 TORCHRUN: Final = "torchrun"
@@ -23,6 +27,7 @@ _MPI_LAUNCHERS: Final = (
     ("mpiexec", "PMI_RANK", "PMI_SIZE"),
     ("mpiexec", "MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
 )
+_PMIX_RANK: Final = "PMIX_RANK"
 _JOB_VARIABLES: Final = ("PMIX_NAMESPACE", "SLURM_JOB_ID", "SLURM_STEP_ID")
 """What tells a rank of one MPI job from the same rank of another."""
 _TORCH_RANK: Final = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID")
@@ -46,6 +51,10 @@ class _Process:
     """The default process group of the process from which it was forked."""
     device_rank: int | None = None
     """The number that selects its GPU, if the elastic run that it has joined has given it one."""
+    pmix_size = 0
+    """The size of its job under a launcher that sets only PMIx's variables, once MPI has been asked."""
+    lacks_mpi = False
+    """Whether MPI has been tried, and has not connected the tasks of srun."""
 
 
 def _default_group() -> Any:
@@ -83,23 +92,44 @@ def launched() -> Launch | None:
         ConfigError: If RANK and WORLD_SIZE do not describe a rank of a job.
     """
     mpi, marker = _mpi_launch()
-    if mpi is not None and (is_inherited(rank := (marker, *_JOB_VARIABLES)) or ancestor_uses_mpi(rank)):
+    if marker and (is_inherited(rank := (marker, *_JOB_VARIABLES)) or ancestor_uses_mpi(rank)):
         for name in [name for name in os.environ if name.startswith(_CONNECTION_PREFIXES)]:
             del os.environ[name]
-        _Process.of_rank, mpi = True, None
+        _Process.of_rank, mpi, marker = True, None, ""
     for torch in filter(None, (_from_torch_variables(), _from_default_group())):
         if mpi is not None and not _is_inside(torch, mpi, marker):
             continue
         if torch.size > 1:
             return torch
-        mpi = None if torch.by == TORCHRUN else mpi
+        if torch.by == TORCHRUN:
+            mpi, marker = None, ""
+    if marker == _PMIX_RANK and not _Process.pmix_size:
+        # Only now, because MPI would abort in the several processes that torchrun starts for one rank.
+        # A rank beyond MPI's size proves that MPI has missed the job, which runtime.start reports.
+        _Process.pmix_size = max(world_size(), int(os.environ[_PMIX_RANK]) + 1)
+        claim((_PMIX_RANK, *_JOB_VARIABLES))
+        return _mpi_launch()[0]
     return mpi
+
+
+def connectable_launch() -> Launch | None:
+    """Like :func:`launched`, for a caller that is about to start MPI if the launch does not need torch.
+
+    Cray's srun sets PMI's variables whether or not a container's MPI can use them. If torch's variables
+    describe the same tasks, MPI is therefore tried, and torch takes over unless it connects them.
+    """
+    launch = launched()
+    if launch is None or as_srun_tasks(launch) is None:
+        return launch
+    if any(one and one.size == launch.size for one in (_from_torch_variables(), _from_default_group())):
+        _Process.lacks_mpi = world_size() != launch.size
+    return launched()
 
 
 def claim_launch() -> None:
     """Record in the environment that this process is the rank, so that no subprocess takes its place."""
     claim(_TORCH_RANK)
-    for rank in (*(rank for _, rank, _ in _MPI_LAUNCHERS), "SLURM_PROCID"):
+    for rank in (*(rank for _, rank, _ in _MPI_LAUNCHERS), "SLURM_PROCID", _PMIX_RANK):
         claim((rank, *_JOB_VARIABLES))
 
 
@@ -126,11 +156,26 @@ def assign_device_rank(number: int | None) -> None:
 
 
 def _mpi_launch() -> tuple[Launch | None, str]:
-    """Return the launch by mpirun or srun, if any, and the variable that holds its rank."""
+    """Return the launch by mpirun or srun, if it is known, and the variable that holds its rank, or ""."""
     for by, rank, size in _MPI_LAUNCHERS:
         if rank in os.environ and size in os.environ:
             return Launch(by, int(os.environ[rank]), int(os.environ[size])), rank
-    return _srun_launch(), "SLURM_PROCID"
+    if srun := _srun_launch():
+        return srun, "SLURM_PROCID"
+    if not _is_client_of_pmix():
+        return None, ""
+    launch = Launch("mpiexec", int(os.environ[_PMIX_RANK]), _Process.pmix_size)
+    return launch if launch.size > 1 else None, _PMIX_RANK
+
+
+def _is_client_of_pmix() -> bool:
+    """Return whether a PMIx server other than Slurm's, whose tasks are counted already, expects this rank."""
+    return (
+        _PMIX_RANK in os.environ
+        and any(name.startswith("PMIX_SERVER_URI") for name in os.environ)
+        and not os.environ.get("PMIX_NAMESPACE", "").startswith("slurm.")
+        and TICKET_VARIABLE not in os.environ
+    )
 
 
 def as_srun_tasks(launch: Launch) -> Launch | None:
@@ -174,7 +219,7 @@ def _is_inside(torch: Launch, mpi: Launch, marker: str) -> bool:
     """Return whether the ranks of `torch` take precedence over those of `mpi`, whose rank is in `marker`."""
     if torch.by != TORCHRUN and torch.size == mpi.size:
         # The same processes under two names. Without PMIx, MPI cannot connect the tasks of srun.
-        return mpi.by == SRUN and "PMIX_RANK" not in os.environ
+        return _Process.lacks_mpi or (mpi.by == SRUN and _PMIX_RANK not in os.environ)
     process, environment = torch_launcher_process()
     if torch.by == TORCH_SCRIPT or (torch.by == TORCH_VARIABLES and process == os.getpid()):
         # The script has grouped MPI's ranks, for example by node, unless it has started processes itself.

@@ -10,15 +10,22 @@ import sys
 from functools import cache
 from hashlib import blake2b
 from importlib.util import find_spec
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeGuard, cast
 
 from hpc_fl.comm.guard import StopSignals, guard
 from hpc_fl.comm.inherited import is_inherited
 from hpc_fl.comm.launch.liveness import sign_in
 from hpc_fl.comm.launch.mpirun import available_cores
-from hpc_fl.comm.launchers import Launch, as_srun_tasks, claim_launch, is_subprocess_of_rank, launched
+from hpc_fl.comm.launchers import (
+    Launch,
+    as_srun_tasks,
+    claim_launch,
+    connectable_launch,
+    is_subprocess_of_rank,
+    launched,
+)
 from hpc_fl.comm.membership_protocol import TICKET_VARIABLE
+from hpc_fl.comm.mpi.library import initialise, open_mpi_defaults, watch_for_finalize
 from hpc_fl.errors import ConfigError, TransportError
 
 if TYPE_CHECKING:
@@ -129,7 +136,7 @@ def start(
             "Use ElasticDiLoCo, hvd.elastic.run or train(elastic=True), or start it without --elastic."
         )
     keep_freed_memory()
-    launch = launched()
+    launch = connectable_launch() if comm is None and transport == "auto" else launched()
     if comm is None and launch is None:
         from hpc_fl.comm.threads.transport import solo
 
@@ -185,10 +192,8 @@ def is_torch(transport: "Transport") -> bool:
 
 def _start_mpi(comm: "MPI.Comm | None", launch: Launch | None) -> "MPI.Comm":
     """Initialise MPI, and return `comm` or else MPI's world."""
-    from hpc_fl.comm.mpi import library
-
     os.environ.update(open_mpi_defaults())
-    library.initialise()
+    initialise()
     from mpi4py import MPI
 
     from hpc_fl.comm import stall_detector  # noqa: F401 - its exit handler must run after that of sign_in
@@ -202,7 +207,7 @@ def _start_mpi(comm: "MPI.Comm | None", launch: Launch | None) -> "MPI.Comm":
         raise ConfigError(
             f"{launch.by} started {launch.size} ranks, {MPI.get_vendor()[0]} sees {size}: use the mpirun of "
             "the MPI that mpi4py uses (inside sbatch too), srun --mpi=pmix where it works, or "
-            "comm.transport=torch"
+            "comm.transport=torch. With srun, you can also export RANK, WORLD_SIZE and MASTER_ADDR."
         )
     return MPI.COMM_WORLD
 
@@ -252,28 +257,7 @@ def keep_freed_memory() -> bool:
     return bool(mallopt(*_MMAP_THRESHOLD) and mallopt(*_TRIM_THRESHOLD))
 
 
-EAGER_BYTES: Final = 264 << 10
-"""The largest message that is sent over TCP without a handshake: a collective's 256 KB segment and header.
-
-Open MPI's default is 64 KB. When two hosts send to each other, the handshake queues behind the data in the
-sockets (4 MB take 34 ms at 1 Gbit/s) and one direction idles. With four hosts at 1 Gbit/s and 25 million
-float32, this limit took a pairwise exchange from 0.87 to 0.82 s (the link allows 0.80), a bidirectional ring
-from 1.79 to 1.66 s (1.60), and our ring allreduce from 1.25 to 1.22 s (1.20).
-"""
-
-
-def open_mpi_defaults() -> dict[str, str]:
-    """Return our Open MPI environment defaults that the user has not set. Set them before importing MPI."""
-    # Idle ranks yield their core, also to other jobs, which mpirun knows nothing about.
-    found = {"OMPI_MCA_btl_tcp_eager_limit": str(EAGER_BYTES), "OMPI_MCA_mpi_yield_when_idle": "1"}
-    if not Path("/sys/class/infiniband").exists():
-        # Open MPI 5.0.11 otherwise prints an error on every rank when the first window is made.
-        found["OMPI_MCA_osc"] = "^ucx"
-    return {name: value for name, value in found.items() if name not in os.environ}
-
-
 def _over_mpi(comm: "MPI.Comm", timeout: float | None) -> "Transport":
-    from hpc_fl.comm.mpi.library import watch_for_finalize
     from hpc_fl.comm.mpi.transport import MpiTransport
 
     watch_for_finalize()
@@ -318,12 +302,33 @@ def set_threads(transport: "Transport", threads: int | None) -> int:
     mine = np.frombuffer(blake2b(place.encode(), digest_size=8).digest(), np.int64)
     places = np.zeros(transport.size, np.int64)
     transport.allgather(mine, places)
-    share = max(1, available_cores() // int((places == mine[0]).sum()))
-    given = os.environ.get("OMP_NUM_THREADS", "")
-    number = threads or (int(given) if given.isdecimal() and int(given) > 0 else share)
+    sharing = int((places == mine[0]).sum())
+    share = max(1, available_cores() // sharing)
+    text = os.environ.get("OMP_NUM_THREADS", "")
+    given = int(text) if text.isdecimal() else 0
+    number = threads or given or share
+    if binding := _openmp_binding():
+        if transport.rank == 0 and (sharing > 1 or not (threads or given)):
+            _warn_once(
+                f"{binding} has bound the main thread to some of this rank's cores, so others stay idle. "
+                f"Unset {binding}, or bind each rank to its own cores and set OMP_NUM_THREADS."
+            )
+    elif transport.rank == 0 and not threads and given > share:
+        _warn_once(
+            f"OMP_NUM_THREADS={given} exceeds a rank's share of the cores, which slows training down. "
+            f"Unset it, or set it to {share}."
+        )
     torch = sys.modules.get("torch")
     if torch is None:
         os.environ["OMP_NUM_THREADS"] = str(number)
     else:
         torch.set_num_threads(number)
     return number
+
+
+def _openmp_binding() -> str:
+    """Return the variables for which OpenMP has narrowed this thread's cores as torch loaded it, or ""."""
+    count_original_cores = getattr(ctypes.CDLL(None), "omp_get_num_procs", None)
+    names = [name for name in ("OMP_PLACES", "OMP_PROC_BIND", "GOMP_CPU_AFFINITY") if name in os.environ]
+    is_narrowed = names and count_original_cores and count_original_cores() > len(os.sched_getaffinity(0))
+    return " and ".join(names) if is_narrowed else ""

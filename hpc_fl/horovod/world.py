@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol
 
 from hpc_fl.comm import exits, runtime
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.launchers import connectable_launch
 from hpc_fl.comm.membership_protocol import Ticket
 from hpc_fl.comm.mpi import library
 from hpc_fl.comm.threads.transport import solo
@@ -266,11 +267,13 @@ def begin(
 
 def _start(ranks: "Sequence[int] | runtime.Communicator | None", timeout: float | None) -> Transport:
     """Start a transport over ``init``'s ``comm``. Only the ranks in it call this."""
+    if (mpi4py := sys.modules.get("mpi4py")) and not mpi4py.rc.initialize and runtime.launched() is None:
+        library.world_size()  # A single process needs no MPI, but its script relies on Horovod to start it.
     if not isinstance(ranks, Sequence):
         return runtime.start(ranks, timeout)
     if not ranks:
         return runtime.start(None, timeout)
-    if (launch := runtime.launched()) is not None and launch.needs_torch:
+    if (launch := connectable_launch()) is not None and launch.needs_torch:
         from hpc_fl.comm.torch.bootstrap import over_launch
 
         _require_member(launch.rank, ranks, launch.size)

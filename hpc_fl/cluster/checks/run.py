@@ -66,6 +66,9 @@ def _connect(report: Report, launch: runtime.Launch | None) -> tuple[Transport, 
             raise
         report.warn(f"MPI is not checked, because {error}")
         return runtime.start(transport="torch"), ["torch"]
+    if runtime.is_torch(control):
+        report.warn("MPI is not checked, because it does not connect the tasks of srun.")
+        return control, ["torch"]
     has_horovod = all(allgather_json(control, find_spec("horovod") is not None))
     return control, ["mpi", *["horovod"] * has_horovod, "torch"]
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from hpc_fl.comm.runtime import open_mpi_defaults
+from hpc_fl.comm.mpi.library import open_mpi_defaults
 
 
 def test_the_users_open_mpi_settings_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
