@@ -7,11 +7,12 @@ code, and Python does not tell exit handlers the code either. Only the standard 
 import os
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from typing import Any, Final, NoReturn
 from weakref import WeakSet
 
-from hpc_fl.errors import EXIT_FAILURE
+from hpc_fl.errors import EXIT_FAILURE, escape_controls
 
 ALONE_AFTER: Final = 5.0
 """Seconds within which ranks that exit for the same reason have all done so."""
@@ -25,6 +26,8 @@ MPI_ENDS: Final = threading.Event()
 """Set after those functions. Any later call of MPI would abort the job."""
 MPI_THREADS: Final[WeakSet[threading.Thread]] = WeakSet()
 """The threads that poll MPI until ``MPI_ENDS`` is set."""
+_PRINT_AFTER: Final = 1.0
+"""The seconds in ``MPI.Finalize()`` after which an exception in flight is printed, well before an abort."""
 _listeners: Final[list[tuple[int, Callable[[int], object]]]] = []
 
 
@@ -45,15 +48,26 @@ def stop_using_mpi() -> None:
 
     The order is that of Python's exit, because other ranks may exit without calling ``MPI.Finalize()``.
     """
+    # After a call in a `finally` block, ranks that wait would abort the job before Python prints its error.
+    reminder = threading.Timer(_PRINT_AFTER, _print_in_flight, [sys.exception()])
+    if isinstance(sys.exception(), Exception):
+        reminder.start()
     try:
         for queue in list(COLLECTIVE_QUEUES):
             queue.close()
         for finish in reversed(BEFORE_MPI_ENDS):
             finish()
     finally:
+        reminder.cancel()
         MPI_ENDS.set()
         for thread in list(MPI_THREADS):
             thread.join(ALONE_AFTER)  # It may wait for a rank that has stopped answering.
+
+
+def _print_in_flight(error: Exception) -> None:
+    heading = "This rank waits for the others in MPI.Finalize(), during this exception:\n"
+    sys.stderr.write(escape_controls("".join([heading, *traceback.format_exception(error)])))
+    sys.stderr.flush()
 
 
 class _Exit(SystemExit):

@@ -71,6 +71,15 @@ ENDINGS = {
         "if MPI.COMM_WORLD.rank: atexit.register(MPI.Finalize)\nruntime.start()\nprint('done')", 0, "done"
     ),
     "before an exception": ("runtime.start()\nMPI.Finalize()\n1 / 0", 1, "ZeroDivisionError"),
+    "in a finally block": (
+        "ranks = runtime.start()\ntry: ranks.allreduce(np.full(1, 1 / ranks.rank))\nfinally: MPI.Finalize()",
+        1, "ZeroDivisionError",
+    ),
+    "in a finally block of Horovod": (
+        "import hpc_fl.horovod as hvd\nhvd.init()\n"
+        "try: hvd.allgather_object(1 / (1 - hvd.rank()))\nfinally: MPI.Finalize()",
+        1, "ZeroDivisionError",
+    ),
     "before the start": ("MPI.Finalize()\nruntime.start()", 1, "MPI cannot start again"),
     "while another rank waits": (
         "ranks = runtime.start()\nMPI.Finalize() if ranks.rank else ranks.allreduce(np.ones(1))", 1, "rank 1 "
@@ -95,12 +104,16 @@ def test_one_rank_may_end_mpi_while_another_exits(first, tmp_path):
     assert code == 0, output
 
 
-def test_a_script_that_wants_to_start_mpi_is_told_to_do_so(tmp_path):
-    code, output = run(
-        "import mpi4py\nmpi4py.rc.initialize = False\n" + TRANSPORT + "runtime.start()", tmp_path
-    )
-    assert code == 1
-    assert "call MPI.Init_thread() first" in output
+@pytest.mark.parametrize("end", ["", "MPI.Finalize()"])
+def test_horovod_starts_and_ends_mpi_for_a_script_that_has_turned_its_start_off(end, tmp_path):
+    script = f"""import mpi4py
+mpi4py.rc.initialize = False
+{START}import hpc_fl.horovod as hvd
+hvd.init()
+assert hvd.allgather_object(MPI.COMM_WORLD.rank) == [0, 1]
+{end}"""
+    code, output = run(script, tmp_path)
+    assert code == 0, output
 
 
 def test_ranks_without_a_home_folder_start_mpi(tmp_path):

@@ -188,7 +188,8 @@ class Coordinator:
         group = self._group
         while not self._exits.empty():
             slot, code = self._exits.get()
-            group.has_errors |= code == EXIT_FAILURE
+            if code == EXIT_FAILURE:
+                group.failed.add(slot)
             for connection in self._connections.values():
                 # A worker that exits normally has sent its last message, which may not have been read yet.
                 if connection.slot == slot and code < 0:

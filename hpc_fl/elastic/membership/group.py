@@ -61,7 +61,7 @@ class Group:
         announcement: The newest generation and its state.
         end: The exit code and the reason, if the run cannot continue.
         unfounded: The slots whose processes were lost before the first generation.
-        has_errors: Whether a worker has exited with the code of an uncaught exception.
+        failed: The slots that have exited with the code of an uncaught exception since the last round.
         refused: Workers to be sent away, with the reason for each. The caller removes the entries.
     """
 
@@ -71,13 +71,14 @@ class Group:
         self.end: tuple[int, str] | None = None
         self.unfounded: set[int] = set()
         self.refused: dict[int, str] = {}
-        self.has_errors = False
+        self.failed: set[int] = set()
         self._ranks, self._rules, self._say, self._spares = ranks, rules, say, spares
         self._now = self._progress = 0.0
         self._first_contact = inf
         self._short_since: float | None = None
         self._committed: Sequence[Contact] = ()
         """The workers of the last generation that committed."""
+        self._member_slots: set[int | None] = set()
         self._strikes = self._regroupings = 0
 
     @property
@@ -97,6 +98,7 @@ class Group:
             self._committed, self._progress = current.members, now
             if advanced:
                 self._strikes = self._regroupings = 0
+                self.failed &= self._member_slots  # A heartbeat may arrive after a later exit.
         peer.arrived = min(peer.arrived, now) if status.waiting else inf
         peer.status = status
 
@@ -220,10 +222,18 @@ class Group:
             self._say(f"{lack}; waiting up to {rules.wait:g} s for more (elastic.wait)")
         if stop := self.announcement.stop:
             self.end = EXIT_RESUME, f"{lack}; stopped by {stop}"
-        elif not self.peers or (self.has_errors and all(one.spare for one in self.peers.values())):
+        elif not self.peers or (self.failed and all(one.spare for one in self.peers.values())):
             self.end = EXIT_FAILURE, "all workers have exited"
+        elif self._has_failed_for_good():
+            self.end = EXIT_FAILURE, f"{lack}, because a worker has failed with an error"
         elif self._now - (self._short_since or self._now) > rules.wait:
             self.end = EXIT_RESUME, f"{lack}; no others have come within {rules.wait:g} s"
+
+    def _has_failed_for_good(self) -> bool:
+        """Return whether an exception has ended a worker, and no connected worker may still replace it."""
+        # srun may also exit with 1 for a lost node, but then the worker's connection stays open.
+        raised = self.failed - {peer.slot for peer in self.peers.values()}
+        return bool(raised) and all(self._is_ready(id_) or self._is_lost(id_) for id_ in self.peers)
 
     def _with_newcomers(self, ids: Sequence[int]) -> list[int]:
         """Return ``ids`` with the waiting workers that reach all of them. Spares only fill vacancies."""
@@ -240,6 +250,7 @@ class Group:
         self.announcement = Announcement(
             number, members, broken=False, stop=self.announcement.stop, spares=spares
         )
+        self._member_slots = {self.peers[id_].slot for id_ in ids}
         self._progress, self._short_since = self._now, None
 
     def _report(self, ids: Sequence[int]) -> None:

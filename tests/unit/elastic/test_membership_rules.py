@@ -228,3 +228,28 @@ def test_choosing_a_side_looks_at_each_link_once(cut):
     side = largest_side(range(256), lambda one, other: next(asked) >= 0 and (one < cut) == (other < cut))
     assert side == set(range(cut, 256))
     assert next(asked) <= 256**2
+
+
+def test_an_exception_that_leaves_too_few_workers_fails_the_job_at_once():
+    cluster = Cluster(2, rules=replace(RULES, min_ranks=2))
+    cluster.kill(0)
+    cluster.group.failed.add(0)
+    cluster.run(1)
+    assert cluster.group.end[0] == 1
+
+
+@pytest.mark.parametrize("loss", ["preempted", "lost with its node"])
+def test_an_exception_that_the_run_has_survived_does_not_fail_a_later_shortage(loss):
+    cluster = Cluster(3, rules=replace(RULES, min_ranks=2))
+    cluster.kill(0)
+    cluster.group.failed.add(0)
+    assert cluster.run(2) == [1, 2]
+    if loss == "preempted":
+        cluster.kill(2)
+    else:
+        cluster.frozen.add(2)
+        cluster.group.failed.add(2)
+    cluster.run(10)
+    assert cluster.group.end is None
+    cluster.run(30)
+    assert cluster.group.end[0] == 75
