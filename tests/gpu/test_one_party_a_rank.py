@@ -166,3 +166,43 @@ def test_an_excluded_party_gets_its_optimiser_back_from_the_host(keys, tmp_path,
     found = run_ranks(2, lambda one: rank(one, "lean"), 300)
     monkeypatch.setattr(lean, "is_alone_on_gpu", lambda *_: False)
     assert found == run_ranks(2, lambda one: rank(one, "usual"), 300)
+
+
+@pytest.mark.slow
+def test_without_cupy_rotated_signs_cost_little_more_than_plain_ones(tmp_path_factory):
+    def cost(codec):
+        """Return a rank's operations in a round that measures no noise, and the peak of its GPU."""
+        config, folder = configured(2, rounds=3, exchange={"codec": codec}), tmp_path_factory.mktemp("run")
+
+        def rank(transport):
+            operations = []
+
+            class Counts(hpc_fl.Callback):
+                def before_round(self, round_):
+                    self.earlier = len(activity.operations)
+
+                def after_round(self, round_, cohort, result):
+                    operations.append(len(activity.operations) - self.earlier)
+
+            with standin.record(this_thread=True) as activity:
+                hpc_fl.train(config, transport=transport, run_dir=folder, callbacks=[Counts()])
+            return min(operations[1:])
+
+        gc.collect()
+        before = torch.cuda.memory_allocated(0)
+        torch.cuda.reset_peak_memory_stats(0)
+        with standin.without_cupy():
+            operations = max(run_ranks(2, rank, 300, hosts="aa"))
+        return operations, torch.cuda.max_memory_allocated(0) - before
+
+    dense, _ = cost("identity")
+    (plain, plain_peak), (rotated, rotated_peak) = cost({"name": "onebit", "block": 64}), cost("onebit")
+    print(
+        plain - dense,
+        rotated - dense,
+        plain_peak,
+        rotated_peak,
+        sum(p.numel() for p in network().parameters()),
+    )
+    assert rotated - dense <= 2 * (plain - dense)
+    assert rotated_peak <= plain_peak

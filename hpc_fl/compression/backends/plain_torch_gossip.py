@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from hpc_fl.compression.backends.plain_torch_rounding import hadamard
+from hpc_fl.compression.backends.plain_torch_rounding import hadamard_
 from hpc_fl.compression.backends.rounding import sum_by_halves
 from hpc_fl.compression.nearest_blocks import ROTATED_BLOCK, SIGN_BLOCK
 
@@ -94,5 +94,7 @@ def rotate_blocks(x: Tensor, flips: Tensor, inverse: int, out: Tensor) -> None:
     """Compute :meth:`~.rotation.RotationKernels.rotate_blocks`."""
     whole, factors = len(x) - len(x) % ROTATED_BLOCK, with_signs(x.new_full((ROTATED_BLOCK,), 1 / 16), flips)
     blocks = x[:whole].view(-1, ROTATED_BLOCK)
-    out[:whole] = (hadamard(blocks) * factors if inverse else hadamard(blocks * factors)).view(-1)
+    out[:whole] = (hadamard_(blocks.clone()).mul_(factors) if inverse else hadamard_(blocks * factors)).view(
+        -1
+    )
     out[whole:] = x[whole:].clone()

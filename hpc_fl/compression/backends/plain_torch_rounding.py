@@ -1,6 +1,6 @@
 """The kernels of nearest rounding as torch operations, bitwise identical to those of :mod:`.rounding`."""
 
-from functools import lru_cache
+from functools import cache, lru_cache
 from math import gcd
 
 import torch
@@ -39,31 +39,51 @@ def add_rounded(
 ) -> None:
     """Compute :meth:`~.rounding.RoundingKernels.add_rounded`. The test for NaN waits for the device."""
     total, block = g if e is None else g + e, nearest_block(width)
-    y = pad(total, (0, -len(total) % block)).view(len(scales), block)
+    y = pad(total, (0, -len(total) % block)).view(len(scales), block)  # a copy, even without padding
     if width <= ROTATED_WIDTH:
-        y = hadamard(y * _factors(y.device, key))
-    sizes = y.abs()
-    top = (sum_by_halves(sizes) / ROTATED_BLOCK if width == 1 else sizes.amax(1))[:, None]
+        hadamard_(y.mul_(_factors(y.device, key)))
+    if width == 1:
+        _encode_signs(y, codes, scales)
+    else:
+        _encode_levels(y, g if adaptive and width in STEP_UNITS else None, width, codes, scales)
+    del y  # Decoding reuses its memory.
+    if residual is not None:
+        torch.sub(total, _decoded(codes[None], scales[None], None, width, key)[: len(total)], out=residual)
+
+
+def _unsent(top: Tensor) -> Tensor:
+    """Return which blocks are too small to be sent, after checking that all magnitudes are in range."""
     if not (top < MAGNITUDE_LIMIT).all():
         raise Refusal.NOT_FINITE()
-    unsent, adapts = top < LEAST_MAGNITUDE, adaptive and width in STEP_UNITS
-    if adapts:
-        fresh = pad(g, (0, -len(g) % block)).view(y.shape) != 0
+    return top < LEAST_MAGNITUDE
+
+
+def _encode_signs(y: Tensor, codes: Tensor, scales: Tensor) -> None:
+    """Write the signs and the mean magnitude of each row of ``y``, which is overwritten."""
+    bits = y.signbit().view(torch.uint8).view(-1, 8).mul_(_bit_values(y.device))
+    top = sum_by_halves(y.abs_()) / ROTATED_BLOCK
+    scales.view(torch.int16).copy_(top.masked_fill_(_unsent(top), 0).view(torch.int32) + 0x8000 >> 16)
+    torch.sum(bits, 1, dtype=torch.uint8, out=codes)
+
+
+def _encode_levels(y: Tensor, g: Tensor | None, width: int, codes: Tensor, scales: Tensor) -> None:
+    """Write the codes and the scale of each row of ``y``. With the new values ``g``, the levels adapt."""
+    sizes = y.abs()
+    top = sizes.amax(1)[:, None]
+    unsent = _unsent(top)
+    if g is not None:
+        fresh = pad(g, (0, y.numel() - len(g))).view(y.shape) != 0
         unsent |= ~fresh.any(1, keepdim=True)
     sizes, top = sizes.masked_fill_(unsent, 1), top.masked_fill(unsent, 1)
-    if adapts:
+    if g is not None:
         is_spread, *spread = _geometric_levels(sizes, fresh, width)
         pairs = zip(spread, _even_levels(sizes, top, width), strict=True)
         q, bits = (torch.where(is_spread, *pair) for pair in pairs)
-    elif width == 1:
-        q, bits = sizes.zero_(), top.view(torch.int32) + 0x8000 >> 16
     else:
         q, bits = _two_levels(sizes, top) if width == ROTATED_WIDTH else _even_levels(sizes, top, width)
     scales.view(torch.int16).copy_(bits.masked_fill_(unsent, 0).view(-1))
     code = q.to(torch.uint8).masked_fill_(unsent, 0) | y.signbit().to(torch.uint8) << width - 1
     codes.copy_(_regrouped(code, width, 8))
-    if residual is not None:
-        torch.sub(total, _decoded(codes[None], scales[None], None, width, key)[: len(total)], out=residual)
 
 
 def sum_rounded(
@@ -130,13 +150,17 @@ def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int, ke
     if width in STEP_UNITS:  # Geometric levels include their scale.
         steps.masked_fill_(bits[:, :, 0] < 0, 1)
     for row, own, step in zip(rows, bits, steps if shares is None else steps * shares[:, None], strict=True):
+        if width == 1:
+            is_negative = (row[:, None] & _bit_values(row.device)).bool().view(total.shape)
+            total += torch.where(is_negative, -step[:, None], step[:, None])
+            continue
         code = _regrouped(row, 8, width).view(total.shape)
         q = code & 2 ** (width - 1) - 1
         level = (2 * q + 1 if width <= ROTATED_WIDTH else q).float()
         if width in STEP_UNITS:
             level = torch.where(own < 0, _geometric_sizes(q, own, width), level)
         total += torch.where(code > q, -level, level).mul_(step[:, None])
-    return (hadamard(total) * _factors(total.device, key) if width <= ROTATED_WIDTH else total).view(-1)
+    return (hadamard_(total).mul_(_factors(total.device, key)) if width <= ROTATED_WIDTH else total).view(-1)
 
 
 def _regrouped(numbers: Tensor, bits: int, new_bits: int) -> Tensor:
@@ -147,12 +171,25 @@ def _regrouped(numbers: Tensor, bits: int, new_bits: int) -> Tensor:
     return (pieces.view(-1, new_bits // unit) << shifts[: new_bits // unit]).sum(1, dtype=torch.uint8)
 
 
-def hadamard(blocks: Tensor) -> Tensor:
-    """Return the unnormalised Hadamard transform of each row of 256 elements."""
-    for stage in range(8):
-        first, second = blocks.view(-1, 2, 1 << stage).unbind(1)
-        blocks = torch.stack([first + second, first - second], 1)
-    return blocks.view(-1, ROTATED_BLOCK)
+def hadamard_(blocks: Tensor) -> Tensor:
+    """Replace each row of 256 elements by its unnormalised Hadamard transform."""
+    source, target, signs = blocks, torch.empty_like(blocks), _butterfly_signs(blocks.device)
+    for stage in range(8):  # An even number of stages ends in `blocks`.
+        pairs = source.view(-1, 2, 1 << stage)
+        # A product with 1 or -1 is exact, so these are the bits of a sum and a difference.
+        torch.addcmul(pairs[:, :1], pairs[:, 1:], signs, out=target.view(pairs.shape))
+        source, target = target, source
+    return blocks
+
+
+@cache
+def _butterfly_signs(device: torch.device) -> Tensor:
+    return torch.tensor([[1.0], [-1.0]], dtype=torch.float32, device=device)
+
+
+@cache
+def _bit_values(device: torch.device) -> Tensor:
+    return torch.tensor([1 << bit for bit in range(8)], dtype=torch.uint8, device=device)
 
 
 @lru_cache(64)

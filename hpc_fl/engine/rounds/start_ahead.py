@@ -14,8 +14,8 @@ from hpc_fl.strategies.step_ahead import Shift, write_shift
 from hpc_fl.strategies.strategy import ServerState, Strategy
 from hpc_fl.training.executor import Trained
 
-_CHUNKS: Final = 16
-"""A start that is not stored is computed again in this many parts."""
+_CHUNKS: Final = 4
+"""A start that is not stored is computed again in this many parts. Each costs about four launches."""
 
 Train = Callable[[Tensor | None], Iterator[Trained]]
 """Trains this rank's parties from a start (n,), or with None from the global model."""
