@@ -15,7 +15,7 @@ from hpc_fl.collectives.messages import PendingPayload, sent_by
 from hpc_fl.collectives.piece_coder import Found, PieceCoder
 from hpc_fl.collectives.residual import Piece, Residual
 from hpc_fl.compression import OneBit, Payload
-from hpc_fl.compression.backends import Array, cpu
+from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.payload import Frame
 from hpc_fl.compression.reading import require_scales
 from hpc_fl.errors import NotFiniteError
@@ -52,7 +52,7 @@ class SignCoder(PieceCoder):
     messages: SignMessages
 
     def __post_init__(self) -> None:
-        self._array, self._kernels = self.x.numpy(), cpu()
+        self._array, self._kernels = self.x.numpy(), backend_of(self.x)
         self._shard = range(self.first, self.first + self.sums.numel())
 
     def expect(self, source: int, piece: Piece) -> PendingPayload:

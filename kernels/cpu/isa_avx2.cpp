@@ -3,8 +3,14 @@
 
 #if defined(__x86_64__)
 
+#if defined(__clang__)
+#include <immintrin.h>
+#pragma clang attribute push( \
+    __attribute__((target("avx2,bmi,bmi2,lzcnt,popcnt"))), apply_to = function)
+#else
 #pragma GCC target("avx2,bmi,bmi2,lzcnt,popcnt")
 #include <immintrin.h>
+#endif
 
 namespace {
 constexpr int W = 8;
@@ -48,13 +54,18 @@ inline I unpack(const uint8_t* x, Codes bytes, U bits) {
     return (I)_mm256_srlv_epi32(_mm256_shuffle_epi8(all, (__m256i)bytes), (__m256i)bits);
 }
 
+// Every processor with BMI2 has LZCNT, for which compilers before GCC 11 cannot ask.
 bool supported() {
     return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("bmi") && __builtin_cpu_supports("bmi2") &&
-           __builtin_cpu_supports("lzcnt") && __builtin_cpu_supports("popcnt");
+           __builtin_cpu_supports("popcnt");
 }
 
 }  // namespace
 #include "blocks.inl"
+
+#if defined(__clang__)
+#pragma clang attribute pop
+#endif
 
 const Blocks blocks_avx2 = table("avx2", supported);
 

@@ -3,8 +3,14 @@
 
 #if defined(__x86_64__)
 
+#if defined(__clang__)
+#include <immintrin.h>
+#pragma clang attribute push( \
+    __attribute__((target("avx512f,avx512bw,avx512dq,avx512vl,avx2,bmi,bmi2,lzcnt,popcnt"))), apply_to = function)
+#else
 #pragma GCC target("avx512f,avx512bw,avx512dq,avx512vl,avx2,bmi,bmi2,lzcnt,popcnt")
 #include <immintrin.h>
+#endif
 
 namespace {
 constexpr int W = 16;
@@ -51,14 +57,19 @@ inline I unpack(const uint8_t* x, Codes bytes, U bits) {
     return (I)_mm512_maskz_srlv_epi32(0xffff, _mm512_maskz_shuffle_epi8(~0ull, all, (__m512i)bytes), (__m512i)bits);
 }
 
+// Every processor with BMI2 has LZCNT, for which compilers before GCC 11 cannot ask.
 bool supported() {
     return __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") &&
            __builtin_cpu_supports("avx512dq") && __builtin_cpu_supports("avx512vl") &&
-           __builtin_cpu_supports("bmi2") && __builtin_cpu_supports("lzcnt");
+           __builtin_cpu_supports("bmi2");
 }
 
 }  // namespace
 #include "blocks.inl"
+
+#if defined(__clang__)
+#pragma clang attribute pop
+#endif
 
 const Blocks blocks_avx512 = table("avx512", supported);
 

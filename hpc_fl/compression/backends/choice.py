@@ -1,5 +1,6 @@
 """Selection of the kernel backend for an array or a device."""
 
+import logging
 import os
 from collections.abc import Callable
 from functools import cache
@@ -19,6 +20,8 @@ from hpc_fl.compression.backends.native import Native
 from hpc_fl.compression.backends.plain_torch import TorchBackend
 from hpc_fl.compression.backends.tensor_array import TensorArray
 from hpc_fl.errors import ConfigError
+
+logger = logging.getLogger(__name__)
 
 BACKEND: Final = "HPC_FL_BACKEND"
 """The environment variable that forces the CPU backend: ``reference`` or ``native``."""
@@ -42,11 +45,24 @@ def backend_of(array: Any) -> Backend:
         ConfigError: If that backend is not available.
     """
     if isinstance(array, np.ndarray) or getattr(array, "is_cpu", False):
-        return cpu()
+        return _on_cpu()
     if not isinstance(array, TensorArray):
         return _on_gpu(gpu_index(array))
     is_on_one_gpu = type(array.tensor) is torch.Tensor and array.tensor.is_cuda
     return _on_gpu(gpu_index(array.tensor)) if is_on_one_gpu and why_no_cupy() else _multi_device()
+
+
+def _on_cpu() -> Backend:
+    """Return :func:`cpu` for compression. Dense exchanges lose little without the compiled kernels."""
+    backend = cpu()
+    if backend.name == "reference" and not os.environ.get(BACKEND):
+        _warn_of_missing_kernels()
+    return backend
+
+
+@cache
+def _warn_of_missing_kernels() -> None:
+    logger.warning("The compiled kernels are missing, so %s.", library.BUILD_ADVICE)
 
 
 def _on_gpu(index: int | None) -> Backend:
@@ -60,7 +76,7 @@ def _plain_torch(index: int | None, reason: str) -> Backend:
 
 @cache
 def _multi_device() -> Backend:
-    return MultiDeviceBackend(lambda device: cpu() if device.type == "cpu" else _on_gpu(device.index))
+    return MultiDeviceBackend(lambda device: _on_cpu() if device.type == "cpu" else _on_gpu(device.index))
 
 
 @cache

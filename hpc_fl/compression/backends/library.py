@@ -11,6 +11,11 @@ from hpc_fl.errors import ConfigError
 
 _LOADING: Final = Lock()
 
+BUILD_ADVICE: Final = (
+    "compression is slow: install g++ 9 or later (on a cluster: module load gcc) and Python.h (python3-dev), "
+    "then install hpc_fl again with CC=gcc CXX=g++ pip install -v, which shows the compiler's errors"
+)
+
 
 def kernels_folder() -> Path:
     """Return the folder of the kernel sources and the extension, in an installation or a checkout."""
