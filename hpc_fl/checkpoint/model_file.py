@@ -14,6 +14,7 @@ from hpc_fl.checkpoint.lazy import Range, concatenated, materialize_all
 from hpc_fl.checkpoint.store import MODEL, read_folder, read_manifest
 from hpc_fl.checkpoint.tensor_file import open_tensors
 from hpc_fl.checkpoint.torch_file import write_torch_file
+from hpc_fl.core.output_paths import replaceable
 from hpc_fl.core.state import substate
 from hpc_fl.errors import CheckpointError, ConfigError
 
@@ -54,6 +55,16 @@ def write_model(state: Mapping[str, Tensor], output: Path, kind: str = "safetens
     return output
 
 
+def write_export(state: Mapping[str, Tensor], output: Path, kind: str) -> Path:
+    """Like :func:`write_model`, for a path of the user's, which may be a link, a pipe or a device."""
+    try:
+        with replaceable(output) as file:
+            write_model(state, file, kind)
+    except OSError as error:
+        raise CheckpointError(f"{output} cannot be written ({error.strerror}); choose another") from error
+    return output
+
+
 def export_model(
     run_dir: Path, round: int | str | None = None, *, kind: str = "safetensors", output: Path | None = None
 ) -> Path:
@@ -77,7 +88,7 @@ def export_model(
         raise CheckpointError(
             f"{folder} has the parties' state only: hpc-fl export {run_dir} makes the model"
         )
-    return write_model(state, output or run_dir / f"{folder.name}.{kind}", kind)
+    return write_export(state, output or run_dir / f"{folder.name}.{kind}", kind)
 
 
 def read_model(folder: Path, *, lazy: bool = False) -> dict[str, Tensor] | None:

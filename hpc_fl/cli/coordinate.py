@@ -21,6 +21,7 @@ from hpc_fl.comm.launch.supervisor import SSH_FAILED, Supervisor, agent_command
 from hpc_fl.comm.membership_protocol import Rules
 from hpc_fl.comm.open_files import reserve_open_files
 from hpc_fl.comm.torch import addresses
+from hpc_fl.core.output_paths import replaceable
 from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import EXIT_CONFIG, EXIT_FAILURE, EXIT_OK, ConfigError
 
@@ -152,7 +153,8 @@ def quiet_torch() -> None:
 
 def _write_ticket(coordinator: "Coordinator", path: Path) -> None:
     try:
-        coordinator.ticket.write(path)
+        with replaceable(path) as file:
+            coordinator.ticket.write(file)
     except OSError as error:
         raise ConfigError(f"--ticket: cannot write {path} ({error.strerror}); choose another file") from error
 

@@ -49,7 +49,7 @@ def export(
         lacks_frozen_weights,
         read_model,
         read_party,
-        write_model,
+        write_export,
     )
     from hpc_fl.engine.rundir import RunDir
 
@@ -78,7 +78,7 @@ def export(
 
         written = write_coefficients(run, state, output)
     else:
-        written = write_model(state, output, kind)
+        written = write_export(state, output, kind)
     typer.echo(written)
     if lacks_frozen_weights(checkpoint):
         typer.echo(

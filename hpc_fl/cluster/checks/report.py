@@ -17,6 +17,7 @@ from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.output_paths import is_stream, replaceable
 from hpc_fl.errors import EXIT_FAILURE, ConfigError
 
 _GRACE: Final = 20.0
@@ -44,11 +45,12 @@ class Report:
         self.content["warnings"].append(text)
         self.say(f"warning  {text}")
 
-    def write(self) -> None:
-        """Replace the file. Raises ConfigError if it cannot be written."""
+    def write(self, *, is_final: bool = False) -> None:
+        """Replace the file. A stream gets only the final report. Raises ConfigError on failure."""
         try:
-            if self._path is not None:
-                replace_durably(self._path, json.dumps(self.content, indent=1).encode() + b"\n")
+            if self._path is not None and (is_final or not is_stream(self._path)):
+                with replaceable(self._path) as file:
+                    replace_durably(file, json.dumps(self.content, indent=1).encode() + b"\n")
         except OSError as error:
             raise ConfigError(
                 f"--json: cannot write {self._path} ({error.strerror}); choose another"
@@ -78,7 +80,7 @@ class Report:
         """Write and print the verdict, and return the exit code."""
         failed = [one["name"] for one in self.content["checks"] if one["result"] != "ok"]
         self.content["ok"] = not failed
-        self.write()
+        self.write(is_final=True)
         self.say(f"{len(failed)} of {len(self.content['checks'])} checks failed; the report is {self._path}")
         return EXIT_FAILURE if failed else 0
 

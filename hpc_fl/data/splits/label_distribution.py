@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from hpc_fl.core.output_paths import seekable
 from hpc_fl.data.partition import Partition
 from hpc_fl.data.source import Int64Array, Source
 from hpc_fl.errors import DataError
@@ -57,7 +58,8 @@ def draw(matrix: Int64Array, path: str | Path) -> None:
     bars.tick_params(labelleft=False, left=False)
     bars.spines[["top", "right"]].set_visible(False)
     figure.colorbar(image, ax=bars, label="samples per party and label")
-    figure.savefig(path, dpi=150)
+    with seekable(Path(path)) as file:
+        figure.savefig(file, dpi=150)
 
 
 def table(matrix: Int64Array, *, max_parties: int = 20, width: int = 80) -> Table:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from hpc_fl.core.filesystem import user_folder
+from hpc_fl.core.output_paths import seekable
 from hpc_fl.errors import ConfigError, HpcFlError
 
 # Older versions of matplotlib fail to import without a home. Given a folder that they cannot create, all
@@ -150,7 +151,8 @@ def svg(figure: Figure, name: str) -> str:
 def save_figure(figure: Figure, path: Path) -> None:
     """Save the figure in the format of the path's suffix. Raise :class:`ConfigError` if that fails."""
     try:
-        figure.savefig(path, dpi=_DPI)
+        with seekable(Path(path)) as file:  # The writer of PNG seeks, which a pipe cannot.
+            figure.savefig(file, dpi=_DPI)
     except (OSError, ValueError) as error:
         raise ConfigError(f"{path} cannot be written: {error}") from error
 

@@ -10,7 +10,7 @@
 ======================  ================================================================================
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -25,6 +25,7 @@ from hpc_fl.bench.scaling.sweep.results import SHOWN, SweepResults, digest_of
 from hpc_fl.bench.scaling.sweep.workload import Point as Point
 from hpc_fl.bench.scaling.sweep.workload import SweepWorkload
 from hpc_fl.cluster.prediction.machine import Machine
+from hpc_fl.core.output_paths import replaceable
 from hpc_fl.core.telemetry.track import say, track
 from hpc_fl.core.telemetry.units import terminal
 from hpc_fl.errors import ConfigError
@@ -48,10 +49,18 @@ def run(opts: BenchmarkOptions, settings: Mapping[str, str] | None = None) -> It
             raise ConfigError(f"{idle[0]}: has no effect with measure=0; remove it")
         _show(_stored_curves(table, predicts=bool(predicts)), table, figures)
         return
+    with replaceable(table) as file:
+        curves = yield from _measure(opts, settings or {}, file, predicts=bool(predicts))
+    _show(curves, table, figures)
+
+
+def _measure(
+    opts: BenchmarkOptions, settings: Mapping[str, str], table: Path, *, predicts: bool
+) -> Generator[list[Record], None, list[Curve]]:
     results, began, keys = SweepResults(table), datetime.now(UTC).isoformat(), {}
     machine = Machine.load(Path(opts["machine"])) if opts["machine"] else None
     rounds, accuracy, turns = opts.number("rounds", 2), opts.number("accuracy", 0), opts.number("turns")
-    workload, series = plan_series(opts, SweepWorkload.load(opts["config"], settings or {}))
+    workload, series = plan_series(opts, SweepWorkload.load(opts["config"], settings))
 
     curves = [Curve(label, points[0].scaling) for label, points in series]
     jobs = [(curve, point) for curve, (_, points) in zip(curves, series, strict=True) for point in points]
@@ -82,7 +91,7 @@ def run(opts: BenchmarkOptions, settings: Mapping[str, str] | None = None) -> It
     for curve in curves if predicts else ():
         curve.predict(workload, machine)
         results.add(keys[curve.anchor.point], {"prediction": curve.stored_prediction()})
-    _show(curves, table, figures)
+    return curves
 
 
 def _stored_curves(table: Path, *, predicts: bool) -> list[Curve]:
