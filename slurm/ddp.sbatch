@@ -34,6 +34,8 @@ unset SLURM_GPUS_PER_TASK SLURM_TRES_PER_TASK SLURM_TRES_BIND
 # The ranks meet on the first node. The port depends on the job, so that jobs can share a node.
 first="$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)"
 address="$(scontrol show node "$first" | sed -n 's/.*NodeAddr=\([^ ]*\).*/\1/p')"
+[[ "${MASTER_ADDR:-$address}" == "$address" ]] ||
+    echo "hpc-fl job $SLURM_JOB_ID: the ranks meet at $address, not at MASTER_ADDR; pass --master-addr to change that" >&2
 port="${MASTER_PORT:-$((20000 + SLURM_JOB_ID % 10000))}"
 
 package="$(python3 -P -c 'import hpc_fl; print(*hpc_fl.__path__)' 2>/dev/null)" || package=hpc_fl

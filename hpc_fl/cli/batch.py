@@ -55,7 +55,7 @@ def submit(
     ] = None,
     ntasks_per_node: Annotated[int | None, typer.Option(min=1, help=RANKS)] = None,
     cpus_per_task: Annotated[int | None, typer.Option("-c", "--cpus-per-task", min=1, help=CORES)] = None,
-    gpus_per_node: Annotated[int | None, typer.Option(min=0, help="GPUs per node.")] = None,
+    gpus_per_node: Annotated[str | None, typer.Option(help="GPUs per node, as 4 or a100:4.")] = None,
     time: Annotated[str | None, typer.Option("-t", "--time", help=TIME)] = None,
     partition: Annotated[str | None, typer.Option("-p", "--partition", help="The Slurm partition.")] = None,
     option: Annotated[list[str] | None, typer.Option("--sbatch", help=OPTION)] = None,

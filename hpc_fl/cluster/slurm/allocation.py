@@ -1,9 +1,11 @@
 """The resources that a job requests, and their validation against the cluster's partitions."""
 
 import math
+import os
+import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from hpc_fl.cluster.slurm.commands import NodeGroup, parse_time_limit
@@ -33,9 +35,9 @@ class AllocationRequest:
     def check(self, cluster: Sequence[NodeGroup]) -> None:
         """Raise ConfigError if no requested partition has enough suitable nodes or allows the time."""
         known = {nodes.partition for nodes in cluster}
-        asked = (
-            self.partition.split(",") if self.partition else [n.partition for n in cluster if n.is_default]
-        )
+        # A submit filter may choose any partition, and SBATCH_PARTITION overrides the script's.
+        is_chosen = not os.environ.get("SBATCH_PARTITION")
+        asked = self.partition.split(",") if self.partition and is_chosen else known
         if unknown := [name for name in asked if name not in known]:
             raise ConfigError(f"--partition: got {unknown[0]!r}, expected one of {', '.join(sorted(known))}")
         candidates = [nodes for nodes in cluster if nodes.partition in asked]
@@ -50,6 +52,16 @@ class AllocationRequest:
                 "--cpus-per-task, --gpus-per-node or --partition"
             )
         self._check_time(candidates)
+        default = next((nodes.partition for nodes in cluster if nodes.is_default), None)
+        if default and is_chosen and not self.partition:
+            try:
+                replace(self, partition=default).check(cluster)
+            except ConfigError as error:
+                print(
+                    f"hpc-fl submit: the job cannot start unless Slurm chooses another partition than "
+                    f"{default}: {error}",
+                    file=sys.stderr,
+                )
 
     def _check_time(self, candidates: Sequence[NodeGroup]) -> None:
         if self.time is None:
@@ -84,12 +96,15 @@ def resolve_request(
     options |= {key: value for key, value in given if value is not None}
     if "ntasks" in options:
         raise ConfigError("ntasks: ranks are requested per node; give nodes and ntasks-per-node instead")
+    # A type of GPU, as in a100:4, goes to sbatch as it is.
+    typed = {key: options.pop(key) for key in ["gpus-per-node"] if ":" in str(options.get(key))}
     asked: dict[str, Any] = {}
     for field in fields(AllocationRequest):
         key = field.name.replace("_", "-")
         if (value := options.pop(key, False)) is False:
             continue
         if isinstance(field.default, int) and not str(value).isdecimal():
-            raise ConfigError(f"{key}: got {value!r}, expected a whole number")
+            with_type = ", or a type and a number as in a100:4" if key == "gpus-per-node" else ""
+            raise ConfigError(f"{key}: got {value!r}, expected a whole number{with_type}")
         asked[field.name] = int(value) if isinstance(field.default, int) else str(value)
-    return AllocationRequest(**asked), site.model_copy(update={"sbatch": options})
+    return AllocationRequest(**asked), site.model_copy(update={"sbatch": options | typed})

@@ -57,6 +57,12 @@ elif [[ ! -v launcher ]]; then
     # Keep the arguments that Slurm sets for mpirun (--external-launcher since 23.11).
     on_others=("$mpirun" --prtemca plm_slurm_args "${PRTE_MCA_plm_slurm_args:-} --overlap" --bind-to none)
 fi
+if [[ "${launcher[0]##*/}" == mpirun ]] && found="$(command -v -- "${launcher[0]}")" &&
+    [[ -x "${found%run}exec.hydra" && "$("$found" --version 2>&1)" == *'Intel(R) MPI'* ]]; then
+    # Intel's mpirun is a shell script, which would die of a signal instead of forwarding it.
+    launcher[0]="${found%run}exec.hydra"
+    [[ -v I_MPI_HYDRA_BOOTSTRAP_EXEC ]] || export I_MPI_HYDRA_BOOTSTRAP="${I_MPI_HYDRA_BOOTSTRAP:-slurm}"
+fi
 if [[ "${launcher[0]##*/}" == mpi* && -v SLURM_GPUS_PER_TASK && -v SLURM_GPUS_ON_NODE ]]; then
     # mpirun's daemon is a node's only task, so all its ranks would share the GPUs of one task.
     unset SLURM_GPUS_PER_TASK SLURM_TRES_PER_TASK SLURM_TRES_BIND

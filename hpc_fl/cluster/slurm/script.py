@@ -94,7 +94,7 @@ def _options(
         "output": output,
         "open-mode": "append",  # the output of earlier starts stays
         "signal": f"B:USR1@{notice}",  # for job.sh, not for the ranks
-        "requeue": True,
+        "requeue": not site.sbatch.get("no-requeue"),
         **site.sbatch,
     }
 

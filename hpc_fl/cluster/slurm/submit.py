@@ -117,7 +117,10 @@ def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) 
             else:
                 file.unlink()
                 _remove_empty(file.parent)
-        raise ConfigError(f"Slurm would not take this job: {slurm.command_message(done)}")
+        reason = slurm.command_message(done)
+        if "requeu" in f"{done.stderr}{done.stdout}".lower():
+            reason += ". Add --sbatch no-requeue, and continue a stopped run with --run-dir RUN --resume."
+        raise ConfigError(f"Slurm would not take this job: {reason}")
     number = done.stdout.strip().partition(";")[0]  # a cluster's name may follow
     with submission.id_file.open("a") as numbers:
         numbers.write(f"{number}\n")

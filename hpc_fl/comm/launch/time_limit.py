@@ -1,4 +1,4 @@
-"""The time limit of the Slurm job around this process."""
+"""The time limit of the batch job around this process."""
 
 from __future__ import annotations
 
@@ -9,24 +9,37 @@ from contextlib import suppress
 from math import inf
 from typing import Final
 
+from hpc_fl.errors import ConfigError
+
 END_TIME: Final = "SLURM_JOB_END_TIME"
 """The job's end as Unix time. Slurm sets it since 23.02, and ``job.sh`` does for older versions."""
+OWN_END_TIME: Final = "HPC_FL_END_TIME"
+"""The job's end as Unix time, which a batch script sets under any other scheduler."""
+_LEAST_UNIX_TIME: Final = 10**9
+"""A smaller number, which would be before 2002, was meant as a duration."""
 _ANSWER_SECONDS: Final = 10.0
 
 
 class TimeLimit:
-    """Tells whether the job has time for more work. Outside of Slurm it always has."""
+    """Tells whether the job has time for more work. Without a known end it always has."""
 
     def __init__(self) -> None:
         given = os.environ.get(END_TIME, "")
         # A shell that has outlived its job still has the variable, and so has a job in overtime.
         self._end = float(given) if given.isdecimal() and int(given) > time.time() else inf
+        own = os.environ.get(OWN_END_TIME, "")
+        if own and not (own.isdecimal() and int(own) > _LEAST_UNIX_TIME):
+            raise ConfigError(
+                f"{OWN_END_TIME}: got {own!r}, expected the job's end as Unix time, as from "
+                "date -d '+2 hours' +%s"
+            )
+        self._own_end = float(own or inf)
 
     def allows(self, seconds: float) -> bool:
         """Return whether the job lasts for this many more seconds."""
         if time.time() + seconds > self._end:  # The limit may have been extended since the job began.
             self._end = max(self._end, _current_end())
-        return time.time() + seconds <= self._end
+        return time.time() + seconds <= min(self._end, self._own_end)
 
 
 def _current_end() -> float:

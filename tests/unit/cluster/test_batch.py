@@ -80,8 +80,8 @@ CLUSTER = [
     [
         (AllocationRequest(partition="gpu"), "--partition: got 'gpu', expected one of cpu, mixed"),
         (AllocationRequest(nodes=5), "5 nodes with 1 CPUs and 0 GPUs"),
-        (AllocationRequest(ntasks_per_node=3, cpus_per_task=3), "with 9 CPUs"),
-        (AllocationRequest(gpus_per_node=1), "1 GPUs"),
+        (AllocationRequest(ntasks_per_node=3, cpus_per_task=3, partition="cpu"), "with 9 CPUs"),
+        (AllocationRequest(gpus_per_node=5), "5 GPUs"),
         (
             AllocationRequest(nodes=3, gpus_per_node=4, partition="mixed"),
             "2 with 8 CPUs and 4 GPUs in partition mixed",
