@@ -80,6 +80,7 @@ nav:
   - Run on a cluster:
       - cluster/README.md
       - cluster/first-job.md
+      - cluster/machines.md
       - cluster/own-script.md
       - cluster/torchrun.md
       - cluster/gpu.md
