@@ -40,8 +40,8 @@ check_compiler() {
     CC="$1" CXX="$1" CPPFLAGS='-idirafter /usr/include' "$python" setup.py -q build_ext --inplace
     compgen -G 'kernels/_cpu*.so' # The extension is optional, so a failed build also exits with 0.
     ln -s ../kernels hpc_fl/_kernels # Otherwise the editable installation supplies those of the checkout.
-    PYTHONPATH="$PWD" HPC_FL_BACKEND=native "$python" -m pytest -q \
-        tests/unit/compression/backends tests/unit/compression/test_rotated_signs.py
+    PYTHONPATH="$PWD" "$python" -m pytest -q \
+        tests/unit/compression/{backends/test_native,backends/test_rounding,test_rotated_signs}.py
 }
 
 case "${1:-}" in
