@@ -38,8 +38,8 @@ SETTINGS = {
     "comm": {"threads": 1},
 }
 SPLIT = {"stages": 2, "microbatches": 2, "balance": "parameters"}
-CAPACITY = 0.7
-"""The size of each device, as a fraction of the unsplit run's peak."""
+CAPACITY = 0.9
+"""The size of each device, as a fraction of the unsplit run's peak, which keeps two buffers fewer."""
 
 
 def train(folder, exchange, signals=None, *, resume=False, **settings):

@@ -128,7 +128,8 @@ def test_users_codec_gets_host_copies_without_cupy_with_a_warning(tmp_path):
 @pytest.mark.standin
 @pytest.mark.parametrize("codec", ["onebit", "topk"])
 def test_whole_round_on_four_ranks_takes_at_most_8_synchronisations_and_24_launches(codec, tmp_path):
-    config = hpc_fl.make_config(case_with(exchange={"codec": codec}, training={"steps": 2}).settings)
+    settings = case_with(exchange={"codec": codec}, training={"steps": 2}).settings
+    config = hpc_fl.make_config(settings | {"rounds": 3})  # The last round also measures the codec's noise.
 
     def work(transport):
         with closing(Session(config, transport, run_dir=tmp_path / "run")) as session:
