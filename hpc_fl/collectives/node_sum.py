@@ -288,7 +288,9 @@ class NodeSumCompression(Compressed):
             return {}
         start, ranks = map(int, state[PLACE].tolist())
         server = {SERVER: state[SERVER], PLACE: torch.tensor([start - mine.start, self.nodes.across.size])}
-        fits = self.between.matches_saved_shard({**server, RESIDUAL: torch.empty(len(mine), device="meta")})
+        fits = self.between.matches_saved_shard(
+            {**server, RESIDUAL: torch.empty(len(mine), dtype=torch.float32, device="meta")}
+        )
         return server if fits and ranks == self._transport.size else {}
 
     def close(self) -> None:

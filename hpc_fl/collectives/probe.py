@@ -86,7 +86,10 @@ def _time_ring_step(transport: Transport, nbytes: int, times: int = 1) -> float:
 def kernels(transport: Transport, codecs: Sequence[Codec] = ()) -> dict[str, Kernel]:
     """Time the default candidate codecs and ``codecs`` while all ranks compute. Every rank must call this."""
     generator = torch.Generator().manual_seed(transport.rank)
-    x, out = torch.randn(_ELEMENTS, generator=generator), torch.zeros(_ELEMENTS)
+    x, out = (
+        torch.randn(_ELEMENTS, dtype=torch.float32, generator=generator),
+        torch.zeros(_ELEMENTS, dtype=torch.float32),
+    )
     adding = _time(transport, lambda: torch.add(out, x, out=out))
     found = {"identity": Kernel(0.0, adding / _ELEMENTS)}
     usual = (BF16(), OneBit.rotated(), TopK(ratio=RATIO), LowRank(RANK, ((_SIDE, _SIDE),)))

@@ -206,7 +206,7 @@ def attempt(x: Tensor, kernels: Callable[[], object]) -> Tensor:
 def not_finite(x: Tensor) -> Tensor:
     """Return a flag (1,) beside the rows of ``x`` that is set for a NaN or an infinity."""
     if rows_device(x).type == "cpu" or not len(x):
-        return torch.full((1,), not all_finite(x), device=rows_device(x))
+        return torch.full((1,), not all_finite(x), dtype=torch.bool, device=rows_device(x))
     # The largest magnitude is NaN if any element is, and takes no temporary of the buffer's size.
     return ~(torch.linalg.vector_norm(x, torch.inf, keepdim=True) < torch.inf)  # type: ignore[no-any-return]
 

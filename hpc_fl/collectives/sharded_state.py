@@ -34,7 +34,7 @@ class ShardedState(Compressed):
         if self.feedback and not self.encodes_own:
             self._server = Residual(self.decay, single=self.disposable)
         self._set_residuals_apart()
-        self._sums = torch.empty(0)
+        self._sums = torch.empty(0, dtype=torch.float32)
         self._shards = ShardOwnership(())
         cut = partial(ShardOwnership.for_codec, self.codec, ranks=self._transport.size, servers=self.servers)
         self._cut = lru_cache(1)(cut)
@@ -124,7 +124,7 @@ class ShardedState(Compressed):
                 transport.send(kept.cpu(), other)
             return None
         transport.recv(length, other)
-        found = torch.empty(int(length[0]))
+        found = torch.empty(int(length[0]), dtype=torch.float32)
         if len(found):
             transport.recv(found, other)
         return found if len(found) else None

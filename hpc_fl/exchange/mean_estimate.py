@@ -70,7 +70,7 @@ class MeanEstimate:
         bounds = np.arange(transport.size + 1) * -(-compressed // ROTATED_BLOCK) // transport.size
         self._counts: list[int] = (np.diff(bounds) * _WIDTH).tolist()
         self._updates = 0
-        self._sent = self.value = self._shard = torch.empty(0)
+        self._sent = self.value = self._shard = torch.empty(0, dtype=torch.float32)
 
     def restart(self, total: Tensor, term: Tensor) -> None:
         """Copy the exact ``total`` and this rank's ``term`` in it, and drop all errors."""

@@ -91,7 +91,7 @@ class MixingProbe:
 
 def _sketch(rows: Tensor) -> Tensor:
     """Return each row's sums of every ``_WIDTH``-th element, as (B, _WIDTH) in host memory."""
-    sketches = torch.zeros(len(rows), _WIDTH)
+    sketches = torch.zeros(len(rows), _WIDTH, dtype=torch.float32)
     for sketch, row in zip(sketches, rows, strict=True):
         for part in parts_of(row):
             whole = len(part) - len(part) % _VECTOR

@@ -106,7 +106,7 @@ class NoisySumExchange(SumExchange):
         known = max(map(len, self._cohort_by_rank)) / self._present if self._present else 0.0
         min_step = 0.0 if self.secure is None else self._bound / _INT32
         self._mechanism = noise.mechanism(self._event(self._context, known), min_step)
-        votes = [] if self._adaptive is None else [torch.zeros(())]
+        votes = [] if self._adaptive is None else [torch.zeros((), dtype=torch.float32)]
         self._sum = self._mechanism.sum_like([*self._buffers.values(), *votes])
         self._contributors, self._loss, self._in_shares = 0, 0.0, False
         self._counted: list[int] = []
@@ -257,7 +257,7 @@ class LocalNoiseExchange(Exchange):
             del update
         for party in sorted(missing):
             zeros = {name: layout.zeros().unsqueeze(0) for name, layout in self.layouts.items()}
-            yield Updates([party], zeros, np.zeros(1, np.float32), torch.zeros(1))
+            yield Updates([party], zeros, np.zeros(1, np.float32), torch.zeros(1, dtype=torch.float32))
 
     def _open(self, round_: int, total: float) -> None:
         if self.transport.rank == 0:

@@ -74,7 +74,7 @@ class SharedIndices:
         key = rng.key(self.codec.seed, round_)
         found = torch.from_numpy(random_indices(key, self.n, self.amount).astype("int64"))
         if self.shapes:
-            squares = torch.zeros(self.n)
+            squares = torch.zeros(self.n, dtype=torch.float32)
             for party in parties:
                 if party in self._residuals:
                     squares += self._residuals[party].cpu().square()

@@ -86,7 +86,7 @@ class ChocoMixer(EncodedMixer):
         self._adapts = self._measures = self._chooses = False
         self._kept: dict[int, _NodeState] = {}
         self._matrix: MixingMatrix | None = None
-        self._difference = torch.empty(0)
+        self._difference = torch.empty(0, dtype=torch.float32)
 
     @property
     def measures_step(self) -> bool:

@@ -278,7 +278,7 @@ class PairwiseMixer(Mixer):
         super().__init__(transport, ledger, placement)
         self._host = {nodes[0]: rank for rank, nodes in enumerate(placement)}
         self._seed, self._timeout, self._waits = seed, timeout, waits
-        self._seen = torch.empty(0)
+        self._seen = torch.empty(0, dtype=torch.float32)
         """The averager's buffer as it was when it last equalled the row."""
         self._averager: PairwiseAverager | None = None
 

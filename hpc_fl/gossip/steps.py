@@ -98,7 +98,7 @@ def gaussian_energy_share(codec: Codec, n: int) -> float:
     exceeds the signal. The vector repeats 65,536 random numbers. Only 262,144 elements are encoded if the
     payload size is proportional to n within 1%, which excludes codecs with a fixed k or fixed tensor shapes.
     """
-    drawn = torch.randn(min(n, _DRAWN), generator=torch.Generator().manual_seed(_SEED))
+    drawn = torch.randn(min(n, _DRAWN), dtype=torch.float32, generator=torch.Generator().manual_seed(_SEED))
     first = codec.at(0, 0)
     length = _sample_length(first, n)
     x = drawn.repeat(-(-length // len(drawn)))[:length].contiguous()

@@ -65,7 +65,9 @@ def _for_gradients(codec: Codec) -> tuple[Codec, int]:
 
 def _flatten(parameters: Sequence[Tensor]) -> Tensor:
     """Return a copy of the parameters as one vector, which stays on their devices."""
-    return concatenate([one.detach().reshape(-1) for one in parameters]) if parameters else torch.empty(0)
+    if not parameters:
+        return torch.empty(0, dtype=torch.float32)
+    return concatenate([one.detach().reshape(-1) for one in parameters])
 
 
 class Neighbourhood:

@@ -28,7 +28,7 @@ class SyncBatchNorm(_BatchNorm):
         self._check_input_dim(x)
         reduced_dims = [dimension for dimension in range(x.dim()) if dimension != 1]
         wide = x.float()
-        count = torch.full((1,), float(x.numel() // x.shape[1]), device=x.device)
+        count = torch.full((1,), float(x.numel() // x.shape[1]), dtype=torch.float32, device=x.device)
         sums = allreduce(torch.cat([wide.sum(reduced_dims), count]), op=Sum)
         count = sums[-1].detach()
         shape = [1, -1] + [1] * (x.dim() - 2)

@@ -120,14 +120,14 @@ def trial_forward(
     module.train(training)
     if loss is not None and not call.own_loss:  # The module has computed it without the targets.
         call = replace(call, own_loss=logits is None, unused_loss=logits is not None)
-    outputs = torch.zeros(0) if logits is None else logits
+    outputs = torch.zeros(0, dtype=torch.float32) if logits is None else logits
     return TrialResult(outputs, frozenset(changed), smallest, call, targets, others)
 
 
 def _not_all_zero(x: Tensor) -> Tensor:
     """Add noise to floating-point zeros, which would leave many running statistics unchanged."""
     if x.is_floating_point() and not x.any():
-        return x + torch.rand(x.shape, generator=torch.Generator().manual_seed(0)).to(x)
+        return x + torch.rand(x.shape, dtype=torch.float32, generator=torch.Generator().manual_seed(0)).to(x)
     return x
 
 
@@ -166,7 +166,7 @@ def _forward(
         module.register_forward_pre_hook(_copy_inputs)  # the module would overwrite the stored samples
     unnamed = returned if isinstance(returned, tuple | list) and not hasattr(returned, "logits") else ()
     shapes = [one.shape for one in unnamed if isinstance(one, Tensor) and one.dim() and not one.is_nested]
-    return output, tuple(torch.empty(shape, device="meta") for shape in shapes[1:])
+    return output, tuple(torch.empty(shape, dtype=torch.float32, device="meta") for shape in shapes[1:])
 
 
 def _copy_inputs(_module: nn.Module, inputs: tuple[object, ...]) -> tuple[object, ...]:

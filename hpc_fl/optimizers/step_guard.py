@@ -133,6 +133,10 @@ class StepGuard:
     def restore(self, state: State) -> None:
         """Load a result of :meth:`state`. An earlier release's state may have only the oscillation guard."""
         self._oscillation.restore(state)
-        own = state.get(_STATE, torch.zeros(_COUNTERS + _SKETCH, device="cpu")).cpu().double()
+        own = (
+            state.get(_STATE, torch.zeros(_COUNTERS + _SKETCH, dtype=torch.float32, device="cpu"))
+            .cpu()
+            .double()
+        )
         self._overshoots, self._streak, self._longest = int(own[0]), int(own[1]), float(own[4])
         self._last = own[_COUNTERS:].clone()

@@ -114,7 +114,9 @@ def _two_different(capture: Capture, batches: Sequence[Arguments]) -> tuple[Argu
             return first, second
     if real := [place for place in dims if _is_real(leaves[place])]:
         # The mean with uniform noise keeps positive values positive, and probabilities in their range.
-        noise = torch.rand(leaves[real[0]].shape, generator=torch.Generator().manual_seed(0))
+        noise = torch.rand(
+            leaves[real[0]].shape, dtype=torch.float32, generator=torch.Generator().manual_seed(0)
+        )
         leaves[real[0]] = (leaves[real[0]] + noise.to(leaves[real[0]])) / 2
     else:  # Every vocabulary has the tokens 0 and 1.
         tokens = leaves[min(dims)]
@@ -128,7 +130,10 @@ def _awakened(module: nn.Module) -> dict[str, Tensor]:
     for name, one in module.named_parameters():
         if one.requires_grad and one.numel() and not materialize(one).any():
             # With strides of 1, a matrix has full rank but takes only the memory of a row and a column.
-            numbers = torch.randn(sum(one.shape) + 1, generator=generator) / one.shape[1:].numel() ** 0.5
+            numbers = (
+                torch.randn(sum(one.shape) + 1, dtype=torch.float32, generator=generator)
+                / one.shape[1:].numel() ** 0.5
+            )
             values[name] = numbers.to(one.device, one.dtype).as_strided(one.shape, [1] * one.dim())
     return values
 

@@ -110,7 +110,7 @@ class BatchLoss:
         if share := self._weights[number]:
             loss = self._loss(outputs, _copy(targets)) * share
         else:  # All labels are ignored, so a mean would be 0 / 0.
-            loss = torch.zeros((), requires_grad=True)
+            loss = torch.zeros((), dtype=torch.float32, requires_grad=True)
         self._unchecked[number] = Scored(kept, targets, loss.detach())
         return loss
 

@@ -146,7 +146,7 @@ class Pipeline:
         self.measured = step.measured
         losses = [step.losses[number] for number in range(len(batches)) if number in step.losses]
         return self._broadcast_scalar(
-            torch.stack(losses).sum() if losses else torch.zeros(()), self._last_rank
+            torch.stack(losses).sum() if losses else torch.zeros((), dtype=torch.float32), self._last_rank
         )
 
     @property

@@ -50,7 +50,7 @@ class RankDispatcher(DeviceDispatcher):
 
     def _read_metadata(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         if name_of(func) in _LOCATION and args and id(args[0]) in self._owners and args[0].is_meta:
-            return func(torch.empty(0, device=self._current))
+            return func(torch.empty(0, dtype=torch.float32, device=self._current))
         return func(*args, **kwargs)
 
     def _compute(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -205,7 +205,7 @@ class Split:
         weighted = BatchLoss(loss, y, sizes, trace.output_dims, self._target_dims(trace, y, sum(sizes)))
         total = self._step(trace, batches, weighted)
         with torch.cuda.device(self.loss_device if self.loss_device.type == "cuda" else -1):
-            inexact = torch.tensor([float(not weighted.check())], device="cpu")
+            inexact = torch.tensor([float(not weighted.check())], dtype=torch.float32, device="cpu")
         if self.together(inexact):  # Only the last stage's rank has seen the loss.
             warnings.warn(_INEXACT, stacklevel=3)
         return total

@@ -139,7 +139,9 @@ class StandardLoss:
             require(prod(shape) == prod(result))  # unlike view(dtype)
             return _reshaped(prod(shape[: axis.dim]) * axis.repeats, self._samples, result)
         if name in PERMUTATIONS:
-            marked = torch.empty([int(dim != axis.dim) for dim in range(len(shape))], device="cpu")
+            marked = torch.empty(
+                [int(dim != axis.dim) for dim in range(len(shape))], dtype=torch.float32, device="cpu"
+            )
             moved = getattr(marked, name)(*call.arguments[1:], **call.keywords)
             return axis._replace(dim=moved.shape.index(0))
         if name == "__getitem__":

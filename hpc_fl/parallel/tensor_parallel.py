@@ -158,7 +158,8 @@ def _linear(
         return join_on(column_parallel(context.devices, x, weight, bias), -1, home)
     pairs = zip(x, scatter(weight, 1, context.devices), strict=True)
     found = sum(
-        (functional.linear(part, own).to(home) for part, own in pairs), start=torch.zeros((), device=home)
+        (functional.linear(part, own).to(home) for part, own in pairs),
+        start=torch.zeros((), dtype=torch.float32, device=home),
     )
     return found if bias is None else found + bias
 

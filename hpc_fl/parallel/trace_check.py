@@ -141,7 +141,7 @@ def _gradient_sketches(run: Callable[[], Any], module: nn.Module) -> dict[str, T
             "If it uses torch.utils.checkpoint, remove that or pass use_reentrant=False, and set "
             "parallel.checkpointing to save memory."
         )
-    sketches = dict.fromkeys(trained, torch.zeros(()))
+    sketches = dict.fromkeys(trained, torch.zeros((), dtype=torch.float32))
 
     def keep_sketch(name: str, gradient: Tensor | None) -> Tensor | None:
         if gradient is None:
@@ -149,7 +149,9 @@ def _gradient_sketches(run: Callable[[], Any], module: nn.Module) -> dict[str, T
         sketches[name] = _sketch(gradient.to_dense())
         return gradient if gradient.is_sparse else gradient.new_zeros(()).expand(gradient.shape)
 
-    weights = [torch.linspace(0.5, 1.5, one.numel()).view(one.shape).to(one) for one in outputs]
+    weights = [
+        torch.linspace(0.5, 1.5, one.numel(), dtype=torch.float32).view(one.shape).to(one) for one in outputs
+    ]
     with ExitStack() as hooks:
         for name, parameter in trained.items():
             hooks.enter_context(parameter.register_hook(partial(keep_sketch, name)))  # type: ignore[no-untyped-call]
@@ -180,5 +182,5 @@ def _sketch(gradient: Tensor) -> Tensor:
     if gradient.dim() < 2:
         return gradient.cpu()
     rows = gradient.flatten(1)
-    direction = torch.randn(rows.shape[1], generator=torch.Generator().manual_seed(0))
+    direction = torch.randn(rows.shape[1], dtype=torch.float32, generator=torch.Generator().manual_seed(0))
     return (rows @ direction.to(rows)).cpu()

@@ -50,7 +50,7 @@ class AdaptiveClip:
     expected: int
     quantile: float = 0.5
     multiplier: float = 0.0
-    votes: Tensor = field(default_factory=lambda: torch.zeros(0), init=False)
+    votes: Tensor = field(default_factory=lambda: torch.zeros(0, dtype=torch.float32), init=False)
     _sum: float = field(default=0.0, init=False)
     _voters: int = field(default=0, init=False)
     _noisy_sum: float | None = field(default=None, init=False)

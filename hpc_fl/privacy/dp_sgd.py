@@ -204,7 +204,9 @@ class PrivateBackward:
             grad = part.view_as(parameter).to(parameter.dtype)
             parameter.grad = grad if parameter.grad is None else parameter.grad.add_(grad)
         # A party with an infinite loss is excluded from its round, which one sample must not bring about.
-        return torch.full((), max(-1e30, min(loss / divisor, 1e30)), device=self._model.device)
+        return torch.full(
+            (), max(-1e30, min(loss / divisor, 1e30)), dtype=torch.float32, device=self._model.device
+        )
 
     def _clipped_sum(self, chunks: Iterable[Chunk]) -> tuple[ClippedSum, float]:
         """Return the sum of the clipped gradients, and that of the finite losses."""

@@ -125,7 +125,7 @@ class Noise:
     def _with_central_noise(self, total: Tensor) -> Tensor:
         """Round a floating-point sum to the grid and add rank 0's noise."""
         mechanism = self.mechanism()
-        noisy = torch.zeros(len(total))
+        noisy = torch.zeros(len(total), dtype=torch.float32)
         if self.transport.rank == 0:
             noisy = mechanism.to_float((total / mechanism.step).round() + mechanism.noise(len(total)))
         declare(self.transport, OPENED_SUMS).broadcast(noisy)

@@ -163,14 +163,14 @@ class PerSampleGradients:
         if model.call.plain and targets is not None and sample.rows == 1:
             return self._loss.per_sample(logits_of(model.run(sample.inputs, None)).float(), targets).sum()
         if not loss_weight(model.call, self._loss, sample):
-            return torch.zeros((), device=model.device)
+            return torch.zeros((), dtype=torch.float32, device=model.device)
         return mean_loss(model.call, self._loss, model.run(sample.inputs, targets), targets)
 
     def _one_by_one(self, samples: Sequence[Batch]) -> Chunk:
         model, parameters = self._model, self._model.parameters
-        rows = torch.zeros(len(samples), model.trainable, device=model.device)
+        rows = torch.zeros(len(samples), model.trainable, dtype=torch.float32, device=model.device)
         columns = [segment.of(rows) for segment in model.segments]
-        losses = torch.zeros(len(samples), device=model.device)
+        losses = torch.zeros(len(samples), dtype=torch.float32, device=model.device)
         for index, sample in enumerate(samples):
             loss = self._loss_alone(sample)
             losses[index] = loss.detach()

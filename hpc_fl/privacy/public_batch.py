@@ -29,5 +29,5 @@ def run_on_public_batch(run: Callable[[Batch], object], like: Batch) -> None:
 
 def _made_up(like: Tensor, integer: int, generator: torch.Generator) -> Tensor:
     if like.is_floating_point():
-        return torch.rand(like.shape, generator=generator).to(like)
+        return torch.rand(like.shape, dtype=torch.float32, generator=generator).to(like)
     return torch.full_like(like, integer)

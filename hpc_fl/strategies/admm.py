@@ -50,8 +50,12 @@ class ADMM(AdmmSpec, Dual):
     from_start: ClassVar[bool] = True
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
-        means = {_MEAN: torch.zeros(trainable, device=device)} if self.l1 else {}
-        return {**super().init(trainable, device), **means, _RESIDUAL: torch.zeros((), device=device)}
+        means = {_MEAN: torch.zeros(trainable, dtype=torch.float32, device=device)} if self.l1 else {}
+        return {
+            **super().init(trainable, device),
+            **means,
+            _RESIDUAL: torch.zeros((), dtype=torch.float32, device=device),
+        }
 
     def hook(self, state: ServerState, parties: PartyStates) -> StepHook | None:
         assert self.round.agreed is not None

@@ -20,7 +20,7 @@ class OffsetStrategy(Strategy):
     """A strategy with the server state ``way`` (trainable,), which starts at zero."""
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
-        return {WAY: torch.zeros(trainable, device=device)}
+        return {WAY: torch.zeros(trainable, dtype=torch.float32, device=device)}
 
 
 @dataclass(frozen=True)

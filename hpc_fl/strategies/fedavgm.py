@@ -37,7 +37,7 @@ class FedAvgM(FedAvgMSpec, Strategy):
         return stable_lookahead(self.lr, self.momentum, nesterov=self._is_nesterov)
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
-        return {"momentum": torch.zeros(trainable, device=device)}
+        return {"momentum": torch.zeros(trainable, dtype=torch.float32, device=device)}
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         m, ahead, nesterov = state["momentum"], self.round.lookahead, self._is_nesterov

@@ -26,8 +26,8 @@ class _Adaptive(AdaptiveSpec, Strategy):
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
         return {
-            "m": torch.zeros(trainable, device=device),
-            "v": torch.full((trainable,), self.tau**2, device=device),
+            "m": torch.zeros(trainable, dtype=torch.float32, device=device),
+            "v": torch.full((trainable,), self.tau**2, dtype=torch.float32, device=device),
         }
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:

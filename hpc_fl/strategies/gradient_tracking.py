@@ -45,7 +45,7 @@ class GradientTracking(GradientTrackingSpec, Decentralised):
     def init(self, own: Own) -> None:
         own.kept[_CORRECTION] = torch.zeros_like(own.model)
         own.kept[_GRADIENTS] = torch.zeros_like(own.model)
-        own.kept[_STEPS] = torch.zeros(1)
+        own.kept[_STEPS] = torch.zeros(1, dtype=torch.float32)
 
     def parties_gone(self, own: Own) -> None:
         own.kept[_CORRECTION].zero_()  # the remaining parties' corrections must sum to zero

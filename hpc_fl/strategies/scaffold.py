@@ -49,7 +49,7 @@ class Scaffold(ScaffoldSpec, FedAvg):
         return self.option == 1 or (self.option is None and self.optimizer != "SGD")
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
-        return {_VARIATE: torch.zeros(trainable, device=device)}
+        return {_VARIATE: torch.zeros(trainable, dtype=torch.float32, device=device)}
 
     def hook(self, state: ServerState, parties: PartyStates) -> StepHook | None:
         common = state[_VARIATE]

@@ -75,7 +75,7 @@ class Fragment:
     indices: Tensor | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
-        self.update = torch.zeros(1).expand(self.place.stop - self.place.start)
+        self.update = torch.zeros(1, dtype=torch.float32).expand(self.place.stop - self.place.start)
 
     def arrived(self, mixed: ExchangeResult) -> None:
         """Store the result of a finished exchange."""
@@ -100,7 +100,7 @@ class PartyModel:
 
     model: Tensor
     weights: NDArray[np.float32] = field(default_factory=lambda: np.ones(1, np.float32))
-    losses: Tensor = field(default_factory=lambda: torch.zeros(1))
+    losses: Tensor = field(default_factory=lambda: torch.zeros(1, dtype=torch.float32))
 
 
 @dataclass(eq=False)

@@ -155,7 +155,9 @@ class OptimizerSpec:
         try:
             if self._base_rate < 0:
                 raise ValueError(f"lr: got {self._base_rate}, expected 0 or more")
-            self.stepper([nn.Parameter(torch.zeros(1, 1))], self.learning_rate(0), [True])
+            self.stepper(
+                [nn.Parameter(torch.zeros(1, 1, dtype=torch.float32))], self.learning_rate(0), [True]
+            )
         except (TypeError, ValueError, AttributeError) as error:
             raise ModelError(f"torch.optim.{self.name}({dict(self.options)}): {error}") from error
 
@@ -327,7 +329,7 @@ class OptimizerSpec:
 
     @cached_property
     def _table(self) -> ScheduleTable:
-        dummy = self.make([nn.Parameter(torch.zeros(1, 1))])
+        dummy = self.make([nn.Parameter(torch.zeros(1, 1, dtype=torch.float32))])
         return ScheduleTable(dummy, str(self.schedule), self.schedule_options)
 
 

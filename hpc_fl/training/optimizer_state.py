@@ -64,7 +64,7 @@ def host_state_names(optimizer: OptimizerSpec, device: torch.device) -> set[str]
 def _state_after_one_step(optimizer: OptimizerSpec, device: torch.device) -> dict[str, Tensor]:
     if device.type == "cpu" and optimizer.options.get("capturable"):  # torch allows this only on a GPU.
         optimizer = replace(optimizer, options={**optimizer.options, "capturable": False})
-    leaf = nn.Parameter(torch.zeros(_SIDE, _SIDE, device=device))
+    leaf = nn.Parameter(torch.zeros(_SIDE, _SIDE, dtype=torch.float32, device=device))
     leaf.grad = torch.ones_like(leaf)
     stepper = optimizer.stepper([leaf], optimizer.learning_rate(0), [True])
     optimizer.set_momentum(stepper, 0)

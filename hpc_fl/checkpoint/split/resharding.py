@@ -95,7 +95,10 @@ class Resharding:
                 if due and weight > 0:
                     pending.update(segment.name for segment in fragment)
         early = [(one.start, one.stop) for one in self.after.local[self.rank] if one.name in pending]
-        return {_DUE: torch.zeros(schedules[0].shape), EARLY: torch.tensor(early, dtype=torch.int64)}
+        return {
+            _DUE: torch.zeros(schedules[0].shape, dtype=torch.float32),
+            EARLY: torch.tensor(early, dtype=torch.int64),
+        }
 
 
 def _pad_residual_slices(by_rank: ByRank) -> None:
@@ -132,4 +135,4 @@ def _added_at(vector: Tensor, shard: Tensor, first: int) -> Tensor:
 
 
 def _zeros(count: int) -> Range:
-    return Range(torch.zeros(1).expand(count), 0, count)
+    return Range(torch.zeros(1, dtype=torch.float32).expand(count), 0, count)

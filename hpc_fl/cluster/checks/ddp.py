@@ -56,7 +56,7 @@ class _Product(nn.Module):
 
     def __init__(self, n: int) -> None:
         super().__init__()
-        self.weight = nn.Parameter(torch.zeros(n))
+        self.weight = nn.Parameter(torch.zeros(n, dtype=torch.float32))
 
     def forward(self, x: Tensor) -> Tensor:
         return (self.weight * x).sum()
@@ -138,7 +138,9 @@ def check_sync_batch_norm(transport: TorchTransport, device: torch.device) -> di
     Raises:
         HpcFlError: If the gradients differ between ranks, or from those of the whole batch on the CPU.
     """
-    batches = torch.randn(2, transport.size, _BATCH, _WIDTH, generator=torch.Generator().manual_seed(0))
+    batches = torch.randn(
+        2, transport.size, _BATCH, _WIDTH, dtype=torch.float32, generator=torch.Generator().manual_seed(0)
+    )
     expected = _gradient(_network(nn.BatchNorm1d), *batches.flatten(1, 2))
     module = _network(nn.SyncBatchNorm if device.type == "cuda" else _CpuSyncBatchNorm).to(device)
     found, steps = torch.zeros_like(expected), []

@@ -24,7 +24,7 @@ _N: Final = 100_003
 
 def lossless_pattern(codec: Codec) -> Tensor:
     """Return a buffer whose multiples, and their sums, ``codec`` sends without loss."""
-    x = torch.randn(_N, generator=torch.Generator().manual_seed(0))
+    x = torch.randn(_N, dtype=torch.float32, generator=torch.Generator().manual_seed(0))
     if isinstance(codec, TopK):
         return x * (torch.arange(_N) % 401 == 0)
     return x.sign() if codec.scales_signs else x
@@ -59,7 +59,11 @@ def check_pipeline(transport: Transport, device: torch.device) -> None:
     """Check the gradients of a model in two stages, on pairs of ranks that are far apart."""
     torch.manual_seed(0)
     whole = nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 4))
-    module, x, y = deepcopy(whole).to(device), torch.randn(16, 32), torch.randn(16, 4)
+    module, x, y = (
+        deepcopy(whole).to(device),
+        torch.randn(16, 32, dtype=torch.float32),
+        torch.randn(16, 4, dtype=torch.float32),
+    )
     torch.autograd.backward(nn.functional.mse_loss(whole(x), y))
     with closing(transport.split(transport.rank % -(-transport.size // 2))) as pair:
         model = split(module, x.to(device), devices=[device] * (2 // pair.size), balance="layers", party=pair)

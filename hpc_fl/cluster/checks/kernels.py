@@ -132,7 +132,7 @@ def kernel_names() -> list[str]:
 def check_kernel(name: str, device: torch.device) -> None:
     """Raise AssertionError unless a kernel gives the reference's results on the CPU and on ``device``."""
     for place in dict.fromkeys((torch.device("cpu"), device)):
-        backend = backend_of(torch.empty(0, device=place))
+        backend = backend_of(torch.empty(0, dtype=torch.float32, device=place))
         if not isinstance(backend, TorchBackend) or name in KERNELS:
             for call in reference_calls():
                 if call[0] == name:

@@ -48,7 +48,9 @@ def _link(transport: Transport, color: int) -> dict[str, float] | None:
 
 
 def _time_exchange(transport: Transport, codec: Codec, n: int, device: torch.device) -> float:
-    source = torch.randn(n, generator=torch.Generator().manual_seed(transport.rank)).to(device)
+    source = torch.randn(n, dtype=torch.float32, generator=torch.Generator().manual_seed(transport.rank)).to(
+        device
+    )
     mean, taken = reduction(transport, codec), []
     for _ in range(3):
         x = source.clone()

@@ -164,7 +164,9 @@ def _slowdown_in_reduction(transport: Transport, world: ClusterModel, codec: Cod
     work = work_of(world, codec, _ELEMENTS)
     if transport.size == 1 or world.network(work) > _MAX_NETWORK_SECONDS:
         return None
-    source = torch.randn(_ELEMENTS, generator=torch.Generator().manual_seed(transport.rank))
+    source = torch.randn(
+        _ELEMENTS, dtype=torch.float32, generator=torch.Generator().manual_seed(transport.rank)
+    )
     clock, spans = RoundClock(), Spans()
     clock.watch(spans, [])
     reducer, computing = reduction(clock.timed(transport), codec), list[float]()

@@ -181,7 +181,7 @@ def _medians(transport: Transport, candidates: Mapping[str, Collective], n: int)
 
     The candidates are interleaved, so that background load affects all of them alike.
     """
-    buffer = torch.zeros(n)
+    buffer = torch.zeros(n, dtype=torch.float32)
 
     def seconds(candidate: Collective) -> float:
         transport.barrier()

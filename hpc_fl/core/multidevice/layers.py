@@ -91,7 +91,7 @@ def expert_parallel(x: Tensor, shards: Sequence[Tensor], offsets: Tensor) -> Ten
 
 def vocabulary_parallel(devices: Devices, weight: Tensor, ids: Tensor, padding: int | None) -> Tensor:
     """Look up ``ids``, each device in its own rows of ``weight``; the result is on the first device."""
-    total, start, last = torch.zeros((), device=devices[0]), 0, len(devices) - 1
+    total, start, last = torch.zeros((), dtype=torch.float32, device=devices[0]), 0, len(devices) - 1
     for number, rows in enumerate(scatter(weight, 0, devices)):
         local = ids.to(rows.device) - start
         # Ids outside the vocabulary go to the first or last shard, whose lookup reports them.

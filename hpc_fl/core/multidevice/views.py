@@ -80,7 +80,7 @@ def _select(call: OperatorCall, base: MultiDeviceTensor, _: torch.Size) -> _Part
 
 @_view_rule("t", "transpose", "permute")
 def _permute(call: OperatorCall, base: MultiDeviceTensor, _: torch.Size) -> _Parts:
-    marker = torch.empty(resized([1] * base.ndim, base.split_dim, 2), device="meta")
+    marker = torch.empty(resized([1] * base.ndim, base.split_dim, 2), dtype=torch.float32, device="meta")
     return _each(call), call.run(self=marker).shape.index(2)
 
 

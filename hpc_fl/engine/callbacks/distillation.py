@@ -124,7 +124,7 @@ class Distillation(Callback):
             outputs += [own] * (FEWEST_FOR_MEDIAN - len(parties))
         rows = torch.stack(outputs) if outputs else own.new_empty(0, *own.shape)
         if self.shared is None:
-            return Median()(rows, torch.ones(len(rows))).to(x.device)
+            return Median()(rows, torch.ones(len(rows), dtype=torch.float32)).to(x.device)
         median = median_over_ranks(self.transport, rows.flatten(1), self.ledger, "broadcast")
         assert median is not None
         return median.view_as(own).to(x.device)
@@ -132,7 +132,7 @@ class Distillation(Callback):
     def _comparable_outputs(self, x: Rows, values: Tensor) -> Tensor:
         """Return a model's outputs in host memory. Logits are normalised, since their offset is arbitrary."""
         if not len(x):
-            return torch.zeros(0)
+            return torch.zeros(0, dtype=torch.float32)
         self.model.load(values)
         outputs = torch.cat([*self._measure.outputs(x)]).float().cpu()
         return outputs.log_softmax(-1) if isinstance(standard_loss(self.work.loss), CrossEntropy) else outputs
@@ -140,10 +140,14 @@ class Distillation(Callback):
     @torch.no_grad()
     def _mean_outputs(self, x: Rows, parties: Sequence[int]) -> Tensor:
         """Return the weighted mean of the teachers' outputs for ``x``."""
-        weight, total = torch.zeros(1, dtype=torch.float64), torch.zeros(0)
+        weight, total = torch.zeros(1, dtype=torch.float64), torch.zeros(0, dtype=torch.float32)
         for share, model in self._models(parties):
             self.model.load(model)
-            outputs = torch.cat([*self._measure.outputs(x)]) * share if len(x) else torch.zeros(0)
+            outputs = (
+                torch.cat([*self._measure.outputs(x)]) * share
+                if len(x)
+                else torch.zeros(0, dtype=torch.float32)
+            )
             total = total + outputs if len(total) else outputs
             weight += share
         if self.shared is not None:
@@ -166,8 +170,8 @@ class Distillation(Callback):
             return
         hosts = {party: rank for rank, ids in enumerate(self.placement) for party in ids}
         for party in parties:
-            share, model = teachers.pop(party, (0.0, torch.zeros(self.model.n)))
-            message = torch.cat([model.cpu(), torch.tensor([share])])
+            share, model = teachers.pop(party, (0.0, torch.zeros(self.model.n, dtype=torch.float32)))
+            message = torch.cat([model.cpu(), torch.tensor([share], dtype=torch.float32)])
             self.transport.broadcast(message, hosts[party])
             self.ledger.add("broadcast", message.nbytes if self.transport.rank == hosts[party] else 0)
             if message[-1] > 0:

@@ -173,7 +173,7 @@ class Predicted(_NormBased):
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
         held, persistence = (
             _copy_updates(updates),
-            self.shared.setdefault("persistence", torch.ones(1)).item(),
+            self.shared.setdefault("persistence", torch.ones(1, dtype=torch.float32)).item(),
         )
         products = np.zeros(2)
         for one in held:
@@ -227,7 +227,7 @@ class Lazy(Selection):
     host_state: ClassVar[tuple[str, ...]] = ("moved",)
 
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
-        moved = self.shared.setdefault("moved", torch.zeros(self.memory))
+        moved = self.shared.setdefault("moved", torch.zeros(self.memory, dtype=torch.float32))
         limit = np.sqrt(self.threshold * moved.mean().item()) / len(cohort)
         places, sends = {party: place for place, party in enumerate(cohort)}, np.zeros(len(cohort))
         sends[round_ % len(cohort)] = 1

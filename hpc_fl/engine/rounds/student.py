@@ -191,7 +191,7 @@ class StudentTrainer:
     def _median_of(self, reports: list[Tensor], length: int) -> Tensor:
         assert self.robust_over is not None
         result = median_over_ranks(
-            self.robust_over, torch.stack(reports) if reports else torch.zeros(0, length)
+            self.robust_over, torch.stack(reports) if reports else torch.zeros(0, length, dtype=torch.float32)
         )
         assert result is not None
         return result

@@ -154,7 +154,7 @@ class VerticalRounds(Rounds):
         )
         samples = len(self.store[self.hosted[0]][1]) if self._top is not None else 0
         totals = torch.tensor(
-            [stop, not finite, 0.0 if self._top is None or not finite else loss, samples]
+            [stop, not finite, 0.0 if self._top is None or not finite else loss, samples], dtype=torch.float32
         ).double()
         self._results.allreduce(totals)
         stop, diverged, loss, samples = totals.tolist()

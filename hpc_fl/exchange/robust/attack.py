@@ -35,7 +35,7 @@ def _a_little(own: Tensor, honest: Tensor, _: torch.Generator) -> Tensor:
 
 
 def _gaussian(own: Tensor, _: Tensor, random: torch.Generator) -> Tensor:
-    return place_like(torch.randn(own.shape, generator=random), own)
+    return place_like(torch.randn(own.shape, dtype=torch.float32, generator=random), own)
 
 
 UPDATE_FORGERIES: Final[Mapping[str, Callable[[Tensor, Tensor, torch.Generator], Tensor]]] = {

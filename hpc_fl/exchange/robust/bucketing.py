@@ -39,7 +39,7 @@ class Bucketing:
         means = torch.stack(
             [rows[bucket].div_(len(bucket)).sum(0) for bucket in torch.split(order, self.size)]
         )
-        return self.aggregator(means, torch.ones(len(means), device=rows.device))
+        return self.aggregator(means, torch.ones(len(means), dtype=torch.float32, device=rows.device))
 
     def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: OutlierScale) -> Tensor:
         """Return the updates as far as the rule would admit each of them by itself."""

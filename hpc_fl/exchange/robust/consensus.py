@@ -51,7 +51,7 @@ def median_over_ranks(
         transport.allgatherv(
             mine.numpy().ravel(), gathered.numpy().ravel(), (counts * mine.shape[1]).tolist()
         )
-        median[start : start + width] = Median()(gathered, torch.ones(total))
+        median[start : start + width] = Median()(gathered, torch.ones(total, dtype=torch.float32))
         if ledger is not None:
             ledger.add(kind, mine.nbytes * (transport.size - 1))
     return median

@@ -59,7 +59,7 @@ class StatisticsMedian:
         needed = self._window if self._reports < self._window else self._fewest
         padding = [current.cpu()] * (needed - len(fresh) - len(earlier))
         reports = torch.stack([*fresh, *earlier, *padding])
-        return place_like(Median()(reports, torch.ones(len(reports))), current)
+        return place_like(Median()(reports, torch.ones(len(reports), dtype=torch.float32)), current)
 
     def _remember(self, parties: Sequence[int], rows: Sequence[Tensor]) -> None:
         if self._window:

@@ -122,7 +122,8 @@ def _cast(tensor: DeferredTensor, options: dict[str, Any]) -> Tensor:
     if Geometry.of(result) != geometry or result.nbytes != tensor.deferred_storage.nbytes:
         call = RecordedCall(operator, {"self": Operand(0, geometry), **options}, [Input(value, value.device)])
         value = Value(call, 1, value.device)
-    device = torch.empty(0, device=device).device  # This validates the device and fills in its index.
+    # This validates the device and fills in its index.
+    device = torch.empty(0, dtype=torch.float32, device=device).device
     return tensor.over(DeferredStorage(value, result.nbytes, device), Geometry.of(result))
 
 

@@ -278,7 +278,11 @@ def state_of(bucket: Bucket, reduction: Compressed, *, zeroed: bool = False) -> 
     """Return a bucket's tensors for a checkpoint. With ``zeroed``, they hold nothing that is left to send."""
     state = reduction.state()
     if zeroed:
-        return state | {name: torch.zeros(state[name].shape) for name in (RESIDUAL, SERVER) if name in state}
+        return state | {
+            name: torch.zeros(state[name].shape, dtype=torch.float32)
+            for name in (RESIDUAL, SERVER)
+            if name in state
+        }
     return state | flatten_state({"carry": bucket.state()})
 
 

@@ -167,7 +167,10 @@ class IslandStreams(Streams):
         for fragment, names in self.names.items():
             kept = {}
             if residuals.keys() & names:
-                parts = [residuals.get(name, torch.zeros(self.shard.numel([name]))) for name in names]
+                parts = [
+                    residuals.get(name, torch.zeros(self.shard.numel([name]), dtype=torch.float32))
+                    for name in names
+                ]
                 kept[self.across.transport.rank] = {f"update.{RESIDUAL}": torch.cat(parts)}
             fragment.exchange.restore(kept)
 
@@ -236,7 +239,9 @@ class IslandStreams(Streams):
 
     def _as_updates(self, change: Tensor) -> Updates:
         number = self.across.transport.rank
-        return Updates([number], {"update": change[None]}, np.ones(1, np.float32), torch.zeros(1))
+        return Updates(
+            [number], {"update": change[None]}, np.ones(1, np.float32), torch.zeros(1, dtype=torch.float32)
+        )
 
     def _apply(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> None:
         """Take the outer step, merge its result into the first replica's model, and copy it to the others."""

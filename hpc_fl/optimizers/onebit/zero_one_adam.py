@@ -72,7 +72,9 @@ class ZeroOneAdam(Moments):
         self._check_option("doubling", self.doubling >= 1, "1 or more")
         self._check_option("longest", self.longest >= 1, "1 or more")
         size = 0 if self.freeze is None or self.longest == 1 else self.momentum.numel()
-        self.anchor, self.gathered = (torch.zeros(size, device=self.model.device) for _ in range(2))
+        self.anchor, self.gathered = (
+            torch.zeros(size, dtype=torch.float32, device=self.model.device) for _ in range(2)
+        )
         self._since = torch.tensor(_AFTER_EXCHANGE, dtype=torch.float64)
         self._had_grad = [False] * len(self.model.segments)
 
@@ -112,7 +114,7 @@ class ZeroOneAdam(Moments):
             self._preserve_unused(gathered)
             params.mul_(product * self._decay_factor).addcdiv_(gathered, self.denominator, value=-1)
             torch.div(gathered, rates + rate, out=self.momentum)
-            self._since.copy_(torch.tensor(_AFTER_EXCHANGE))
+            self._since.copy_(torch.tensor(_AFTER_EXCHANGE, dtype=torch.float64))
         return reduced
 
     def _preserve_unused(self, momentum: Tensor) -> None:

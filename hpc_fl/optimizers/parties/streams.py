@@ -95,7 +95,11 @@ class PartyStreams(IslandStreams):
         return super()._is_finite(change) and (not names or super()._is_finite(self.shard.read(names)))
 
     def shared_state(self) -> dict[str, Tensor]:
-        return {"due": torch.zeros(1, 2), _STATISTICS: self._statistics, **self.server_state()}
+        return {
+            "due": torch.zeros(1, 2, dtype=torch.float32),
+            _STATISTICS: self._statistics,
+            **self.server_state(),
+        }
 
     def restore_shared(self, shared: Mapping[str, Tensor]) -> None:
         for name, tensor in {_STATISTICS: self._statistics, **self.server_state()}.items():

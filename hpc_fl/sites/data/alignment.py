@@ -67,7 +67,11 @@ class AlignedTables:
 
     def unlabelled_rows(self) -> torch.Tensor:
         """Return this rank's features of the rows without a target."""
-        return torch.zeros(0, 0) if self.own is None else torch.from_numpy(self.own.x[ASKED])
+        return (
+            torch.zeros(0, 0, dtype=torch.float32)
+            if self.own is None
+            else torch.from_numpy(self.own.x[ASKED])
+        )
 
     def write_unlabelled_scores(self, id_: str, outputs: torch.Tensor, folder: Path) -> str:
         """Write the scores of the rows without a target into ``folder``, and return a line that says so."""

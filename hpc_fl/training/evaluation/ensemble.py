@@ -59,7 +59,11 @@ class EnsembleEvaluator(Evaluator):
     @torch.no_grad()
     def __call__(self) -> Scores:
         self.model.module.eval()
-        total, members, scores = torch.zeros(0), self._members(), list[tuple[float, float | None]]()
+        total, members, scores = (
+            torch.zeros(0, dtype=torch.float32),
+            self._members(),
+            list[tuple[float, float | None]](),
+        )
         hosted = [party for party in self.store.party_ids if members[party]]
         for party in hosted or [-1]:  # -1 is the common model that all begin with.
             if party >= 0:

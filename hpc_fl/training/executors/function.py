@@ -164,7 +164,10 @@ class FunctionExecutor(LoopExecutor):
         buffers.function_metrics[party_id] = metrics
         if packed is not None and isfinite(loss) and update.isfinite().all():
             buffers.function_state[party_id] = packed
-        losses, samples = torch.full((1,), loss, device=model.device), self._weight(feed.store, party_id)
+        losses, samples = (
+            torch.full((1,), loss, dtype=torch.float32, device=model.device),
+            self._weight(feed.store, party_id),
+        )
         return Trained((party_id,), update.unsqueeze(0), losses, samples, np.array([batches.taken]))
 
     def _call(self, batches: Batches, context: LocalContext) -> dict[str, float]:

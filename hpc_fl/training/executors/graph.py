@@ -240,7 +240,7 @@ def check_batchable(model: FlatModel, loss: Loss, steps: PartySteps, store: Part
     if not len(store.x):
         return
     before = model.values.clone()
-    noise = torch.randn(model.n, generator=torch.Generator().manual_seed(0))
+    noise = torch.randn(model.n, dtype=torch.float32, generator=torch.Generator().manual_seed(0))
     model.load(before + _NOISE * noise.to(model.device))
     tracers = iter((steps, PartySteps(model, loss)))  # A trace may hold the kernels that its settings chose.
     try:
@@ -258,7 +258,7 @@ def _matches_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyS
     rows = torch.arange(CHECKED_SAMPLES, device=store.x.device) % len(store.x)
     real = rows[:_SAMPLES]
     filled = torch.stack([rows, rows, torch.cat([real, real[:1].expand(_FILLERS)])])
-    x, weights = store.x[filled], torch.zeros(filled.shape, device=rows.device)
+    x, weights = store.x[filled], torch.zeros(filled.shape, dtype=torch.float32, device=rows.device)
     if x.is_floating_point():
         x[1, _SAMPLES:] *= 10  # larger than any sample, to expose a maximum over the batch
     weights[:, :_SAMPLES] = 1 / _SAMPLES

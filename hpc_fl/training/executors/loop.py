@@ -120,7 +120,7 @@ class LoopExecutor:
         if keeps_optimizer:  # Only the rollback may hold the earlier tensors while the party trains.
             self.optimizers[party_id] = {}
         stepper = LocalStepper(model, work, party_id, received, round_, hook, optimizer_state, steps.start)
-        total = torch.zeros((), device=model.device)
+        total = torch.zeros((), dtype=torch.float32, device=model.device)
         for step in steps:
             self.before_step()
             activity.note_step(step, int(plan.steps[0]))
@@ -178,7 +178,7 @@ def _backward(model: FlatModel, work: LocalWork, x: Tensor, y: Tensor) -> Tensor
         found = batch_loss(work.loss, model(x), y)
         found.backward()  # type: ignore[no-untyped-call]
         return found.detach()
-    total, weight = torch.zeros((), device=y.device), batch_weight(work.loss, y)
+    total, weight = torch.zeros((), dtype=torch.float32, device=y.device), batch_weight(work.loss, y)
     for samples, targets in zip(x.tensor_split(parts), y.tensor_split(parts), strict=True):
         found = work.loss.per_sample(model(samples), targets).sum() / weight
         found.backward()  # type: ignore[no-untyped-call]

@@ -106,7 +106,7 @@ def backward_batches(model: FlatModel, loss: Loss, batches: Sequence[Batch]) -> 
             found = found if share == 1 else found * share
             found.backward()  # type: ignore[no-untyped-call]
             total = found.detach() if total is None else total + found.detach()
-    return torch.zeros((), device=model.device) if total is None else total
+    return torch.zeros((), dtype=torch.float32, device=model.device) if total is None else total
 
 
 @contextmanager

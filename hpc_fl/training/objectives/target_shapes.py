@@ -191,9 +191,9 @@ def _on_made_up(function: Compare, like: Tensor, rows: Any = slice(None), order:
     Real samples may be equal or private. ``order`` rearranges the targets alone.
     """
     generator = torch.Generator().manual_seed(0)
-    outputs = torch.rand(4, *like.shape[1:], generator=generator).to(like)
+    outputs = torch.rand(4, *like.shape[1:], dtype=torch.float32, generator=generator).to(like)
     # Some lie on either side of the outputs, or an absolute error would not depend on the pairing.
-    targets = torch.tensor([[0.6], [0.01], [0.99], [0.3]], device=like.device)
+    targets = torch.tensor([[0.6], [0.01], [0.99], [0.3]], dtype=torch.float32, device=like.device)
     with suppress(Exception), torch.random.fork_rng(devices=[like.device] if like.is_cuda else []):
         return function(outputs[rows], targets[rows if order is None else order])
     return None

@@ -115,7 +115,7 @@ def with_own_codec_collective(config: Config, ranks: int) -> Config:
 
 def _encodes_slices(codec: Codec) -> bool:
     """Return whether a codec takes a buffer of an arbitrary length. It may be written for one model's."""
-    buffer = torch.linspace(-1, 1, _TRIAL_LENGTH)
+    buffer = torch.linspace(-1, 1, _TRIAL_LENGTH, dtype=torch.float32)
     try:
         codec.decode(codec.encode(buffer), torch.empty_like(buffer))
     except Exception:  # A fault that has another cause recurs in the first round, and is reported there.

@@ -409,7 +409,7 @@ class RunBuffers:
         """The numbers of buffers that a party mixes, and that it keeps to itself."""
         strategy = make_decentralised(self.config)
         lengths = {MODEL: _PROBE, **strategy.travels(_PROBE)}
-        own = Own({name: torch.zeros(length) for name, length in lengths.items()}, {})
+        own = Own({name: torch.zeros(length, dtype=torch.float32) for name, length in lengths.items()}, {})
         strategy.init(own)
         return _copies(own.mixed.values()), _copies(own.kept.values())
 

@@ -316,7 +316,7 @@ def _backward_batches(
     shares = loss_shares(model.call, loss, parts) if check is None else check.shares(parts)
     counted = [(part, share) for part, share in zip(parts, shares, strict=True) if share]
     if not counted:
-        return torch.zeros((), device=model.device)
+        return torch.zeros((), dtype=torch.float32, device=model.device)
     calls = [model.arguments(part.inputs, part.targets) for part, _ in counted]
     targets = [None if part.targets is None else part.targets.to(stages.loss_device) for part, _ in counted]
     with model.casting():

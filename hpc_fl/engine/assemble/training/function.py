@@ -53,7 +53,9 @@ def trained_by_function(built: BuiltModule, before: ResumeInfo) -> BuiltModule:
     """
     module, trial = built.module.train(), built.trial
     if not trial.outputs.dim():
-        trial = replace(trial, outputs=torch.zeros(0), call=replace(trial.call, own_loss=True))
+        trial = replace(
+            trial, outputs=torch.zeros(0, dtype=torch.float32), call=replace(trial.call, own_loss=True)
+        )
     if not before.statistics_from_trial:
         layers = {name: module.get_submodule(name.rpartition(".")[0]) for name in running_statistics(module)}
         trial = replace(trial, changing=trial.changing | {name for name in layers if layers[name].training})

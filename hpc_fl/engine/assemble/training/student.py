@@ -108,7 +108,7 @@ class Student:
         with torch.no_grad():
             batches = samples.x.split(_BATCH) if len(samples.x) else ()
             answers = [logits_of(forward(cast_input(teacher, x))).float() for x in batches]
-        trainer.learn(samples, torch.cat(answers) if answers else torch.zeros(0), 0)
+        trainer.learn(samples, torch.cat(answers) if answers else torch.zeros(0, dtype=torch.float32), 0)
         model.collect_buffers()
         statistics = model.values[model.trainable :].clone()
         if len(statistics):

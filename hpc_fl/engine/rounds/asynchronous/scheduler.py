@@ -116,7 +116,7 @@ class ArrivalScheduler(Scheduler, ABC):
     def __init__(self) -> None:
         self.stale_models: dict[int, Tensor] = {}
         self._rounds: list[Arrivals] = []
-        self._current = torch.empty(0)
+        self._current = torch.empty(0, dtype=torch.float32)
         self._published = -1
         self._ended: tuple[int, Arrivals] | None = None
 
