@@ -64,6 +64,7 @@ class AsynchronousOptimizer(LocalOptimizer):
         self._in_flight: Running[Averaged] | None = None
         self._drift = DriftWatch()
         self.averages = 0
+        self._fix("topology", "seed", "timeout")
 
     @torch.no_grad()
     def step(self) -> bool:

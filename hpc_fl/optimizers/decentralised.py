@@ -93,6 +93,7 @@ class DecentralisedOptimizer(LocalOptimizer):
             ledger=ledger,
         )
         self.strategy, self.schedule = self._neighbours.strategy, self._neighbours.schedule
+        self._fix("topology", "strategy", "codec", "consensus_step")
 
     @property
     def _momentum_lasts(self) -> bool:

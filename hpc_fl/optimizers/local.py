@@ -18,13 +18,14 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CheckpointError, ConfigError, ModelError, few
 from hpc_fl.exchange import Transforms
+from hpc_fl.optimizers.fixed_options import FixedOptions
 from hpc_fl.optimizers.use_watch import DROPS_RANK, UseWatch
 
 GRADIENT: Final = "gradient"
 """The name under which transforms receive a rank's gradient and the mean gradient."""
 
 
-class PerStep:
+class PerStep(FixedOptions):
     """The base class of optimisers whose step starts from this rank's local gradient of ``model``.
 
     ``transforms`` are applied to the local gradient before the exchange, and to the mean after it. They see
@@ -33,6 +34,11 @@ class PerStep:
 
     def __init__(self, model: FlatModel, transforms: Transforms | None, rank: int) -> None:
         require_one_device(model.layout.devices, type(self).__name__)
+        if names := [segment.name for segment in model.segments if segment.dtype.is_complex]:
+            raise ModelError(
+                f"{type(self).__name__}: {few(names)} is complex. Keep the real and imaginary parts instead "
+                "(torch.view_as_real), or use hpc_fl.train."
+            )
         self.model, self._transforms, self._rank = model, transforms or Transforms(), rank
         self.steps = 0
         self._watch = UseWatch(type(self).__name__, DROPS_RANK)
@@ -145,6 +151,7 @@ class LocalOptimizer(PerStep):
                 "averaged; convert it with module.float()"
             )
         require_identical_models(model, self._transport, type(self).__name__)
+        self._fix("comm", "transforms", "ledger")
 
     def _require_same_parameters(self) -> None:
         """Raise :class:`ConfigError` if the optimiser would step on a gradient that is not exchanged."""

@@ -91,6 +91,7 @@ class SynchronousOptimizer(LocalOptimizer):
                 f"lookahead: got {self.lookahead} with {type(self.optimizer).__name__}; expected 0, or with "
                 "torch's SGD, Adam or AdamW a number of steps"
             )
+        self._fix("model", "codec", "levels", "scheme", "lookahead")
 
     def _warn(self, text: str) -> None:
         if self._rank == 0:

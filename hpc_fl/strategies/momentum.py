@@ -56,7 +56,7 @@ def stable_lookahead(lr: float, beta: float, *, nesterov: bool = False) -> float
 
     Such are a bias under a low-rank codec, or an element that top-k selects in every round.
     """
-    if not beta:
+    if not beta or lr <= 0:
         return 0.0
     # An update that alternates in sign makes a step of lr ((1 - share) / (1 + beta) + share / (1 - beta)).
     of_momentum, of_newest = 1 / (1 + beta), 1 / (1 - beta)

@@ -15,6 +15,7 @@ from torch import Tensor
 from hpc_fl.compression import Codec
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.exchange import Exchange
+from hpc_fl.exchange.oscillation import OscillationGuard
 from hpc_fl.optimizers.diloco.across_islands import AcrossIslands
 from hpc_fl.optimizers.diloco.local_work import LocalWork
 from hpc_fl.strategies import FedAvgM, Strategy
@@ -47,7 +48,7 @@ class Correction:
         *,
         was_corrected: bool = False,
     ) -> None:
-        self._server, self._switch, self._was_corrected = server, switch, was_corrected
+        self.server, self._switch, self._was_corrected = server, switch, was_corrected
         self._delay = FeedbackDelay(codec, codec is not None, SCRIPT)
         has_feedback = bool(getattr(codec, "needs_feedback", False))
         self.is_coarse = self._delay.is_long
@@ -62,9 +63,12 @@ class Correction:
         """Give the exchange of each fragment a new guard, if it needs one."""
         self._across, self._exchanges = across, exchanges
         self._delay = replace(self._delay, has_residuals=across.transport.size > 1)  # One encodes nothing.
-        own, momentum = proxy(self), momentum_of(self._server)  # A cycle would keep the exchanges' buffers.
         for one in exchanges:
-            one.guard = self._delay.guard(momentum, partial(Correction._warn, own)) if self._is_on else None
+            one.guard = self._new_guard()
+
+    def _new_guard(self) -> OscillationGuard | None:
+        warn = partial(Correction._warn, proxy(self))  # A cycle would keep the exchanges' buffers.
+        return self._delay.guard(momentum_of(self.server), warn) if self._is_on else None
 
     def _warn(self, text: str) -> None:
         if self._across.transport.rank == 0 and text != self._last_warning:  # The fragments warn alike.
@@ -80,8 +84,8 @@ class Correction:
             return
         self._local_lr, self._is_adaptive = found["lr"], not found["is_sgd"]
         if not self._has_begun and self._across.island.first:
-            only_averages = isinstance(self._server, FedAvgM) and not self._server.momentum
-            name = "fedavg" if only_averages else getattr(self._server, "name", "")
+            only_averages = isinstance(self.server, FedAvgM) and not self.server.momentum
+            name = "fedavg" if only_averages else getattr(self.server, "name", "")
             for text in self._delay.accuracy_warnings(name, local_is_adaptive=self._is_adaptive):
                 self._warn(f"codec: {text}")
         self._has_begun = True
@@ -90,13 +94,14 @@ class Correction:
         """Tell the guard of an exchange that is about to begin the learning rate, and which islands count."""
         islands, lr = set(range(self._across.transport.size)), self._local_lr
         exchange.serve(Round(), lambda excluded: Round(counted=(*islands - {*excluded},), local_lr=lr))
+        exchange.guard = exchange.guard or self._new_guard()  # The script may have set a momentum since.
         if exchange.guard:
             exchange.guard.is_bounded = self._is_adaptive
 
     @property
     def round(self) -> Round:
         """The round of an outer step, with its extrapolation."""
-        rounds = self._delay.extrapolation(self._server, local_is_adaptive=self._is_adaptive)
+        rounds = self._delay.extrapolation(self.server, local_is_adaptive=self._is_adaptive)
         return Round(lookahead=rounds if self._is_on else 0.0)
 
     def guard_state(self, number: int) -> dict[str, Tensor]:

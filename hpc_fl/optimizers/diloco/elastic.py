@@ -229,6 +229,7 @@ class ElasticDiLoCo(DiLoCo):
         if found.choice is not None:
             self._select_committed(found.meta)
         self._connect_islands(attempt.transport, resumed=found.choice is not None or self.state is not None)
+        self._agree_on_options(self._first_strategy)
         self._attempt, self._islands = attempt, attempt.generation.workers
         if found.choice is None and self.state is not None:
             super().load_state_dict(self.state)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field
-from typing import Any
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
+from math import inf
+from typing import Any, Final
 
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
@@ -23,12 +24,16 @@ from hpc_fl.optimizers.diloco.local_shard import LocalShard
 from hpc_fl.optimizers.diloco.outer_loop import OuterLoop
 from hpc_fl.optimizers.diloco.phases import PhasedStreams
 from hpc_fl.optimizers.diloco.streams import IslandStreams
+from hpc_fl.optimizers.diloco.votes import Roll
 from hpc_fl.optimizers.diloco.words import DILOCO
+from hpc_fl.optimizers.fixed_options import FixedOptions
 from hpc_fl.strategies.diloco import DiLoCo as OuterStep
+
+_ADJUSTABLE: Final = ("lr", "momentum", "nesterov", "blend")
 
 
 @dataclass(eq=False)
-class DiLoCo(OuterLoop):
+class DiLoCo(OuterLoop, FixedOptions):
     """The outer optimiser of DiLoCo. Call its :meth:`step` after each step of your own (inner) optimiser.
 
     Each island trains on its own gradients. An island is one rank for a plain module, the process group of a
@@ -44,6 +49,10 @@ class DiLoCo(OuterLoop):
     The global model and the momentum are float32, whatever the model's dtypes. With the buffer that is sent,
     they take 3n floats for the n elements of a shard, plus the codec's state, on the first replica of that
     shard only. Every rank of every island must construct the optimiser.
+
+    ``lr``, ``momentum``, ``nesterov`` and ``blend`` may be set at any step. All islands adopt a new value
+    when the next fragment is sent, and the highest one if they were given several. A saved state does not
+    hold these values. Assigning to another option warns.
 
     On a process group, DiLoCo calls only collectives of torch.distributed, from the caller's thread. Timeouts
     and restarts are then torch's, and :meth:`step` advances a delayed exchange. On any other ``comm``,
@@ -130,18 +139,44 @@ class DiLoCo(OuterLoop):
         """Check the options and the model, without communication."""
         self._codec = named_codec(self.codec)
         self._check_options()
-        # With ``local`` no residual waits, and delay compensation divides by lr and by 1 - momentum.
-        is_correctable = not self.local and self.lr > 0 and self.momentum < 1
+        # With ``local`` no residual waits, and delay compensation divides by 1 - momentum.
+        is_correctable = not self.local and self.momentum < 1
         correction = Correction(
             self._strategy, self._codec if is_correctable else None, self.delay_compensation
         )
         self._prepare(shard, correction, saves_work=correction.is_coarse)
         if self.state is None:
             shard.fragments(self.fragments, shard.parameters)  # It raises if there are too few parameters.
+        self._fix(*{one.name for one in fields(DiLoCo)} - {*_ADJUSTABLE, "state", "steps"})
 
     def _settings(self) -> object:
-        options = self.every, self.fragments, self.delay, self.local, self.lr, self.momentum, self.nesterov
+        first = self._first_strategy  # An island that joins later knows only these values.
+        options = self.every, self.fragments, self.delay, self.local, first.lr, first.momentum, first.nesterov
         return *map(float, options), bool(self.offload), self.delay_compensation, self._correction.matters
+
+    def _call_roll(self, own: Roll) -> Roll:
+        roll = super()._call_roll(own._replace(retuned=bool(self._assigned_since(self._strategy))))
+        if roll.retuned:
+            self._agree_on_options(self._strategy)
+        return roll
+
+    def _assigned_since(self, strategy: OuterStep) -> dict[str, float]:
+        """Return the options whose attributes differ from those of ``strategy``."""
+        values = {name: float(getattr(self, name)) for name in _ADJUSTABLE}
+        return {name: value for name, value in values.items() if value != float(getattr(strategy, name))}
+
+    def _agree_on_options(self, strategy: OuterStep) -> None:
+        """Adopt what any island has assigned since ``strategy``, even on ended islands (collective)."""
+        votes = self._across.highest(**dict.fromkeys(_ADJUSTABLE, -inf) | self._assigned_since(strategy))
+        for name, value in votes.items():
+            if value == -inf:
+                continue
+            limit = 1 if name in ("momentum", "blend") else inf
+            if not 0 <= value < limit:
+                raise ConfigError(f"DiLoCo: {name}: got {value}, expected 0 or more and less than {limit}")
+            setattr(self, name, bool(value) if name == "nesterov" else value)
+        self._strategy = replace(strategy, **{name: getattr(self, name) for name in _ADJUSTABLE})
+        self._streams.strategy = self._correction.server = self._strategy
 
     def _make_streams(self, **parts: Any) -> IslandStreams:
         return (PhasedStreams if self._on_group else IslandStreams)(self._strategy, **parts, local=self.local)
@@ -168,7 +203,7 @@ class DiLoCo(OuterLoop):
                 "island's own message. Leave those out."
             )
         options = {name: getattr(self, name) for name in ("lr", "momentum", "nesterov", "delay", "blend")}
-        self._strategy = OuterStep(**options)
+        self._strategy = self._first_strategy = OuterStep(**options)
 
     def _exchange(self, n: int, names: Sequence[str]) -> Exchange:
         codec, is_named = self._codec, isinstance(self.codec, str)

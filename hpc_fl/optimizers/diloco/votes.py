@@ -22,6 +22,7 @@ class Roll(NamedTuple):
         changes: Whether it has trained other parameters than the synchronised ones.
         loaded: Whether it has begun to train from other weights than the global model.
         spoilt: Whether a NaN may have reached its buffers or frozen parameters.
+        retuned: Whether its script has assigned a new value to an option of the outer step.
     """
 
     step: int = 0
@@ -32,6 +33,7 @@ class Roll(NamedTuple):
     changes: int = 0
     loaded: int = 0
     spoilt: int = 0
+    retuned: int = 0
 
 
 def call_roll(across: AcrossIslands, own: Roll) -> Roll:

@@ -96,6 +96,7 @@ class Moments(PerStep):
         self._saved: list[tuple[Tensor, Tensor]] = []
         self._late = np.empty(0, np.int64)
         self._master = MasterWeights(self.model)
+        self._fix("transforms", "rank")
 
     def _check_option(self, option: str, holds: bool, expected: str) -> None:
         if not holds:

@@ -15,6 +15,7 @@ from hpc_fl.compression import Codec
 from hpc_fl.errors import CheckpointError
 from hpc_fl.gossip.topology import Topology
 from hpc_fl.optimizers.diloco.state import MODEL_ALONE
+from hpc_fl.optimizers.fixed_options import FixedOptions
 from hpc_fl.optimizers.parties.rounds import PartyRounds
 from hpc_fl.optimizers.parties.settings import AnyStrategy, codec_of, strategy_of
 
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 _RANKS: Final = "ranks_per_party"
 
 
-class FedAvg:
+class FedAvg(FixedOptions):
     """Federated learning between parties that train with DDP or FSDP2. Call :meth:`round` after local work.
 
     A party is the process group of a DDP module, the mesh of an FSDP2 module, or one rank for a plain module.
@@ -94,6 +95,7 @@ class FedAvg:
             resumes=state is not None,
         )
         self.ledger = rounds.ledger
+        self._fix("ledger")
         self.frozen = {name for name, one in model.named_parameters() if not one.requires_grad}
         """The parameters that were frozen at the start."""
         self.key = f"party_{rounds.party}_rank_{rounds.rank_inside}"

@@ -8,6 +8,7 @@ from functools import cache
 import pytest
 import torch
 from laws.interfaces import GLOBAL, GOSSIP, INTERFACES, Task, linear, unequal_features
+from support.dtypes import default_float64
 from torch import nn
 
 import hpc_fl
@@ -105,3 +106,16 @@ def test_top_k_gossip_sends_small_updates_as_train_does(name):
 def test_a_recurring_nan_does_not_stop_training_in_silence(name, recwarn, caplog):
     has_learnt = error(RECURRING_NAN, name, "4 bits") < 0.7
     assert has_learnt or re.search("finite|NaN", caplog.text + "".join(str(one.message) for one in recwarn))
+
+
+@pytest.mark.parametrize("codec", ["dense", "onebit", "topk"])
+@pytest.mark.parametrize("name", INTERFACES)
+def test_torchs_default_dtype_changes_no_weight(name, codec):
+    task = replace(MOMENTUM, rounds=8, batch=8, lr=0.01)
+    if not name.endswith(("SynchronousOptimizer", "Optimizer, ring")):  # These need float32.
+        task = replace(task, model=linear(256).double(), x=task.x.double(), y=task.y.double())
+    right = INTERFACES[name](task, codec)[0].weight
+    with default_float64():
+        found = INTERFACES[name](task, codec)[0].weight
+    assert found.any()
+    assert torch.equal(found, right) or name.startswith("Asynchronous")  # Timing decides its result.

@@ -1,0 +1,71 @@
+"""An assignment to an optimiser's option applies, or warns that it does not."""
+
+import pytest
+import torch
+from laws.interfaces import linear
+from support.dying_ranks import Death, on_dying_ranks
+
+from hpc_fl import FlatModel
+from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.errors import ConfigError
+from hpc_fl.gossip.topology import ring
+from hpc_fl.optimizers import DecentralisedOptimizer, DiLoCo, ElasticDiLoCo, SynchronousOptimizer
+
+FIRST = {"lr": 0.0, "momentum": 0.0, "nesterov": False}
+SCHEDULE = [{}, {"lr": 1.0}, {"lr": 0.25}, {"momentum": 0.5}, {"nesterov": True}, {"lr": 0.5}]
+
+
+def torch_result():
+    weight = torch.zeros(1)
+    weight.grad = -torch.ones(1)
+    optimizer = torch.optim.SGD([weight], **FIRST)
+    for changes in SCHEDULE:
+        optimizer.param_groups[0].update(changes)
+        optimizer.step()
+    return weight.item()
+
+
+def island(transport, schedule=SCHEDULE, kind=DiLoCo, **options):
+    model = linear(1)
+    outer = kind(model, transport, every=1, **FIRST, **options)
+    for changes in schedule:
+        for name, value in changes.items():
+            setattr(outer, name, value)
+        model.weight.data += 1
+        outer.step()
+    outer.finish()
+    outer.close()
+    return model.weight.item()
+
+
+@pytest.mark.parametrize("second", [SCHEDULE, SCHEDULE[:2], [{}] * 6], ids=["equal", "ends early", "unset"])
+def test_all_islands_follow_a_schedule_as_torchs_sgd_does(second):
+    found = run_ranks(2, lambda own: island(own, second if own.rank else SCHEDULE), 30)
+    assert found == [torch_result()] * 2
+
+
+@pytest.mark.parametrize("message", range(0, 12, 3))
+def test_a_schedule_survives_a_lost_island(message):
+    found = on_dying_ranks(3, lambda own: island(own, kind=ElasticDiLoCo), {0: Death(2, message)})
+    assert found[1:] == pytest.approx([torch_result()] * 2)
+
+
+def test_a_rate_of_zero_works_under_delay_compensation():
+    assert run_ranks(2, lambda own: island(own, [{"momentum": 0.9}], codec="onebit"), 30) == [0, 0]
+
+
+def test_an_impossible_value_is_refused():
+    with pytest.raises(ConfigError, match=r"momentum: got 1\.5"):
+        island(solo(), [{"momentum": 1.5}])
+
+
+def test_an_option_that_is_read_once_warns():
+    flat = FlatModel(linear(1))
+    wrapped = flat, torch.optim.SGD(flat.parameters), solo()
+    for optimizer, name in (
+        (DiLoCo(linear(1), solo()), "every"),
+        (SynchronousOptimizer(*wrapped), "lookahead"),
+        (DecentralisedOptimizer(*wrapped, ring(1)), "consensus_step"),
+    ):
+        with pytest.warns(RuntimeWarning, match=f"{name} is read when the optimiser is created"):
+            setattr(optimizer, name, 2)
