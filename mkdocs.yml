@@ -61,6 +61,7 @@ nav:
       - federated/local-training.md
       - federated/data.md
       - federated/datasets.md
+      - federated/science.md
       - federated/text-classifier.md
       - federated/compression.md
       - federated/gossip.md

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.utils import _pytree as pytree
 
+from hpc_fl.core.input_gradients import call_with_autograd
 from hpc_fl.errors import ModelError
 
 Arguments = tuple[Any, ...]
@@ -126,6 +128,7 @@ class ModelCall:
         task: The name of the built-in loss that the module's own one corresponds to, if any.
         classes_first: Whether logits (b, C, ...) were found to have the classes in their second dimension.
         trains_for_loss: Whether the module returns its loss only in training mode.
+        differentiates: Whether the forward pass needs autograd, because it differentiates by its inputs.
     """
 
     entries: Literal["keywords", "positional", "whole"] = "keywords"
@@ -142,6 +145,7 @@ class ModelCall:
     task: str | None = None
     classes_first: bool = False
     trains_for_loss: bool = False
+    differentiates: bool = False
 
     @property
     def plain(self) -> bool:
@@ -169,7 +173,16 @@ class ModelCall:
 
     def __call__(self, module: torch.nn.Module, inputs: Any, targets: Tensor | None = None) -> Any:
         """Call ``module`` on a batch, and return what it returns."""
-        return invoke(module, self.arguments(inputs, targets, next(module.parameters()).dtype))
+        return self.run(module, self.arguments(inputs, targets, next(module.parameters()).dtype))
+
+    def run(
+        self, module: torch.nn.Module, arguments: Arguments, forward: Callable[..., Any] | None = None
+    ) -> Any:
+        """Call ``module``, or a ``forward`` that stands for it, with autograd if it ``differentiates``."""
+        forward = module if forward is None else forward
+        if self.differentiates and not torch.is_grad_enabled():
+            return call_with_autograd(module, partial(invoke, forward), arguments)
+        return invoke(forward, arguments)
 
     @contextmanager
     def scoring(self, module: torch.nn.Module) -> Iterator[None]:
@@ -204,4 +217,4 @@ PLAIN_CALL: Final = ModelCall()
 
 
 def _cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
-    return tensor.to(dtype) if tensor.is_floating_point() else tensor
+    return tensor.to(dtype.to_real()) if tensor.is_floating_point() else tensor

@@ -176,5 +176,5 @@ def running_statistics(module: nn.Module) -> set[str]:
 
 def cast_input(module: nn.Module, x: Tensor) -> Tensor:
     """Cast floating-point ``x`` to the dtype of the module's first parameter; leave other dtypes alone."""
-    dtype = next(module.parameters()).dtype
+    dtype = next(module.parameters()).dtype.to_real()
     return x.to(dtype) if x.is_floating_point() else x

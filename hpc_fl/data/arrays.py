@@ -11,7 +11,7 @@ from hpc_fl.data.loading.loader_options import DEFAULT_LOADING
 from hpc_fl.data.local import LocalData, LocalParty
 from hpc_fl.data.provenance import AS_GIVEN, Provenance, of_inferred_classes
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
-from hpc_fl.data.source import Array, ArraySource, Dataset
+from hpc_fl.data.source import Array, ArraySource, Dataset, require_unmasked
 from hpc_fl.errors import DataError
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def from_arrays(
         The data set.
 
     Raises:
-        DataError: If the arrays' shapes or dtypes are inconsistent.
+        DataError: If the arrays' shapes or dtypes are inconsistent, or an array has masked entries.
 
     Example:
         ```python
@@ -156,6 +156,7 @@ def _as_dataset(name: str, given: Any, origin: str) -> Dataset:
 def _as_numpy(name: str, part: str, value: Any) -> Array:
     if not hasattr(value, "__array__"):
         raise DataError(f"{name}: {part} is a {type(value).__name__}, not a numpy array or a tensor")
+    require_unmasked(value, f"{name}: {part}")
     try:
         return np.asarray(value.cpu() if getattr(value, "is_cuda", False) else value)
     except (TypeError, RuntimeError) as error:

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import Labelled
+from hpc_fl.data.source import require_unmasked
 from hpc_fl.errors import DataError
 
 Inputs: TypeAlias = Tensor | tuple[Any, ...] | dict[str, Any]
@@ -22,6 +23,7 @@ Inputs: TypeAlias = Tensor | tuple[Any, ...] | dict[str, Any]
 
 TARGET_KEYS: Final = ("labels", "label", "targets", "target", "y")
 """The keys under which a dictionary holds its targets, in order of preference."""
+_UNDIVIDED: Final = "set parallel.microbatches=1 and training.accumulate=1"
 
 
 class HostCopy:
@@ -51,6 +53,7 @@ class Batch:
             collated, this is its attribute with the targets, or "" if it has none.
         flat_targets: Whether floating-point targets were collated as (size,) and became (size, 1).
         host_copy: The source of :meth:`host_targets` for a batch on a GPU.
+        had_float64: Whether a collated tensor was float64, and so may have been rounded.
     """
 
     inputs: Inputs
@@ -59,6 +62,7 @@ class Batch:
     target_key: str | None = None
     flat_targets: bool = False
     host_copy: HostCopy | None = field(default=None, repr=False, compare=False)
+    had_float64: bool = field(default=False, repr=False, compare=False)
 
     def __len__(self) -> int:
         return self.size
@@ -104,7 +108,9 @@ class Batch:
     def map(self, change: Callable[[Tensor], Tensor], move: Callable[[Any], Any] = copy) -> Batch:
         """Apply ``change`` to every tensor of the batch, and ``move`` to every object with ``to``."""
         inputs, targets = _map(change, self.inputs, move), _map(change, self.targets)
-        return Batch(inputs, targets, self.size, self.target_key, self.flat_targets)
+        return Batch(
+            inputs, targets, self.size, self.target_key, self.flat_targets, had_float64=self.had_float64
+        )
 
     def to(self, device: torch.device | str) -> Batch:
         """Return the batch on ``device``. A copy from pinned memory does not wait for the device."""
@@ -141,7 +147,14 @@ class Batch:
         return part if self.host_copy is None else part.with_host_targets(lambda: self.host_targets()[rows])
 
 
-def as_batch(collated: Any, size: int, target_key: str | None = None, *, float64: bool = False) -> Batch:
+def as_batch(
+    collated: Any,
+    size: int,
+    target_key: str | None = None,
+    *,
+    float64: bool = False,
+    float64_targets: bool = False,
+) -> Batch:
     """Convert the result of a ``collate_fn`` to a batch.
 
     The last element of a tuple or list is the targets, and the others are the inputs. A mapping holds its
@@ -153,7 +166,8 @@ def as_batch(collated: Any, size: int, target_key: str | None = None, *, float64
         collated: The collated samples. NumPy arrays become tensors.
         size: The number of samples.
         target_key: A further key that may hold a mapping's targets.
-        float64: Whether float64 inputs are kept. Otherwise they become float32, as the targets always do.
+        float64: Whether float64 inputs are kept. Otherwise they become float32.
+        float64_targets: Whether float64 targets are kept. Training needs them as float32.
 
     Returns:
         The batch. Floating-point targets of shape (size,) become (size, 1), to match a model with one output.
@@ -163,9 +177,18 @@ def as_batch(collated: Any, size: int, target_key: str | None = None, *, float64
             nor a dictionary or list of such things as tensors and dictionaries.
     """
     if _is_movable(collated) and not isinstance(collated, Mapping | tuple | list):
-        return _of_object(collated, size, target_key)
+        batch = _of_object(collated, size, target_key)
+    else:
+        batch = _of_tensors(collated, size, target_key)
+    if not any(tensor.dtype is torch.float64 for tensor in batch.tensors()):
+        return batch
+    inputs = batch.inputs if float64 else _map(_without_float64, batch.inputs)
+    targets = batch.targets if float64_targets else _map(_without_float64, batch.targets)
+    return replace(batch, inputs=inputs, targets=targets, had_float64=True)
+
+
+def _of_tensors(collated: Any, size: int, target_key: str | None) -> Batch:
     inputs, targets = _as_tensors(collated), None
-    inputs = inputs if float64 else _map(_without_float64, inputs)
     if isinstance(inputs, tuple | list) and inputs:
         *arguments, targets = inputs if len(inputs) > 1 else (*inputs, None)
         alone = len(arguments) == 1 and isinstance(arguments[0], Tensor | dict)
@@ -193,7 +216,7 @@ def as_batch(collated: Any, size: int, target_key: str | None = None, *, float64
 
 def _of_object(collated: Any, size: int, target_key: str | None) -> Batch:
     for name in filter(None, (*TARGET_KEYS, target_key)):
-        if isinstance(targets := getattr(collated, name, None), Tensor):
+        if isinstance(targets := getattr(collated, name, None), Tensor) and not targets.is_complex():
             converted = _as_targets(targets, size)
             return Batch((collated,), converted, size, name, converted.dim() != targets.dim())
     return Batch((collated,), None, size, "")
@@ -228,14 +251,21 @@ def _as_targets(targets: Any, size: int) -> Tensor:
             f"the targets of a batch of {size} samples are {found}: they must be one tensor with at "
             "least one dimension, and come last in a tuple. Number the classes 0, 1, 2, ..."
         )
+    if targets.is_complex():
+        raise DataError(
+            f"the targets are {targets.dtype}, and would lose their imaginary parts: let the data set and "
+            "the model return torch.view_as_real(...)"
+        )
     if not targets.is_floating_point():
         return targets.long()
-    return targets.float().unsqueeze(1) if targets.dim() == 1 else targets.float()
+    floats = targets if targets.dtype is torch.float64 else targets.float()
+    return floats.unsqueeze(1) if floats.dim() == 1 else floats
 
 
 def _as_tensors(value: Any) -> Any:
     """Convert arrays to tensors, and mappings such as BatchEncoding to dictionaries."""
     if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
+        require_unmasked(value, "an array of collate_fn")
         return torch.from_numpy(np.require(value, requirements=["C", "W"]))
     if isinstance(value, Mapping):
         return {name: _as_tensors(item) for name, item in value.items()}
@@ -278,7 +308,8 @@ def _narrow(value: Any, size: int, rows: slice) -> Any:
         if len(value) != size:
             raise DataError(
                 f"a batch of {size} samples holds a tensor of shape {tuple(value.shape)}, so it cannot be "
-                "divided into micro-batches: let collate_fn put the samples in the first dimension"
+                "divided into micro-batches: let collate_fn put the samples in the first dimension, or "
+                f"{_UNDIVIDED}"
             )
         return value[rows]
     if isinstance(value, dict):
@@ -288,5 +319,8 @@ def _narrow(value: Any, size: int, rows: slice) -> Any:
     if isinstance(value, tuple | list):
         return _rebuilt(value, (_narrow(item, size, rows) for item in value))
     if _is_movable(value):
-        raise DataError(f"a batch holds a {type(value).__name__}, which cannot be divided into micro-batches")
+        raise DataError(
+            f"a batch holds a {type(value).__name__}, which cannot be divided into micro-batches: "
+            f"{_UNDIVIDED}"
+        )
     return value

@@ -1,19 +1,27 @@
-"""Serves float64 inputs unrounded for a float64 model, and finds inputs that float32 cannot hold."""
+"""Serves float64 inputs unrounded for a float64 model, and finds values that float32 cannot hold."""
 
+from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import replace
 from math import prod
-from typing import Final, TypeVar, cast
+from typing import Final, NamedTuple, TypeVar, cast
 
 import numpy as np
+import torch
+from torch import Tensor
 
+from hpc_fl.data.batch import Batch
+from hpc_fl.data.loading.reading import read_batch
+from hpc_fl.data.loading.seeded import seeded
 from hpc_fl.data.local import LocalData
-from hpc_fl.data.source import ArraySource, BatchSource, ConcatSource, Dataset, Source, is_lazy
+from hpc_fl.data.source import ArraySource, BatchSource, ConcatSource, Dataset, Int64Array, Source, is_lazy
+from hpc_fl.errors import DataError
 
 _Data = TypeVar("_Data", bound=Dataset | LocalData)
 _Source = TypeVar("_Source", bound=Source | None)
 
 _COMPARED_VALUES: Final = 1 << 18
+_FEWEST_SAMPLES: Final = 8
 _TOLERATED_ERROR: Final = 0.01
 """The rounding error of a feature, as a share of its range, beyond which the run warns."""
 
@@ -42,24 +50,70 @@ def with_float64_inputs(made: _Data) -> _Data:
     return replace(made, parties=parties, test=in_float64(made.test))
 
 
-def rounding_warnings(made: Dataset | LocalData) -> tuple[str, ...]:
-    """Return a warning if float32 blurs a feature of float64 arrays, as it does time stamps."""
-    sources = [made.train] if isinstance(made, Dataset) else [one.train for one in made.parties.values()]
-    if not any(_is_blurred(source) for source in sources if not is_lazy(source) and len(source)):
-        return ()
-    return (
-        f"warning: {made.name}: the float64 inputs are rounded to the model's precision, which erases the "
-        "differences between some of them. Subtract each feature's mean, or build the model with .double().",
-    )
+class Blurred(NamedTuple):
+    """Whether float32 blurs a column of the float64 inputs or targets, such as time stamps or energies."""
+
+    inputs: bool = False
+    targets: bool = False
+
+    def warnings(self, name: str, *, float64: bool) -> Iterator[str]:
+        """Yield the warnings for the data set ``name``. With ``float64``, the inputs are not rounded."""
+        if self.inputs and not float64:
+            yield (
+                f"warning: {name}: the float64 inputs are rounded to the model's precision, which erases the "
+                "differences between some of them. Subtract each feature's mean, or build the model with "
+                ".double()."
+            )
+        if self.targets:
+            yield (
+                f"warning: {name}: the float64 targets are rounded to float32 for any model, which erases "
+                "the differences between some of them. Subtract their mean, and scale them to about 1."
+            )
 
 
-def _is_blurred(source: Source) -> bool:
-    exact = in_float64(source)
-    if exact.rows(np.empty(0, np.int64))[0].dtype != np.float64:
+def find_blurred(sources: Sequence[Source]) -> Blurred:
+    """Compare some samples of the sources with their rounded values."""
+    inputs = targets = False
+    for batch in _unrounded_samples(sources):
+        inputs |= any(map(_is_blurred, replace(batch, targets=None).tensors()))
+        targets |= batch.targets is not None and _is_blurred(batch.targets)
+    return Blurred(inputs, targets)
+
+
+def _unrounded_samples(sources: Sequence[Source]) -> Iterator[Batch]:
+    """Yield evenly spaced samples of each source with float64 arrays, and of the first that decodes such."""
+    has_decoded = False
+    for source in sources:
+        if isinstance(source, ConcatSource):
+            yield from _unrounded_samples(source.parts)
+        elif isinstance(source, ArraySource) and not is_lazy(source) and (arrays := source.unrounded()):
+            count = max(_FEWEST_SAMPLES, _COMPARED_VALUES // max(1, prod(source.shape)))
+            yield read_batch(arrays, _spaced(source, count))
+        elif isinstance(source, BatchSource) and not (has_decoded or source.sequential):
+            if (exact := source.unrounded()) is None:
+                continue
+            has_decoded = True
+            try:
+                with seeded(0):
+                    batch = exact.peek(_spaced(source, _FEWEST_SAMPLES))
+            except DataError:  # Training reports a bad sample, along with its party.
+                continue
+            yield batch
+
+
+def _spaced(source: Source, count: int) -> Int64Array:
+    return np.linspace(0, len(source) - 1, min(count, len(source))).astype(np.int64)
+
+
+def _is_blurred(values: Tensor) -> bool:
+    """Return whether rounding ``values`` (rows, ...) to float32 loses much of a column's variation."""
+    if values.dtype is not torch.float64 or values.layout != torch.strided or values.is_nested:
         return False
-    count = min(len(source), max(2, _COMPARED_VALUES // max(1, prod(source.shape))))
-    rows = np.linspace(0, len(source) - 1, count).astype(np.int64)
-    values = exact.rows(rows)[0]
-    with np.errstate(invalid="ignore"):  # Values that are not finite are reported elsewhere.
-        error, extent = np.abs(source.rows(rows)[0] - values).max(0), np.ptp(values, axis=0)
-    return bool(((extent > 0) & (error > _TOLERATED_ERROR * extent)).any())
+    if not values.dim() or not values.numel():
+        return False
+    # Values that are not finite are reported elsewhere.
+    extent = (values.amax(0) - values.amin(0)).nan_to_num(posinf=0.0)
+    lost = (values.float() - values).abs().amax(0).minimum(extent)
+    # A column that is constant except for noise, such as a field's boundary, loses nothing that matters.
+    negligible = torch.finfo(torch.float32).eps * extent.max()
+    return bool(((lost > _TOLERATED_ERROR * extent) & (lost > negligible)).any())

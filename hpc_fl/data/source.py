@@ -128,6 +128,10 @@ class BatchSource(ABC):
         """Return a source with these samples that does not round float64 inputs to float32."""
         return self
 
+    def unrounded(self) -> Self | None:
+        """Like :meth:`in_float64`, for the targets too. None means that the samples hold no float64."""
+        return None
+
 
 class ArraySource:
     """A :class:`Source` over two arrays or memory maps, of which only the requested rows are read.
@@ -156,6 +160,8 @@ class ArraySource:
         transform: Callable[[Array], Array] | None = None,
         people: Array | None = None,
     ) -> None:
+        require_unmasked(x, "x")
+        require_unmasked(y, "y")
         if x.ndim < 2:
             raise DataError(f"x must have the shape (samples, ...), not {x.shape}: use x.reshape(-1, 1)")
         if y.ndim < 1 or len(y) != len(x):
@@ -182,6 +188,15 @@ class ArraySource:
         if self._transform is None and self._x.dtype == np.float64:
             exact._x_dtype = self._x.dtype
         return exact
+
+    def unrounded(self) -> Self | None:
+        """Like :meth:`in_float64`, for the targets too. None means that nothing is wider than float32."""
+        exact = copy(self)
+        if self._transform is None and self._x.dtype.kind == "f" and self._x.itemsize > 4:
+            exact._x_dtype = np.dtype(np.float64)
+        if self._y.dtype.kind == "f" and self._y.itemsize > 4:
+            exact._y_dtype = np.dtype(np.float64)
+        return exact if np.float64 in (exact._x_dtype, exact._y_dtype) else None
 
     @property
     def mapped_bytes(self) -> int:
@@ -350,6 +365,15 @@ def check_indices(indices: Int64Array, n: int) -> Int64Array:
             f"rows {indices.min()}..{indices.max()} were asked of a source that has rows 0..{n - 1}"
         )
     return indices
+
+
+def require_unmasked(values: object, what: str) -> None:
+    """Raise DataError for a masked array with masked entries, which any conversion would uncover."""
+    if isinstance(values, np.ma.MaskedArray) and np.ma.getmask(values).any():
+        raise DataError(
+            f"{what} has masked entries, and the run would train on the fill values under the mask. Replace "
+            "them with .filled(value), or leave these samples out."
+        )
 
 
 def _input_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:

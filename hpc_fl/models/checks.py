@@ -11,6 +11,7 @@ from torch.nn.parameter import is_lazy
 from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import PLAIN_CALL, Arguments, ModelCall, Output, describe_inputs, invoke, read_output
+from hpc_fl.core.input_gradients import lacks_gradients
 from hpc_fl.errors import ModelError
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.preserve import preserved_buffers
@@ -111,7 +112,7 @@ def trial_forward(
         if any(is_lazy(tensor) for tensor in (*module.parameters(), *module.buffers())):
             _forward(module.eval(), call, x, targets)  # initialises lazy layers, but no running statistics
         with preserved_buffers(module) as changed:
-            (logits, loss), others = _forward(module.train(), call, x, targets)
+            (logits, loss), others, call = _forward(module.train(), call, x, targets)
             smallest = 1
             try:
                 call(module, *(single or (x[:1], None)))
@@ -140,14 +141,16 @@ def _column_advice(x: Any, call: ModelCall) -> str:
 
 def _forward(
     module: nn.Module, call: ModelCall, x: Any, targets: Tensor | None
-) -> tuple[Output, tuple[Tensor, ...]]:
-    """Return the module's output, and :attr:`TrialResult.other_outputs`."""
+) -> tuple[Output, tuple[Tensor, ...], ModelCall]:
+    """Return the module's output, :attr:`TrialResult.other_outputs`, and the convention that has worked."""
     given = f"samples of shape {tuple(x.shape[1:])}" if isinstance(x, Tensor) else describe_inputs(x)
     arguments = call.arguments(x, targets, next(module.parameters()).dtype)
     versions = [(leaf, leaf._version) for leaf in arguments if isinstance(leaf, Tensor)]
     try:
-        returned = invoke(module, arguments)
+        returned = call.run(module, arguments)
     except Exception as error:
+        if lacks_gradients(error) and not call.differentiates:
+            return _forward(module, replace(call, differentiates=True), x, targets)
         raise ModelError(
             f"the model cannot take {given}: {_describe_failing_layer(module, arguments)}{_first_line(error)}"
             f"{_column_advice(x, call)}"
@@ -166,7 +169,7 @@ def _forward(
         module.register_forward_pre_hook(_copy_inputs)  # the module would overwrite the stored samples
     unnamed = returned if isinstance(returned, tuple | list) and not hasattr(returned, "logits") else ()
     shapes = [one.shape for one in unnamed if isinstance(one, Tensor) and one.dim() and not one.is_nested]
-    return output, tuple(torch.empty(shape, dtype=torch.float32, device="meta") for shape in shapes[1:])
+    return output, tuple(torch.empty(shape, dtype=torch.float32, device="meta") for shape in shapes[1:]), call
 
 
 def _copy_inputs(_module: nn.Module, inputs: tuple[object, ...]) -> tuple[object, ...]:

@@ -31,6 +31,7 @@ from hpc_fl.parallel.aliases import reached_by_gradients
 from hpc_fl.parallel.python_state import PythonState, Snapshot, comparable
 from hpc_fl.parallel.randomness import is_random
 from hpc_fl.parallel.rewrite import (
+    ContiguousPairs,
     assignments_as_copies,
     disable_metadata_checks,
     inline_no_grad_blocks,
@@ -289,6 +290,7 @@ def _trace_with_export(
         warnings.catch_warnings(),
         _named_keywords(module, len(positional), keywords),
         python.record(),
+        ContiguousPairs(),
         assignments_as_copies(module) as assigned,
         module.register_forward_pre_hook(lambda *_: python.begin(), prepend=True),
         module.register_forward_hook(end),

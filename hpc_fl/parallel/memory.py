@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from torch import nn
 
+from hpc_fl.core.flat.segments import real_numel
 from hpc_fl.core.slots import named_tensors
 
 
@@ -38,7 +39,7 @@ def tensor_sizes(module: nn.Module, sharded: Collection[str] = ()) -> dict[str, 
     """Return the sizes of the module's parameters and buffers by name."""
     return {
         name: TensorSize(
-            one.numel() * one.element_size(), 4 * one.numel() * one.requires_grad, name in sharded
+            one.numel() * one.element_size(), 4 * real_numel(one) * one.requires_grad, name in sharded
         )
         for name, one in named_tensors(module).items()
     }

@@ -1,12 +1,14 @@
 """Adapt the graph that ``torch.export`` returns, so that it can be cut and run on other devices."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from threading import get_ident
+from typing import Any
 
 import torch
 from torch import Tensor, fx, nn
+from torch.overrides import TorchFunctionMode
 
 
 def disable_metadata_checks(root: fx.GraphModule) -> None:
@@ -17,6 +19,20 @@ def disable_metadata_checks(root: fx.GraphModule) -> None:
                 if str(node.target) == "aten._assert_tensor_metadata.default":
                     node.args, node.kwargs = node.args[:1], {}
             module.recompile()
+
+
+class ContiguousPairs(TorchFunctionMode):
+    """Lets ``view_as_complex`` take a weight's placeholder, whose strides are all 0.
+
+    The traced ``contiguous()`` does nothing to the real weight.
+    """
+
+    def __torch_function__(
+        self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if func is torch.view_as_complex and args and args[0].stride(-1) == 0:
+            return func(args[0].contiguous())
+        return func(*args, **(kwargs or {}))
 
 
 @contextmanager

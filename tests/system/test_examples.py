@@ -184,3 +184,10 @@ def test_examples_of_earlier_releases_still_run(tmp_path: Path, silent) -> None:
     found = dict(re.findall(r"^(\S+): .*accuracy +(0\.\d+)", output, re.MULTILINE))
     assert found.keys() >= {one for one in changed if "per_step" in one}, output
     assert all(float(accuracy) > 0.8 for call, accuracy in found.items() if instructions not in call), output
+
+
+@pytest.mark.slow
+def test_force_field_example_learns_the_forces(tmp_path: Path) -> None:
+    start([str(EXAMPLES / "force_field.py")], tmp_path, ranks=2)
+    (run_dir,) = (tmp_path / "runs").iterdir()
+    assert losses(run_dir)[-1] < 0.03  # The targets have a variance of 1.1.

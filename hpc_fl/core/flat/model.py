@@ -13,8 +13,9 @@ from torch import Tensor, nn
 from hpc_fl.core.flat.alignment import ROOM, allocate, forget_compiled_code, storage_offsets
 from hpc_fl.core.flat.layers import adapt_layers, channels_last_warning, restore_layers
 from hpc_fl.core.flat.rules import Rule, buffers_by_rule, check_rules, check_tensors, personal_names
-from hpc_fl.core.flat.segments import Segment, lay_out
-from hpc_fl.core.forward import PLAIN_CALL, Arguments, ModelCall, invoke, logits_of
+from hpc_fl.core.flat.segments import Segment, as_real, lay_out, real_numel
+from hpc_fl.core.forward import PLAIN_CALL, Arguments, ModelCall, logits_of
+from hpc_fl.core.input_gradients import GRADIENT_ADVICE, lacks_gradients
 from hpc_fl.core.multidevice import DeviceLayout, MultiDeviceTensor, parts_of
 from hpc_fl.core.multidevice.forward import DeviceDispatcher
 from hpc_fl.core.slots import (
@@ -67,7 +68,7 @@ class FlatModel:
 
     Raises:
         ModelError: If the module has no trainable parameter, a tensor is sparse, quantised or without data, a
-            complex tensor changes in training, or a pattern in ``rules`` or ``personal`` matches nothing. See
+            complex buffer changes in training, or a pattern in ``rules`` or ``personal`` matches nothing. See
             :meth:`require_joined` for errors that are detected later.
 
     Example:
@@ -113,7 +114,7 @@ class FlatModel:
         self.buffer_segments = lay_out(averaged, self.trainable)
         self.n = self.buffer_segments[-1].stop if self.buffer_segments else self.trainable
         parts = [part for tensor in (parameters | averaged).values() for part in parts_of(tensor)]
-        self.layout = DeviceLayout.of([(part.numel(), part.device) for part in parts])
+        self.layout = DeviceLayout.of([(real_numel(part), part.device) for part in parts])
         values = self._memory = allocate(self.layout, (*self.segments, *self.buffer_segments))
         # The module's tensors point into this memory, so share_memory_() on `values` must not free it.
         self.values = values if isinstance(values, MultiDeviceTensor) else with_own_storage(values)
@@ -151,8 +152,10 @@ class FlatModel:
         with torch.no_grad():
             for segment in segments:
                 tensor, view = tensors[segment.name], segment.of(self.values)
-                view.copy_(tensor)
-                if tensor.dtype == torch.float32 and isinstance(view, MultiDeviceTensor):
+                view.copy_(as_real(tensor))
+                if tensor.is_complex():  # as_real would return a copy of a lazily conjugated tensor.
+                    tensor.data = tensor.data.resolve_conj()
+                elif tensor.dtype == torch.float32 and isinstance(view, MultiDeviceTensor):
                     sharded[segment.name] = view
                 elif tensor.dtype == torch.float32:
                     tensor.data = self._data_of(segment)
@@ -187,10 +190,8 @@ class FlatModel:
     def __call__(self, x: Tensor) -> Tensor:
         """Cast floating-point ``x`` to the first parameter's dtype, and return the logits as float32."""
         if x.dtype is not self._first.dtype and x.dtype.is_floating_point:
-            x = x.to(self._first.dtype)
-        with self.casting():
-            output = self._forward(x)
-        return logits_of(output).float()
+            x = x.to(self._first.dtype.to_real())
+        return logits_of(self._invoke((x,))).float()
 
     def arguments(self, inputs: Any, targets: Tensor | None) -> Arguments:
         """Return the module's arguments for the inputs and targets of a batch."""
@@ -198,8 +199,16 @@ class FlatModel:
 
     def run(self, inputs: Any, targets: Tensor | None) -> Any:
         """Call the module on the inputs and targets of a batch, and return what it returns."""
-        with self.casting():
-            return invoke(self._forward, self.arguments(inputs, targets))
+        return self._invoke(self.arguments(inputs, targets))
+
+    def _invoke(self, arguments: Arguments) -> Any:
+        try:
+            with self.casting():
+                return self.call.run(self.module, arguments, self._forward)
+        except RuntimeError as error:
+            if lacks_gradients(error) and not torch.is_grad_enabled():
+                raise ModelError(f"the model's forward {GRADIENT_ADVICE}") from error
+            raise
 
     def casting(self) -> AbstractContextManager[object]:
         """Return a ``torch.autocast`` context for the ``autocast`` dtype, or a no-op if it is None."""
@@ -243,7 +252,7 @@ class FlatModel:
         """Copy ``values`` to the module's tensors that are not views of it, such as fp16 weights."""
         for segment, parameter in zip(self.segments, self._parameters, strict=True):
             if segment.dtype != torch.float32:
-                parameter.copy_(segment.of(self.values))
+                as_real(parameter).copy_(segment.of(self.values))
         for segment, slot in self._statistics:
             view, tensor = segment.of(self.values), slot.tensor
             if tensor.data_ptr() != view.data_ptr():
@@ -259,7 +268,7 @@ class FlatModel:
         for segment, (_, parameter, _, address) in zip(self.segments, self._places, strict=True):
             view = segment.of(self.values)
             if segment.dtype != torch.float32:  # Only the change counts, not the rounding of the start.
-                view.add_(parameter.float() - view.to(segment.dtype).float())
+                view.add_(as_real(parameter).float() - view.to(segment.dtype.to_real()).float())
             elif parameter.data_ptr() != address and (parameter.dtype, parameter.device) == (
                 view.dtype,
                 view.device,
@@ -289,7 +298,7 @@ class FlatModel:
             if parameter.grad is None:
                 view.zero_()
             else:
-                view.copy_(parameter.grad)
+                view.copy_(as_real(parameter.grad))
         self.clear_grads()
         return self.grads
 
@@ -417,4 +426,9 @@ class FlatModel:
 
 def tensors_of(module: nn.Module) -> dict[str, Tensor]:
     """Return the tensors of the module's ``state_dict()``, without non-tensor extra state."""
-    return {k: v for k, v in module.state_dict().items() if isinstance(v, Tensor)}
+    tensors = {k: v for k, v in module.state_dict().items() if isinstance(v, Tensor)}
+    for name, parameter in module.named_parameters(remove_duplicate=False):
+        # safetensors has no complex128, and the trained values are pairs of float32 in any case.
+        if parameter.dtype == torch.complex128 and parameter.requires_grad and name in tensors:
+            tensors[name] = tensors[name].to(torch.complex64)
+    return tensors

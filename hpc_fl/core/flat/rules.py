@@ -65,7 +65,7 @@ def check_tensors(
             raise ModelError(
                 f"{name} is sparse or quantised, which the flat buffer cannot store; make it dense"
             )
-        if tensor.is_complex() and name not in constants:
+        if tensor.is_complex() and name in buffers and name not in constants:
             raise ModelError(
                 f"{name} is {tensor.dtype} and changes in training, but the flat buffer is float32; keep its "
                 "real and imaginary parts instead (torch.view_as_real)"

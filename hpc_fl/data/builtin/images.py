@@ -52,8 +52,8 @@ def mnist(root: str | Path, *, verify: bool = True) -> Dataset:
     """Load MNIST: 60,000 training and 10,000 test images (LeCun, Cortes, Burges 1998).
 
     Args:
-        root: The folder with the four published files. Uncompressed files are memory-mapped and shared by the
-            ranks of a host. Gzipped files are decompressed into memory, 55 MB per rank.
+        root: The folder with the four published files, or torchvision's ``root``. Uncompressed files are
+            memory-mapped and shared by the ranks of a host. Gzipped files take 55 MB of memory per rank.
         verify: Check the MD5 checksums. Turn this off for other data in the same format.
 
     Returns:
@@ -62,14 +62,14 @@ def mnist(root: str | Path, *, verify: bool = True) -> Dataset:
     Raises:
         DataError: If a file is missing, damaged or truncated.
     """
-    return _idx_dataset("mnist", Path(root), _MNIST_URL, _MD5 if verify else None)
+    return _idx_dataset("mnist", Path(root), "MNIST/raw", _MNIST_URL, _MD5 if verify else None)
 
 
 def fashion_mnist(root: str | Path, *, verify: bool = True) -> Dataset:
     """Load Fashion-MNIST (Xiao, Rasul, Vollgraf 2017), which has the files and sizes of :func:`mnist`.
 
     Args:
-        root: The folder with the four published files, gzipped or not.
+        root: The folder with the four published files, gzipped or not, or torchvision's ``root``.
         verify: Check the MD5 checksums.
 
     Returns:
@@ -78,12 +78,19 @@ def fashion_mnist(root: str | Path, *, verify: bool = True) -> Dataset:
     Raises:
         DataError: If a file is missing, damaged or truncated.
     """
-    return _idx_dataset("fashion_mnist", Path(root), _FASHION_URL, _FASHION_MD5 if verify else None)
+    return _idx_dataset(
+        "fashion_mnist", Path(root), "FashionMNIST/raw", _FASHION_URL, _FASHION_MD5 if verify else None
+    )
 
 
-def _idx_dataset(name: str, root: Path, source: str, checksums: Mapping[str, str] | None) -> Dataset:
+def _idx_dataset(
+    name: str, root: Path, torchvision: str, source: str, checksums: Mapping[str, str] | None
+) -> Dataset:
     def read(file: str, dimensions: int) -> Bytes:
-        path = _find_file(root, (file, f"{file}.gz"), source, verify=False)
+        names = (file, f"{file}.gz")
+        folders = (root, root / torchvision, root / "raw")
+        folder = next((one for one in folders if any((one / name).is_file() for name in names)), root)
+        path = _find_file(folder, names, source, verify=False)
         content = _gunzip(path) if path.suffix == ".gz" else _map_bytes(path)
         if checksums is not None:  # Distributions compress the files again, so the content counts.
             _require_md5(path, hashlib.md5(content.data).hexdigest(), checksums[file])

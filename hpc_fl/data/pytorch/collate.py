@@ -9,6 +9,7 @@ from torch.utils.data import default_collate
 
 from hpc_fl.data.batch import Batch, as_batch
 from hpc_fl.data.loading.reading import describe
+from hpc_fl.data.source import require_unmasked
 from hpc_fl.errors import DataError, few
 
 
@@ -20,11 +21,13 @@ class Collator:
         collate_fn: The user's function, or None.
         target_key: See :func:`as_batch`.
         float64: See :func:`as_batch`.
+        float64_targets: See :func:`as_batch`.
     """
 
     collate_fn: Callable[[list[Any]], Any] | None
     target_key: str | None
     float64: bool = False
+    float64_targets: bool = False
 
     def __call__(self, samples: Any, size: int, which: str) -> Batch:
         """Collate ``size`` samples, which an error message calls ``which``."""
@@ -38,12 +41,16 @@ class Collator:
                 raise DataError(
                     f"collate_fn failed on {which}: {describe(error)}{_columns(samples)}"
                 ) from error
+            if isinstance(error, DataError):
+                raise DataError(f"{which}: {error}") from None
             raise DataError(
                 f"{which} cannot be stacked ({describe(error)}). Let the data set return tensors, "
                 "and pass from_torch a collate_fn that pads if the sizes differ"
                 f"{_columns(samples)}."
             ) from error
-        return as_batch(collated, size, self.target_key, float64=self.float64)
+        return as_batch(
+            collated, size, self.target_key, float64=self.float64, float64_targets=self.float64_targets
+        )
 
 
 def _columns(samples: Any) -> str:
@@ -66,17 +73,19 @@ def _with_tensors(sample: Any) -> Any:
 
 
 def _field(value: Any) -> Any:
+    for part in value if isinstance(value, tuple) else (value,):
+        require_unmasked(part, "an array")
     if not isinstance(value, list):
         return _with_tensors(value) if isinstance(value, Mapping) else value
-    if _holds_numbers(value):
+    if isinstance(first := _first_item(value), int | float):
         try:
-            return torch.tensor(value)
+            return torch.tensor(value, dtype=torch.float64 if isinstance(first, float) else None)
         except (TypeError, ValueError):  # such as [features, label]
             pass
     return [_field(item) for item in value]
 
 
-def _holds_numbers(value: Any) -> bool:
+def _first_item(value: Any) -> Any:
     while isinstance(value, list) and value:
         value = value[0]
-    return isinstance(value, int | float)
+    return value

@@ -10,7 +10,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from hpc_fl.data.batch import TARGET_KEYS
 from hpc_fl.data.pytorch.kinds import is_a
 from hpc_fl.data.pytorch.nesting import once_for_all_parties
-from hpc_fl.data.source import Array, Int64Array
+from hpc_fl.data.source import Array, Int64Array, require_unmasked
 from hpc_fl.errors import DataError, few
 
 
@@ -27,6 +27,7 @@ def find_column(dataset: Any, column: str) -> Array | None:
 
 def resolve(dataset: Any, given: Any, argument: str, name: str) -> Array:
     """Return the values (n,) that an argument of ``from_torch`` names or holds, or raise DataError."""
+    require_unmasked(given, f"{name}: {argument}")
     values = find_column(dataset, given) if isinstance(given, str) else _per_sample(given, len(dataset))
     if values is None and isinstance(given, str):
         columns = f" Its columns are {few(dataset.column_names)}." if hasattr(dataset, "column_names") else ""

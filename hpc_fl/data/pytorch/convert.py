@@ -299,7 +299,9 @@ def _tensor_pair(dataset: Any) -> tuple[Tensor, Tensor] | None:
 def _in_memory(source: BatchSource, *, collated: bool) -> ArraySource:
     """Read every sample once, with seeds that are the same on every rank."""
     parts: list[tuple[Array, Array]] = []
-    together, exact = collated, source.in_float64()  # The arrays round them unless the model is float64.
+    together = collated
+    exact = source.in_float64()  # The arrays round the samples when they serve them.
+    exact = exact.unrounded() or exact
     for start in range(0, len(source), _CHUNK):
         with seeded(start):
             parts.append(exact.rows(np.arange(start, min(start + _CHUNK, len(source)))))

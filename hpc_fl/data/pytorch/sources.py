@@ -45,9 +45,15 @@ class _Probed(BatchSource):
             exact._learn(exact.example(1), self.class_names)
         return exact
 
+    def unrounded(self) -> Self | None:
+        exact = copy(self)
+        exact._collate = replace(self._collate, float64=True, float64_targets=True)
+        return exact if self._has_float64 else None
+
     def _learn(self, example: Batch, names: list[str] | None) -> None:
         inputs, targets = example.inputs, example.targets
         self.class_names, self.flat_targets = names, example.flat_targets
+        self._has_float64 = example.had_float64
         self._form = f"inputs {_structure(inputs)}, targets {_structure(targets)}"
         entries = inputs.items() if isinstance(inputs, dict) else ()
         self._other_columns = [str(name) for name, value in entries if not isinstance(value, Tensor)]
@@ -58,7 +64,7 @@ class _Probed(BatchSource):
         if isinstance(inputs, dict) and len(inputs) == 1:  # such as {"image": x, "label": y}
             (inputs,) = inputs.values()
         self.shape = tuple(inputs.shape[1:]) if isinstance(inputs, Tensor) else ()
-        dtype = inputs.dtype if isinstance(inputs, Tensor) else None
+        dtype = inputs.dtype if isinstance(inputs, Tensor) else torch.float32
         self._no_rows = (
             np.empty((0, *self.shape), _as_rows(torch.empty(0, dtype=dtype)).dtype),
             np.empty(0, np.int64) if targets is None else _without_rows(targets).numpy(),
@@ -83,6 +89,11 @@ class _Probed(BatchSource):
             raise DataError(
                 f"a batch of {len(indices)} samples has {batch.rows} rows, but one row for each sample is "
                 "needed: leave on_demand out"
+            )
+        if batch.inputs.is_complex():
+            raise DataError(
+                f"the inputs are {batch.inputs.dtype}, and would lose their imaginary parts in memory: leave "
+                "on_demand out, or let the data set return torch.view_as_real(x)"
             )
         return _as_rows(batch.inputs), batch.targets.cpu().numpy()
 

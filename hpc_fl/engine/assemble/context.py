@@ -23,7 +23,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.data.arrays import as_run_data
-from hpc_fl.data.precision import rounding_warnings, with_float64_inputs
+from hpc_fl.data.precision import find_blurred, with_float64_inputs
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.data.moving import TrainingPlacement, place_training
@@ -243,8 +243,10 @@ def make_context(
             parties = make_parties(
                 asked, with_float64_inputs(opened), transport, device, placement, before, unset=unset
             )
-        elif not parties.private:  # The warning is computed from the samples, without noise.
-            parties = replace(parties, notes=(*parties.notes, *rounding_warnings(opened)))
+        if not parties.private:  # The warning is computed from the samples, without noise.
+            blurred = parties.blurred or find_blurred([parties.dataset.train])
+            rounded = blurred.warnings(opened.name, float64=float64)
+            parties = replace(parties, notes=(*parties.notes, *rounded))
         del opened
         given = _FromPython(model is not None, local, own_schedule, callbacks)
         with deterministic_cudnn([device], enabled=asked.deterministic):  # Executors are timed here.
@@ -363,6 +365,7 @@ def _with_training(
         spans=spans,
         build_fallback=placed.built.fallback,
         model_notices=(
+            *placed.built.warnings,
             *first_call_notices(placed.built),
             *changing_frozen_notices(flat.changing_frozen),
             *output_notices(placed.built.trial, work.loss, parties),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import prod
 
@@ -29,6 +29,7 @@ from hpc_fl.engine.assemble.models.changing_frozen import with_changing_frozen
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.engine.assemble.models.footprint import RunBuffers
+from hpc_fl.engine.assemble.models.graphs import cache_warnings, mask_warnings
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
 from hpc_fl.engine.assemble.models.model import (
     BuiltModule,
@@ -88,6 +89,10 @@ def module_for_parties(
     built = (
         build() if kept is None or workers is not None else kept.get((device, parties.dataset.classes), build)
     )
+    warnings = list(cache_warnings(built.module, built.trial.call, built.emptied_caches, parties))
+    if built.has_node_masks:
+        warnings += mask_warnings(asked, built.trial.call, parties)
+    built = replace(built, warnings=tuple(warnings))
     built = with_changing_frozen(asked, built, parties, world, before)
     if kept is not None:
         kept.keep_frozen(built)

@@ -30,6 +30,7 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.parties import ACTIVATIONS, VERTICAL_RESULTS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
+from hpc_fl.core.flat.segments import as_real
 from hpc_fl.core.rng import key
 from hpc_fl.core.slots import cast_input
 from hpc_fl.core.state import PartyStates
@@ -276,7 +277,7 @@ class VerticalRounds(Rounds):
             self._towers_model.put_top(self._top)
         for segment, parameter in zip(self.model.segments, self.model.parameters, strict=True):
             if segment.dtype != torch.float32:  # fp16 and bf16 parameters are no views of the flat buffer.
-                segment.of(self.model.values).copy_(parameter)
+                segment.of(self.model.values).copy_(as_real(parameter))
         self.model.collect_buffers()
 
     @property

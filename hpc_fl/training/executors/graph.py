@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, fx
 from torch.func import functional_call, vmap
 from torch.fx.experimental.proxy_tensor import make_fx
+from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from hpc_fl.core.backends import agrees_despite_tf32, batchable_attention
@@ -61,6 +62,24 @@ class _WithoutChannelsLast(TorchFunctionMode):
             del kwargs["memory_format"]
             self.was_requested = True
         return func(*args, **kwargs)
+
+
+class _FrozenPaddingRows(TorchFunctionMode):
+    """Keeps the gradient from each party's ``padding_idx`` row.
+
+    vmap joins the parties' tables into one, in which that index is only the first party's row.
+    """
+
+    def __torch_function__(
+        self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        result = func(*args, **kwargs)
+        if func is not functional.embedding or kwargs.get("padding_idx") is None:
+            return result
+        tokens, table = args
+        is_padding = tokens == kwargs["padding_idx"] % len(table)
+        return torch.where(is_padding.unsqueeze(-1), result.detach(), result)
 
 
 class PartySteps:
@@ -187,7 +206,11 @@ class PartySteps:
             return logits_of(functional_call(self._model.module, values, (samples,)))
 
         leaves = tuple(p.detach().requires_grad_() for p in parameters)
-        with _WithoutChannelsLast() as layout, given_masks(masks) if masks else nullcontext():
+        with (
+            _WithoutChannelsLast() as layout,
+            _FrozenPaddingRows(),
+            given_masks(masks) if masks else nullcontext(),
+        ):
             outputs = vmap(outputs_of, randomness="different" if masks else "error")(leaves, x)
         self.ignored_channels_last |= layout.was_requested
         if self._closed_form:

@@ -12,6 +12,7 @@ from threading import Lock
 import torch
 from torch import Tensor
 
+from hpc_fl.core.flat.segments import as_real
 from hpc_fl.core.norms import l2_norm
 from hpc_fl.core.rng import key
 from hpc_fl.training.batching.feed import StepBatch, TensorFeed
@@ -56,9 +57,11 @@ class HogwildExecutor(LoopExecutor):
                 torch.cuda.set_stream(stream)
             total = torch.zeros(1, dtype=torch.float64, device=model.device)
             for batch, rate in iter(next_step, None):
+                self._publish()
                 if (loss := self._loss(batch)) is None:
                     continue
                 found = torch.autograd.grad(loss, model.parameters, allow_unused=True)
+                found = tuple(None if part is None else as_real(part) for part in found)
                 if hook is not None:
                     grads = self._flattened(found)
                     hook.gradient(ids, params, grads[shared].unsqueeze(0), start)
@@ -90,6 +93,12 @@ class HogwildExecutor(LoopExecutor):
         if isinstance(loss, OwnLoss) and not loss_weight(model.call, loss, batch):
             return None
         return mean_loss(model.call, loss, model.run(batch.inputs, batch.targets), batch.targets)
+
+    def _publish(self) -> None:
+        """Update the parameters that are no views of the flat buffer. ``.data`` hides that from autograd."""
+        for segment, parameter in zip(self._model.segments, self._model.parameters, strict=True):
+            if segment.dtype != torch.float32:
+                as_real(parameter.data).copy_(segment.of(self._model.params))
 
     def _flattened(self, gradients: tuple[Tensor | None, ...]) -> Tensor:
         """Return a thread's gradients as one new tensor, with zeros for unused parameters."""

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F  # noqa: N812 - torch's own idiom
 
+from hpc_fl.core.input_gradients import GRADIENT_ADVICE, lacks_gradients
 from hpc_fl.errors import ModelError
 from hpc_fl.training.batching.upload import upload
 
@@ -299,7 +300,15 @@ class CustomLoss(Loss):
     notice: str = ""
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        losses = self.function(outputs, targets.squeeze(1) if self.flat_targets else targets)
+        try:
+            losses = self.function(outputs, targets.squeeze(1) if self.flat_targets else targets)
+        except RuntimeError as error:
+            if not lacks_gradients(error):
+                raise
+            raise ModelError(
+                f"the loss function {GRADIENT_ADVICE} To differentiate by the model's inputs, compute the "
+                "loss in forward(x, labels) instead."
+            ) from error
         # In a batch of one, squeeze() removes the batch's dimension too.
         if losses.shape == (len(outputs), 1) or (len(outputs) == 1 and not losses.dim()):
             return losses.reshape(len(outputs))

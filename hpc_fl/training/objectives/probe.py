@@ -29,6 +29,7 @@ from torch.nn.parameter import is_lazy
 
 from hpc_fl.core.backends import agrees_despite_tf32
 from hpc_fl.core.forward import PLAIN_CALL, Labelled, ModelCall, Output, read_output
+from hpc_fl.core.input_gradients import lacks_gradients
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.batch import TARGET_KEYS, Batch
 from hpc_fl.data.loading.reading import describe
@@ -271,9 +272,14 @@ def _why_unused(module: nn.Module, batch: Batch, call: ModelCall, tried: Sequenc
 
 def _output(module: nn.Module, call: ModelCall, batch: Batch) -> Output:
     """Return the module's output for a copy of the batch. Every such call draws the same random numbers."""
-    batch = batch.map(torch.clone)
-    with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)), call.scoring(module):
-        return read_output(call(module, batch.inputs, batch.targets))
+    copied = batch.map(torch.clone)
+    try:
+        with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)), call.scoring(module):
+            return read_output(call(module, copied.inputs, copied.targets))
+    except RuntimeError as error:
+        if call.differentiates or not lacks_gradients(error):
+            raise
+    return _output(module, replace(call, differentiates=True), batch)
 
 
 def _gpus(batch: Batch) -> list[torch.device]:

@@ -132,9 +132,10 @@ def test_a_rule_for_no_buffer_is_refused() -> None:
 def test_what_a_float32_buffer_cannot_hold_is_refused() -> None:
     with pytest.raises(ModelError, match="no trainable parameter"):
         FlatModel(nn.ReLU())
-    module = nn.ParameterList([torch.zeros(2, dtype=torch.complex64)])
+    module = nn.Linear(2, 2)
+    module.register_buffer("phase", torch.zeros(2, dtype=torch.complex64))
     with pytest.raises(ModelError, match="the flat buffer is float32"):
-        FlatModel(module)
+        FlatModel(module, changing=["phase"])
 
 
 def test_scalar_and_empty_parameters_have_their_place() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpc_fl.data import mnist
+from hpc_fl.data import fashion_mnist, mnist
 from hpc_fl.data.builtin.images import check_md5
 from hpc_fl.errors import DataError
 
@@ -114,3 +114,12 @@ def test_images_and_labels_of_different_numbers_are_refused(plain: Path) -> None
     (plain / "train-labels-idx1-ubyte").write_bytes(idx(LABELS[:11]))
     with pytest.raises(DataError, match="one row per sample"):
         mnist(plain, verify=False)
+
+
+@pytest.mark.parametrize(("load", "folder"), [(mnist, "MNIST"), (fashion_mnist, "FashionMNIST")])
+def test_torchvisions_folder_is_found(load, folder, tmp_path):
+    (raw := tmp_path / folder / "raw").mkdir(parents=True)
+    for name, array in FILES.items():
+        (raw / name).write_bytes(idx(array))
+    for root in (tmp_path, tmp_path / folder):
+        np.testing.assert_array_equal(load(root, verify=False).train.labels, LABELS)

@@ -18,6 +18,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.fingerprint import ANY, Fingerprint, checksum, content, disagreement, layout
 from hpc_fl.data.people import RunPeople
+from hpc_fl.data.precision import find_blurred
 from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.pytorch.columns import same_class_names
 from hpc_fl.data.source import BatchSource, has_flat_targets
@@ -133,6 +134,7 @@ def _hosted(
             [party["text"] for party in parties] if mine.test is None else [text_size(mine.test)]
         ),
         people=RunPeople.of_sources(train, held_out if has_tests else train, mine.test),
+        blurred=find_blurred(list(train.values())),
     )
 
 

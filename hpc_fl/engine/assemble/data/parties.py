@@ -17,6 +17,7 @@ from hpc_fl.core.rng import key
 from hpc_fl.data.fingerprint import Fingerprint, fingerprint
 from hpc_fl.data.local import NO_POOLED_STREAMS, Preprocessing
 from hpc_fl.data.people import RunPeople
+from hpc_fl.data.precision import Blurred
 from hpc_fl.data.source import BatchSource, Int64Array, float_label_advice
 from hpc_fl.data.stores.streams import StreamStore
 from hpc_fl.engine.assemble.data.stores import Stores
@@ -133,6 +134,7 @@ class Parties:
         node_names: The names by which the parties are matched to the nodes of a gossip graph, by id.
         everyone: Reads any party's training samples when they are needed. None if parties cannot move.
         why_unreadable: Why the data keep parties on their home ranks, if they do.
+        blurred: What float32 loses of the samples that this rank's parties brought, if they brought any.
     """
 
     dataset: data.Dataset
@@ -154,6 +156,7 @@ class Parties:
     node_names: tuple[str, ...] = ()
     everyone: data.PartyStore | None = None
     why_unreadable: str = "a rank has only its own parties' data"
+    blurred: Blurred | None = None
 
     def with_samples(self, change: Callable[[data.PartyStore], data.PartyStore]) -> Parties:
         """Return the parties with ``change`` applied to their training samples, wherever those are read."""

@@ -21,6 +21,7 @@ from hpc_fl.compression.registry import CODECS
 from hpc_fl.config import Config
 from hpc_fl.config.exchange import CHANGING, DIRECTED
 from hpc_fl.config.section import Custom
+from hpc_fl.core.flat.segments import real_numel
 from hpc_fl.engine.assemble.exchanges.compression_plan import CompressionPlan
 from hpc_fl.engine.assemble.exchanges.gossip import configured_mixers
 from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
@@ -376,7 +377,7 @@ class RunBuffers:
 
     @cached_property
     def _elements(self) -> int:
-        return max(1, sum(one.numel() for one in self._trained.values()))
+        return max(1, sum(map(real_numel, self._trained.values())))
 
     @cached_property
     def _shared(self) -> float:
@@ -386,7 +387,7 @@ class RunBuffers:
     @cached_property
     def _exact(self) -> float:
         """The fraction of the shared parameters that bypass the codec."""
-        exact = sum(self._trained[name].numel() for name in self.compression.exact)
+        exact = sum(real_numel(self._trained[name]) for name in self.compression.exact)
         return exact / max(1, sum(map(prod, self.built.shared_shapes)))
 
     @cached_property

@@ -19,6 +19,7 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
 from hpc_fl.core.backends import batchable_attention
 from hpc_fl.core.flat import buffers_by_rule, personal_names
+from hpc_fl.core.flat.segments import real_numel
 from hpc_fl.core.telemetry.units import format_bytes, plain_table
 from hpc_fl.data.loading.loader import LoadedSource
 from hpc_fl.data.stores.on_demand import example_of
@@ -118,7 +119,7 @@ class MemoryPlan:
         buffers = dict(module.named_buffers())
         averaged = buffers_by_rule(buffers, rules, self._built.trial.changing, personal)["mean"]
         trained = (one for one in module.parameters() if one.requires_grad)
-        return sum(one.numel() for one in (*trained, *averaged.values()))
+        return sum(real_numel(one) for one in (*trained, *averaged.values()))
 
     @cached_property
     def stages(self) -> Plan:

@@ -26,6 +26,7 @@ from hpc_fl.config import Config
 from hpc_fl.config.section import Custom
 from hpc_fl.core.flat import FlatModel, personal_names
 from hpc_fl.core.flat.layers import silence_cudnn_warning
+from hpc_fl.core.flat.segments import real_shape
 from hpc_fl.core.forward import ModelCall
 from hpc_fl.core.rng import GLOBAL_GENERATORS, key
 from hpc_fl.core.slots import ModelShare, as_bytes, named_tensors
@@ -34,12 +35,14 @@ from hpc_fl.data.precision import in_float64
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.models.graphs import has_node_masks
 from hpc_fl.engine.assemble.parts import component, empty_batch, personal_patterns
 from hpc_fl.errors import ConfigError, ModelError, TransportError
 from hpc_fl.models import hidden_matrices
 from hpc_fl.models.checks import TrialResult, require_no_device_map, trial_forward
 from hpc_fl.models.deferred import build_deferred, host_memory_reason, materialize
 from hpc_fl.models.frozen_norms import hold_frozen_norms
+from hpc_fl.models.input_cache import Attributes, attributes_of, emptied_caches
 from hpc_fl.models.preserve import ModuleState
 from hpc_fl.parallel.profile import planning_device
 from hpc_fl.privacy.trials import TrialFindings, private_trials, unguarded_trials
@@ -71,6 +74,9 @@ class BuiltModule:
         shared_shapes: The shapes of the parameters that parties exchange.
         fallback: Why a module that was to be deferred was built in host memory instead, or None.
         findings: What the module wrote to itself in the trial of a run with noise.
+        emptied_caches: The values that the attributes which the trial has filled had before it.
+        has_node_masks: Whether the samples are graphs with a ``train_mask``.
+        warnings: What the trial has shown to be wrong with the model or its data.
     """
 
     module: nn.Module
@@ -79,6 +85,9 @@ class BuiltModule:
     shared_shapes: tuple[tuple[int, ...], ...]
     fallback: str | None
     findings: TrialFindings = field(default_factory=TrialFindings)
+    emptied_caches: Attributes = field(default_factory=dict)
+    has_node_masks: bool = False
+    warnings: tuple[str, ...] = ()
 
     def flatten(self, config: Config, share: ModelShare | None = None) -> FlatModel:
         """Lay out the module, or this rank's ``share`` of it, in a flat buffer."""
@@ -153,12 +162,14 @@ def make_module(
             module.to(device := planning_device(module, device, sharded))
         else:
             module, fallback = CASTS[dtype](factory().to(device)), None
+        _check_complex_parameters(config, module)
         silence_cudnn_warning(module)  # The trials run on copies and on deferred weights.
         if not before.trains_all_norms:
             hold_frozen_norms(module)
         source = in_float64(dataset.train) if takes_float64(module, before) else dataset.train
         batch, single = (example_of(source, count, device) for count in (2, 1))
         trials = unguarded_trials if before.unguarded else private_trials
+        attributes = attributes_of(module)
         with trials(module, batch) if guards_model(config) else nullcontext(TrialFindings()) as findings:
             call = find_call(module, batch)
             trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
@@ -177,7 +188,7 @@ def make_module(
         )
     patterns = personal_patterns(config)
     personal = personal_names(patterns, module)
-    trained = {name: tuple(p.shape) for name, p in module.named_parameters() if p.requires_grad}
+    trained = {name: real_shape(p) for name, p in module.named_parameters() if p.requires_grad}
     shapes = tuple(shape for name, shape in trained.items() if name not in personal)
     if not trained:
         raise ModelError("the model has no trainable parameter: give it at least one with requires_grad=True")
@@ -186,7 +197,25 @@ def make_module(
             f"training.personal: {list(config.training.personal)} matches every parameter, and parties would "
             "learn nothing from each other. Leave at least one parameter shared."
         )
-    return BuiltModule(module, trial, matrices, shapes, fallback, findings)
+    # With noise, no further pass may see private rows.
+    caches = {} if guards_model(config) else emptied_caches(module, attributes)
+    return BuiltModule(module, trial, matrices, shapes, fallback, findings, caches, has_node_masks(single))
+
+
+def _check_complex_parameters(config: Config, module: nn.Module) -> None:
+    """Raise ModelError if the module trains complex parameters under an option that needs real ones."""
+    names = [name for name, one in module.named_parameters() if one.requires_grad and one.is_complex()]
+    options = {
+        "a split model (parallel)": config.parallel.total > 1 or config.parallel.shards > 1,
+        "training.dp": config.training.dp is not None,
+        config.training.optimizer.name: config.training.rest is not None,
+    }
+    for option, is_chosen in options.items():
+        if names and is_chosen:
+            raise ModelError(
+                f"{option} does not support complex parameters, such as {names[0]}. Train without it, or "
+                "store them as torch.view_as_real(weight) and call torch.view_as_complex in forward."
+            )
 
 
 def _may_be_binary(config: Config, trial: TrialResult) -> bool:
@@ -201,7 +230,7 @@ def _may_be_binary(config: Config, trial: TrialResult) -> bool:
 def takes_float64(module: nn.Module, before: ResumeInfo) -> bool:
     """Return whether the module gets float64 inputs as they are, and not rounded to float32."""
     first = next(module.parameters(), None)  # Inputs are cast to the dtype of the first parameter.
-    return first is not None and first.dtype is torch.float64 and not before.rounds_float64
+    return first is not None and first.dtype.to_real() is torch.float64 and not before.rounds_float64
 
 
 @contextmanager

@@ -282,7 +282,7 @@ def _backward_custom(
     sizes, calls = stages.plan.capture.divide((cast_input(model.module, x),), count)
     with model.casting():
         total = stages.backward_divided(
-            calls, sizes, y, lambda outputs, targets: batch_loss(loss, outputs.float(), targets)
+            calls, sizes, y, lambda outputs, targets: batch_loss(loss, logits_of(outputs).float(), targets)
         )
     return total if total.is_cpu else total.to(model.device)
 
@@ -338,7 +338,9 @@ def _backward(model: FlatModel, stages: Split, loss: Loss, smallest: int, x: Ten
         total = stages.accumulate(
             cast_input(model.module, x),
             count,
-            lambda outputs, number: loss.per_sample(outputs.float(), targets[number]).sum() / weight,
+            lambda outputs, number: (
+                loss.per_sample(logits_of(outputs).float(), targets[number]).sum() / weight
+            ),
         )
     return total if total.is_cpu else total.to(model.device)  # a scalar on the host works with any device
 

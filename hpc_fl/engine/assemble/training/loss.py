@@ -96,6 +96,11 @@ def _for_probabilities(loss: Loss, trial: TrialResult) -> Loss:
 
 def output_notices(trial: TrialResult, loss: Loss, parties: Parties) -> Iterator[str]:
     """Yield a sentence if the scored outputs are no logits, or may be another tensor than the user means."""
+    if trial.outputs.is_complex() and not isinstance(loss, OwnLoss):
+        yield (
+            "warning: the model's outputs are complex, and the loss gets only their real parts. Return "
+            "outputs.real, or torch.view_as_real(outputs) with targets of that form."
+        )
     if loss.scores_probabilities and parties.recipe is not None:
         yield (
             "warning: the model returns probabilities, but the scores of a table's single targets and its "

@@ -16,6 +16,7 @@ from drawn_runs import draw, predicted_errors, predicted_warnings
 from drawn_tasks import LOSSES, MODELS, samples
 from laws.training_laws import QUIET
 from plain_fedavg import plain_fedavg
+from support.dtypes import default_float64
 from torch.utils.data import Subset, TensorDataset
 
 import hpc_fl
@@ -145,6 +146,22 @@ def test_train_ends_with_the_weights_of_a_plain_loop(seed, tmp_path, record_prop
     if not gap < rounding:  # Some runs amplify rounding, which the plain loop then shows too.
         amplified = max(distance(plain(nudged(model, again)), right) for again in range(8)) / trained
         assert gap < min(10 * amplified, MOST_AMPLIFIED)
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
+@pytest.mark.parametrize("seed", [seed for seed in SEEDS if not predicted_errors(draw(seed))])
+def test_a_default_of_float64_gives_the_weights_of_a_double_model(seed, tmp_path):
+    run = draw(seed)
+    if run.training["executor"] == "vmap":  # It takes only float32 models.
+        run.training["executor"] = "auto"
+    torch.manual_seed(seed)
+    model = MODELS[run.model].make().double()
+    *parties, test = (samples(run.model, run.training["loss"], size) for size in (*run.sizes, 5))
+    right = train(run, model, parties, test, tmp_path / "double")
+    with default_float64():
+        found = train(run, model, parties, test, tmp_path / "default")
+    # torch's own optimisers keep some scalars in the default dtype, so the last bits may differ.
+    assert distance(found[-1], right[-1]) < ROUNDING * distance(model.state_dict(), right[-1])
 
 
 def test_nine_draws_in_ten_compare_weights_and_cover_all_that_train_accepts():

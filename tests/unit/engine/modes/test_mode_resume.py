@@ -24,6 +24,7 @@ from stateful_options import (
     task,
     tensors_of,
 )
+from support.dtypes import default_float64
 
 from hpc_fl.config.modes import Mode
 
@@ -36,6 +37,19 @@ def cases():
             yield pytest.param(
                 mode, names, settings, 1 + place % 2, id=f"{mode}-{'+'.join(names)}", marks=marks
             )
+
+
+@pytest.mark.wide("mode", "names")
+@pytest.mark.parametrize(("mode", "names", "settings", "ranks"), list(cases()))
+def test_torchs_default_dtype_changes_no_state(mode, names, settings, ranks, tmp_path):
+    probe, given = Probe(mode, ranks, tmp_path), task(mode)
+    with cheap_run_folders():
+        first = probe.run(REGRESSION | settings, **given)
+        with default_float64():
+            second = probe.run(REGRESSION | settings | {"training.dtype": "float32"}, **given)
+    right, found = (checkpoint_tensors(run.result.run_dir) for run in (first, second))
+    for name in found.keys() & right.keys():  # A step is counted by torch's own optimiser.
+        assert found[name].dtype == right[name].dtype or name.endswith(".step"), (name, names)
 
 
 def keep_state(tensors):

@@ -1,0 +1,95 @@
+"""Finds attributes in which a layer keeps something of its first input, as ``GCNConv(cached=True)`` does."""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.utils import _pytree as pytree
+
+from hpc_fl.core.forward import Output
+
+Attributes = dict[tuple[str, str], Any]
+"""The values of plain attributes, by the name of the layer and that of the attribute."""
+
+_ABSENT: Final = object()
+
+
+def attributes_of(module: nn.Module) -> Attributes:
+    """Return the attributes of all layers, without copying their values."""
+    layers = module.named_modules()
+    return {(name, key): value for name, layer in layers for key, value in vars(layer).items()}
+
+
+def emptied_caches(module: nn.Module, before: Attributes) -> Attributes:
+    """Return the earlier values of the attributes that were assigned since, if any has gained a tensor."""
+    now = attributes_of(module)
+    earlier = {key: before.get(key, _ABSENT) for key in now if before.get(key, _ABSENT) is not now[key]}
+    earlier = {key: value for key, value in earlier.items() if not _holds_tensor(value)}
+    return earlier if any(_holds_tensor(now[key]) for key in earlier) else {}
+
+
+def misleading_caches(
+    module: nn.Module, emptied: Attributes, first: Callable[[], Output], second: Callable[[], Output]
+) -> tuple[list[str], bool]:
+    """Find the caches that one pass fills, and that give the next pass another result than empty ones.
+
+    Args:
+        module: The module, whose attributes are the same afterwards.
+        emptied: The result of :func:`emptied_caches`.
+        first: A forward pass, whose output is empty if it fails.
+        second: Such a pass on other inputs, with the same random numbers.
+
+    Returns:
+        The names of these attributes, and whether they are unusable: they make the second pass fail, or hold
+        the indices of other inputs. Other values, such as a mean, may be meant to stay.
+    """
+    original = attributes_of(module)
+    _assign(module, emptied)
+    first()
+    filled = attributes_of(module)
+    with_cache = _first_tensor(second())
+    if with_cache is None:  # It has not reached all the attributes that each pass assigns.
+        first()
+    after = attributes_of(module)
+    kept = {key: value for key, value in emptied.items() if after.get(key) is filled.get(key)}
+    _assign(module, filled | kept)
+    without_cache = _first_tensor(second())
+    refilled = attributes_of(module)
+    _assign(module, dict.fromkeys(refilled, _ABSENT) | original)
+    if without_cache is None or _are_close(with_cache, without_cache):
+        return [], False
+    differing = [key for key in kept if not _are_close(filled.get(key), refilled.get(key))]
+    stale = _tensors([filled.get(key) for key in differing])
+    is_unusable = with_cache is None or any(one.dtype is torch.int64 and one.dim() for one in stale)
+    return [".".join(key).lstrip(".") for key in differing], is_unusable
+
+
+def _assign(module: nn.Module, values: Attributes) -> None:
+    layers: dict[str, nn.Module] = dict(module.named_modules())
+    for (name, key), value in values.items():
+        if value is _ABSENT:
+            vars(layers[name]).pop(key, None)
+        else:
+            vars(layers[name])[key] = value
+
+
+def _first_tensor(output: Output) -> Tensor | None:
+    return output.loss if output.logits is None else output.logits
+
+
+def _tensors(value: object) -> list[Tensor]:
+    return [leaf for leaf in pytree.tree_leaves(value) if isinstance(leaf, Tensor)]
+
+
+def _holds_tensor(value: object) -> bool:
+    return bool(_tensors(value))
+
+
+def _are_close(one: object, other: object) -> bool:
+    """Return whether the tensors in two values differ by no more than rounding."""
+    try:
+        torch.testing.assert_close(_tensors(one), _tensors(other), equal_nan=True)
+    except AssertionError:
+        return False
+    return True

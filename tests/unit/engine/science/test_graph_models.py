@@ -1,0 +1,90 @@
+"""Node masks and cached edges never spoil a run in silence, and harmless caches stay silent."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from science_runs import train, warnings_of
+from torch import nn
+
+import hpc_fl
+from hpc_fl.data.batch import as_batch
+from hpc_fl.errors import DataError, ModelError
+
+
+class Graph(SimpleNamespace):
+    def to(self, device):
+        return self
+
+
+def graph(nodes=11, counted=None):
+    mask = torch.arange(nodes) < 4
+    masks = {"train_mask": mask, "test_mask": ~mask}
+    y = torch.arange(nodes) % 2
+    y = y if counted is None else y.where(masks[counted], -100)
+    return Graph(x=torch.randn(nodes, 3), edges=torch.randperm(nodes), y=y, **masks)
+
+
+class Nodes(nn.Linear):
+    """Keeps ``make(graph)`` from its first call on, and takes ``use(graph, kept)`` as its features."""
+
+    def __init__(self, make=lambda _: None, use=lambda graph, _: graph.x):
+        super().__init__(3, 2)
+        self.make, self.use, self.kept = make, use, None
+
+    def forward(self, graph):
+        if self.kept is None:
+            self.kept = self.make(graph)
+        self.features = self.use(graph, self.kept)
+        return super().forward(self.features)
+
+
+def run(model, folder, *, sizes=(11, 11), trained="train_mask", scored="test_mask"):
+    torch.manual_seed(0)
+    parties = {party: [graph(nodes, trained)] for party, nodes in enumerate(sizes)}
+    data = hpc_fl.from_torch(parties, [graph(counted=scored)], collate_fn=lambda some: some[0], classes=2)
+    return warnings_of(train(model, data, folder, rounds=1))
+
+
+@pytest.mark.parametrize("trained", [None, "train_mask"])
+@pytest.mark.parametrize("scored", [None, "test_mask"])
+def test_each_unapplied_mask_is_named(trained, scored, tmp_path):
+    said = run(Nodes(), tmp_path, trained=trained, scored=scored)
+    assert ("trains on held-out nodes" in said) == (trained is None)
+    assert ("scores training nodes" in said) == (scored is None)
+
+
+def test_a_model_that_masks_its_own_loss_gets_no_warning(tmp_path):
+    class Masking(Nodes):
+        def forward(self, graph):
+            mask = graph.train_mask if self.training else graph.test_mask
+            return {"loss": nn.functional.cross_entropy(super().forward(graph)[mask], graph.y[mask])}
+
+    assert "train_mask" not in run(Masking(), tmp_path, trained=None, scored=None)
+
+
+@pytest.mark.parametrize("sizes", [(11, 11), (11, 7)])
+def test_cached_edges_are_refused_by_name(sizes, tmp_path):
+    layer = Nodes(lambda graph: (graph.edges.clone(), None), lambda graph, kept: graph.x[kept[0]])
+    with pytest.raises(ModelError, match=r"keeps 0\.kept from its first batch"):
+        run(nn.Sequential(layer), tmp_path, sizes=sizes)
+
+
+def test_a_statistic_of_the_first_batch_gets_a_warning(tmp_path):
+    model = Nodes(lambda graph: graph.x.mean(0), lambda graph, kept: graph.x - kept)
+    assert "keeps kept from its first batch" in run(model, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "make", [lambda graph: torch.arange(len(graph.x))[:, None].cos(), lambda _: torch.randn(11, 3)]
+)
+def test_a_table_that_suits_all_parties_stays_silent(make, tmp_path):
+    model = Nodes(make, lambda graph, kept: graph.x + kept[: len(graph.x)])
+    assert "keeps" not in run(model, tmp_path, sizes=(11, 7))
+
+
+def test_a_graph_that_cannot_be_divided_names_the_setting():
+    one = graph()
+    for collated in (one, (one.x, one.edges.expand(2, -1), one.y)):
+        with pytest.raises(DataError, match="microbatches=1"):
+            as_batch(collated, 2).split(2)

@@ -1,0 +1,79 @@
+"""A conversion of the data that loses information gets an error or a warning, in every form of data."""
+
+import numpy as np
+import pytest
+import torch
+from science_runs import train, warnings_of
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import hpc_fl
+from hpc_fl.errors import DataError
+
+X = np.random.default_rng(0).normal(size=(21, 3))
+
+
+def pairs(x, y):
+    return list(zip(x, y, strict=True))
+
+
+def tensors(x, y):
+    return TensorDataset(torch.tensor(x), torch.tensor(y))
+
+
+def stacked(samples):
+    return tuple(map(np.ma.stack, zip(*samples, strict=True)))
+
+
+OF_ARRAYS = {
+    "arrays": lambda x, y: hpc_fl.from_arrays("mine", x, y, x, y),
+    "on demand": lambda x, y: hpc_fl.from_torch(pairs(x, y), pairs(x, y)),
+    "in memory": lambda x, y: hpc_fl.from_torch(pairs(x, y), pairs(x, y), on_demand=False),
+    "collated": lambda x, y: hpc_fl.from_torch(pairs(x, y), pairs(x, y), collate_fn=stacked),
+    "by party": lambda x, y: hpc_fl.from_torch({"a": pairs(x, y)}, pairs(x, y)),
+}
+FORMS = OF_ARRAYS | {
+    "tensors by party": lambda x, y: hpc_fl.from_torch({"a": tensors(x, y)}, tensors(x, y)),
+    "lists": lambda x, y: OF_ARRAYS["on demand"](x.tolist(), y.tolist()),
+}
+
+
+def run(form, x, y, folder, model=None):
+    training = {"optimizer": {"name": "SGD", "lr": 1e-20}, "steps": 1, "executor": "loop"}
+    settings = {} if "party" in form else {"parties": 1, "partition": "shuffle"}
+    data = FORMS[form](x, y)
+    return warnings_of(train(model or nn.Linear(3, 3), data, folder, rounds=1, training=training, **settings))
+
+
+@pytest.mark.parametrize("form", OF_ARRAYS)
+def test_masked_entries_are_refused(form, tmp_path):
+    masked = np.ma.masked_array(X, np.zeros(X.shape, bool))
+    assert "masked" not in run(form, masked, masked, tmp_path)
+    masked[9, 1] = np.ma.masked
+    for x, y in ((masked, X), (X, masked)):
+        with pytest.raises(DataError, match="has masked entries"):
+            run(form, x, y, tmp_path)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_only_rounding_that_erases_differences_gets_a_warning(form, tmp_path):
+    with_boundary = X * [1, 1, 1e-13] + 273.15
+    assert "rounded" not in run(form, with_boundary, with_boundary, tmp_path)
+    offset = X + np.array([0, 0, 1e8])
+    assert "inputs are rounded" in run(form, offset, X, tmp_path)
+    said = run(form, offset, offset, tmp_path, nn.Linear(3, 3).double())
+    assert "targets are rounded" in said
+    assert "inputs are rounded" not in said
+
+
+def test_imaginary_parts_are_not_dropped_in_silence(tmp_path):
+    for form, x, y in (("arrays", X, 1j * X), ("on demand", X, 1j * X), ("in memory", 1j * X, X)):
+        with pytest.raises(DataError, match="complex128"):
+            run(form, x, y, tmp_path)
+
+
+@pytest.mark.filterwarnings("ignore:Casting complex values")
+def test_complex_outputs_get_a_warning(tmp_path):
+    model = nn.Linear(3, 3)
+    model.register_forward_hook(lambda _layer, _inputs, outputs: torch.fft.fft(outputs))
+    assert "outputs are complex" in run("arrays", X, X, tmp_path, model)
