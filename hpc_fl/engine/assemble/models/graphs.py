@@ -49,7 +49,7 @@ def mask_warnings(config: Config, call: ModelCall, parties: Parties) -> Iterator
             f"warning: train_mask and test_mask are not applied, so the run {' and '.join(faults)}. Set "
             f"y = y.where(train_mask, {IGNORED}) in the training graphs, and y = y.where(test_mask, "
             f"{IGNORED}) in copies of them for the test. For other targets than classes, let forward return "
-            "only the masked loss."
+            "{'loss': masked_loss}."
         )
 
 

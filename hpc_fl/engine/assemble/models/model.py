@@ -186,6 +186,11 @@ def make_module(
             f"training.optimizer: {config.training.optimizer.name} updates hidden matrices, and the model "
             "has none between its inputs and its last layer. Use another optimiser, such as AdamW."
         )
+    if trial.call.differentiates and config.parallel.splits:
+        raise ModelError(
+            "the model cannot be split, because its forward pass differentiates through its own layers. "
+            "Remove parallel.stages, parallel.shards and parallel.party_ranks."
+        )
     patterns = personal_patterns(config)
     personal = personal_names(patterns, module)
     trained = {name: real_shape(p) for name, p in module.named_parameters() if p.requires_grad}
@@ -206,7 +211,7 @@ def _check_complex_parameters(config: Config, module: nn.Module) -> None:
     """Raise ModelError if the module trains complex parameters under an option that needs real ones."""
     names = [name for name, one in module.named_parameters() if one.requires_grad and one.is_complex()]
     options = {
-        "a split model (parallel)": config.parallel.total > 1 or config.parallel.shards > 1,
+        "a split model (parallel)": config.parallel.splits,
         "training.dp": config.training.dp is not None,
         config.training.optimizer.name: config.training.rest is not None,
     }

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import fields, replace
 from functools import partial
 from hashlib import sha256
@@ -12,6 +13,7 @@ from typing import Final
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils import _pytree as pytree
 
 from hpc_fl.comm.control import allgather_bytes, allgather_json
 from hpc_fl.comm.gate import declare, gate_of
@@ -28,7 +30,7 @@ from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.models.fit import materialized, single_layers_fit
 from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, initial_values
 from hpc_fl.engine.assemble.models.own_loss_check import OwnLossCheck, own_class_weights
-from hpc_fl.errors import ConfigError, DataError, MicrobatchError
+from hpc_fl.errors import ConfigError, DataError, MicrobatchError, ModelError
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.memory import Footprint
 from hpc_fl.parallel.microbatches import idle_notice, with_default_microbatches, with_room_for_batchnorm
@@ -172,8 +174,27 @@ def plan_split(
         example = example_batch(config, built, parties)
         if by_default := config.parallel.microbatches is None and options.stages > 1:
             options = with_default_microbatches(options, module.train(), example)
-        plan = make_plan(module.train(), example, options, workers, groups, free=free)
+        with _graph_advice(example, options):
+            plan = make_plan(module.train(), example, options, workers, groups, free=free)
         return with_room_for_batchnorm(plan, module, example, groups) if by_default else plan
+
+
+@contextmanager
+def _graph_advice(example: Arguments, options: PipelineOptions) -> Iterator[None]:
+    """Name ``microbatches=1`` if planning fails on inputs that share no first dimension, as a graph's."""
+    try:
+        yield
+    except (MicrobatchError, torch.OutOfMemoryError):
+        raise
+    except (ModelError, RuntimeError, IndexError) as error:
+        inputs = [one for one in pytree.tree_leaves(example) if hasattr(one, "to")]
+        rows = {len(one) for one in inputs if isinstance(one, Tensor) and one.dim()}
+        if options.microbatches == 1 or (len(rows) == 1 and all(isinstance(one, Tensor) for one in inputs)):
+            raise
+        raise ModelError(
+            f"{str(error).removesuffix('.')}. A batch of graphs cannot be divided into micro-batches, and "
+            "needs parallel.microbatches=1."
+        ) from error
 
 
 def example_batch(config: Config, built: BuiltModule, parties: Parties) -> Arguments:

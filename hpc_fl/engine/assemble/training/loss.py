@@ -146,7 +146,10 @@ def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Los
     if outputs.shape == (0,):
         raise ModelError(f"training.loss: {name} needs logits, but the model returns only a loss. Use auto.")
     if not outputs.dim():
-        raise ModelError("the model gives one number for a whole batch; expected outputs for each sample")
+        raise ModelError(
+            "the model gives one number for a whole batch; expected outputs for each sample. If that is its "
+            "loss, return it as {'loss': loss}."
+        )
     last, first = (scores_classes(outputs, targets, dim) for dim in (-1, 1))
     first = first and (trial.call.classes_first or not last)
     usual = trial.call.task or ("cross_entropy" if first or last else _task(dataset, targets))

@@ -83,6 +83,21 @@ def test_a_table_that_suits_all_parties_stays_silent(make, tmp_path):
     assert "keeps" not in run(model, tmp_path, sizes=(11, 7))
 
 
+def test_a_split_that_fails_on_a_graph_gets_advice_that_works(tmp_path):
+    class Neighbours(nn.Sequential):
+        def forward(self, x, edges):
+            return self[1](self[0](x)[edges[0]])
+
+    one = graph()
+    samples = [(one.x, one.edges.repeat(2, 1), one.y)]
+    data = hpc_fl.from_torch({0: samples}, samples, collate_fn=lambda some: some[0], classes=2)
+    model = Neighbours(nn.Linear(3, 5), nn.Linear(5, 2))
+    with pytest.raises(ModelError, match="microbatches=1"):
+        train(model, data, tmp_path, parallel={"stages": 2})
+    split = train(model, data, tmp_path, parallel={"stages": 2, "microbatches": 1})
+    assert split.loss == pytest.approx(train(model, data, tmp_path).loss)
+
+
 def test_a_graph_that_cannot_be_divided_names_the_setting():
     one = graph()
     for collated in (one, (one.x, one.edges.expand(2, -1), one.y)):
