@@ -4,6 +4,8 @@
 //   uint32_t negative(F x)        bit i: the sign bit of x[i]
 //   void stream(float* p, F x)    store to a 32-byte aligned address, bypassing the cache if the set can
 //   Shorts to_shorts(I x), I from_shorts(Shorts x)    convert lanes that hold values below 2^16
+//   F multiply_add(F a, F b, F c)   a * b + c, only for exact products, so that fusing the two changes no bit
+//   F look_up(const ByteTable& table, const uint8_t* bytes, int i)   vector i of the bytes' concatenated rows
 //   and the functions listed in quantize.inl
 // Those files must not include headers with inline functions: the linker could keep the copy compiled for the wider
 // instruction set, which would then run on a processor that lacks it.

@@ -1,4 +1,4 @@
-// x86-64 with AVX2 and BMI2 (Intel since 2013, AMD since 2015).
+// x86-64 with AVX2, FMA and BMI2 (Intel since 2013, AMD since 2015).
 #include "blocks.h"
 
 #if defined(__x86_64__)
@@ -6,9 +6,9 @@
 #if defined(__clang__)
 #include <immintrin.h>
 #pragma clang attribute push( \
-    __attribute__((target("avx2,bmi,bmi2,lzcnt,popcnt"))), apply_to = function)
+    __attribute__((target("avx2,fma,bmi,bmi2,lzcnt,popcnt"))), apply_to = function)
 #else
-#pragma GCC target("avx2,bmi,bmi2,lzcnt,popcnt")
+#pragma GCC target("avx2,fma,bmi,bmi2,lzcnt,popcnt")
 #include <immintrin.h>
 #endif
 
@@ -24,6 +24,10 @@ inline uint32_t at_least(I a, I b) { return static_cast<uint32_t>(_mm256_movemas
 inline uint32_t negative(F x) { return static_cast<uint32_t>(_mm256_movemask_ps(x)); }
 
 inline void stream(float* p, F x) { _mm256_stream_ps(p, x); }
+
+inline F multiply_add(F a, F b, F c) { return _mm256_fmadd_ps(a, b, c); }
+
+inline F look_up(const ByteTable& table, const uint8_t* bytes, int i) { return _mm256_load_ps(table[bytes[i]]); }
 
 inline Shorts to_shorts(I x) {
     return (Shorts)_mm_packus_epi32(_mm256_castsi256_si128((__m256i)x), _mm256_extracti128_si256((__m256i)x, 1));
@@ -57,7 +61,7 @@ inline I unpack(const uint8_t* x, Codes bytes, U bits) {
 // Every processor with BMI2 has LZCNT, for which compilers before GCC 11 cannot ask.
 bool supported() {
     return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("bmi") && __builtin_cpu_supports("bmi2") &&
-           __builtin_cpu_supports("popcnt");
+           __builtin_cpu_supports("popcnt") && __builtin_cpu_supports("fma");
 }
 
 }  // namespace

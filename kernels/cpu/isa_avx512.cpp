@@ -29,6 +29,13 @@ inline void stream(float* p, F x) {
     _mm256_stream_ps(p + 8, _mm512_maskz_extractf32x8_ps(0xff, x, 1));
 }
 
+inline F multiply_add(F a, F b, F c) { return _mm512_fmadd_ps(a, b, c); }
+
+inline F look_up(const ByteTable& table, const uint8_t* bytes, int i) {
+    const __m512 first = _mm512_maskz_broadcast_f32x8(0xffff, _mm256_load_ps(table[bytes[2 * i]]));
+    return _mm512_mask_broadcast_f32x8(first, 0xff00, _mm256_load_ps(table[bytes[2 * i + 1]]));
+}
+
 inline Shorts to_shorts(I x) { return (Shorts)_mm512_maskz_cvtepi32_epi16(0xffff, (__m512i)x); }
 inline I from_shorts(Shorts x) { return (I)_mm512_maskz_cvtepu16_epi32(0xffff, (__m256i)x); }
 

@@ -24,6 +24,12 @@ inline uint32_t negative(F x) {
 
 inline void stream(float* p, F x) { *reinterpret_cast<Unaligned*>(p) = x; }
 
+inline F multiply_add(F a, F b, F c) { return a * b + c; }
+
+inline F look_up(const ByteTable& table, const uint8_t* bytes, int i) {
+    return *reinterpret_cast<const Unaligned*>(table[bytes[i / 2]] + i % 2 * W);
+}
+
 inline Shorts to_shorts(I x) { return __builtin_convertvector(x, Shorts); }
 inline I from_shorts(Shorts x) { return __builtin_convertvector(x, I); }
 

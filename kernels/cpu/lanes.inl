@@ -12,5 +12,6 @@ typedef uint16_t Shorts __attribute__((vector_size(2 * W)));
 typedef uint8_t Codes __attribute__((vector_size(4 * W)));
 typedef int8_t Signed __attribute__((vector_size(4 * W)));
 typedef uint8_t Packed __attribute__((vector_size(2 * W)));
+typedef float ByteTable[256][8];  // a float for each bit of each byte
 
 }  // namespace

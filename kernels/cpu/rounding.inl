@@ -1,14 +1,21 @@
-// The part of blocks.inl that rounds to the nearest level. It shares the layout of the codes with quantize.inl.
-// hpc_fl/compression/backends/rounding.py has the formulas.
+// The part of blocks.inl that rounds to the nearest level. With 1 or 2 bits, each block of 256 elements is first
+// rotated: multiplied by random signs, and then by the Hadamard matrix. rotated_signs.inl has the 1-bit form.
+// hpc_fl/compression/backends/rounding.py has the formulas, and quantize.inl the layout of the codes.
+//
+//   W        the lanes of a vector: 16 with AVX-512, 8 with AVX2, and otherwise 4
+//   F, I, U  a vector of W floats, signed integers or unsigned integers
+//   g, e     the input, and the error-feedback residual that is added to it, which may be null
 namespace {
 
 constexpr uint32_t LEAST_SENT = (127 - 100) << 23;  // the bits of 2^-100
+constexpr int VECTORS = ROTATED_BLOCK / W;          // in a rotated block
 
 // The factors of the rotation: the signs of a key, divided by 16.
 struct Factors {
-    F of[ROTATED_BLOCK / W];
+    F of[VECTORS];
 
     explicit Factors(uint32_t key) {
+        // 256 random bits, one for each element's sign. A hash of the key changes them in each round.
         constexpr uint32_t FLIPS[] = {0x5A3C96E1, 0xC4F0279B, 0x1DB8E653, 0x8E71A3CD,
                                       0x63D52B8A, 0xB92C7416, 0x2F49D0B7, 0xE6835D2C};
         for (int i = 0; i < ROTATED_BLOCK; i += W) {
@@ -65,35 +72,44 @@ inline uint32_t top_of(const F (&x)[count]) {
     return static_cast<uint32_t>(across_lanes<larger>(top));
 }
 
-// The unnormalised Hadamard transform of `count` vectors. The recursion keeps most butterflies in registers.
-template <int count = ROTATED_BLOCK / W>
-[[gnu::always_inline]] inline void hadamard(F* x) {
+// Writes the unnormalised Hadamard transform of the vectors input(i) to x[first..first + count). Groups of `done`
+// elements are transformed already. The recursion keeps most butterflies in registers.
+template <int done = 1, int count = VECTORS, int first = 0, typename Input>
+[[gnu::always_inline]] inline void hadamard(F* x, const Input& input) {
     if constexpr (count == 1) {
+        F one = input(first);
 #pragma GCC unroll 4
-        for (int distance = 1; distance < W; distance *= 2) {
-            const I negates = ((lane_numbers() & distance) != 0) & INT32_MIN;
-            *x = exchanged(*x, distance) + float_of(bits_of(*x) ^ negates);
+        for (int distance = done; distance < W; distance *= 2) {
+            const F signs = (lane_numbers() & distance) != 0 ? F{} - 1 : F{} + 1;
+            one = multiply_add(one, signs, exchanged(one, distance));
         }
+        x[first] = one;
     } else {
-        hadamard<count / 2>(x), hadamard<count / 2>(x + count / 2);
+        hadamard<done, count / 2, first>(x, input);
+        hadamard<done, count / 2, first + count / 2>(x, input);
+        if (count * W <= done) return;
 #pragma GCC unroll 16
-        for (int i = 0; i < count / 2; ++i) {
-            const F first = x[i], second = x[i + count / 2];
-            x[i] = first + second, x[i + count / 2] = first - second;
+        for (int i = first; i < first + count / 2; ++i) {
+            const F low = x[i], high = x[i + count / 2];
+            x[i] = low + high, x[i + count / 2] = low - high;
         }
     }
 }
 
-[[gnu::always_inline]] inline void rotate(F (&x)[ROTATED_BLOCK / W], const Factors& factors) {
+[[gnu::always_inline]] inline void hadamard(F* x) {
+    hadamard(x, [&](int i) __attribute__((always_inline)) { return x[i]; });
+}
+
+[[gnu::always_inline]] inline void rotate(F (&x)[VECTORS], const Factors& factors) {
 #pragma GCC unroll 32
-    for (int i = 0; i < ROTATED_BLOCK / W; ++i) x[i] *= factors.of[i];
+    for (int i = 0; i < VECTORS; ++i) x[i] *= factors.of[i];
     hadamard(x);
 }
 
-[[gnu::always_inline]] inline void rotate_back(F (&x)[ROTATED_BLOCK / W], const Factors& factors) {
+[[gnu::always_inline]] inline void rotate_back(F (&x)[VECTORS], const Factors& factors) {
     hadamard(x);
 #pragma GCC unroll 32
-    for (int i = 0; i < ROTATED_BLOCK / W; ++i) x[i] *= factors.of[i];
+    for (int i = 0; i < VECTORS; ++i) x[i] *= factors.of[i];
 }
 
 // Writes the codes of a TURN, given their levels and the elements whose signs they take.
@@ -131,17 +147,17 @@ inline void write_codes(const I* q, const F* x, int width, uint8_t* codes) {
     for (int i = 0; i < count; ++i) x[i] = with_sign(__builtin_convertvector(q[i], F) * scale, x[i]) + 0.0f;
 }
 
-// The same up to the block's largest magnitude, which it returns.
+// Calls round_evenly with the block's largest magnitude, and returns the bits of that.
 inline uint32_t round_block(F (&x)[NEAREST_BLOCK / W], int width, uint8_t* codes, uint16_t* scale_bits) {
     const uint32_t top = top_of(x);
     round_evenly(x, top, width, codes, scale_bits);
     return top;
 }
 
-// The same for a rotated block, with four levels.
-[[gnu::always_inline]] inline uint32_t round_to_two_bits(F (&x)[ROTATED_BLOCK / W], uint8_t* codes,
+// Encodes a rotated block with four levels, and overwrites it with its decoded values. Returns its largest magnitude.
+[[gnu::always_inline]] inline uint32_t round_to_two_bits(F (&x)[VECTORS], uint8_t* codes,
                                                          uint16_t* scale_bits) {
-    constexpr int count = ROTATED_BLOCK / W;
+    constexpr int count = VECTORS;
     const uint32_t top = top_of(x);
     if (top >= ROUNDING_LIMIT) return top;
     I q[count] = {};
@@ -170,35 +186,6 @@ inline uint32_t round_block(F (&x)[NEAREST_BLOCK / W], int width, uint8_t* codes
     return top;
 }
 
-// Adds the magnitudes of every `step`-th vector, in the order of adding the second half to the first again and again.
-template <int step = 1>
-[[gnu::always_inline]] inline F magnitudes_by_halves(const F* x) {
-    if constexpr (step == ROTATED_BLOCK / W)
-        return float_of(magnitude(*x));
-    else
-        return magnitudes_by_halves<2 * step>(x) + magnitudes_by_halves<2 * step>(x + step);
-}
-
-// The same with only the signs. The mean magnitude takes the place of the largest.
-[[gnu::always_inline]] inline uint32_t round_to_signs(F (&x)[ROTATED_BLOCK / W], uint8_t* codes, uint16_t* scale_bits) {
-    F sum = magnitudes_by_halves(x);
-#pragma GCC unroll 4
-    for (int distance = W / 2; distance; distance /= 2) sum += exchanged(sum, distance);
-    const uint32_t mean = key_of(sum[0] * (1.0f / ROTATED_BLOCK));
-    *scale_bits = mean < LEAST_SENT ? 0 : static_cast<uint16_t>((mean + 0x8000) >> 16);
-    const F scale = F{} + float_of(uint32_t{*scale_bits} << 16);
-    constexpr int together = W < 8 ? 2 : 1;  // the vectors whose signs fill whole bytes
-#pragma GCC unroll 32
-    for (int i = 0; i < ROTATED_BLOCK / W; i += together) {
-        uint32_t word = 0;
-        for (int j = 0; j < together; ++j) word |= negative(x[i + j]) << j * W;
-        __builtin_memcpy(codes + i * W / 8, &word, together * W / 8);
-    }
-#pragma GCC unroll 32
-    for (F& one : x) one = with_sign(scale, one) + 0.0f;
-    return mean;
-}
-
 // A `fixed` width other than 0 lets the compiler drop the other ways to pack.
 template <int size, int fixed>
 uint32_t round_whole(const float* g, const float* e, float* residual, int64_t n, int given, uint8_t* codes,
@@ -216,8 +203,7 @@ uint32_t round_whole(const float* g, const float* e, float* residual, int64_t n,
         uint32_t top;
         if constexpr (size == ROTATED_BLOCK) {
             rotate(x, factors);
-            top = fixed == 1 ? round_to_signs(x, codes + at / 8, scales + at / size)
-                             : round_to_two_bits(x, codes + at / 4, scales + at / size);
+            top = round_to_two_bits(x, codes + at / 4, scales + at / size);
             if (residual) rotate_back(x, factors);
         } else
             top = round_block(x, width, codes + at / 8 * width, scales + at / size);
@@ -229,12 +215,14 @@ uint32_t round_whole(const float* g, const float* e, float* residual, int64_t n,
 }
 
 #include "geometric_levels.inl"
+#include "rotated_signs.inl"
 
 uint32_t round_nearest(const float* g, const float* e, float* residual, int64_t n, int width, bool adaptive,
                        uint32_t key, uint8_t* codes, uint16_t* scales) {
     const Factors factors(key);
+    const auto signs = e ? encode_rotated_signs<true> : encode_rotated_signs<false>;
     const auto whole = [&](auto... given) {
-        return width == 1               ? round_whole<ROTATED_BLOCK, 1>(given..., factors)
+        return width == 1               ? signs(given..., factors)
                : width == 2             ? round_whole<ROTATED_BLOCK, 2>(given..., factors)
                : width == 4 && adaptive ? round_adaptive<4>(given...)
                : width == 4             ? round_whole<NEAREST_BLOCK, 4>(given..., factors)
@@ -280,24 +268,24 @@ inline void add_levels(F (&sum)[NEAREST_BLOCK / W], const uint8_t* codes, const 
     }
 }
 
-// The same for 1 or 2 bits. The codes of a vector fit into one word, of which each lane shifts its own to the top.
-template <int width>
-[[gnu::always_inline]] inline void add_rotated_levels(F (&sum)[ROTATED_BLOCK / W], const uint8_t* codes,
-                                                      uint16_t scale, float share) {
+// Adds a rotated block of 2-bit codes times `share` to `sum`. The codes of a vector fit into one word, of which each
+// lane shifts its own to the top.
+[[gnu::always_inline]] inline void add_two_bits(F (&sum)[VECTORS], const uint8_t* codes, uint16_t scale, float share) {
+    constexpr int width = 2;
     const float step = float_of(uint32_t{scale} << 16) * share;
 #pragma GCC unroll 32
-    for (int i = 0; i < ROTATED_BLOCK / W; ++i) {
+    for (int i = 0; i < VECTORS; ++i) {
         uint32_t word = 0;
         const int first = i * W * width;  // the vector's first bit
         __builtin_memcpy(&word, codes + first / 32 * 4, 4);
         const U code = (U{} + word) << (U)(32 - first % 32 - width * (lane_numbers() + 1));
-        const F size = width == 2 ? ((I)(code << 1) < 0 ? F{} + 3 * step : F{} + step) : F{} + step;
+        const F size = (I)(code << 1) < 0 ? F{} + 3 * step : F{} + step;
         sum[i] += float_of(bits_of(size) ^ ((I)code & INT32_MIN));
     }
 }
 
 // Writes n elements from `first` on, which are whole blocks. `base` and `out` point to the first of them.
-template <int size, int rotated_width = 0>
+template <int size>
 void sum_whole(const RoundedTerms& given, int64_t first, int64_t n, const float* base, float* out, bool streams) {
     const RoundedTerms terms = given;  // a copy that no store can alias
     const Factors factors(terms.key);
@@ -313,7 +301,7 @@ void sum_whole(const RoundedTerms& given, int64_t first, int64_t n, const float*
         for (int64_t row = 0, block = (first + at) / size; row < terms.count; ++row, block += terms.blocks) {
             const float share = terms.shares ? terms.shares[row] : 1;
             if constexpr (size == ROTATED_BLOCK)
-                add_rotated_levels<rotated_width>(sum, terms.codes + block * bytes, terms.scales[block], share);
+                add_two_bits(sum, terms.codes + block * bytes, terms.scales[block], share);
             else
                 add_levels(sum, terms.codes + block * bytes, end, width, places, terms.scales[block], share);
         }
@@ -329,8 +317,8 @@ void sum_whole(const RoundedTerms& given, int64_t first, int64_t n, const float*
 }
 
 void sum_rounded(const RoundedTerms& terms, int64_t first, int64_t n, const float* base, float* out, bool streams) {
-    const auto whole = terms.width == 1   ? sum_whole<ROTATED_BLOCK, 1>
-                       : terms.width == 2 ? sum_whole<ROTATED_BLOCK, 2>
+    const auto whole = terms.width == 1   ? sum_rotated_signs
+                       : terms.width == 2 ? sum_whole<ROTATED_BLOCK>
                                           : sum_whole<NEAREST_BLOCK>;
     const int64_t size = rounding_block(terms.width), rest = n % size, done = n - rest;
     whole(terms, first, done, base, out, streams);
