@@ -7,7 +7,7 @@ from torch import Tensor
 
 from hpc_fl.collectives.messages import PendingPayload, room_for
 from hpc_fl.collectives.residual import Piece, Residual
-from hpc_fl.comm.transport import Transport
+from hpc_fl.collectives.sharded_path import ShardedCall
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.errors import NotFiniteError
 
@@ -22,26 +22,22 @@ class PieceCoder:
     """Computes the messages of one call of a sharded reduction. Pieces are ranges of ``x``.
 
     Attributes:
-        transport: The ranks.
+        job: The call, whose buffer :meth:`decode` overwrites.
         codec: The codec.
-        number: The call's number.
-        x: The buffer, which :meth:`decode` overwrites.
-        residual: The error feedback of ``x``, if any.
-        sums: The memory for the sums of the own shard.
-        sums_residual: The error feedback of the sums, if any.
-        first: The position of the own shard in ``x``.
         add_up: Sums a piece.
     """
 
-    transport: Transport
+    job: ShardedCall
     codec: Codec
-    number: int
-    x: Tensor
-    residual: Residual | None
-    sums: Tensor
-    sums_residual: Residual | None
-    first: int
     add_up: AddUp
+
+    def __post_init__(self) -> None:
+        self.x = self.job.x
+        self.transport = self.job.transport
+        self.sums = self.job.begin_sums()
+        """The memory for the sums of the own shard."""
+        self.first = self.job.shards.start(self.transport.rank)
+        """The position of the own shard in ``x``."""
 
     def expect(self, source: int, piece: Piece) -> PendingPayload:
         """Post the receive of a piece: a term of the own shard, or the sum of another shard."""
@@ -49,7 +45,7 @@ class PieceCoder:
 
     def encode(self, piece: Piece) -> Payload | None:
         """Return the payload of a piece of the buffer, or None if the piece is not finite."""
-        return self._encode(self.residual, self.x, piece, phase=0)
+        return self._encode(self.job.residual, self.x, piece, phase=0)
 
     def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
         """Return the payload of the weighted sum of an own piece, or None if the sum is not finite.
@@ -58,7 +54,7 @@ class PieceCoder:
         """
         local = piece.shifted(-self.first)
         self.add_up(self.codec, piece.of(self.x), found, shares, local.of(self.sums))
-        return self._encode(self.sums_residual, self.sums, local, phase=1)
+        return self._encode(self.job.sums_residual, self.sums, local, phase=1)
 
     def decode(self, payload: Payload, piece: Piece) -> None:
         """Overwrite a piece of the buffer with its decoded sum."""
@@ -66,7 +62,9 @@ class PieceCoder:
 
     def _encode(self, residual: Residual | None, x: Tensor, piece: Piece, phase: int) -> Payload | None:
         # Each rank, phase and piece needs its own random stream.
-        codec = self.codec.at(self.number, (2 * self.transport.rank + phase) * x.numel() + piece.start)
+        codec = self.codec.at(
+            self.job.call.number, (2 * self.transport.rank + phase) * x.numel() + piece.start
+        )
         try:
             return codec.encode(piece.of(x)) if residual is None else residual.encode(codec, x, piece)
         except NotFiniteError:

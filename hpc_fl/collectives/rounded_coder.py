@@ -26,7 +26,7 @@ class RoundedCoder(PieceCoder):
             return super().encode_sum(piece, found, shares)
         local, share, parts = piece.shifted(-self.first), shares[self.transport.rank], []
         own, sums = as_array(piece.of(self.x)), as_array(local.of(self.sums))
-        form = self.codec.at(self.number, 0).nearest
+        form = self.codec.at(self.job.call.number, 0).nearest
         for rank, payload in terms:
             with sent_by(rank):
                 require_id(payload, self.codec.id, self.codec.name)
@@ -36,4 +36,4 @@ class RoundedCoder(PieceCoder):
         weights = move_like(np.array([shares[rank] for rank, _ in terms], np.float32), sums)
         base = own if share else None
         backend_of(sums).sum_rounded(codes, scales, weights, form.width, 1.0, base, share, sums, form.key)
-        return self._encode(self.sums_residual, self.sums, local, phase=1)
+        return self._encode(self.job.sums_residual, self.sums, local, phase=1)

@@ -152,22 +152,28 @@ class RowLink:
             NotFiniteError: On all ranks, if the sum overflows and the call is not optimistic.
         """
         result, overflowed = yield from add_up(self._call.shares())
+        if left_out := self.excluded(failed, overflowed):
+            result, overflowed = yield from add_up(self._call.shares(left_out))
+            self.require_no_overflow(overflowed)
+        return result, left_out
+
+    def excluded(self, failed: Tensor, overflowed: Tensor) -> tuple[int, ...]:
+        """Read the flags of a first sum, as in :meth:`conclude`. An optimistic call only keeps them."""
         if self._call.checks is not None:
             self.checks.flags += [failed, overflowed]
-            return result, ()
+            return ()
         self.checks.wait()
         flags = np.array(torch.cat([failed, overflowed.to(failed.device)]).tolist(), bool)
-        left_out, is_too_large = (
-            tuple(np.flatnonzero(flags[: self.size]).tolist()),
-            bool(flags[self.size :].any()),
-        )
-        if left_out:
-            result, overflowed = yield from add_up(self._call.shares(left_out))
-            self.checks.wait()
-            is_too_large = bool(overflowed.any())
-        if is_too_large:
+        left_out = tuple(np.flatnonzero(flags[: self.size]).tolist())
+        if not left_out and flags[self.size :].any():
             raise sum_overflow_error()
-        return result, left_out
+        return left_out
+
+    def require_no_overflow(self, overflowed: Tensor) -> None:
+        """Wait for the flags of a repeated sum, and raise NotFiniteError if one is set."""
+        self.checks.wait()
+        if overflowed.any():
+            raise sum_overflow_error()
 
     def move_values(self, kind: Kind, rows: Tensor) -> Phases[Tensor]:
         """:meth:`move` rows of any dtype, and count their bytes."""

@@ -10,9 +10,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpc_fl.collectives.call import CollectiveCall
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.residual import RESIDUAL, Residual
+from hpc_fl.collectives.sharded_path import ShardedCall
+from hpc_fl.comm.group import GroupTransport
 from hpc_fl.core.multidevice import MultiDeviceTensor, layout_of
 
 SERVER: Final = "server"
@@ -45,6 +48,37 @@ class ShardedState(Compressed):
         for residual in filter(None, (self._residual, self._server)):
             residual.apart = apart
 
+    def _begin_call(self, x: Tensor) -> None:
+        """Cut the buffer into shards, and prepare the memory of its residual."""
+        self._shards = self._cut(x.numel())
+        if self._residual is None:
+            return
+        own = self._shards.shard(self._transport.rank)
+        is_split = isinstance(x, MultiDeviceTensor)
+        is_lean = is_split or self.disposable or isinstance(self._transport, GroupTransport)
+        if is_lean and not self.encodes_own:
+            # The devices of the own shard hold its sums and their residual instead. Every element then costs
+            # two floats on its own device, wherever the shard lies.
+            self._residual.omit(own)
+        self._residual.install(x)
+        if not self.encodes_own:
+            self._residual.reclaim(own)
+
+    def _job(self, x: Tensor, call: CollectiveCall) -> ShardedCall:
+        """Return what a path needs of this state for one call."""
+        return ShardedCall(
+            transport=self._transport,
+            ledger=self.ledger,
+            call=call,
+            x=x,
+            shards=self._shards,
+            residual=self._residual,
+            sums_residual=self._server,
+            encodes_own=self.encodes_own,
+            begin_sums=partial(self._begin_sums, x),
+            write=self._write,
+        )
+
     def _allocate_sums(self, x: Tensor) -> Tensor:
         """Return the buffer for the sums of the own shard, on the devices of that shard of ``x``."""
         shard, sums = self._shards.shard(self._transport.rank), self._sums
@@ -58,10 +92,12 @@ class ShardedState(Compressed):
             self._sums = torch.empty_like(shard.of(x))
         return self._sums
 
-    def _begin_sums(self, sums: Tensor) -> None:
+    def _begin_sums(self, x: Tensor) -> Tensor:
+        sums = self._allocate_sums(x)
         if self._server is not None:
             self._server.begin(sums, over=True)
             self._server.install(sums)
+        return sums
 
     def _commit_sums(self) -> None:
         """Keep the residual of the encoded sums, and reuse the previous one's memory for the next sums."""

@@ -52,6 +52,7 @@ class SignCoder(PieceCoder):
     messages: SignMessages
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._array, self._kernels = self.x.numpy(), backend_of(self.x)
         self._shard = range(self.first, self.first + self.sums.numel())
 
@@ -60,10 +61,10 @@ class SignCoder(PieceCoder):
         return PendingPayload.expect_frame(self.transport, source, frame)
 
     def encode(self, piece: Piece) -> Payload | None:
-        return self._compress(self.residual, piece, piece, ())
+        return self._compress(self.job.residual, piece, piece, ())
 
     def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
-        share, residual = shares[self.transport.rank], self.sums_residual
+        share, residual = shares[self.transport.rank], self.job.sums_residual
         terms = [(rank, one) for rank, one in sorted(found.items()) if one is not None and shares[rank] > 0]
         # The fused kernel covers the usual case: a term of this rank's own, others to add to it, and a
         # residual in the form that the kernel itself has stored.

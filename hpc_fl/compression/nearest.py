@@ -47,12 +47,18 @@ class Nearest(NamedTuple):
         blocks, code_bytes = nearest_sizes(payload.n, self.width)
         site = validation_site(payload, like)
         scales, codes = validated_parts(payload, site, ("uint16", blocks), ("uint8", code_bytes))
+        self.require_scales(scales, payload)
+        return list(move_all_like([scales, codes], like))
+
+    def require_scales(self, scales: Array, payload: Payload) -> None:
+        """Raise WireError if a scale of the payload would not decode to finite values."""
         sizes = scales
         if self.width in STEP_UNITS:  # A geometric scale has the sign bit, and the spacing in its last bits.
             sizes = scales - (scales >> 15) * (scales & (GEOMETRIC | SPACINGS - 1))
         # The bits of negative and non-finite scales are larger still.
-        require(not blocks or int(sizes.max()) <= LARGEST_SCALE, payload, "a scale is negative or too large")
-        return list(move_all_like([scales, codes], like))
+        require(
+            not scales.size or int(sizes.max()) <= LARGEST_SCALE, payload, "a scale is negative or too large"
+        )
 
     def read(self, payload: Payload, like: Array) -> Reading:
         """Return :meth:`Codec.read` of the payload."""

@@ -12,7 +12,7 @@ All integers are little-endian; the checksum covers all but its own field, which
 """
 
 import struct
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Self
 
 import numpy as np
@@ -143,6 +143,12 @@ class Frame(Payload):
             memory.data[: len(wire)], _HEADER.size + 8 * len(payload.meta), len(payload.parts), start
         )
         return cls(payload.codec, payload.n, parts, payload.meta, memory=memory, size=len(wire), head=head)
+
+    def with_meta(self, meta: tuple[int, ...]) -> Self:
+        """Return a frame on the same memory, with as many other numbers as its meta."""
+        packed = _pack_meta(meta)
+        head = self.head[: _HEADER.size] + packed + self.head[_HEADER.size + len(packed) :]
+        return replace(self, meta=meta, head=head)
 
     def message(self) -> NDArray[np.uint8]:
         """Return the message with the checksum of the current parts, without copying them."""

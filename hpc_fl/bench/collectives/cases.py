@@ -143,7 +143,7 @@ CASES: Final[Mapping[str, Case]] = {
         formula=lambda n, ranks: 2 * (ranks - 1) * (-(-n // (8 * ranks)) + 4),
     ),
     "onebit blocks": _reduction(OneBit(block=SIGN_BLOCK)),
-    "onebit rotated": _reduction(OneBit.rotated(), slow={"onebit blocks": 0.8}),
+    "onebit rotated": _reduction(OneBit.rotated(), lab={"onebit": 1.3}, slow={"onebit blocks": 0.8}),
     "vote": _reduction(SignSGD()),
     "topk 1%": _reduction(
         TopK(ratio=0.01),

@@ -79,7 +79,8 @@ class _Scheme:
         if floor := self.found.get(floor_name(timing.name)):
             yield self._compare(FLOOR, floor.seconds + (self._limit or 0.0))
         # A target may also name another scheme, or a baseline that only this scheme has.
-        for name in self.found.keys() & {*self.case.local, *self.case.medium, *self.case.slow} - {*PEERS}:
+        named = {*self.case.lab, *self.case.local, *self.case.medium, *self.case.slow}
+        for name in self.found.keys() & named - {*PEERS}:
             yield self._compare(name, self.found[name].seconds)
         if self._break_even_gbit is not None:
             wanted = self.case.break_even if timing.n >= LONG else None

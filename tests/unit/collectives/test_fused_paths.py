@@ -7,6 +7,8 @@ import torch
 from hpc_fl.collectives import DenseAllreduce, Halves, HierarchicalAllreduce, Ring, reduction
 from hpc_fl.collectives.dense import chunked
 from hpc_fl.collectives.dense.shared_mean import SharedMean
+from hpc_fl.collectives.rotated_coder import RotatedCoder
+from hpc_fl.collectives.rounded_coder import RoundedCoder
 from hpc_fl.collectives.sign_coder import SignCoder
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.compression import BF16, FP16, Chunks, OneBit, Payload, QTopK, SignSGD, TopK
@@ -67,6 +69,30 @@ def test_fused_one_bit_equals_the_general_path(monkeypatch, size, n, block, opti
     assert not fused
     assert run_ranks(size, lambda t: history(t, n, OneBit(block=block), **options)) == expected
     assert fused
+
+
+@pytest.mark.parametrize(("size", "n"), [(2, 5), (2, 20_011), (3, 1003), (4, 7777)])
+@pytest.mark.parametrize(
+    "options", [{}, {"decay": 0.5, "mean": False}, {"feedback": False}, {"servers": 1}, {"deferred": True}]
+)
+def test_rotated_one_bit_in_reused_messages_equals_the_general_path(monkeypatch, size, n, options):
+    monkeypatch.setattr("hpc_fl.collectives.ownership._PIECE", 2000)
+    direct = count_calls(monkeypatch, RotatedCoder, "decode")
+    found = run_ranks(size, lambda t: history(t, n, OneBit.rotated(), **options))
+    assert direct
+    monkeypatch.setattr("hpc_fl.collectives.sharded.RotatedCoder", lambda *given: RoundedCoder(*given[:-1]))
+    assert run_ranks(size, lambda t: history(t, n, OneBit.rotated(), **options)) == found
+
+
+@pytest.mark.parametrize(("key", "scale", "named"), [(1, 0, "expected format"), (0, 0x7FC0, "too large")])
+def test_rotated_one_bit_refuses_another_rotation_or_an_invalid_scale(monkeypatch, key, scale, named):
+    codec, honest = OneBit.rotated(), RotatedCoder.encode
+    forged = Payload(codec.id, 256, (np.full(1, scale, np.uint16), np.zeros(32, np.uint8)), (1, key))
+    monkeypatch.setattr(
+        RotatedCoder, "encode", lambda c, piece: forged if c.transport.rank else honest(c, piece)
+    )
+    with pytest.raises(WireError, match=f"message of rank 1: .*{named}"):
+        run_ranks(2, lambda transport: reduction(transport, codec).allreduce(torch.ones(512), round_=0))
 
 
 @pytest.mark.parametrize("size", [2, 3])

@@ -68,7 +68,7 @@ def test_rows_give_the_results_of_a_message_per_piece(codec, monkeypatch):
     monkeypatch.setattr(ownership, "_PIECE", 100)
     expected = run_ranks(4, work)
     monkeypatch.setattr(plan, "FEW_RANKS", 1)
-    monkeypatch.setattr(Sharded, "_reduce_piecewise", None)
+    monkeypatch.setattr(Sharded, "_piece_coder", None)
     torch.testing.assert_close(run_ranks(4, work), expected)
 
 

@@ -1,0 +1,110 @@
+"""The pieces of a sharded reduction with rotated 1-bit in host memory.
+
+The messages and residuals are bitwise those of :class:`RoundedCoder`. Each kernel evicts the interpreter from
+the cache, which makes the Python between two kernels several times slower. This coder therefore calls the
+kernels directly, on messages that are reused in every call and need no parsing.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from hpc_fl.collectives.messages import PendingPayload, sent_by
+from hpc_fl.collectives.piece_coder import Found
+from hpc_fl.collectives.residual import Piece, Residual
+from hpc_fl.collectives.rounded_coder import RoundedCoder
+from hpc_fl.compression import Payload, RotatedOneBit
+from hpc_fl.compression.backends import Array, backend_of
+from hpc_fl.compression.nearest_blocks import nearest_sizes
+from hpc_fl.compression.payload import Frame
+from hpc_fl.errors import NotFiniteError
+
+Frames = dict[tuple[Piece, int | None], Frame]
+"""The message of each piece. Each other rank's term of an own piece has one too, under that rank."""
+
+
+@dataclass
+class RotatedCoder(RoundedCoder):
+    """A :class:`RoundedCoder` for :class:`RotatedOneBit` and a buffer in host memory.
+
+    Attributes:
+        frames: The memory of the messages. The sum of another rank's piece arrives in the memory from which
+            that piece was sent, so the sends of the first phase must be complete by then.
+    """
+
+    frames: Frames
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        assert isinstance(self.codec, RotatedOneBit)
+        self._form = self.codec.at(self.job.call.number, 0).nearest
+        self._kernels = backend_of(self.x)
+        self._array = self.x.numpy()
+        self._sums = self.sums.numpy()
+        for key, frame in self.frames.items():  # A message names its round's rotation.
+            self.frames[key] = frame.with_meta(self._form.meta)
+
+    def expect(self, source: int, piece: Piece) -> PendingPayload:
+        is_own = self.first <= piece.start < self.first + len(self._sums)
+        return PendingPayload.expect_frame(
+            self.transport, source, self._frame(piece, source if is_own else None)
+        )
+
+    def encode(self, piece: Piece) -> Payload | None:
+        return self._compress(self._array, piece, self.job.residual, self._frame(piece))
+
+    def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
+        share = shares[self.transport.rank]
+        residual = self.job.sums_residual
+        terms = [(rank, one) for rank, one in sorted(found.items()) if one is not None and shares[rank] > 0]
+        if share == 0 or not terms or (residual is not None and residual.is_restored):
+            return super().encode_sum(piece, found, shares)
+        for rank, payload in terms:
+            with sent_by(rank):
+                self._validate(payload)
+        scales = np.array([payload.parts[0] for _, payload in terms])
+        codes = np.array([payload.parts[1] for _, payload in terms])
+        weights = np.array([shares[rank] for rank, _ in terms], np.float32)
+        local = piece.shifted(-self.first)
+        own = self._array[piece.start : piece.stop]
+        total = self._sums[local.start : local.stop]
+        self._kernels.sum_rounded(codes, scales, weights, 1, 1.0, own, share, total, self._form.key)
+        return self._compress(self._sums, local, residual, self._frame(piece))
+
+    def decode(self, payload: Payload, piece: Piece) -> None:
+        self._validate(payload)
+        scales, codes = payload.parts
+        out = self._array[piece.start : piece.stop]
+        self._kernels.sum_rounded(codes[None], scales[None], None, 1, 1.0, None, 0.0, out, self._form.key)
+
+    def _compress(self, values: Array, piece: Piece, residual: Residual | None, frame: Frame) -> Frame | None:
+        """Encode a piece of ``values`` into ``frame``, or return None if it is not finite."""
+        old = new = None
+        if residual is not None:
+            old, _, new = residual.on_host(piece)
+        scales, codes = frame.parts
+        try:
+            self._kernels.add_rounded(
+                values[piece.start : piece.stop], old, new, 1, codes, scales, False, self._form.key
+            )
+        except NotFiniteError:
+            return None
+        if residual is not None:
+            residual.keep(self.codec, piece, {})
+        return frame
+
+    def _validate(self, payload: Payload) -> None:
+        if isinstance(payload, Frame):  # Its header has been compared with the expected one.
+            self._form.require_scales(payload.parts[0], payload)
+        else:
+            self._form.parts(payload, self._array)
+
+    def _frame(self, piece: Piece, source: int | None = None) -> Frame:
+        if (piece, source) not in self.frames:
+            blocks, code_bytes = nearest_sizes(len(piece), 1)
+            parts = np.zeros(blocks, np.uint16), np.zeros(code_bytes, np.uint8)
+            self.frames[piece, source] = Frame.like(
+                Payload(self.codec.id, len(piece), parts, self._form.meta)
+            )
+        return self.frames[piece, source]

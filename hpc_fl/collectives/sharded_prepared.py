@@ -1,0 +1,51 @@
+"""The sharded reduction by rows as a fixed list of launches, which a GPU bucket repeats in every step."""
+
+from hpc_fl.collectives.prepared import Phase, Prepared, Workspace, prepare_phases
+from hpc_fl.collectives.residual import Piece
+from hpc_fl.collectives.row_coders import RoundedRows, RowCoder, SignRows, Terms
+from hpc_fl.collectives.rows import Contributions, Rows
+from hpc_fl.collectives.sharded_path import ShardedCall
+from hpc_fl.collectives.sharded_rows import own_and_others
+from hpc_fl.comm.group import GroupTransport
+from hpc_fl.compression.backends.prepared import Launch
+
+
+def prepare_rows(
+    job: ShardedCall, coder: RowCoder, workspace: Workspace, *, deferred: bool
+) -> Prepared | None:
+    """Return the launches of an optimistic call, or None if its residuals have no fixed memory yet."""
+    transport = job.transport
+    x = job.x
+    if not isinstance(transport, GroupTransport) or not isinstance(coder, RoundedRows | SignRows):
+        return None
+    if job.residual is None or job.sums_residual is None:
+        return None
+    own, runs = own_and_others(transport.rank, coder.width, x.numel())
+    runs = list(filter(len, runs))
+    residuals = [one for run in runs if (one := job.residual.fixed(x, run)) is not None]
+    if not len(own):
+        return None
+    sums_residual = job.sums_residual.fixed(own.of(x), Piece(0, len(own)))
+    if sums_residual is None or len(residuals) < len(runs):
+        return None
+
+    kernels = workspace.kernels
+    sent = coder.blank(transport.size, x.device)
+    received = coder.blank(transport.size, x.device)
+    own_sum = coder.blank(1, x.device)
+
+    encode: list[Launch] = []
+    for run, residual in zip(runs, residuals, strict=True):
+        encode += coder.prepare_encode(kernels, run.of(x), residual, coder.rows_of(run, sent))
+    scatter = Phase(encode, "alltoall", sent, received)
+
+    shares = job.call.shares()
+    others = Contributions().of(Rows(received, kernels.flag), shares, transport.rank)
+    terms = Terms(own.of(x), shares[transport.rank], *others)
+    # The received rows are dead once they are summed, so they then take the sums of all shards.
+    gather = Phase(coder.prepare_sum(kernels, terms, sums_residual, own_sum), "allgather", own_sum, received)
+
+    decode = coder.prepare_decode(kernels, received, x)
+    return prepare_phases(
+        transport, job.ledger, [scatter, gather], [*residuals, sums_residual], write=decode, deferred=deferred
+    )

@@ -1,0 +1,84 @@
+"""The sharded reduction with one collective for each phase, in which row r of a table holds shard r."""
+
+from functools import partial
+
+from hpc_fl.collectives.residual import Piece
+from hpc_fl.collectives.row_coders import RowCoder, Terms
+from hpc_fl.collectives.rows import Contributions, RowLink, Rows, attempt, not_finite, rows_device
+from hpc_fl.collectives.sharded_path import ShardedCall, ShardedPath
+from hpc_fl.comm.phases import Phases
+
+
+def own_and_others(rank: int, width: int, n: int) -> tuple[Piece, list[Piece]]:
+    """Return a rank's shard, and the runs of shards before and after it."""
+    own = Piece(min(rank * width, n), min((rank + 1) * width, n))
+    return own, [Piece(0, own.start), Piece(own.stop, n)]
+
+
+class RowPath(ShardedPath):
+    """Encodes all shards at once. Each row is sent with a flag for a NaN, which stays on the device.
+
+    The sums are sent before the host reads these flags, so that it waits for the GPU only once.
+
+    Args:
+        job: The call.
+        coder: Encodes, sums and decodes whole rows.
+        contributions: Chooses the rows of a sum, and keeps their shares on the device between calls.
+    """
+
+    _terms: Rows
+    """Each rank's encoded term of the own shard."""
+    _sums: Rows
+    """Each owner's encoded sum."""
+
+    def __init__(self, job: ShardedCall, coder: RowCoder, contributions: Contributions) -> None:
+        self._job = job
+        self._coder = coder
+        self._contributions = contributions
+        self._link = RowLink(job.transport, job.ledger, job.call)
+        self._device = rows_device(job.x)
+        self._own, self._others = own_and_others(self._link.rank, coder.width, job.x.numel())
+        # One allocation serves both phases: P rows to send, and one more for the encoded sum.
+        self._memory = coder.blank(self._link.size + 1, self._device)
+        self._has_summed = False
+
+    def scatter(self) -> Phases[None]:
+        job = self._job
+        if not job.takes_part:
+            runs = []
+        elif job.encodes_own:
+            runs = [Piece(0, job.x.numel())]
+        else:
+            runs = self._others
+        rows = [part[:-1] for part in self._memory]
+        failed = attempt(job.x, partial(self._coder.encode, job.x, runs, job.residual, rows))
+        # An optimistic call sees a NaN of the own shard in its sum.
+        if job.takes_part and not job.encodes_own and job.call.checks is None:
+            failed = failed | not_finite(self._own.of(job.x)).to(self._device)
+        self._terms = yield from self._link.exchange("alltoall", Rows(rows, failed))
+
+    def sum_own_shard(self, shares: list[float]) -> Phases[None]:
+        job = self._job
+        own = self._own.of(job.x)
+        if job.encodes_own:  # The own term is among the rows, so its memory can take the sum.
+            sums = own
+            others = self._contributions.of(self._terms, shares, -1)
+        else:
+            sums = job.begin_sums()
+            others = self._contributions.of(self._terms, shares, self._link.rank)
+        terms = Terms(own, shares[self._link.rank], *others)
+        if self._has_summed:
+            self._memory = self._coder.blank(1, self._device)
+        row = [part[-1:] for part in self._memory]
+        overflowed = attempt(job.x, partial(self._coder.encode_sum, terms, sums, job.sums_residual, row))
+        self._sums = yield from self._link.exchange("allgather", Rows(row, overflowed))
+        if self._has_summed:  # non_finite_ranks has checked only the first sums.
+            self._link.require_no_overflow(self._sums.failed)
+        self._has_summed = True
+
+    def non_finite_ranks(self) -> tuple[int, ...]:
+        return self._link.excluded(self._terms.failed, self._sums.failed)
+
+    def gather(self) -> Phases[None]:
+        self._job.write(partial(self._coder.decode, self._sums.parts, self._job.x))
+        yield from ()  # The sums have arrived already.
