@@ -25,7 +25,8 @@ if TYPE_CHECKING:
         from_torch,
     )
     from hpc_fl.engine.callbacks.base import Callback
-    from hpc_fl.engine.federation import Federation, Outcome
+    from hpc_fl.engine.federation import Federation
+    from hpc_fl.engine.outcome import Outcome
     from hpc_fl.engine.session import Result, train
     from hpc_fl.errors import HpcFlError
     from hpc_fl.models.int8 import load_weights
@@ -56,7 +57,8 @@ _NAMES: Final = {
     ),
     "errors": ("HpcFlError",),
     "engine.callbacks.base": ("Callback",),
-    "engine.federation": ("Federation", "Outcome"),
+    "engine.federation": ("Federation",),
+    "engine.outcome": ("Outcome",),
     "core.flat": ("FlatModel",),
     "models.int8": ("load_weights",),
     "engine.session": ("Result", "train"),

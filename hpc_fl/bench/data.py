@@ -83,7 +83,7 @@ def time_rounds(workers: int, samples: int, rounds: int) -> tuple[float, float, 
         federation.begin()
 
         def ours() -> None:
-            federation.report(*federation.step(), None)
+            federation.report(*federation.train_round(), None)
 
         def theirs() -> float:
             plain.plan()  # Untimed, although a sampler's work is part of a plain loop too.

@@ -206,7 +206,7 @@ class _RoundComparison:
         torch.set_num_threads(self._threads)
         self._transport.barrier()
         start = time.perf_counter()
-        cohort, mixed = self._federation.step()
+        cohort, mixed = self._federation.train_round()
         self._federation.report(cohort, mixed, None)
         return time.perf_counter() - start
 

@@ -1,4 +1,4 @@
-"""What the names ``onebit`` and ``topk`` mean in each interface.
+"""The meaning of the names ``onebit`` and ``topk`` in each interface.
 
 The rows differ because each interface keeps the results with which it was released. This module imports
 neither NumPy nor torch, so that checking a configuration is fast.

@@ -3,6 +3,8 @@
 The signs of an update itself delay its largest elements for many rounds. A rotation gives every element of a
 block an equal share of the payload, so that about 2/pi of each is sent, whatever the magnitudes are.
 Vargaftik et al.: DRIVE: One-bit Distributed Mean Estimation, NeurIPS 2021.
+
+On a CPU, the backend's ``add_rounded`` runs ``encode_rotated_signs`` of kernels/cpu/rotated_signs.inl.
 """
 
 from dataclasses import dataclass, replace

@@ -142,7 +142,10 @@ class Spec(ValidatedOptions):
 class IdentitySpec(Spec):
     """Uncompressed float32."""
 
-    name, made_by, id, size = "identity", "floats:Identity", 0, "4n"
+    name = "identity"
+    made_by = "floats:Identity"
+    id = 0
+    size = "4n"
     uses_kernels = coarse = False
     linear = sends_float32 = True
     unbiased = contracts = True
@@ -153,8 +156,13 @@ class IdentitySpec(Spec):
 class Fp16Spec(Spec):
     """IEEE half precision, 2 bytes per element."""
 
-    name, made_by, id, size = "fp16", "floats:FP16", 1, "2n"
-    uses_kernels, coarse, half_format = False, False, "fp16"
+    name = "fp16"
+    made_by = "floats:FP16"
+    id = 1
+    size = "2n"
+    uses_kernels = False
+    coarse = False
+    half_format = "fp16"
     collectives = ("halves", "allgather")
     mixers = ("direct", "squeeze")
 
@@ -162,8 +170,13 @@ class Fp16Spec(Spec):
 class Bf16Spec(Spec):
     """bfloat16, 2 bytes per element."""
 
-    name, made_by, id, size = "bf16", "floats:BF16", 2, "2n"
-    uses_kernels, coarse, half_format = False, False, "bf16"
+    name = "bf16"
+    made_by = "floats:BF16"
+    id = 2
+    size = "2n"
+    uses_kernels = False
+    coarse = False
+    half_format = "bf16"
     collectives = ("halves", "allgather")
 
 
@@ -215,7 +228,10 @@ class TopKSpec(SparsitySpec):
     segments: Segments | None = None
     schedule: WarmUp | None = None
 
-    name, made_by, id, size = "topk", "sparse:TopK", 3, "4k + I(k)"
+    name = "topk"
+    made_by = "sparse:TopK"
+    id = 3
+    size = "4k + I(k)"
     prefers_two_levels = True
     gossip_ratio = GOSSIP_RATIO  # The usual ratio loses several points of accuracy.
     collectives = ("sparse", "allgather")
@@ -230,7 +246,10 @@ class RandomKSpec(SparsitySpec):
 
     unbiased: bool = False
 
-    name, made_by, id, size = "randomk", "randomk:RandomK", 4, "4k"
+    name = "randomk"
+    made_by = "randomk:RandomK"
+    id = 4
+    size = "4k"
     linear = True
     collectives = ("linear", "allgather")
 
@@ -253,8 +272,14 @@ class ThresholdSpec(Spec):
 
     eps: NotNegative
 
-    name, made_by, id, size = "threshold", "sparse:Threshold", 5, "4k + I(k)"
-    selects, lossy, coarse, has_known_size = True, True, True, False
+    name = "threshold"
+    made_by = "sparse:Threshold"
+    id = 5
+    size = "4k + I(k)"
+    selects = True
+    lossy = True
+    coarse = True
+    has_known_size = False
     collectives = ("sparse", "allgather")
     mixers = ("squeeze",)
 
@@ -269,7 +294,10 @@ class OneBitSpec(Spec):
     segments: Segments | None = None
     block: Annotated[int, Field(ge=1, lt=2**31)] | None = None
 
-    name, made_by, id, size = "onebit", "signs:OneBit", 6, "ceil(n/8) + 4S"
+    name = "onebit"
+    made_by = "signs:OneBit"
+    id = 6
+    size = "ceil(n/8) + 4S"
     lossy = coarse = scales_signs = has_rotated_form = prefers_two_levels = True
 
     def __post_init__(self) -> None:
@@ -286,7 +314,10 @@ class OneBitSpec(Spec):
 class RotatedOneBitSpec(Spec):
     """1-bit compression of randomly rotated blocks. A configuration selects it by ``block: auto``."""
 
-    name, made_by, id, size = OneBitSpec.name, "rotated_signs:RotatedOneBit", 14, "34 ceil(n/256)"
+    name = OneBitSpec.name
+    made_by = "rotated_signs:RotatedOneBit"
+    id = 14
+    size = "34 ceil(n/256)"
     lossy = coarse = scales_signs = prefers_two_levels = rounds_to_nearest = rotates_by_round = True
     grain = ROTATED_BLOCK
 
@@ -297,7 +328,10 @@ class SignSgdSpec(Spec):
 
     scale: Positive = 1.0
 
-    name, made_by, id, size = "signsgd", "signs:SignSGD", 7, "ceil(n/8) + 4"
+    name = "signsgd"
+    made_by = "signs:SignSGD"
+    id = 7
+    size = "ceil(n/8) + 4"
     coarse = True
     collectives = ("vote", "allgather")
     mixers = ()
@@ -317,7 +351,10 @@ class QsgdSpec(Spec):
     block: Annotated[int, Field(ge=8, lt=2**31, multiple_of=8)] = 512
     rounding: Literal["stochastic", "nearest", "adaptive"] = field(default="stochastic", kw_only=True)
 
-    name, made_by, id, size = "qsgd", "qsgd:QSGD", 8, "w ceil(n/8) + 4 ceil(n/B)"
+    name = "qsgd"
+    made_by = "qsgd:QSGD"
+    id = 8
+    size = "w ceil(n/8) + 4 ceil(n/B)"
     coarse = False
 
     def __post_init__(self) -> None:
@@ -367,7 +404,8 @@ class QsgdSpec(Spec):
         return (math.sqrt(1 + min(self.block, n) / levels**2) - 1) / 2 if self.unbiased else 0.0
 
     def contraction(self, n: int) -> float | None:
-        levels, b = (1 << (self.width - 1)) - 1, min(self.block, n)
+        levels = (1 << (self.width - 1)) - 1
+        b = min(self.block, n)
         if self.adapts_levels:  # No error exceeds its element, and the largest of 64 is nearly exact.
             return 1 / 128
         if self.rounds_to_nearest:
@@ -386,7 +424,10 @@ class TernarySpec(SparsitySpec):
 
     schedule: WarmUp | None = None
 
-    name, made_by, id, size = "ternary", "chain:Ternary", 9, "4 + ceil(k/8) + I(k)"
+    name = "ternary"
+    made_by = "chain:Ternary"
+    id = 9
+    size = "4 + ceil(k/8) + I(k)"
 
 
 @dataclass(frozen=True)
@@ -395,7 +436,10 @@ class LowRankSpec(Spec):
 
     rank: Count = 4
 
-    name, made_by, id, size = "lowrank", "lowrank:LowRank", 10, "4r(m + q) a matrix, 4 for each other element"
+    name = "lowrank"
+    made_by = "lowrank:LowRank"
+    id = 10
+    size = "4r(m + q) a matrix, 4 for each other element"
     uses_kernels = False
     lossy = coarse = True
     collectives = ("lowrank", "allgather")
@@ -408,7 +452,10 @@ class ChainSpec(Spec):
     sparsifier: TopKSpec | ThresholdSpec = TopKSpec(ratio=0.01)
     values: Fp16Spec | Bf16Spec | OneBitSpec | SignSgdSpec | QsgdSpec = QsgdSpec()
 
-    name, made_by, id, size = "chain", "chain:Chain", 11, "the values' bytes + I(k)"
+    name = "chain"
+    made_by = "chain:Chain"
+    id = 11
+    size = "the values' bytes + I(k)"
     selects = lossy = coarse = True
 
     def __post_init__(self) -> None:
@@ -438,7 +485,10 @@ class ChunksSpec(Spec):
     keep: Annotated[int, Field(ge=8, le=1024, multiple_of=8)] = 64
     bits: Annotated[int, Field(ge=1, le=8)] = 2
 
-    name, made_by, id, formula = "chunks", "chunks:Chunks", 12, "ceil(bk/8) + 4 ceil(n/C) + R(k)"
+    name = "chunks"
+    made_by = "chunks:Chunks"
+    id = 12
+    formula = "ceil(bk/8) + 4 ceil(n/C) + R(k)"
     selects = lossy = coarse = selects_in_chunks = prefers_two_levels = True
     collectives: ClassVar[tuple[str, ...]] = ("sharded", "allgather", "sparse")
 
@@ -463,7 +513,9 @@ class QTopKSpec(ChunksSpec):
 
     keep: Annotated[int, Field(ge=8, le=1024, multiple_of=8)] = 224
 
-    name, made_by, id = "qtopk", "chunks:QTopK", 13
+    name = "qtopk"
+    made_by = "chunks:QTopK"
+    id = 13
     collectives = ("sparse", "allgather")
 
 

@@ -40,12 +40,6 @@ def known_people(source: Source | None) -> Int64Array | None:
     return getattr(source, "people", None)
 
 
-def people_of(source: Source) -> Int64Array:
-    """Return each row's person (n,). If the source does not say, every row is a person."""
-    people = known_people(source)
-    return np.arange(len(source)) if people is None else people
-
-
 def count_people(*sources: Source) -> int:
     """Return the number of distinct people in the sources of one site."""
     return count_distinct((len(source), known_people(source)) for source in sources)

@@ -65,7 +65,8 @@ def compress(
             such as ``{"name": "lowrank", "rank": 2}``. The codec is applied to each bucket: ``shapes`` and
             ``segments`` are replaced by the bucket's, and ``k`` is shared out in proportion to size. None
             without ``optimizer`` or ``ratio`` sends uncompressed gradients, with DDP's own result. Only
-            ``gradient_as_bucket_view`` with ``zero_grad(set_to_none=False)`` changes its rounding.
+            ``gradient_as_bucket_view`` with ``zero_grad(set_to_none=False)`` changes its rounding. Unlike in
+            ``train``, ``"onebit"`` has one scale and no rotation. ``ratio=0.04`` sends 1-bit in blocks.
         optimizer: The optimiser that trains the module, or a list of them. From a ratio of 1/15, it is left
             alone and may be of any kind, although those that estimate curvature, such as LBFGS, lose
             accuracy. Below that ratio, it must be torch's SGD, Adam or AdamW, and gets a hook that corrects

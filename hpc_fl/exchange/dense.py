@@ -72,17 +72,17 @@ class DenseExchange(Exchange):
     def _add(self, updates: Updates) -> None:
         self.left_out += self._outbox.add(updates)
 
-    def _communicate(self, stop: bool) -> None:
-        self._complete_message(stop)
+    def _communicate(self) -> None:
+        self._complete_message()
         self.collective.allreduce(self._message)
 
-    def _start(self, stop: bool) -> Sequence[Handle]:
-        self._complete_message(stop)
+    def _start(self) -> Sequence[Handle]:
+        self._complete_message()
         return [self.collective.start(self._message)]
 
-    def _complete_message(self, stop: bool) -> None:
+    def _complete_message(self) -> None:
         self._outbox.clear_if_stale()
-        tail = [*self._outbox.sums.tolist(), len(self.left_out), stop]
+        tail = [*self._outbox.sums.tolist(), len(self.left_out), self._asks_stop]
         if self._host_tail is None:
             self._tail.copy_(torch.from_numpy(np.array(tail, dtype=np.float32)))
         else:

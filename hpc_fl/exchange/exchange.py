@@ -73,7 +73,7 @@ class ExchangeResult:
     loss: float
     parties: int
     left_out: tuple[int, ...]
-    stop: bool
+    stop: bool = False
     payload_bytes: int = 0
     plain_bytes: int = 0
     dense_bytes: int
@@ -156,6 +156,7 @@ class Exchange(ABC):
         self.layouts = {**unsplit, **self.layouts}
         self._tracker = DeliveryTracker(self.tracked)
         self._state_before: PartyStates = {}
+        self._asks_stop = False
 
     @property
     def robust(self) -> bool:
@@ -203,9 +204,10 @@ class Exchange(ABC):
         Returns:
             The aggregate.
         """
+        self._asks_stop = stop
         self._gather(updates, round_, total)
         with self.spans("communicate"):
-            self._communicate(stop)
+            self._communicate()
         return self._finish()
 
     def start(
@@ -216,9 +218,10 @@ class Exchange(ABC):
         Raises:
             TransportError: If MPI was initialised without MPI_THREAD_MULTIPLE.
         """
+        self._asks_stop = stop
         self._gather(updates, round_, total)
         with self.spans("communicate"):
-            return PendingExchange(self._start(stop), self._finish)
+            return PendingExchange(self._start(), self._finish)
 
     def phases(
         self, updates: Iterable[Updates], round_: int = 0, *, total: float, stop: bool = False
@@ -227,10 +230,11 @@ class Exchange(ABC):
 
         The arguments are those of :meth:`__call__`. Nothing is sent before the first phase runs.
         """
+        self._asks_stop = stop
         self._gather(updates, round_, total)
 
         def communicate() -> Phases[ExchangeResult]:
-            yield from self._phases(stop)
+            yield from self._phases()
             return self._finish()
 
         return communicate()
@@ -332,19 +336,19 @@ class Exchange(ABC):
     def _add(self, updates: Updates) -> None:
         """Add these parties to the outgoing message, or list them in ``left_out``."""
 
-    def _communicate(self, stop: bool) -> None:
+    def _communicate(self) -> None:
         """Communicate and wait."""
-        complete(self._phases(stop))
+        complete(self._phases())
 
-    def _phases(self, stop: bool) -> Phases[None]:
+    def _phases(self) -> Phases[None]:
         """Communicate, and yield while messages are in flight."""
-        handles = self._start(stop)
+        handles = self._start()
         yield None
         for handle in handles:
             handle.wait()
 
     @abstractmethod
-    def _start(self, stop: bool) -> Sequence[Handle]:
+    def _start(self) -> Sequence[Handle]:
         """Communicate without waiting."""
 
     @abstractmethod

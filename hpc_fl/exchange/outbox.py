@@ -167,7 +167,7 @@ class RoundTotals:
 
 
 def gather_round_totals(
-    transport: Transport, ledger: Ledger, sums: NDArray[np.float64], left_out: int, stop: bool
+    transport: Transport, ledger: Ledger, sums: NDArray[np.float64], left_out: int, stop: bool = False
 ) -> RoundTotals:
     """Gather every rank's totals of a round. Every rank must call this.
 

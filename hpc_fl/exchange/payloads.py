@@ -133,18 +133,18 @@ class PayloadExchange(Exchange):
             self.exact_rows.written_back(rows)  # The rows are the caller's.
         return tuple(payloads)
 
-    def _phases(self, stop: bool) -> Phases[None]:
-        messages = yield from self.collective.phases(*self._pack(stop))
+    def _phases(self) -> Phases[None]:
+        messages = yield from self.collective.phases(*self._pack())
         self._gathering = Gathering(messages, ())
 
-    def _start(self, stop: bool) -> Sequence[Handle]:
-        self._gathering = self.collective.start(*self._pack(stop))
+    def _start(self) -> Sequence[Handle]:
+        self._gathering = self.collective.start(*self._pack())
         return [self._gathering]
 
-    def _pack(self, stop: bool) -> tuple[bytes | bytearray, int]:
+    def _pack(self) -> tuple[bytes | bytearray, int]:
         """Return this rank's message, and the number of its bytes that are payloads."""
         self._outgoing.left_out = self.left_out
-        message, nbytes = self._outgoing.pack(stop), self._outgoing.payload_bytes
+        message, nbytes = self._outgoing.pack(self._asks_stop), self._outgoing.payload_bytes
         self._open(self._round, 1.0)  # This frees the payloads while the message is in flight.
         return message, nbytes
 

@@ -134,10 +134,12 @@ class NoisySumExchange(SumExchange):
         self._counted += compress(updates.party_ids, counted)
         self._loss += float(updates.losses.cpu().numpy()[counted].sum())
 
-    def _communicate(self, stop: bool) -> None:
+    def _communicate(self) -> None:
         mechanism = self._mechanism
         mine = np.array([len(self._counted), self._loss if self.secure is None else 0.0, 0.0], np.float64)
-        self._facts = gather_round_totals(self.transport, self.ledger, mine, len(self.left_out), stop)
+        self._facts = gather_round_totals(
+            self.transport, self.ledger, mine, len(self.left_out), self._asks_stop
+        )
         if self.transport.rank == 0:
             mechanism.record.add(mechanism.event)
         contributors, loss, _ = self._facts.sums.sum(0).tolist()
@@ -263,6 +265,7 @@ class LocalNoiseExchange(Exchange):
         if self.transport.rank == 0:
             self._noise.record.add(self._event)
         self._contributors, self.inner.left_out = 0, []
+        self.inner._asks_stop = self._asks_stop
         self.inner._open(round_, total)
 
     def _choose(self, updates: Updates) -> Updates:
@@ -279,15 +282,15 @@ class LocalNoiseExchange(Exchange):
         losses = torch.where(torch.from_numpy(valid), updates.losses.cpu(), 0.0).to(updates.losses.device)
         self.inner._add(replace(updates, weights=np.ones(len(ids), np.float32), losses=losses))
 
-    def _communicate(self, stop: bool) -> None:
-        self.inner._communicate(stop)
+    def _communicate(self) -> None:
+        self.inner._communicate()
 
-    def _start(self, stop: bool) -> Sequence[Handle]:
-        return self.inner._start(stop)
+    def _start(self) -> Sequence[Handle]:
+        return self.inner._start()
 
     def _result(self) -> ExchangeResult:
         result, mine = self.inner._result(), np.array([self._contributors, 0, 0], np.float64)
-        totals = gather_round_totals(self.transport, self.ledger, mine, len(self.left_out), stop=False)
+        totals = gather_round_totals(self.transport, self.ledger, mine, len(self.left_out))
         failed = gather_party_ids(self.transport, self.left_out) if totals.left_out else ()
         contributors = round(totals.sums[:, 0].sum()) if result.weight > 0 else 0
         return replace(

@@ -1,5 +1,7 @@
 """The exchange that encodes each rank's weighted sum, through a compressed reduction.
 
+A call runs ``_open``, then ``_add`` for each party as it finishes, then ``_communicate`` and ``_result``.
+
 The bytes depend on the buffer and the ranks, not on the parties. The error-feedback residual belongs to the
 rank's sum and is in units of the mean, so residuals of several ranks can be added. It is saved under the
 lowest party id that the rank hosts, and moves with that party when the number of ranks changes.
@@ -10,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 
+import numpy as np
 from torch import Tensor
 
 from hpc_fl.collectives import Compressed, Handle, Reduced, Reduction, dense_bytes
@@ -22,7 +25,7 @@ from hpc_fl.core.multidevice import place_like
 from hpc_fl.core.state import PartyStates, flatten_state, party_substates
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
-from hpc_fl.exchange.outbox import Outbox, gather_party_ids, gather_round_totals
+from hpc_fl.exchange.outbox import Outbox, RoundTotals, gather_party_ids, gather_round_totals
 from hpc_fl.training.context import Round
 
 
@@ -55,14 +58,20 @@ class ReducedExchange(Exchange):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        lent = {} if self.memory is None else {"update": self.memory[: self.lengths["update"]]}
-        self._outbox = Outbox(
-            {name: lent[name] if name in lent else layout.zeros() for name, layout in self.layouts.items()}
-        )
-        self._home, self._round = min(self.hosted, default=None), 0
+        buffers = {}
+        for name, layout in self.layouts.items():
+            if name == "update" and self.memory is not None:
+                buffers[name] = self.memory[: self.lengths[name]]
+            else:
+                buffers[name] = layout.zeros()
+        self._outbox = Outbox(buffers)
+        self._totals = RoundTotals(np.zeros((0, 3)), left_out=False, stop=False)
+        self._home = min(self.hosted, default=None)
+        self._round = 0
         self._in_flight: list[Running[Reduced]] = []
         self._reduced: list[Reduced] = []
-        self._all_weight, self._round_share = 0.0, 1.0
+        self._all_weight = 0.0
+        self._round_share = 1.0
 
     def serve(self, round_: Round, ended: Callable[[Sequence[int]], Round]) -> None:
         super().serve(round_, ended)
@@ -78,23 +87,27 @@ class ReducedExchange(Exchange):
     def _add(self, updates: Updates) -> None:
         self.left_out += self._outbox.add(updates)
 
-    def _communicate(self, stop: bool) -> None:
-        entering, buffers = self._share(stop), self._outbox.buffers
+    def _communicate(self) -> None:
+        """Replace this rank's sums by those of all ranks. The reduction of 1-bit is :class:`Sharded`."""
+        entering = self._share_totals()
+        buffers = self._outbox.buffers
         self._reduced = [
             reduction.allreduce(buffers[name], entering, self._round)
             for name, reduction in self._active().items()
         ]
 
-    def _phases(self, stop: bool) -> Phases[None]:
-        entering, buffers = self._share(stop), self._outbox.buffers
+    def _phases(self) -> Phases[None]:
+        entering = self._share_totals()
+        buffers = self._outbox.buffers
         self._reduced = []
         for name, reduction in self._active().items():
             assert isinstance(reduction, Compressed), "only the built-in reductions have phases"
             reduced = yield from reduction.allreduce_phases(buffers[name], entering, self._round)
             self._reduced.append(reduced)
 
-    def _start(self, stop: bool) -> Sequence[Handle]:
-        entering, buffers = self._share(stop), self._outbox.buffers
+    def _start(self) -> Sequence[Handle]:
+        entering = self._share_totals()
+        buffers = self._outbox.buffers
         self._in_flight = [
             reduction.start(buffers[name], entering, self._round)
             for name, reduction in self._active().items()
@@ -103,51 +116,65 @@ class ReducedExchange(Exchange):
 
     def _active(self) -> dict[str, Reduction]:
         """Return this round's reductions. A round without updates must not flush a paired residual."""
-        idle = () if self._round_share else self.paired
-        return {name: reduction for name, reduction in self.reductions.items() if name not in idle}
+        if self._round_share:
+            return dict(self.reductions)
+        return {name: reduction for name, reduction in self.reductions.items() if name not in self.paired}
 
-    def _share(self, stop: bool) -> float:
+    def _share_totals(self) -> float:
         """Share this rank's weight with all ranks. Return 1 if its sum takes part, and 0 otherwise."""
         outbox = self._outbox
         outbox.clear_if_stale()
         self.exact_rows.hide(outbox.buffers)
-        self._facts = gather_round_totals(self.transport, self.ledger, outbox.sums, len(self.left_out), stop)
-        weight = float(self._facts.sums[:, 0].sum())
+        self._totals = gather_round_totals(
+            self.transport, self.ledger, outbox.sums, len(self.left_out), self._asks_stop
+        )
+        weight = float(self._totals.sums[:, 0].sum())
         outbox.rescale(outbox.total, weight)
         self._round_share = weight / (self._all_weight or weight or 1.0)
         for name in self.paired:
             outbox.buffers[name].mul_(self._round_share)
-        return 1.0 if outbox.sums[0] > 0 else 0.0
+        return float(outbox.sums[0] > 0)
 
     def _result(self) -> ExchangeResult:
         if self._in_flight:
-            self._reduced, self._in_flight = [handle.wait() for handle in self._in_flight], []
-        outbox, facts = self._outbox, self._facts
+            self._reduced = [handle.wait() for handle in self._in_flight]
+            self._in_flight = []
+        outbox = self._outbox
+        totals = self._totals
         if self.memory is not None:
             compressed_part(self.reductions["update"]).deliver(outbox.buffers["update"])
+        # The parties of a rank that the reduction has excluded do not count.
         lost = sorted({rank for reduced in self._reduced for rank in reduced.left_out})
-        entered = facts.sums.copy()
+        entered = totals.sums.copy()
         entered[lost] = 0
         weight, loss, parties = entered.sum(0).tolist()
-        names: tuple[int, ...] = ()
-        for name in self.paired if self._round_share else ():
-            outbox.buffers[name].div_(self._round_share)
-        for name, retained in self.retained.items() if entered[self.transport.rank, 0] > 0 else ():
-            self._charge_error(name, retained, float(entered[self.transport.rank, 0]), weight)
+        if self._round_share:
+            for name in self.paired:
+                outbox.buffers[name].div_(self._round_share)
+        own_weight = float(entered[self.transport.rank, 0])
+        if own_weight > 0:
+            for name, retained in self.retained.items():
+                self._charge_error(name, retained, own_weight, weight)
         if lost:
-            outbox.rescale(float(facts.sums[:, 0].sum()), weight)
-        if lost or facts.left_out:
-            mine = self.left_out + (outbox.parties if self.transport.rank in lost else [])
-            names = gather_party_ids(self.transport, mine)
+            outbox.rescale(float(totals.sums[:, 0].sum()), weight)
         return ExchangeResult(
             buffers=outbox.buffers,
             weight=weight,
             loss=loss * outbox.total / weight if weight > 0 else float("nan"),
             parties=round(parties),
-            left_out=names,
-            stop=facts.stop,
+            left_out=self._excluded_parties(lost),
+            stop=totals.stop,
             dense_bytes=dense_bytes(self._dense_length, self.transport.size),
         )
+
+    def _excluded_parties(self, lost_ranks: Sequence[int]) -> tuple[int, ...]:
+        """Return all ranks' excluded parties. Their ids are sent only in a round that has any."""
+        if not (lost_ranks or self._totals.left_out):
+            return ()
+        mine = list(self.left_out)
+        if self.transport.rank in lost_ranks:
+            mine += self._outbox.parties
+        return gather_party_ids(self.transport, mine)
 
     def _charge_error(self, name: str, retained: float, own_weight: float, weight: float) -> None:
         """Move the part of the residuals that is not ``retained`` to the account of this rank's parties."""
@@ -160,7 +187,8 @@ class ReducedExchange(Exchange):
         if "server" in state:
             # The error of a shard stems from all ranks, so parties of little weight take only a part at once.
             taken = (1 - retained) * min(1.0, self.transport.size * own_weight / weight)
-            start, shard = int(state["place"][0]), state["server"]
+            start = int(state["place"][0])
+            shard = state["server"]
             part = error[start : start + len(shard)]
             part.add_(place_like(shard, part), alpha=taken)
             state["server"] = shard * (1 - taken)
@@ -176,7 +204,9 @@ class ReducedExchange(Exchange):
 
     def state(self) -> PartyStates:
         kept = flatten_state({name: reduction.state() for name, reduction in self.reductions.items()})
-        return {} if self._home is None or not kept else {self._home: kept}
+        if self._home is None or not kept:
+            return {}
+        return {self._home: kept}
 
     def restore(self, state: PartyStates) -> None:
         """See :meth:`Exchange.restore`. Every rank must call this."""

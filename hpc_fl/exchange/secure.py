@@ -177,11 +177,11 @@ class SumExchange(Exchange):
             buffers[name] = torch.stack([elements.of(party, row) for party, row in rows])
         return replace(updates, buffers=buffers)
 
-    def _start(self, stop: bool) -> Sequence[Handle]:
-        return [self._lane.submit(lambda: self._communicate(stop))]
+    def _start(self) -> Sequence[Handle]:
+        return [self._lane.submit(self._communicate)]
 
     @abstractmethod
-    def _communicate(self, stop: bool) -> None:
+    def _communicate(self) -> None:
         """Replace the buffers by the means over all ranks."""
 
     def _dense_buffers(self, counted: bool) -> dict[str, Tensor]:
@@ -240,14 +240,16 @@ class SecureExchange(SumExchange):
         self.left_out += self._outbox.add(updates)
         self._weighted.update(compress(updates.party_ids, updates.weights))
 
-    def _communicate(self, stop: bool) -> None:
+    def _communicate(self) -> None:
         outbox = self._outbox
         if not all(map(all_finite, outbox.buffers.values())):  # Finite updates can overflow in their sum.
             self.left_out += outbox.parties
             outbox.open(outbox.total)
         weight, loss, parties = outbox.sums
         mine = np.array([weight, 0.0, parties])
-        self._facts = facts = gather_round_totals(self.transport, self.ledger, mine, len(self.left_out), stop)
+        self._facts = facts = gather_round_totals(
+            self.transport, self.ledger, mine, len(self.left_out), self._asks_stop
+        )
         self._weight, _, self._parties = facts.sums.sum(0).tolist()
         present = np.flatnonzero(facts.sums[:, 0]).tolist()
         self._among(present)

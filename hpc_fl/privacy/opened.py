@@ -1,4 +1,4 @@
-"""Keeps a secure sum from being opened with too few sites, or a second time with other members.
+"""Keeps secure aggregation from opening a sum of too few sites, or again with other members.
 
 Two sums of the same values that differ by one site reveal that site's values. A resumed run repeats the
 rounds since its checkpoint, perhaps without a site, so each site records the members of every sum before it
@@ -28,13 +28,13 @@ from hpc_fl.errors import PrivacyError
 from hpc_fl.privacy.opened_log import Arrays, OpenedLog, SumKey, keep_run_id, run_id_in
 
 MIN_SECURE_SITES: Final = 3
-"""The fewest sites in a secure sum. Of two, each could compute the other's values."""
+"""The fewest sites in secure aggregation. Of two, each could compute the other's values."""
 
 Shapes = Mapping[str, tuple[int, ...]]
 
 
 class RepeatedSumError(PrivacyError):
-    """A secure sum would be opened again with other members, and its first result was not kept.
+    """Secure aggregation would open a sum again with other members, and its first result was not kept.
 
     It is raised on every rank.
 

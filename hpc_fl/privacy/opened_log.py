@@ -147,8 +147,9 @@ class OpenedLog:
                 file.truncate(file.read().rfind(b"\n") + 1)
             file.write(json.dumps(entry).encode() + b"\n")
             sync_file(file)
-        for folder in () if self._appended else (self._folder, self._folder.parent):
-            sync_folder(folder)
+        if not self._appended:
+            sync_folder(self._folder)
+            sync_folder(self._folder.parent)
         self._members[key], self._appended = list(members), True
         self._in_folder.add(key)
         self._write_copy(entry)

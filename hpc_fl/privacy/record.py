@@ -137,14 +137,6 @@ class PrivacyRecord:
         with self.lock:
             return self._calls.copy()
 
-    def calls_of(self, group: Group) -> Counter[Event]:
-        """Return the counts that concern a group, including the calls that concern every unit."""
-        found: Counter[Event] = Counter()
-        for (concerned, event), count in self.calls().items():
-            if concerned in (None, group):
-                found[event] += count
-        return found
-
     def next_round(self) -> Calls:
         """Return the sum of all forecasts. It is the same object until one changes, so do not modify it."""
         with self.lock:

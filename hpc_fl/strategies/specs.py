@@ -92,7 +92,8 @@ class FedAvgSpec(GlobalModelSpec):
 
     lr: Positive = 1.0
 
-    name, made_by = "fedavg", "fedavg:FedAvg"
+    name = "fedavg"
+    made_by = "fedavg:FedAvg"
     family: ClassVar[Family] = "averaging"
     only_averages = any_local_steps = steps_ahead = True
     paces: ClassVar[tuple[str, ...]] = ("synchronous", "ssp")
@@ -105,7 +106,8 @@ class FedAvgMSpec(GlobalModelSpec):
     lr: Positive = 1.0
     momentum: Fraction = 0.9
 
-    name, made_by = "fedavgm", "fedavgm:FedAvgM"
+    name = "fedavgm"
+    made_by = "fedavgm:FedAvgM"
     family: ClassVar[Family] = "averaging"
     any_local_steps = steps_ahead = True
 
@@ -120,7 +122,9 @@ class DiLoCoSpec(FedAvgMSpec):
     delay: NonNegativeInt = 0
     blend: Fraction = 0.0
 
-    name, made_by, family = "diloco", "diloco:DiLoCo", "outer_optimizer"
+    name = "diloco"
+    made_by = "diloco:DiLoCo"
+    family = "outer_optimizer"
     keeps_optimizer = True
 
 
@@ -130,7 +134,8 @@ class FedProxSpec(FedAvgSpec):
 
     mu: NotNegative = 0.01
 
-    name, made_by = "fedprox", "fedprox:FedProx"
+    name = "fedprox"
+    made_by = "fedprox:FedProx"
     only_averages = any_local_steps = steps_ahead = False
     corrects = True
 
@@ -141,9 +146,12 @@ class ScaffoldSpec(FedAvgSpec):
 
     option: Literal[1, 2] | None = None
 
-    name, made_by, family = "scaffold", "scaffold:Scaffold", "drift_correcting"
+    name = "scaffold"
+    made_by = "scaffold:Scaffold"
+    family = "drift_correcting"
     only_averages = any_local_steps = steps_ahead = False
-    keeps, temporaries = 1, (2, 0)
+    keeps = 1
+    temporaries = (2, 0)
     corrects = by_share = sums_updates = True
     paces = ("synchronous",)
 
@@ -154,8 +162,12 @@ class FedNovaSpec(FedAvgMSpec):
 
     momentum: Fraction = 0.0
 
-    name, made_by, family = "fednova", "fednova:FedNova", "drift_correcting"
-    by_share, any_local_steps, steps_ahead = True, False, False
+    name = "fednova"
+    made_by = "fednova:FedNova"
+    family = "drift_correcting"
+    by_share = True
+    any_local_steps = False
+    steps_ahead = False
 
 
 @dataclass(frozen=True)
@@ -164,7 +176,9 @@ class FedDynSpec(GlobalModelSpec):
 
     alpha: Positive = 0.1
 
-    name, made_by, family = "feddyn", "feddyn:FedDyn", "drift_correcting"
+    name = "feddyn"
+    made_by = "feddyn:FedDyn"
+    family = "drift_correcting"
     keeps = 1
     corrects = by_share = sums_updates = True
 
@@ -176,8 +190,11 @@ class AdmmSpec(GlobalModelSpec):
     rho: Positive = 0.1
     l1: NotNegative = 0.0
 
-    name, made_by, family = "admm", "admm:ADMM", "drift_correcting"
-    keeps, temporaries = 1, (2, 0)
+    name = "admm"
+    made_by = "admm:ADMM"
+    family = "drift_correcting"
+    keeps = 1
+    temporaries = (2, 0)
     corrects = by_share = sums_updates = True
     paces = ("synchronous", "ssp", "asynchronous")
 
@@ -188,8 +205,11 @@ class EasgdSpec(GlobalModelSpec):
 
     rho: Positive = 1.0
 
-    name, made_by, family = "easgd", "easgd:EASGD", "drift_correcting"
-    keeps, temporaries = 1, (4, 1)
+    name = "easgd"
+    made_by = "easgd:EASGD"
+    family = "drift_correcting"
+    keeps = 1
+    temporaries = (4, 1)
     by_share = pulls_by_rho = True
 
 
@@ -199,8 +219,11 @@ class EnsembleSpec(GlobalModelSpec):
 
     combine: Literal["mean", "vote"] = "mean"
 
-    name, made_by, family = "ensemble", "ensemble:Ensemble", "ensemble"
-    keeps, temporaries = 1, (1, 1)
+    name = "ensemble"
+    made_by = "ensemble:Ensemble"
+    family = "ensemble"
+    keeps = 1
+    temporaries = (1, 1)
     whole_models = any_local_steps = True
 
 
@@ -212,9 +235,12 @@ class DistilSpec(FedAvgSpec):
     temperature: Positive = 1.0
     shared: str | None = None
 
-    name, made_by, family = "distil", "distil:Distil", "distillation"
+    name = "distil"
+    made_by = "distil:Distil"
+    family = "distillation"
     only_averages = any_local_steps = steps_ahead = False
-    whole_models, temporaries = True, (5, 0)
+    whole_models = True
+    temporaries = (5, 0)
     paces = ("synchronous",)
 
 
@@ -224,9 +250,12 @@ class DittoSpec(FedAvgSpec):
 
     mu: NotNegative = 0.1
 
-    name, made_by, family = "ditto", "ditto:Ditto", "personalised"
+    name = "ditto"
+    made_by = "ditto:Ditto"
+    family = "personalised"
     only_averages = any_local_steps = steps_ahead = False
-    keeps, temporaries = 1, (0.75, 1)
+    keeps = 1
+    temporaries = (0.75, 1)
     corrects = whole_models = True
     paces = ("synchronous",)
 
@@ -239,7 +268,9 @@ class FedSgdSpec(GlobalModelSpec):
     momentum: Fraction = 0.0
     weight_decay: NotNegative = 0.0
 
-    name, made_by, family = "fedsgd", "fedsgd:FedSGD", "gradient"
+    name = "fedsgd"
+    made_by = "fedsgd:FedSGD"
+    family = "gradient"
     gradient_only = True
 
 
@@ -254,7 +285,9 @@ class FedAsyncSpec(GlobalModelSpec):
     alpha: Share = 0.6
     staleness: Ages = "polynomial"
 
-    name, made_by, family = "fedasync", "fedasync:FedAsync", "asynchronous"
+    name = "fedasync"
+    made_by = "fedasync:FedAsync"
+    family = "asynchronous"
     any_local_steps = True
     paces = ("asynchronous",)
 
@@ -268,7 +301,9 @@ class FedBuffSpec(GlobalModelSpec):
     staleness: Ages = "polynomial"
     compensate: NotNegative = 0.0
 
-    name, made_by, family = "fedbuff", "fedbuff:FedBuff", "asynchronous"
+    name = "fedbuff"
+    made_by = "fedbuff:FedBuff"
+    family = "asynchronous"
     any_local_steps = True
     paces = ("asynchronous",)
 
@@ -281,7 +316,8 @@ class AdaptiveSpec(GlobalModelSpec):
     beta1: Fraction = 0.9
     tau: Positive = 1e-3
 
-    family, any_local_steps = "averaging", True
+    family = "averaging"
+    any_local_steps = True
 
 
 @dataclass(frozen=True)
@@ -290,7 +326,8 @@ class FedAdagradSpec(AdaptiveSpec):
 
     beta1: Fraction = 0.0
 
-    name, made_by = "fedadagrad", "fedopt:FedAdagrad"
+    name = "fedadagrad"
+    made_by = "fedopt:FedAdagrad"
 
 
 @dataclass(frozen=True)
@@ -299,7 +336,8 @@ class FedAdamSpec(AdaptiveSpec):
 
     beta2: Fraction = 0.99
 
-    name, made_by = "fedadam", "fedopt:FedAdam"
+    name = "fedadam"
+    made_by = "fedopt:FedAdam"
     steps_ahead = True
 
 
@@ -309,7 +347,8 @@ class FedYogiSpec(AdaptiveSpec):
 
     beta2: Fraction = 0.99
 
-    name, made_by = "fedyogi", "fedopt:FedYogi"
+    name = "fedyogi"
+    made_by = "fedopt:FedYogi"
     steps_ahead = True
 
 
@@ -326,28 +365,33 @@ class DpsgdSpec(GossipSpec):
 
     overlap: bool = False
 
-    name, made_by = "dpsgd", "dpsgd:DPSGD"
+    name = "dpsgd"
+    made_by = "dpsgd:DPSGD"
     any_local_steps = True
 
 
 class SgpSpec(GossipSpec):
     """Stochastic gradient push: for directed graphs of any kind."""
 
-    name, made_by = "sgp", "sgp:SGP"
+    name = "sgp"
+    made_by = "sgp:SGP"
     any_local_steps = directed = True
 
 
 class D2Spec(GossipSpec):
     """Exact diffusion: gossip that is not biased by non-IID data."""
 
-    name, made_by = "d2", "d2:D2"
-    lazy, temporaries = True, (1, 1)
+    name = "d2"
+    made_by = "d2:D2"
+    lazy = True
+    temporaries = (1, 1)
 
 
 class GradientTrackingSpec(GossipSpec):
     """Every party follows an estimate of the mean gradient; twice the bytes."""
 
-    name, made_by = "gradient_tracking", "gradient_tracking:GradientTracking"
+    name = "gradient_tracking"
+    made_by = "gradient_tracking:GradientTracking"
     corrects = True
     no_momentum = "whose corrections it enlarges until they diverge"
 
@@ -359,8 +403,10 @@ class QuasiGlobalSpec(GossipSpec):
     momentum: Fraction = 0.9
     decay: Fraction = 0.9
 
-    name, made_by = "quasi_global", "quasi_global:QuasiGlobal"
-    no_momentum, adds_local_momentum = "which takes its place", True
+    name = "quasi_global"
+    made_by = "quasi_global:QuasiGlobal"
+    no_momentum = "which takes its place"
+    adds_local_momentum = True
 
 
 @dataclass(frozen=True)
@@ -371,14 +417,16 @@ class NoLoCoSpec(GossipSpec):
     momentum: Fraction = 0.5
     pull: Positive = 1.0
 
-    name, made_by = "noloco", "noloco:NoLoCo"
+    name = "noloco"
+    made_by = "noloco:NoLoCo"
     keeps_optimizer = any_local_steps = True
 
 
 class AdpsgdSpec(GossipSpec):
     """Average with one neighbour at a time, in no order; one party a rank."""
 
-    name, made_by = "adpsgd", "adpsgd:ADPSGD"
+    name = "adpsgd"
+    made_by = "adpsgd:ADPSGD"
     any_local_steps = pairwise = True
 
 

@@ -18,7 +18,7 @@ from hpc_fl.strategies.strategy import ServerState, Strategy
 
 
 class Shift(NamedTuple):
-    """How far parties start ahead: by a ``share`` of the server's gain, and at ``most`` so many residuals."""
+    """The start's distance in residuals: a ``share`` of the server's gain, but no more than ``most``."""
 
     share: float
     most: float

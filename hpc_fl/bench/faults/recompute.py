@@ -95,7 +95,7 @@ def _compute(
         rounds.restore(_copy(state, rounds.hosted))
     models = {numbers.start: _models(rounds.state())}
     for number in numbers:
-        rounds.step(number, stop=False)
+        rounds.train_round(number)
         models[number + 1] = _models(rounds.state())
     last = _copy(rounds.state(), rounds.hosted)
     rounds.close()

@@ -131,7 +131,7 @@ def measure_placement(times: int) -> dict[str, Any]:
 
             def one_round() -> float:
                 transport.barrier()
-                return timed(session.federation.step)
+                return timed(session.federation.train_round)
 
             return one_round
 

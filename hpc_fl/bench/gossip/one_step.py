@@ -60,7 +60,7 @@ def measure(name: str, rounds: int, hidden: list[int]) -> dict[str, Any]:
         optimizer = torch.optim.SGD(module.parameters(), settings["training"]["optimizer"]["lr"])
 
         def round_() -> None:
-            federation.report(*federation.step(), None)
+            federation.report(*federation.train_round(), None)
 
         def step() -> None:
             F.cross_entropy(module(x), y).backward()  # type: ignore[no-untyped-call]

@@ -66,7 +66,7 @@ def measure(parties: int, cohort: int, rounds: int) -> dict[str, Any]:
         for _ in range(rounds):
             transport.barrier()
             before = time.perf_counter()
-            done = federation.step()
+            done = federation.train_round()
             phases = spans.take()
             federation.report(*done, None)
             whole = time.perf_counter() - before

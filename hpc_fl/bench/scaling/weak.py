@@ -102,7 +102,7 @@ def _timed(world: Transport, session: Session, *, takes_part: bool) -> Callable[
         _sleeping_barrier(world)
         start = time.perf_counter()
         if takes_part:
-            session.federation.report(*session.federation.step(), None)
+            session.federation.report(*session.federation.train_round(), None)
         seconds = time.perf_counter() - start if takes_part else 0.0
         _sleeping_barrier(world)
         return max_over_ranks(world, seconds)

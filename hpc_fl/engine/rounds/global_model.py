@@ -6,7 +6,7 @@ executor does the local training, and the strategy defines what is sent and how 
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, Protocol
@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from hpc_fl.collectives import Compressed
+from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.multidevice import concatenate
 from hpc_fl.core.state import PartyStates
@@ -28,7 +29,7 @@ from hpc_fl.engine.rounds.deadline import RoundDeadline
 from hpc_fl.engine.rounds.lent_aggregate import LentAggregate
 from hpc_fl.engine.rounds.placement import model_placement
 from hpc_fl.engine.rounds.registry import RoundState
-from hpc_fl.engine.rounds.rounds import Rounds
+from hpc_fl.engine.rounds.rounds import Rounds, TrainedRound
 from hpc_fl.engine.rounds.selection import Selection
 from hpc_fl.engine.rounds.start_ahead import StartAhead, Train
 from hpc_fl.engine.rounds.visits import Visits
@@ -114,7 +115,11 @@ class GlobalModelRounds(Rounds):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._hosted = self.hosted if isinstance(self.hosted, range) else frozenset(self.hosted)
+        self._hosted: range | frozenset[int]
+        if isinstance(self.hosted, range):
+            self._hosted = self.hosted
+        else:
+            self._hosted = frozenset(self.hosted)
         self.strategy = legacy.adapt_global_strategy(self.strategy)
         self._server_state = self._initial_server_state()
         self._party_state: PartyStates = {}
@@ -127,36 +132,7 @@ class GlobalModelRounds(Rounds):
         self.renew(self.cohort)
         self._register_state()
 
-    def _initial_server_state(self) -> dict[str, Tensor]:
-        """Call ``strategy.init``. It takes one device, so a multi-device model's state starts on the host."""
-        model, strategy = self.model, self.strategy
-        if len(model.layout.devices) == 1:
-            return strategy.init(model.shared, model.device)
-        state = strategy.init(model.shared, torch.device("cpu"))
-        return model_placement(model, strategy.host_state).apply(state)
-
-    def _register_state(self) -> None:
-        registry, model, exchange = self.registry, self.model, self.exchange
-        registry.add_tensor("params", lambda: self.params)
-        placement = model_placement(model, self.strategy.host_state)
-        registry.add_shared_dict("server", self._server_state, placement)
-        registry.add_party_dict("strategy", self._party_state, placement, rollback=True, optional=True)
-        self._register_local_training(self.work.optimizer)
-        self._register_transforms(exchange.transforms)
-        registry.add_parties("exchange", exchange.state, exchange.restore, optional=True)
-        registry.add_shared("aggregator", exchange.shared_state, exchange.restore_shared)
-        self._register_guard(exchange)
-        self.scheduler.register_state(registry, model_placement(model))
-        placement = model_placement(model, self.selection.host_state)
-        registry.add_shared_dict("selection", self.selection.shared, placement)
-        registry.add_party_dict("selection", self.selection.parties, placement, optional=True)
-
-    def renew(self, cohort: Cohort) -> None:
-        super().renew(cohort)
-        amounts = self._amounts_of(range(len(self.samples)), self.samples * self.tokens)
-        self._total_weight = float(self.strategy.weights(amounts).sum())
-
-    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
+    def train_round(self, round_: int) -> TrainedRound:
         """Run one round: draw the cohort, train its parties, exchange their updates, and step the server."""
         self._aggregate.reclaim()
         self.scheduler.begin_round(round_, self.params, self._background_hook)
@@ -165,16 +141,16 @@ class GlobalModelRounds(Rounds):
         with self.spans("train"):  # in real time, this waits for parties to finish
             cohort = self.cohort(round_)
         cohort = self.selection.before(cohort, self.params)
-        self.causes, weights = {}, self._weights(round_, cohort, self.samples[list(cohort)])
-        total, hosted = float(weights.sum()), [party for party in cohort if party in self._hosted]
-        self._seen.update(hosted)
-        mine = hosted if self.visits is None else self.visits.begin(cohort, round_)
+        weights = self._weights(round_, cohort, self.samples[list(cohort)])
+        total = float(weights.sum())
+        mine = self._parties_to_train(cohort, round_)
+        self.causes = {}
         context = self._round_context(round_, cohort, weights)
         strategy = with_round(self.strategy, context)
         self.exchange.serve(
             context, lambda excluded: context.ended(self._senders(cohort), frozenset(excluded))
         )
-        before = {party: dict(self._party_state.get(party, {})) for party in mine if self.exchange.tracked}
+        before = self._tracked_states(mine)
 
         # 2. Train this rank's parties, as a stream. These iterators are lazy, so nothing trains yet: a party
         # (or a batch of parties that train side by side) trains when the exchange asks for the next update.
@@ -184,7 +160,8 @@ class GlobalModelRounds(Rounds):
         updates = self.selection.after(self._as_updates(strategy, trained, round_), cohort, round_)
 
         # 3. Exchange. This drains the stream, so local training runs inside this call, and then communicates.
-        mixed = self.exchange(updates, round_, total=total, stop=stop)
+        # With a codec, the exchange is a ReducedExchange.
+        mixed = self.exchange(updates, round_, total=total)
         # A party that the selection did not ask to send has trained all the same.
         self._rollback.end(mine, frozenset(mixed.counted) | self.selection.silent(cohort))
         self._reconcile(strategy, before, mixed.deliveries)
@@ -202,6 +179,20 @@ class GlobalModelRounds(Rounds):
         if self.is_lean:
             mixed = self._aggregate.lend(mixed)
         return cohort, mixed
+
+    def _parties_to_train(self, cohort: tuple[int, ...], round_: int) -> Sequence[int]:
+        """Return this rank's part of the cohort. Parties that visit from other ranks bring their state."""
+        hosted = [party for party in cohort if party in self._hosted]
+        self._seen.update(hosted)
+        if self.visits is None:
+            return hosted
+        return self.visits.begin(cohort, round_)
+
+    def _tracked_states(self, parties: Sequence[int]) -> PartyStates:
+        """Return the parties' states before training, if :meth:`_reconcile` will need them."""
+        if not self.exchange.tracked:
+            return {}
+        return {party: dict(self._party_state.get(party, {})) for party in parties}
 
     def _round_context(self, round_: int, cohort: tuple[int, ...], weights: NDArray[np.float32]) -> Round:
         """Return what the strategy and the exchange know about the round before it is trained."""
@@ -230,17 +221,17 @@ class GlobalModelRounds(Rounds):
         self.selection.complete(means, mixed.weight / total if total else 0.0)
         applied = {party: delivery.applied for party, delivery in mixed.deliveries.items()}
         ended = context.updated(counted=mixed.counted, applied=applied)
-        frozen = (
-            preserve_values(self._without_gradient(mixed.buffers))
-            if strategy.gradient_only
-            else nullcontext()
-        )
-        noise = self.callbacks.find(CodecNoise)
-        measuring = nullcontext() if noise is None else noise.around_server_step(self.params)
-        with measuring, self.spans("decode"), frozen:
+        shared = self.params
+        if self.model.shared != self.model.n:
+            shared = self.params[: self.model.shared]
+        with ExitStack() as around:
+            if (noise := self.callbacks.find(CodecNoise)) is not None:
+                around.enter_context(noise.around_server_step(self.params))
+            around.enter_context(self.spans("decode"))
+            if strategy.gradient_only:
+                around.enter_context(preserve_values(self._without_gradient(mixed.buffers)))
             if self.additive:
                 mixed.buffers["update"].mul_(ended.share)
-            shared = self.params if self.model.shared == self.model.n else self.params[: self.model.shared]
             with_round(strategy, ended).apply(shared, mixed.buffers, self._server_state)
             if STATISTICS in mixed.buffers:
                 statistics = self.params[self.model.trainable :]
@@ -259,7 +250,8 @@ class GlobalModelRounds(Rounds):
 
     def _without_gradient(self, mixed: Mapping[str, Tensor]) -> list[Tensor]:
         """Return the values and server state of parameters that had no gradient in any party."""
-        shared, grads = self.model.shared, mixed["update"]
+        shared = self.model.shared
+        grads = mixed["update"]
         unused = [segment for segment in self.model.shared_segments if not segment.of(grads).any()]
         flat = [self.params, *(tensor for tensor in self._server_state.values() if tensor.numel() == shared)]
         return [segment.of(tensor) for tensor in flat for segment in unused]
@@ -285,13 +277,17 @@ class GlobalModelRounds(Rounds):
             return chain.from_iterable(self._train(strategy, turn, round_, hook, start) for turn in turns)
 
         finished = self.spans.each("train", self._from_start(train, mine, round_, total))
-        return self.deadline(finished) if self.deadline.early else finished
+        if self.deadline.early:
+            return self.deadline(finished)
+        return finished
 
     def _from_start(self, train: Train, mine: Sequence[int], round_: int, total: float) -> Iterator[Trained]:
         """Return the training of ``mine``, with step-ahead error feedback if the run has it (collective)."""
         if self.ahead_by is None:
             return train(None)
-        own = float(self._weights(round_, mine, self.samples[list(mine)]).sum()) if mine else 0.0
+        own = 0.0
+        if mine:
+            own = float(self._weights(round_, mine, self.samples[list(mine)]).sum())
         # A rank with little weight in this round may hold the residual of heavier parties.
         share = max(own / (total or 1.0), 1 / self.exchange.transport.size)
         ahead = StartAhead(
@@ -303,7 +299,9 @@ class GlobalModelRounds(Rounds):
             model=self.model,
             exact=self.exchange.exact_rows.ranges,
         )
-        return ahead.train_in_place(train, share) if self.starts_in_place else train(ahead.stored(share))
+        if self.starts_in_place:
+            return ahead.train_in_place(train, share)
+        return train(ahead.stored(share))
 
     def _as_updates(self, strategy: Strategy, training: Iterator[Trained], round_: int) -> Iterator[Updates]:
         """Yield each result of ``training`` as weighted updates, and note why the exchange excludes any."""
@@ -357,12 +355,17 @@ class GlobalModelRounds(Rounds):
 
         Averaged buffers are sent as values rather than differences, so that variances stay non-negative.
         """
-        starts, model = self._start_models(strategy, trained.party_ids), self.model
+        starts = self._start_models(strategy, trained.party_ids)
+        model = self.model
         if starts is not self.params:
+            # An update is measured from the global model, unless the method wants it from the party's start.
             drift = self.params - starting_rows(starts, range(len(trained.party_ids)))
             if strategy.from_start or self.additive or self.scheduler.from_start:
                 trained.behind = dict(zip(trained.party_ids, drift[:, : model.shared].clone(), strict=True))
-                drift[:, : None if self.additive else model.trainable] = 0
+                if self.additive:
+                    drift.zero_()
+                else:
+                    drift[:, : model.trainable] = 0
             trained.update -= drift
         self._rollback.writes(trained.party_ids)
         whole = trained.update
@@ -380,6 +383,42 @@ class GlobalModelRounds(Rounds):
         rest = concatenate([personal, rows.pop(STATISTICS, self.params[:0])])
         return self.model.why_left_out(*(concatenate([values, rest]) for values in rows.values()))
 
+    def _initial_server_state(self) -> dict[str, Tensor]:
+        """Call ``strategy.init``. It takes one device, so a multi-device model's state starts on the host."""
+        model = self.model
+        strategy = self.strategy
+        if len(model.layout.devices) == 1:
+            return strategy.init(model.shared, model.device)
+        state = strategy.init(model.shared, torch.device("cpu"))
+        return model_placement(model, strategy.host_state).apply(state)
+
+    def _register_state(self) -> None:
+        registry = self.registry
+        model = self.model
+        exchange = self.exchange
+        registry.add_tensor("params", lambda: self.params)
+        placement = model_placement(model, self.strategy.host_state)
+        registry.add_shared_dict("server", self._server_state, placement)
+        registry.add_party_dict("strategy", self._party_state, placement, rollback=True, optional=True)
+        self._register_local_training(self.work.optimizer)
+        self._register_transforms(exchange.transforms)
+        registry.add_parties("exchange", exchange.state, exchange.restore, optional=True)
+        registry.add_shared("aggregator", exchange.shared_state, exchange.restore_shared)
+        self._register_guard(exchange)
+        self.scheduler.register_state(registry, model_placement(model))
+        placement = model_placement(model, self.selection.host_state)
+        registry.add_shared_dict("selection", self.selection.shared, placement)
+        registry.add_party_dict("selection", self.selection.parties, placement, optional=True)
+
+    def renew(self, cohort: Cohort) -> None:
+        super().renew(cohort)
+        amounts = self._amounts_of(range(len(self.samples)), self.samples * self.tokens)
+        self._total_weight = float(self.strategy.weights(amounts).sum())
+
+    @property
+    def _ranks(self) -> Transport:
+        return self.exchange.transport
+
     def measured(self) -> Mapping[str, Any]:
         scalars = {name: float(tensor) for name, tensor in self._server_state.items() if not tensor.dim()}
         return self.scheduler.metrics() | scalars
@@ -391,7 +430,9 @@ class GlobalModelRounds(Rounds):
         self._aggregate.reclaim()
         self.model.load(self.params)
         guard = self.callbacks.find(OpenedRounds)
-        return self.evaluator() if guard is None else guard.evaluate(self.evaluator)
+        if guard is None:
+            return self.evaluator()
+        return guard.evaluate(self.evaluator)
 
     def state(self) -> RoundState:
         """Return the registered state, listing every party that has trained even if it is stateless."""

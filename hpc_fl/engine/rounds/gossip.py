@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.checkpoint.lazy import copy_into, materialize
+from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import STATISTICS
 from hpc_fl.core.multidevice import concatenate, place_like
 from hpc_fl.core.state import PartyStates, State
@@ -24,8 +25,8 @@ from hpc_fl.engine.rounds.mean_model import EstimatedMeanModel
 from hpc_fl.engine.rounds.placement import model_placement
 from hpc_fl.engine.rounds.registry import RoundState
 from hpc_fl.engine.rounds.regrouping import group_numbers, has_outdated_copies
-from hpc_fl.engine.rounds.rounds import FinishedRound, Rounds
-from hpc_fl.exchange import ExchangeResult, GossipExchange, Transforms
+from hpc_fl.engine.rounds.rounds import FinishedRound, Rounds, TrainedRound
+from hpc_fl.exchange import GossipExchange, Transforms
 from hpc_fl.exchange.gossip import LocalTotals
 from hpc_fl.exchange.mixing_probe import MixingProbe
 from hpc_fl.exchange.outbox import all_finite, finite_rows
@@ -183,8 +184,12 @@ class GossipRounds(Rounds):
             if party not in self._gone:
                 self.strategy.parties_gone(own)
 
-    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
-        (finished,) = self.combine([self.advance(round_)], stop=stop)
+    @property
+    def _ranks(self) -> Transport:
+        return self.evaluator.transport
+
+    def train_round(self, round_: int) -> TrainedRound:
+        (finished,) = self.combine([self.advance(round_)])
         return finished.cohort, finished.result
 
     def advance(self, round_: int) -> LocalRound:

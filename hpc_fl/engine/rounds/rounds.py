@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import nn
 
+from hpc_fl.comm.transport import Transport
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.engine.callbacks.group import CallbackGroup
@@ -23,6 +24,16 @@ from hpc_fl.training.evaluation.own_models import OwnTest
 from hpc_fl.training.evaluation.user_metrics import UserMetrics
 from hpc_fl.training.executor import Executor, LocalBuffers
 from hpc_fl.training.optim import OptimizerSpec
+
+TrainedRound = tuple[tuple[int, ...], ExchangeResult]
+"""A round's cohort and the result of its exchange, identical on every rank."""
+
+
+def with_agreed_stop(result: ExchangeResult, transport: Transport, *, stop: bool) -> ExchangeResult:
+    """Return ``result``, whose ``stop`` says whether any rank has asked to stop (collective)."""
+    if transport.size > 1 and not transport.agree(int(not stop)):
+        return replace(result, stop=True)
+    return result
 
 
 @dataclass(frozen=True)
@@ -108,8 +119,16 @@ class Rounds(ABC):
         self.cohort = cohort
 
     @abstractmethod
-    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
-        """Run one round. Every rank must call it.
+    def train_round(self, round_: int) -> TrainedRound:
+        """Run the round of this number, from 0. Every rank must call it."""
+
+    @property
+    @abstractmethod
+    def _ranks(self) -> Transport:
+        """The ranks that train the rounds together."""
+
+    def step(self, round_: int, *, stop: bool) -> TrainedRound:
+        """Run :meth:`train_round` in a loop of the caller's own.
 
         Args:
             round_: The round's number, from 0.
@@ -118,6 +137,8 @@ class Rounds(ABC):
         Returns:
             The cohort and the result of the exchange, identical on every rank.
         """
+        cohort, mixed = self.train_round(round_)
+        return cohort, with_agreed_stop(mixed, self._ranks, stop=stop)
 
     def measured(self) -> Mapping[str, Any]:
         """Return further entries for the last round's record, identical on every rank."""

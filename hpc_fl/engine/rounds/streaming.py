@@ -20,7 +20,7 @@ from hpc_fl.core.state import PartyStates
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.rounds.placement import model_placement
 from hpc_fl.engine.rounds.registry import RoundState
-from hpc_fl.engine.rounds.rounds import Rounds
+from hpc_fl.engine.rounds.rounds import Rounds, TrainedRound
 from hpc_fl.exchange import Exchange, ExchangeResult
 from hpc_fl.exchange.outbox import gather_party_ids, gather_round_totals
 from hpc_fl.strategies.streams import PartyModel, Streams
@@ -76,7 +76,11 @@ class StreamingRounds(Rounds):
     def _restore_local_models(self, states: PartyStates) -> None:
         self._own = {party: PartyModel(state["model"]) for party, state in states.items()}
 
-    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
+    @property
+    def _ranks(self) -> Transport:
+        return self.transport
+
+    def train_round(self, round_: int) -> TrainedRound:
         cohort, here, strategy = self.cohort(round_), frozenset(self.hosted), self.streams.strategy
         counts = self._amounts_of(range(len(self.samples)), self.samples * self.tokens)
         weights = self.cohort.weights(round_, cohort, strategy.weights(counts[list(cohort)]))
@@ -104,7 +108,7 @@ class StreamingRounds(Rounds):
                     self.streams.meet(now, self._own, round_, total)
         if round_ + 1 == self.last:
             self.streams.finish(now, self._own, round_, total)
-        return cohort, self._round_result(context, losses, stop)
+        return cohort, self._round_result(context, losses)
 
     def _train(self, round_: int, done: int, until: int) -> None:
         """Take the round's local steps ``done`` to ``until`` - 1 for every hosted party of the cohort."""
@@ -123,14 +127,14 @@ class StreamingRounds(Rounds):
         self.causes.setdefault(party, self.model.why_left_out(update))
         self.executor.optimizers.pop(party, None)
 
-    def _round_result(self, context: Round, losses: dict[int, float], stop: bool) -> ExchangeResult:
+    def _round_result(self, context: Round, losses: dict[int, float]) -> ExchangeResult:
         """Combine the ranks' losses, exclusions and stop requests into the round's result (collective)."""
         sums = np.zeros(3)
         for party, own in self._own.items():
             if party not in self.causes:
                 weight = float(own.weights[0])
                 sums += weight, weight * losses[party], 1
-        facts = gather_round_totals(self.transport, self.ledger, sums, len(self.causes), stop)
+        facts = gather_round_totals(self.transport, self.ledger, sums, len(self.causes))
         left_out = gather_party_ids(self.transport, [*self.causes]) if facts.left_out else ()
         weight, loss, parties = facts.sums.sum(0).tolist()
         return ExchangeResult(
@@ -139,7 +143,6 @@ class StreamingRounds(Rounds):
             loss=loss / weight if weight > 0 else float("nan"),
             parties=round(parties),
             left_out=left_out,
-            stop=facts.stop,
             dense_bytes=dense_bytes(self.model.shared, self.transport.size),
             counted=context.ended(frozenset(context.cohort), frozenset(left_out)).counted,
         )

@@ -38,7 +38,7 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.data.people import known_people
 from hpc_fl.data.source import Int64Array, Source
 from hpc_fl.data.stores.parties import PartyStore
-from hpc_fl.engine.rounds.rounds import Rounds
+from hpc_fl.engine.rounds.rounds import Rounds, TrainedRound
 from hpc_fl.errors import CheckpointError
 from hpc_fl.exchange import ExchangeResult, Transforms
 from hpc_fl.exchange.activations import Activations
@@ -143,7 +143,11 @@ class VerticalRounds(Rounds):
         """The modules that this rank trains."""
         return [*self._towers.values(), *([] if self._top is None else [self._top])]
 
-    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
+    @property
+    def _ranks(self) -> Transport:
+        return self._results
+
+    def train_round(self, round_: int) -> TrainedRound:
         before = {
             party: {name: tensor.clone() for name, tensor in state.items()}
             for party, state in self.registry.party_state().items()
@@ -154,11 +158,12 @@ class VerticalRounds(Rounds):
             one.isfinite().all() for part in self._local_modules for one in part.parameters()
         )
         samples = len(self.store[self.hosted[0]][1]) if self._top is not None else 0
+        # The first number is unused, and keeps the size that the sites' audit logs show.
         totals = torch.tensor(
-            [stop, not finite, 0.0 if self._top is None or not finite else loss, samples], dtype=torch.float32
+            [0, not finite, 0.0 if self._top is None or not finite else loss, samples], dtype=torch.float32
         ).double()
         self._results.allreduce(totals)
-        stop, diverged, loss, samples = totals.tolist()
+        _, diverged, loss, samples = totals.tolist()
         if diverged:
             self.registry.restore_parties(before)
         cohort = self.cohort(round_)
@@ -168,7 +173,6 @@ class VerticalRounds(Rounds):
             loss=torch.nan if diverged else loss,
             parties=self.parties,
             left_out=(),
-            stop=bool(stop),
             dense_bytes=0,
             counted=() if diverged else cohort,
         )

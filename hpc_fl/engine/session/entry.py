@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -104,19 +104,17 @@ def train(
         ```
     """
     ticket = _ticket(join, spare=spare)
-    config = config or (make_config(ticket.config) if ticket and ticket.config else load_config())
-    config = config if local is None else with_function_from_python(config)
-    elastic = elastic or config.elastic.enabled or join is not None
-    if elastic:
-        config = config.model_copy(update={"elastic": config.elastic.model_copy(update={"enabled": True})})
-    else:
-        require_no_elastic_settings(config)
-    rules = None if policy is None else run_hooks().as_rules(policy)
+    config = _complete_config(
+        config, ticket, elastic=elastic or join is not None, has_local=local is not None
+    )
+    rules = None
+    if policy is not None:
+        rules = run_hooks().as_rules(policy)
     request = Request(config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks), local)
     watched = signals or StopSignals()
     with RUNS.run():
         if ticket is not None and transport is None and comm is None:
-            if not elastic:
+            if not config.elastic.enabled:
                 raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")
             exit_if_stopped(request)
             result = train_with_ticket(request, ticket, signals)
@@ -132,16 +130,8 @@ def train(
     return result
 
 
-def _ticket(join: Path | str | None, *, spare: bool) -> Ticket | None:
-    """Return the ticket of the elastic run that this process joins, or that its launcher has started."""
-    if join is not None:
-        return replace(Ticket.read(Path(join)), spare=spare)
-    if spare:
-        raise ConfigError("spare: a spare waits for a running run. Name its folder with join.")
-    return Ticket.from_environment()
-
-
 def _train(request: Request, transport: Transport, signals: StopSignals) -> Result:
+    """Build a :class:`Session` on the connected ranks, and let ``run_sessions`` call :meth:`Session.run`."""
     if request.config.elastic.enabled:
         exit_if_stopped(request)
         with signals:
@@ -156,13 +146,38 @@ def _train(request: Request, transport: Transport, signals: StopSignals) -> Resu
         return session
 
     with logged(transport):
-        # With several ranks, an error must end the job, or the others would wait for this rank.
-        with signals, runtime.guard(transport) if transport.size > 1 else nullcontext():
+        with signals, ExitStack() as guarded:
+            if transport.size > 1:  # An error must end the job, or the others would wait for this rank.
+                guarded.enter_context(runtime.guard(transport))
             exit_if_stopped(request)
             prepare_ranks(request.config, transport)
             result = run_sessions(make, signals)
         transport.close()
     return result
+
+
+def _complete_config(
+    config: Config | None, ticket: Ticket | None, *, elastic: bool, has_local: bool
+) -> Config:
+    """Return the configuration, or its default, with what the other arguments of ``train`` imply."""
+    if config is None and ticket and ticket.config:
+        config = make_config(ticket.config)
+    config = config or load_config()
+    if has_local:
+        config = with_function_from_python(config)
+    if elastic or config.elastic.enabled:
+        return config.model_copy(update={"elastic": config.elastic.model_copy(update={"enabled": True})})
+    require_no_elastic_settings(config)
+    return config
+
+
+def _ticket(join: Path | str | None, *, spare: bool) -> Ticket | None:
+    """Return the ticket of the elastic run that this process joins, or that its launcher has started."""
+    if join is not None:
+        return replace(Ticket.read(Path(join)), spare=spare)
+    if spare:
+        raise ConfigError("spare: a spare waits for a running run. Name its folder with join.")
+    return Ticket.from_environment()
 
 
 def _checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:

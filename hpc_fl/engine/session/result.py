@@ -7,7 +7,7 @@ from pathlib import Path
 
 from torch import nn
 
-from hpc_fl.engine.federation import Outcome
+from hpc_fl.engine.outcome import Outcome
 from hpc_fl.training.evaluation.scores import Scores
 
 

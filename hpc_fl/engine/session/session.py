@@ -48,9 +48,10 @@ from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.callbacks.commits import SENT
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.initial_scores import InitialScores
-from hpc_fl.engine.federation import Federation, Outcome
+from hpc_fl.engine.federation import Federation
 from hpc_fl.engine.meetings import barrier_fact
 from hpc_fl.engine.metrics import peak_megabytes
+from hpc_fl.engine.outcome import Outcome
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session.audit import (
@@ -108,35 +109,50 @@ class Session:
         transport = behind_gate(with_staging(transport), config, run_dir, resume=resume)
         objects = {"model": model, "data": dataset}
         given = tuple(name for name, one in objects.items() if one is not None)
-        job, resolved = (None, None) if elastic is None else (elastic.job, elastic.resolved)
-        application = Application(config, transport, run_dir, resume, given, held, job, resolved)
+        application = Application(config, transport, run_dir, resume, given, held)
         self._callbacks = tuple(callbacks)
-        self._on_regroup = None if elastic is None else elastic.attempt.cleanup
+        self._on_regroup = None
+        if elastic is not None:
+            application = replace(application, job=elastic.job, resolved=elastic.resolved)
+            self._on_regroup = elastic.attempt.cleanup
+
+        # 1. Agree with the other ranks on the configuration and the folder.
         with logged_on_error(transport):
             self._agreement = agreement = agree(application, rules)
-        first, local_path, agreed = agreement.first, agreement.own_folder, agreement.config
+        first = agreement.first
+        local_path = agreement.own_folder
+        agreed = agreement.config
         transport = behind_gate(transport, agreed, run_dir, resume=resume)  # Rank 0 decides on data.local.
         log_set_up(transport, agreed, local_path, first.path)
         self._trace = Trace(transport.rank) if agreed.trace else None
-        self._originals, self._recorder = OriginalParameters(), Recorder()
+        self._originals = OriginalParameters()
+        self._recorder = Recorder()
         self._is_first = elastic is None or elastic.resolved is None
-        self._running, self._closed, self._notes = False, False, list[str]()
-        model = self._originals.watch(model) if agreed.parallel.splits else model
+        self._running = False
+        self._closed = False
+        self._notes: list[str] = []
+        if agreed.parallel.splits:
+            model = self._originals.watch(model)
         with logged_on_error(transport), ExitStack() as on_failure:
+            # 2. Find the state that a resumed or recovered run continues from.
             folders = (first.path, local_path) if resume else None
             self._recovery = Recovery(transport, elastic, folders, private=agreed.data.local, note=self.note)
-            meta, opened = self._recovery.found.meta, None if elastic is None else elastic.opened
-            self._before = before = (
-                read_resume_info(first, RunDir(local_path), transport, agreed, meta) if resume else NEW_RUN
-            )
+            self._before = NEW_RUN
+            if resume:
+                meta = self._recovery.found.meta
+                self._before = read_resume_info(first, RunDir(local_path), transport, agreed, meta)
+            if elastic is not None and elastic.opened is not None and not self._before.reads_as_earlier:
+                dataset = elastic.opened
+
+            # 3. Build the parties' data, the model and the local training.
             self.context = make_context(
                 agreed,
                 transport,
                 Spans(self._trace),
                 model=model,
-                dataset=dataset if opened is None or before.reads_as_earlier else opened,
+                dataset=dataset,
                 placement=placement,
-                before=before,
+                before=self._before,
                 open_data=agreement.open_data,
                 min_sites=agreement.min_sites,
                 kept=None if elastic is None else elastic.module,
@@ -149,11 +165,77 @@ class Session:
             if not self._recovery.repeated:
                 self._notes += [f"warning: {text}" for text in setting_warnings(config)]
             on_failure.callback(self.parties.close)
+
+            # 4. Build the round loop, ``self.federation``.
             self._build(metrics, given, elastic, resume=resume)
             on_failure.pop_all()
 
+    def run(self, signals: StopSignals | None = None) -> Result:
+        """Train by :meth:`Federation.run`, and write the model and the report. Every rank must call this.
+
+        Args:
+            signals: Stop signals that are already being watched. None starts watching now.
+
+        Raises:
+            HpcFlError: If too many consecutive rounds failed.
+        """
+        if signals is None:
+            with StopSignals() as own:
+                return self.run(own)
+        with logged(self.context.world):
+            return self._run(signals)
+
+    def _run(self, signals: StopSignals) -> Result:
+        transport = self.context.world
+        config = self.context.config
+        with_report = transport.rank == 0 and is_enabled(config.telemetry.report, "matplotlib")
+        if with_report:
+            from hpc_fl.engine.report import import_plots, write_report
+
+            import_plots()
+        cudnn = deterministic_cudnn(self.context.model.devices, enabled=config.deterministic)
+        with self._recorder, closing(self.parties), cudnn:
+            self._emit_beginning()
+            end_set_up(transport)
+            self._running = True
+            try:
+                outcome = self.federation.run(signals)
+            finally:
+                self.federation.rounds.halt()
+            if outcome.placement is not None:
+                hosted = ", ".join(str(len(ids)) for ids in outcome.placement)
+                self._recorder.emit(Notice(f"parties move to ranks that are faster; each now has {hosted}"))
+                return Result(self.federation.module, outcome, self._folder.path)
+            self._write_ending(outcome)
+        if with_report:
+            write_report(self._folder.path)
+        own_report = None if self._own_report is None else self._own_report.write()
+        if outcome.failure is not None:
+            raise HpcFlError(outcome.failure)
+        student = None if self._student is None else self._student.model.module
+        return Result(self.federation.module, outcome, self._folder.path, student, own_report, transport.rank)
+
+    def _write_ending(self, outcome: Outcome) -> None:
+        """Write the model and the trace, and emit the run's last events."""
+        transport = self.context.world
+        config = self.context.config
+        if self.keeps_files:
+            remove_rescues(self._folder.path)
+        # The first site of an elastic run may have lost rank 0, and still expects the model.
+        is_site = self.keeps_files and config.data.local and config.elastic.enabled
+        if (transport.rank == 0 or is_site) and self.federation.rounds.whole:
+            self.federation.checkpointer.write_model(self._folder.model)
+        if self._trace is not None:
+            write_trace(self._trace, self._folder, transport)
+        if self.context.stages is not None:
+            step = display.planned(self.context.stages.plan), display.measured(self.context.stages)
+            self._recorder.emit(StagesRan(*step))
+        summary = self._summary(outcome)
+        self._recorder.emit(RunFinished(outcome.reason, outcome.rounds_done, outcome.seconds, summary))
+
     def _load_frozen(self, rank: int, built: BuiltModule) -> None:
-        config, root = self._agreement.config, self._agreement.first.checkpoints
+        config = self._agreement.config
+        root = self._agreement.first.checkpoints
         if config.checkpoint.load_frozen and self._before.resumed and rank == 0:
             load_stored_frozen(root, self._recovery.found.meta, config.training.buffers, self._warn, built)
 
@@ -166,17 +248,20 @@ class Session:
         resume: bool,
     ) -> None:
         """Open the run's files, build its rounds, and restore the state that it continues from."""
-        context, agreement, recovery = self.context, self._agreement, self._recovery
-        self._student = (
-            None if context.config.student is None else Student.of(context, context.config.student)
-        )
+        context = self.context
+        agreement = self._agreement
+        recovery = self._recovery
+        self._student: Student | None = None
+        if context.config.student is not None:
+            self._student = Student.of(context, context.config.student)
         if not recovery.repeated:
             self._notes += [*run_notices(context), *context.model_notices]
             self._notes += cluster_notices(context)
         storage = open_storage(
             context, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
         )
-        self._folder, self.keeps_files = storage.folder, storage.keeps_files
+        self._folder = storage.folder
+        self.keeps_files = storage.keeps_files
         if storage.snapshot is not None:
             loads = context.config.checkpoint.load_frozen
             require_same_model(
@@ -206,7 +291,9 @@ class Session:
         self, storage: Storage, rounds: Rounds, given: tuple[str, ...], *, resume: bool
     ) -> Federation:
         """Write the run's first files, and build the round loop with its callbacks and its recorder."""
-        context, folder, snapshot = self.context, storage.folder, storage.snapshot
+        context = self.context
+        folder = storage.folder
+        snapshot = storage.snapshot
         privacy = make_privacy_callback(  # reads the stored run before its files are rewritten
             context.config,
             context.record,
@@ -221,25 +308,28 @@ class Session:
             worker=self._recovery.worker,
             recovering=self._recovery.repeated,
         )
-        limits = self._agreement.make_limits(context, snapshot.round if snapshot else 0, self._on_regroup)
+        rounds_done = snapshot.round if snapshot else 0
+        limits = self._agreement.make_limits(context, rounds_done, self._on_regroup)
         if storage.keeps_files and not (self._recovery.repeated and folder.config.exists()):
             write_beginning(folder, context, given)
         write_own_recipe(folder, context.parties)
         recovering = self._recovery.repeated
-        after = snapshot.round if snapshot else 0 if recovering else None
+        after = None  # The round after which the existing records are cut off.
+        if snapshot or recovering:
+            after = rounds_done
         copies = open_record_copies(storage, context, after, recovering=recovering)
-        sinks = (
-            make_sinks(folder, context.config, after, recovering=recovering)
-            if context.world.rank == 0
-            else []
-        )
+        sinks = []
+        if context.world.rank == 0:
+            sinks = make_sinks(folder, context.config, after, recovering=recovering)
         self._own_report = self._agreement.make_own_report(
             context, folder, keeps_files=storage.keeps_files, after_round=after
         )
-        self._recorder = Recorder(sinks if self._own_report is None else [*sinks, self._own_report])
+        if self._own_report is not None:
+            sinks.append(self._own_report)
+        self._recorder = Recorder(sinks)
         audit = make_audit_log(folder, context, privacy)
         optional = privacy, limits, audit, self._agreement.make_score_sharing(context, folder)
-        commits = self._recovery.make_commits(context, rounds, after or 0, self._before)
+        commits = self._recovery.make_commits(context, rounds, rounds_done, self._before)
         callbacks = [
             one for one in (*optional, self._own_report, copies, *self._callbacks, commits) if one is not None
         ]
@@ -290,62 +380,6 @@ class Session:
         """Add a notice that is shown and recorded when the run begins."""
         self._notes.append(line)
 
-    def run(self, signals: StopSignals | None = None) -> Result:
-        """Train, write the model and the report, and return the result. Every rank must call this.
-
-        Args:
-            signals: Stop signals that are already being watched. None starts watching now.
-
-        Raises:
-            HpcFlError: If too many consecutive rounds failed.
-        """
-        if signals is None:
-            with StopSignals() as own:
-                return self.run(own)
-        with logged(self.context.world):
-            return self._run(signals)
-
-    def _run(self, signals: StopSignals) -> Result:
-        transport, config = self.context.world, self.context.config
-        with_report = transport.rank == 0 and is_enabled(config.telemetry.report, "matplotlib")
-        if with_report:
-            from hpc_fl.engine.report import import_plots, write_report
-
-            import_plots()
-        cudnn = deterministic_cudnn(self.context.model.devices, enabled=config.deterministic)
-        with self._recorder, closing(self.parties), cudnn:
-            self._emit_beginning()
-            end_set_up(transport)
-            self._running = True
-            try:
-                outcome = self.federation.run(signals)
-            finally:
-                self.federation.rounds.halt()
-            if outcome.placement is not None:
-                hosted = ", ".join(str(len(ids)) for ids in outcome.placement)
-                self._recorder.emit(Notice(f"parties move to ranks that are faster; each now has {hosted}"))
-                return Result(self.federation.module, outcome, self._folder.path)
-            if self.keeps_files:
-                remove_rescues(self._folder.path)
-            # The first site of an elastic run may have lost rank 0, and still expects the model.
-            is_site = self.keeps_files and config.data.local and config.elastic.enabled
-            if (transport.rank == 0 or is_site) and self.federation.rounds.whole:
-                self.federation.checkpointer.write_model(self._folder.model)
-            if self._trace is not None:
-                write_trace(self._trace, self._folder, transport)
-            if self.context.stages is not None:
-                step = display.planned(self.context.stages.plan), display.measured(self.context.stages)
-                self._recorder.emit(StagesRan(*step))
-            summary = self._summary(outcome)
-            self._recorder.emit(RunFinished(outcome.reason, outcome.rounds_done, outcome.seconds, summary))
-        if with_report:
-            write_report(self._folder.path)
-        own_report = None if self._own_report is None else self._own_report.write()
-        if outcome.failure is not None:
-            raise HpcFlError(outcome.failure)
-        student = None if self._student is None else self._student.model.module
-        return Result(self.federation.module, outcome, self._folder.path, student, own_report, transport.rank)
-
     def _summary(self, outcome: Outcome) -> dict[str, str]:
         """Train the student, if any, and return the rows of the final table. Every rank must call this."""
         peak = f"{peak_megabytes(self.context.world):.0f} MB"
@@ -353,9 +387,9 @@ class Session:
         summary |= self.federation.rounds.finish(self._folder.path)
         if self._student is not None:
             scores = self._student.learn(self.federation.module)
-            score = (
-                f"loss {scores.loss:.4f}" if scores.accuracy is None else f"accuracy {scores.accuracy:.4f}"
-            )
+            score = f"loss {scores.loss:.4f}"
+            if scores.accuracy is not None:
+                score = f"accuracy {scores.accuracy:.4f}"
             summary["student"] = f"{score}, {self._student.model.n:,} of {self.context.model.n:,} numbers"
             if self.context.world.rank == 0:
                 write_model(tensors_of(self._student.model.module), self._folder.student)
@@ -377,12 +411,15 @@ class Session:
 
     def _emit_beginning(self) -> None:
         """Emit the start event and the notices collected so far."""
-        config, done, size = self.context.config, self.federation.round, self.context.world.size
+        config = self.context.config
+        done = self.federation.round
+        size = self.context.world.size
         if done >= config.rounds:
             self._notes.append(
                 f"all {config.rounds} rounds are done already: ask for more with rounds={config.rounds * 2}"
             )
-        model, facts = self.context.model, describe_run(self.context)
+        model = self.context.model
+        facts = describe_run(self.context)
         if self.federation.barrier != "":
             facts["barrier"] = barrier_fact(self.federation.barrier, self.federation.rounds)
         n = int(model.share.together(torch.tensor([model.n])))  # Each rank of a party has its own layers.

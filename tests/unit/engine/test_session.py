@@ -296,14 +296,14 @@ def test_an_altered_checkpoint_is_refused_and_the_one_before_used(tmp_path: Path
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGUSR1, signal.SIGINT])
 def test_a_signal_ends_the_round_and_leaves_a_checkpoint(tmp_path: Path, signum: signal.Signals) -> None:
     session = Session(config(rounds=50), solo(), run_dir=tmp_path / "run")
-    step = session.federation.step
+    step = session.federation.train_round
 
-    def interrupted(*, stop: bool = False) -> Any:
+    def interrupted() -> Any:
         if session.federation.round == 2:
             os.kill(os.getpid(), signum)
-        return step(stop=stop)
+        return step()
 
-    session.federation.step = interrupted  # type: ignore[method-assign]
+    session.federation.train_round = interrupted  # type: ignore[method-assign]
     outcome = session.run().outcome
     assert outcome.stopped == signum.name
     assert outcome.rounds_done == 3
@@ -344,3 +344,14 @@ def test_an_automatic_codec_is_chosen_once_and_kept(tmp_path: Path) -> None:
     (kept, ours), (_, theirs) = run_ranks(2, train)
     assert kept["name"] in ("identity", "bf16", "onebit", "topk", "lowrank")
     assert torch.equal(ours, theirs)
+
+
+@pytest.mark.parametrize("exchange", [{}, {"topology": "ring"}])
+def test_a_loop_of_the_callers_own_learns_of_any_ranks_stop(tmp_path, exchange):
+    def stops(transport):
+        federation = Session(config(exchange=exchange), transport, run_dir=tmp_path / "run").federation
+        results = [federation.step(), federation.step(stop=True) if transport.rank else federation.step()]
+        results.append(federation.rounds.step(2, stop=transport.rank == 0))
+        return [result.stop for _, result in results]
+
+    assert run_ranks(2, stops, 60) == [[False, True, True]] * 2

@@ -91,7 +91,8 @@ def test_threads_lose_no_call():
     record, event = PrivacyRecord(), Event("sample", 1.0)
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda _: [record.add(event, 0) for _ in range(500)], range(4)))
-    assert record.calls_of(0) == {event: 2000}
+    assert sum(record.calls()[group, event] for group in (None, 0)) == 2000
+    assert {recorded for _, recorded in record.calls()} == {event}
 
 
 def test_sample_uses_charge_the_most_used_sample():

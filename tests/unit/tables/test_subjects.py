@@ -14,7 +14,7 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.data import LocalData, Source, as_local, files
 from hpc_fl.data.local import training_people
-from hpc_fl.data.people import people_of
+from hpc_fl.data.people import known_people
 from hpc_fl.data.provenance import AS_GIVEN
 from hpc_fl.engine.assemble.data.data_privacy import privacy_claim
 from hpc_fl.engine.session import Session
@@ -62,7 +62,7 @@ def test_no_person_is_on_both_sides_in_any_of_a_sites_files(tmp_path: Path, read
     assert sum(len(one.train) + len(one.held_out) for one in parties) == sum(len(c["who"]) for c in columns)
     for party in parties:
         assert not any("patient" in name for name in party.columns)
-        assert len(set(people_of(party.held_out))) == len(who(party.held_out))
+        assert len(set(known_people(party.held_out))) == len(who(party.held_out))
     opened = files(str(tmp_path / "*.csv"), target="died", subject="patient", **READINGS[reading])
     assert training_people(opened) == len(train)
 
@@ -75,8 +75,8 @@ def test_the_split_is_stratified_by_person_and_ignores_the_order_of_rows(
     for rows in (np.arange(len(columns["who"])), np.random.default_rng(0).permutation(len(columns["who"]))):
         path = write(tmp_path / "a.csv", **{name: np.array(one)[rows] for name, one in columns.items()})
         held_out = read(path, prepare=prepare).parties["a"].held_out
-        found.append(set(people_of(held_out)))
-        assert (len(found[-1]), len(set(people_of(held_out)[held_out.labels == 1]))) == (10, 3)
+        found.append(set(known_people(held_out)))
+        assert (len(found[-1]), len(set(known_people(held_out)[held_out.labels == 1]))) == (10, 3)
     assert found[0] == found[1]
 
 
@@ -96,7 +96,7 @@ def test_missing_subjects_and_people_in_the_test_file_get_warnings(tmp_path: Pat
     columns["patient"][:3] = ["", "NA", ""]
     train, test = write(tmp_path / "a.csv", **columns), write(tmp_path / "t.csv", **visits(9, 1, 18, each=2))
     data = read(train, test=test, **READINGS[reading])
-    assert (len(data.parties["a"].train), len(set(people_of(data.test)))) == (77, 9)
+    assert (len(data.parties["a"].train), len(set(known_people(data.test)))) == (77, 9)
     assert "warning: a.csv: 3 rows have no 'patient' (data.subject), and are not used" in data.notes
     assert any("2 values of 'patient' (data.subject) are in both" in note for note in data.notes)
 

@@ -120,7 +120,7 @@ def _time_round(session: Session, transport: Transport, clock: RoundClock) -> di
     """Run one round, and return its ``seconds`` and their parts. Every rank must call this."""
     transport.barrier()
     began = time.perf_counter()
-    cohort, mixed = session.federation.step()
+    cohort, mixed = session.federation.train_round()
     own, by_rank = np.array([time.perf_counter() - began, *clock.read()]), np.zeros((transport.size, 3))
     if mixed.left_out:  # Their updates are neither encoded nor sent, so the round would look too fast.
         raise ConfigError(
@@ -138,7 +138,7 @@ def _seconds_to(accuracy: int, session: Session) -> float:
     spent = 0.0
     with closing(session):
         for _ in range(_MOST_ROUNDS):
-            spent += timed(session.federation.step)
+            spent += timed(session.federation.train_round)
             if (reached := session.federation.rounds.evaluate().accuracy) is None:
                 raise ConfigError("accuracy: has no effect on a task without an accuracy; remove it")
             if 100 * reached >= accuracy:

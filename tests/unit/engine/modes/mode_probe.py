@@ -294,13 +294,13 @@ class Probe:
 
 def _watch(session, run):
     """Record the global model before each round."""
-    run.session, federation, step = session, session.federation, session.federation.step
+    run.session, federation, step = session, session.federation, session.federation.train_round
 
     def watched(**arguments):
         run.models.append(federation.params.clone())
         return step(**arguments)
 
-    federation.step = watched
+    federation.train_round = watched
 
 
 @contextmanager

@@ -20,7 +20,7 @@ TRAINING = {"steps": 4, "batch_size": 8, "executor": "loop", "optimizer": {"lr":
 
 
 class Gate:
-    """Shut for the party that has class 0 alone, until the others have taken so many steps."""
+    """Blocks the party that has only class 0, until the other parties have taken ``steps`` steps."""
 
     def __init__(self, steps: int) -> None:
         self.left, self.open = steps, threading.Event()
@@ -73,7 +73,7 @@ def test_slow_party_does_not_delay_the_others(strategy: dict[str, Any], codec: s
 
 
 def test_more_first_parties_than_have_samples_are_refused() -> None:
-    """Those without labels that count never arrive, and would be waited for."""
+    """A party whose labels are all ignored sends no update, so the round would wait for ever."""
     first_four = make_config({"cohort": {"name": "all", "first": 4, "late": "next"}})
     assert buffer_size(first_four, 4) == 4
     with pytest.raises(ConfigError, match=r"cohort\.first: got 4, expected at most 3, the parties with"):
@@ -163,7 +163,7 @@ def test_an_error_in_the_thread_ends_the_run(tmp_path: Path) -> None:
 
 
 def test_no_party_starts_from_an_outdated_version(tmp_path: Path) -> None:
-    """A full buffer without age is federated averaging, however long evaluations take."""
+    """A full buffer without staleness is federated averaging, however long evaluations take."""
     changes: dict[str, Any] = {"training": TRAINING, "rounds": 6, "evaluate": {"every": 1}}
     buffer = {"name": "fedbuff", "buffer": 6, "staleness": "constant"}
     waiting = params_of(run(solo(), tmp_path / "fedavg", **changes))
