@@ -18,6 +18,7 @@ from typing import Final
 from hpc_fl.config.compatibility.protections import PROTECTIONS
 from hpc_fl.config.modes import DECLARATIONS, Mode
 from hpc_fl.config.options import Options
+from hpc_fl.engine.assemble.exchanges.step_ahead import PLAIN_OPTIONS
 
 PAGE: Final = Path(__file__).parents[1] / "reference" / "compatibility.md"
 _BLOCK: Final = re.compile(r"(<!-- compatibility: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -73,11 +74,16 @@ def _reasons() -> str:
     return _table(["feature", "rejected option", "reason"], rows)
 
 
+def _step_ahead() -> str:
+    return f"{_names(Mode.SYNCHRONOUS.options - PLAIN_OPTIONS)}.\n"
+
+
 _TABLES: Final[dict[str, Callable[[], str]]] = {
     "modes": _modes,
     "options": _options,
     "privacy": _privacy,
     "reasons": _reasons,
+    "step_ahead": _step_ahead,
 }
 
 

@@ -25,6 +25,7 @@ from pydantic_core import PydanticUndefined
 
 from hpc_fl.compression.specs import SPECS, RotatedOneBitSpec, Spec
 from hpc_fl.config import Config
+from hpc_fl.config.codecs import SECTIONS
 from hpc_fl.config.options import keys
 from hpc_fl.config.section import Custom, FunctionName, Named
 
@@ -98,7 +99,7 @@ def _members(annotation: Any) -> Iterator[tuple[str, type[BaseModel]]]:
 def rows(title: str, prefix: str, model: type[BaseModel]) -> Rows:
     """The keys of one section, or of one member of it, whose ``name`` is not a key of its own."""
     return {
-        f"{prefix}{key}": (_type_of(field), _default_of(field))
+        f"{prefix}{key}": (_type_of(field), _default_in(model, key))
         for key, field in model.model_fields.items()
         if not ("/" in title and key == "name" and "custom" not in title)
     }
@@ -151,6 +152,13 @@ def _unpacked(annotation: Any) -> tuple[Any, list[Any]]:
 def _plain(annotation: Any) -> tuple[Any, ...]:
     base, metadata = _unpacked(annotation)
     return (base, *metadata)
+
+
+def _default_in(model: type[BaseModel], key: str) -> str:
+    # A run replaces an unset block by auto, whereas an explicit null selects one scale.
+    if model is SECTIONS["onebit"] and key == "block":
+        return "`auto`"
+    return _default_of(model.model_fields[key])
 
 
 def _default_of(field: FieldInfo) -> str:

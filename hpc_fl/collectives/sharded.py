@@ -85,7 +85,11 @@ class Sharded(ShardedState):
         raise NotFiniteError("a rank's buffer or the sum is not finite: skip this step. The residuals are 0.")
 
     def _exchange(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
-        """Overwrite ``x`` with the weighted sum of all ranks' buffers, and return the excluded ranks."""
+        """Overwrite ``x`` with the weighted sum of all ranks' buffers, and return the excluded ranks.
+
+        :meth:`allreduce` runs this generator to its end. It yields while messages are in flight, so that DDP
+        can overlap several buckets.
+        """
         self._begin_call(x)
         job = self._job(x, call)
         path = self._path(job)

@@ -137,7 +137,7 @@ class Federation:
             evaluations.begin()
 
             while control.continues:
-                # 1. Train.
+                # 1. Train. This is ``train_round``, unless gossip runs several rounds without a barrier.
                 cohort, mixed = train()
                 control.after_training(self.round)
                 # 2. Evaluate.

@@ -89,27 +89,27 @@ class ReducedExchange(Exchange):
 
     def _communicate(self) -> None:
         """Replace this rank's sums by those of all ranks. The reduction of 1-bit is :class:`Sharded`."""
-        entering = self._share_totals()
+        takes_part = self._share_totals()
         buffers = self._outbox.buffers
         self._reduced = [
-            reduction.allreduce(buffers[name], entering, self._round)
+            reduction.allreduce(buffers[name], takes_part, self._round)
             for name, reduction in self._active().items()
         ]
 
     def _phases(self) -> Phases[None]:
-        entering = self._share_totals()
+        takes_part = self._share_totals()
         buffers = self._outbox.buffers
         self._reduced = []
         for name, reduction in self._active().items():
             assert isinstance(reduction, Compressed), "only the built-in reductions have phases"
-            reduced = yield from reduction.allreduce_phases(buffers[name], entering, self._round)
+            reduced = yield from reduction.allreduce_phases(buffers[name], takes_part, self._round)
             self._reduced.append(reduced)
 
     def _start(self) -> Sequence[Handle]:
-        entering = self._share_totals()
+        takes_part = self._share_totals()
         buffers = self._outbox.buffers
         self._in_flight = [
-            reduction.start(buffers[name], entering, self._round)
+            reduction.start(buffers[name], takes_part, self._round)
             for name, reduction in self._active().items()
         ]
         return self._in_flight

@@ -41,13 +41,13 @@ def last_round(folder):
 
 def test_the_tutorials_model_learns_compressed_and_split(tmp_path):
     tutorial.save_files(tmp_path, combined=False)
-    follow("Allreduce with top-k", tmp_path)
+    follow("Allreduce with 1-bit", tmp_path)
     follow("Gossip with 1-bit", tmp_path)
     follow("Split the model", tmp_path)
     tutorial.save_files(tmp_path, combined=True)
     follow("All together", tmp_path)
     assert last_round(tmp_path / "runs" / "split")["accuracy"] > 0.8
-    for name, score in ("topk", "accuracy"), ("gossip", "model_accuracy"), ("together", "model_accuracy"):
+    for name, score in ("onebit", "accuracy"), ("gossip", "model_accuracy"), ("together", "model_accuracy"):
         (group,) = read_groups([tmp_path / "runs" / name])
         last = last_round(tmp_path / "runs" / name)
         assert last["world_size"] == 2

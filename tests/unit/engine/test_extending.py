@@ -73,6 +73,16 @@ def test_the_strategy_equals_fedavgm_across_a_resume(tmp_path: Path) -> None:
     torch.testing.assert_close(weights(train(tmp_path / "own", **STRATEGY)), weights(built_in))
 
 
+def test_the_strategy_extrapolates_as_nesterov_does_under_a_coarse_codec(tmp_path: Path) -> None:
+    exchange = {"codec": {"name": "onebit", "block": 64}}
+    own = train(tmp_path / "own", 2, rounds=1, exchange=exchange, **STRATEGY)
+    # Nesterov's first step is 1 + beta times the update.
+    longer = {"name": "fedavgm", "lr": 1.5, "momentum": 0.0}
+    torch.testing.assert_close(
+        weights(own), weights(train(tmp_path / "plain", 2, rounds=1, exchange=exchange, strategy=longer))
+    )
+
+
 def test_the_topology_equals_a_grid_of_one_row(tmp_path: Path) -> None:
     built_in = train(tmp_path / "grid", 2, exchange={"topology": {"name": "grid", "rows": 1}})
     assert torch.equal(weights(train(tmp_path / "own", 2, **TOPOLOGY)), weights(built_in))

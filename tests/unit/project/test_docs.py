@@ -9,6 +9,7 @@ import re
 import shlex
 import tomllib
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
@@ -180,6 +181,22 @@ def test_the_readmes_line_for_each_interface_fits_its_signature():
             call = statement.value
             signature = inspect.signature(eval(ast.unparse(call.func), names))
             signature.bind(*call.args, **{keyword.arg: None for keyword in call.keywords})
+
+
+def test_each_stop_of_the_tour_names_a_function_and_leads_to_the_next():
+    stops = re.findall(
+        r"^\d\. `([\w.]+)` in \[.*?\]\((.*?)\)", (ROOT / "README.md").read_text(), re.MULTILINE
+    )
+    assert len(stops) == 9
+    for name, path in stops:
+        assert re.search(rf"(def|uint32_t) {name.split('.')[-1]}\(", (ROOT / path).read_text()), name
+    for (_, path), (following, _) in pairwise(stops):
+        assert following.split(".")[0] in (ROOT / path).read_text(), path
+
+
+def test_the_shown_specification_is_a_whole_one():
+    (shown,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/architecture.md").read_text(), re.DOTALL)
+    assert f"\n\n{shown}\n\n" in (ROOT / "hpc_fl/compression/specs.py").read_text()
 
 
 def test_documented_commands_are_found() -> None:
