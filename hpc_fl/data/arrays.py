@@ -9,9 +9,10 @@ import numpy as np
 
 from hpc_fl.data.loading.loader_options import DEFAULT_LOADING
 from hpc_fl.data.local import LocalData, LocalParty
+from hpc_fl.data.masked import require_unmasked
 from hpc_fl.data.provenance import AS_GIVEN, Provenance, of_inferred_classes
 from hpc_fl.data.pytorch.kinds import unwrapped_advice
-from hpc_fl.data.source import Array, ArraySource, Dataset, require_unmasked
+from hpc_fl.data.source import Array, ArraySource, Dataset
 from hpc_fl.errors import DataError
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import Labelled
-from hpc_fl.data.source import require_unmasked
+from hpc_fl.data.masked import require_unmasked
 from hpc_fl.errors import DataError
 
 Inputs: TypeAlias = Tensor | tuple[Any, ...] | dict[str, Any]

@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpc_fl.data.loading.loader_options import DEFAULT_LOADING, LoaderOptions
+from hpc_fl.data.masked import require_unmasked
 from hpc_fl.data.provenance import AS_GIVEN, Provenance
 from hpc_fl.errors import DataError
 
@@ -365,15 +366,6 @@ def check_indices(indices: Int64Array, n: int) -> Int64Array:
             f"rows {indices.min()}..{indices.max()} were asked of a source that has rows 0..{n - 1}"
         )
     return indices
-
-
-def require_unmasked(values: object, what: str) -> None:
-    """Raise DataError for a masked array with masked entries, which any conversion would uncover."""
-    if isinstance(values, np.ma.MaskedArray) and np.ma.getmask(values).any():
-        raise DataError(
-            f"{what} has masked entries, and the run would train on the fill values under the mask. Replace "
-            "them with .filled(value), or leave these samples out."
-        )
 
 
 def _input_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:

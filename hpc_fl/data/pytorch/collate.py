@@ -9,7 +9,7 @@ from torch.utils.data import default_collate
 
 from hpc_fl.data.batch import Batch, as_batch
 from hpc_fl.data.loading.reading import describe
-from hpc_fl.data.source import require_unmasked
+from hpc_fl.data.masked import require_unmasked
 from hpc_fl.errors import DataError, few
 
 

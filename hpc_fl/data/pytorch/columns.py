@@ -8,9 +8,10 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from hpc_fl.data.batch import TARGET_KEYS
+from hpc_fl.data.masked import require_unmasked
 from hpc_fl.data.pytorch.kinds import is_a
 from hpc_fl.data.pytorch.nesting import once_for_all_parties
-from hpc_fl.data.source import Array, Int64Array, require_unmasked
+from hpc_fl.data.source import Array, Int64Array
 from hpc_fl.errors import DataError, few
 
 
