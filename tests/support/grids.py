@@ -26,8 +26,8 @@ from support import costs
 
 FULL = os.environ.get("HPC_FL_FULL_GRIDS") == "1"
 # CONTRIBUTING.md has the time limits that these budgets serve.
-FUNCTION_SECONDS = 0.5
-SHORT_LIST, SHORT_LIST_SECONDS = 5, 1.0
+FUNCTION_SECONDS = 0.3
+SHORT_LIST, SHORT_LIST_SECONDS = 5, 0.7
 """So few cases are usually different scenarios, and not one path with other numbers. They get more time."""
 FILE_SECONDS = 0.5
 NEVER_QUICK = ("slow", "root", "horovod", "mpich")

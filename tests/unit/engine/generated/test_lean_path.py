@@ -91,7 +91,6 @@ def bits(state):
     return {name: tensor.reshape(-1).view(torch.uint8).tolist() for name, tensor in state.items()}
 
 
-@pytest.mark.every_case
 @pytest.mark.usefixtures("late_party")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_exclusions_deadlines_and_a_resume_end_in_the_same_state(seed, tmp_path, monkeypatch):
