@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from hpc_fl.core.input_gradients import call_with_autograd
+from hpc_fl.core.slots import input_dtype
 from hpc_fl.errors import ModelError
 
 Arguments = tuple[Any, ...]
@@ -173,7 +174,7 @@ class ModelCall:
 
     def __call__(self, module: torch.nn.Module, inputs: Any, targets: Tensor | None = None) -> Any:
         """Call ``module`` on a batch, and return what it returns."""
-        return self.run(module, self.arguments(inputs, targets, next(module.parameters()).dtype))
+        return self.run(module, self.arguments(inputs, targets, input_dtype(module)))
 
     def run(
         self, module: torch.nn.Module, arguments: Arguments, forward: Callable[..., Any] | None = None
@@ -217,4 +218,4 @@ PLAIN_CALL: Final = ModelCall()
 
 
 def _cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
-    return tensor.to(dtype.to_real()) if tensor.is_floating_point() else tensor
+    return tensor.to(dtype) if tensor.is_floating_point() else tensor

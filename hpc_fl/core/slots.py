@@ -174,7 +174,16 @@ def running_statistics(module: nn.Module) -> set[str]:
     }
 
 
+def input_dtype(module: nn.Module) -> torch.dtype:
+    """Return the dtype for floating-point inputs, which is that of the module's first real parameter."""
+    dtype = torch.float32
+    for parameter in module.parameters():
+        dtype = parameter.dtype
+        if not dtype.is_complex:  # .double() leaves complex parameters as they are.
+            break
+    return dtype.to_real()
+
+
 def cast_input(module: nn.Module, x: Tensor) -> Tensor:
-    """Cast floating-point ``x`` to the dtype of the module's first parameter; leave other dtypes alone."""
-    dtype = next(module.parameters()).dtype.to_real()
-    return x.to(dtype) if x.is_floating_point() else x
+    """Cast floating-point ``x`` to the module's :func:`input_dtype`; leave other dtypes alone."""
+    return x.to(input_dtype(module)) if x.is_floating_point() else x

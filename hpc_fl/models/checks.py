@@ -12,6 +12,7 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import PLAIN_CALL, Arguments, ModelCall, Output, describe_inputs, invoke, read_output
 from hpc_fl.core.input_gradients import lacks_gradients
+from hpc_fl.core.slots import input_dtype
 from hpc_fl.errors import ModelError
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.preserve import preserved_buffers
@@ -144,7 +145,7 @@ def _forward(
 ) -> tuple[Output, tuple[Tensor, ...], ModelCall]:
     """Return the module's output, :attr:`TrialResult.other_outputs`, and the convention that has worked."""
     given = f"samples of shape {tuple(x.shape[1:])}" if isinstance(x, Tensor) else describe_inputs(x)
-    arguments = call.arguments(x, targets, next(module.parameters()).dtype)
+    arguments = call.arguments(x, targets, input_dtype(module))
     versions = [(leaf, leaf._version) for leaf in arguments if isinstance(leaf, Tensor)]
     try:
         returned = call.run(module, arguments)

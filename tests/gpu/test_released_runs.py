@@ -25,7 +25,7 @@ RELEASED = Path(__file__).parents[1] / "released"
         ("f7b0551/split_adam", "party_ranks"),
         ("ae29da1e/topk", "shards"),
         ("0d6498c9/choco_onebit", "shards"),
-        ("62ec239a/onebit", "stages"),
+        ("62ec239a/onebit", "shards"),
     ],
 )
 def test_a_released_run_resumes_on_two_gpus(name, split, tmp_path):

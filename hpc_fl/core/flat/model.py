@@ -23,6 +23,7 @@ from hpc_fl.core.slots import (
     ModelShare,
     Slot,
     UnsplitShare,
+    input_dtype,
     named_tensors,
     replace_tensors,
     running_statistics,
@@ -124,7 +125,7 @@ class FlatModel:
         self.params = self.values[: self.trainable]
         self._grads: Tensor | None = None
         self._adopt(parameters | averaged)
-        self._first = next(module.parameters())  # asked for once: it takes longer than a small batch
+        self._input_dtype = input_dtype(module)  # asked for once: it takes longer than a small batch
         self._forward: Callable[..., Any] = module
         if callable(share):
             self._forward = share
@@ -189,13 +190,13 @@ class FlatModel:
 
     def __call__(self, x: Tensor) -> Tensor:
         """Cast floating-point ``x`` to the first parameter's dtype, and return the logits as float32."""
-        if x.dtype is not self._first.dtype and x.dtype.is_floating_point:
-            x = x.to(self._first.dtype.to_real())
+        if x.dtype is not self._input_dtype and x.dtype.is_floating_point:
+            x = x.to(self._input_dtype)
         return logits_of(self._invoke((x,))).float()
 
     def arguments(self, inputs: Any, targets: Tensor | None) -> Arguments:
         """Return the module's arguments for the inputs and targets of a batch."""
-        return self.call.arguments(inputs, targets, self._first.dtype)
+        return self.call.arguments(inputs, targets, self._input_dtype)
 
     def run(self, inputs: Any, targets: Tensor | None) -> Any:
         """Call the module on the inputs and targets of a batch, and return what it returns."""

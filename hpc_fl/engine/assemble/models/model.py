@@ -29,7 +29,7 @@ from hpc_fl.core.flat.layers import silence_cudnn_warning
 from hpc_fl.core.flat.segments import real_shape
 from hpc_fl.core.forward import ModelCall
 from hpc_fl.core.rng import GLOBAL_GENERATORS, key
-from hpc_fl.core.slots import ModelShare, as_bytes, named_tensors
+from hpc_fl.core.slots import ModelShare, as_bytes, input_dtype, named_tensors
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.precision import in_float64
 from hpc_fl.data.stores.on_demand import example_of
@@ -234,8 +234,7 @@ def _may_be_binary(config: Config, trial: TrialResult) -> bool:
 
 def takes_float64(module: nn.Module, before: ResumeInfo) -> bool:
     """Return whether the module gets float64 inputs as they are, and not rounded to float32."""
-    first = next(module.parameters(), None)  # Inputs are cast to the dtype of the first parameter.
-    return first is not None and first.dtype.to_real() is torch.float64 and not before.rounds_float64
+    return input_dtype(module) is torch.float64 and not before.rounds_float64
 
 
 @contextmanager

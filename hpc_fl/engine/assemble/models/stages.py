@@ -22,7 +22,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import Arguments, logits_of
-from hpc_fl.core.slots import as_bytes, cast_input
+from hpc_fl.core.slots import as_bytes, cast_input, input_dtype
 from hpc_fl.data import Dataset
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.on_demand import example_of
@@ -203,7 +203,7 @@ def example_batch(config: Config, built: BuiltModule, parties: Parties) -> Argum
     first = next(built.module.parameters())
     # Copies, because a trace would treat labels that are the inputs' own tensor as the same argument.
     batch = example_of(parties.dataset.train, count, first.device).map(torch.clone)
-    return built.trial.call.arguments(batch.inputs, batch.targets, first.dtype)
+    return built.trial.call.arguments(batch.inputs, batch.targets, input_dtype(built.module))
 
 
 def _batch_size(config: Config, parties: Parties) -> int:
