@@ -80,7 +80,7 @@ class _Scheme:
             yield self._compare(FLOOR, floor.seconds + (self._limit or 0.0))
         # A target may also name another scheme, or a baseline that only this scheme has.
         named = {*self.case.lab, *self.case.local, *self.case.medium, *self.case.slow}
-        for name in self.found.keys() & named - {*PEERS}:
+        for name in self.found.keys() & named - {*PEERS, *peers}:
             yield self._compare(name, self.found[name].seconds)
         if self._break_even_gbit is not None:
             wanted = self.case.break_even if timing.n >= LONG else None
