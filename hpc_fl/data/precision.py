@@ -22,6 +22,7 @@ _Source = TypeVar("_Source", bound=Source | None)
 
 _COMPARED_VALUES: Final = 1 << 18
 _FEWEST_SAMPLES: Final = 8
+"""Among fewer samples, the values of some column may lie close together by chance."""
 _TOLERATED_ERROR: Final = 0.01
 """The rounding error of a feature, as a share of its range, beyond which the run warns."""
 
@@ -109,7 +110,7 @@ def _is_blurred(values: Tensor) -> bool:
     """Return whether rounding ``values`` (rows, ...) to float32 loses much of a column's variation."""
     if values.dtype is not torch.float64 or values.layout != torch.strided or values.is_nested:
         return False
-    if not values.dim() or not values.numel():
+    if not values.dim() or not values.numel() or len(values) < _FEWEST_SAMPLES:
         return False
     # Values that are not finite are reported elsewhere.
     extent = (values.amax(0) - values.amin(0)).nan_to_num(posinf=0.0)

@@ -66,6 +66,11 @@ def test_only_rounding_that_erases_differences_gets_a_warning(form, tmp_path):
     assert "inputs are rounded" not in said
 
 
+def test_two_samples_that_are_close_by_chance_get_no_warning(tmp_path):
+    close = 300.1 + np.array([[0, 0, 0], [1, 1, 1e-5]])
+    assert "rounded" not in run("arrays", close, close, tmp_path)
+
+
 def test_imaginary_parts_are_not_dropped_in_silence(tmp_path):
     for form, x, y in (("arrays", X, 1j * X), ("on demand", X, 1j * X), ("in memory", 1j * X, X)):
         with pytest.raises(DataError, match="complex128"):
