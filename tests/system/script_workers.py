@@ -128,7 +128,10 @@ def diloco(slot, every=4, steps=40, resume=None):
         weights, state = torch.load(resume)
         model.load_state_dict(weights)
     model.to("cuda" if torch.cuda.is_available() else "cpu")
-    outer = ElasticDiLoCo(model, every=every, fragments=2, delay=1, codec=TopK(ratio=0.5), state=state)
+    options = {"every": every, "lr": 0.1, "fragments": 2, "delay": 1, "codec": TopK(ratio=0.5)}
+    outer = ElasticDiLoCo(model, **options, state=state)
+    if outer.steps == 0 or resume is not None:  # A spare or a joiner must get this rate from the others.
+        outer.lr = 0.7
     note(slot, begins=outer.steps)
     try:
         while outer.steps < steps:

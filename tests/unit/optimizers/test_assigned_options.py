@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from laws.elastic_islands import Life, inner_step, island_model, recompute
 from laws.interfaces import linear
 from support.dying_ranks import Death, on_dying_ranks
 
@@ -48,6 +49,25 @@ def test_all_islands_follow_a_schedule_as_torchs_sgd_does(second):
 def test_a_schedule_survives_a_lost_island(message):
     found = on_dying_ranks(3, lambda own: island(own, kind=ElasticDiLoCo), {0: Death(2, message)})
     assert found[1:] == pytest.approx([torch_result()] * 2)
+
+
+def test_all_islands_blend_once_one_has_assigned_it():
+    streaming = {"every": 4, "fragments": 2, "delay": 1}
+
+    def train(transport):
+        model = island_model()
+        outer = DiLoCo(model, transport, **streaming)
+        if transport.rank == 1:
+            outer.blend = 0.5
+        for step in range(1, 12):
+            inner_step(model, transport.rank, step)
+            outer.step()
+        outer.finish()
+        outer.close()
+        return torch.nn.utils.parameters_to_vector(model.parameters()).detach()
+
+    expected = recompute({0: Life(), 1: Life()}, 11, blend=0.5, **streaming)
+    torch.testing.assert_close(run_ranks(2, train, 30), [expected] * 2)
 
 
 def test_a_rate_of_zero_works_under_delay_compensation():
