@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 
-from null_cuda import lacking, runtime
+from null_cuda import lacking, runtime, torch_values
 
 TYPES = {
     "bool": "?",
@@ -60,6 +60,9 @@ def _interpreter(text):
     ctypes.POINTER(ctypes.c_void_p),
 )
 def _launch(name, module, grid, block, arguments):
+    # torch compiles some kernels at run time too, as for complex numbers. Its CPU kernels give the values.
+    if torch_values.is_inside_operator():
+        return 0
     try:
         if name.decode() not in _project_kernels():
             return _launch_cupy(name.decode(), module, arguments)

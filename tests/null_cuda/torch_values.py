@@ -61,6 +61,11 @@ READ_RESULTS = {
 _thread, _library = threading.local(), torch.library.Library("aten", "IMPL")
 
 
+def is_inside_operator():
+    """Return whether this thread is running one of torch's CUDA operators."""
+    return getattr(_thread, "inside", False)
+
+
 def on_host(tensor):
     """Return a CPU tensor on the same memory."""
     if not tensor.is_cuda:
@@ -201,7 +206,7 @@ def _override(op, name):
         return original.call_boxed(keys, *_as_declared(op._schema.arguments, args), **kwargs)
 
     def kernel(keys, *args, **kwargs):
-        if getattr(_thread, "inside", False):
+        if is_inside_operator():
             return real(keys, *args, **kwargs)
         _thread.inside = True
         try:
