@@ -1,6 +1,5 @@
 """A user's function in place of the built-in local training."""
 
-import itertools
 import json
 import random
 import runpy
@@ -178,7 +177,8 @@ class Adjustable(nn.Module):
         self.net, self.options = mlp(nn.Dropout(0.0)), SimpleNamespace(scales={"out": [1.0]}, skipped=set())
         self.mask, self.table, self.slotted = torch.ones(6), np.ones(6, np.float32), Slotted()
         self.generators = torch.Generator(), random.Random(0), np.random.default_rng(0)
-        self.legacy_generator, self.calls, self.slotted.scale = np.random.RandomState(0), itertools.count(), 1
+        self.legacy_generator, self.slotted.scale = np.random.RandomState(0), 1
+        self.calls = iter(range(100))
         self.register_buffer("constant", torch.ones(2))
 
     def forward(self, x):
@@ -236,7 +236,7 @@ def test_what_a_function_does_to_the_model_object_reaches_no_other_party(tmp_pat
 @pytest.mark.parametrize(
     ("local", "message"),
     [
-        (lambda model, *_: next(model.calls), "changed the count object.*cannot be undone"),
+        (lambda model, *_: next(model.calls), "changed the range_iterator object.*cannot be undone"),
         (lambda model, *_: model.constant.data.add_(1).sum(), "changed constant.*training.buffers"),
     ],
 )
