@@ -60,25 +60,32 @@ def test_an_encrypted_run_equals_the_plain_run(by: str, tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("_short_keys")
 def test_the_encrypted_model_takes_asynchronous_updates() -> None:
-    """Three ranks pull and push independently of each other."""
-    target, steps = torch.linspace(-2, 2, 40), 12
+    """Ranks 1 and 2 push in any order while rank 0 is idle. Rank 0 starts when they have finished."""
+    initial, steps = torch.linspace(-2, 2, 40), 12
+    updates = torch.rand(3, steps, 40, generator=torch.Generator().manual_seed(0)) - 0.5
 
     def rank(transport: Transport) -> Any:
-        model = EncryptedModel(transport, torch.zeros(40), server=3, bound=4.0, most=3 * steps)
+        parties = transport.split(int(transport.rank == 3))
+        model = EncryptedModel(transport, initial, server=3, bound=4.0, most=3 * steps)
         if transport.rank == 3:
             return model.serve()
-        for _ in range(steps):
-            model.push(0.3 * (target - model.pull()))
-        found = model.pull()
         with pytest.raises(PrivacyError, match="above the bound of 4"):
             model.push(torch.full((40,), 5.0))
+        if transport.rank == 0:
+            parties.barrier()
+        pulled = []
+        for update in updates[transport.rank]:
+            model.push(update)
+            pulled.append(model.pull())  # The answer also shows that the server has added the update.
         model.close()
-        return found
+        if transport.rank != 0:
+            parties.barrier()
+        return torch.stack(pulled)
 
-    *found, updates = run_ranks(4, rank)
-    assert updates == 3 * steps
-    for one in found:
-        torch.testing.assert_close(one, target, atol=0.05, rtol=0)
+    pulled_by_rank_0, _, _, served = run_ranks(4, rank)
+    assert served == 3 * steps
+    expected = initial + updates[1:].sum((0, 1)) + updates[0].cumsum(0)
+    torch.testing.assert_close(pulled_by_rank_0, expected, atol=2e-5, rtol=0)
 
 
 @needs_tenseal
