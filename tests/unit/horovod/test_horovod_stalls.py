@@ -1,6 +1,9 @@
 """Ranks that wait in different collectives get an error, as in Horovod, and do not hang."""
 
 import threading
+import time
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -19,7 +22,11 @@ def error_of(call, *arguments):
 
 @pytest.mark.parametrize("asynchronous", [False, True])
 def test_calls_of_different_names_fail_after_the_limit_and_so_do_later_ones(asynchronous, monkeypatch):
-    monkeypatch.setenv(LIMIT_VARIABLE, "0.2")
+    """Requests age by 100 s with each look at the queues. The limit is too long to expire for a slow rank."""
+    monkeypatch.setenv(LIMIT_VARIABLE, "1000")
+    ticks = count(time.perf_counter(), 100)
+    clock = SimpleNamespace(perf_counter=lambda: next(ticks), monotonic=time.monotonic, sleep=time.sleep)
+    monkeypatch.setattr("hpc_fl.horovod.engine.time", clock)
 
     def reduce(name):
         x = torch.ones(3)
@@ -36,7 +43,7 @@ def test_calls_of_different_names_fail_after_the_limit_and_so_do_later_ones(asyn
 
     for first, later in on_ranks(3, work):
         assert first == later
-        assert LIMIT_VARIABLE in first
+        assert f"in different collectives for longer than {LIMIT_VARIABLE}" in first
 
 
 def test_an_asynchronous_call_fails_after_the_limit_if_another_rank_makes_none(monkeypatch):
