@@ -32,10 +32,11 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     }),
     "panel": Benchmark(
         "The accuracy and the warnings of compression's defaults, against the last release.",
-        10, "rows=physical,raw codecs=onebit seeds=0", {
-        "rows": (None, "Rows of the panel (default: all)."),
-        "codecs": ("onebit,qtopk", "Codecs besides dense."),
-        "seeds": SEEDS,
+        25, "rows=physical,raw draws=0-2 codecs=onebit seeds=0", {
+        "rows": (None, "Fixed rows (default: all, unless draws are given)."),
+        "draws": (None, "Seeds of drawn runs, such as 100-199 (default: 0-99, unless rows are given)."),
+        "codecs": (None, "Codecs besides dense (default: onebit,qtopk, and fourbit in the draws)."),
+        "seeds": (SEEDS[0], "Seeds of the rows, one run for each."),
         "baseline": (None, "Recorded scores to compare with, or empty (default: the last release's)."),
         "record": ("", "Write the scores to this file, as a later baseline."),
         "jobs": (None, "Concurrent runs (default: one for each core)."),

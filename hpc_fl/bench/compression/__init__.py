@@ -8,6 +8,7 @@ not miss at all under the four main strategies.
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from itertools import product, starmap
 from math import nan, sqrt
@@ -76,16 +77,23 @@ def in_processes(
 ) -> Iterator[tuple[str, list[T]]]:
     """Train the cases with each of the ``seeds`` in ``jobs`` processes. Yield titles and results in order."""
     seeds = opts.numbers("seeds", 0)
-    pool = ProcessPoolExecutor(opts.number("jobs"), get_context("spawn"))
-    try:
+    with process_pool(opts) as pool:
         pending = {
             title: (title, [pool.submit(train, case, seed, Path(opts["fashion"])) for seed in seeds])
             for title, case in cases.items()
         }
         for title, runs in track(pending):
             yield title, [one.result() for one in runs]
+
+
+@contextmanager
+def process_pool(opts: BenchmarkOptions) -> Iterator[ProcessPoolExecutor]:
+    """Yield a pool of ``jobs`` processes, which starts no further run after an error or an interrupt."""
+    pool = ProcessPoolExecutor(opts.number("jobs"), get_context("spawn"))
+    try:
+        yield pool
     finally:
-        pool.shutdown(cancel_futures=True)  # Start no further run after an interrupt.
+        pool.shutdown(cancel_futures=True)
 
 
 def compare(case: Case, found: Sequence[float], dense: Sequence[float], alarms: int = 0) -> Record:

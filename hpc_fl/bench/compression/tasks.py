@@ -39,7 +39,14 @@ CODECS: Final[Mapping[str, Any]] = {
     "bf16": "bf16",
 }
 """The coarse codecs, and the finer ones that the manual recommends where those lose."""
-_SECONDS: Final = 3600.0
+QUIET: Final[Mapping[str, Any]] = {
+    "checkpoint": {"every": None},
+    "comm": {"threads": 1},
+    "telemetry": {"progress": False, "report": False, "tensorboard": False},
+}
+"""The settings of a run on one thread that prints nothing but warnings."""
+TIME_LIMIT: Final = 3600.0
+"""The seconds after which a run counts as hung."""
 _FEATURES: Final = 256
 _OUTPUTS: Final = 16
 """The regression's weights fill a chunk of ``qtopk``, of which a shorter one sends a larger share."""
@@ -211,11 +218,8 @@ class Case(NamedTuple):
             "training": training,
             "exchange": {"codec": CODECS.get(self.codec, DENSE), "levels": levels},
             "evaluate": {"every": self.rounds, "parties": False},
-            "checkpoint": {"every": None},
-            "comm": {"threads": 1},
-            "telemetry": {"progress": False, "report": False, "tensorboard": False},
         }
-        return make_config(settings | dict(task.settings))
+        return make_config({**settings, **QUIET, **task.settings})
 
     def warns(self) -> bool:
         """Return whether such a run warns at its start that compression may cost accuracy."""
@@ -244,7 +248,7 @@ class Run(NamedTuple):
 
 
 @contextmanager
-def _logged(name: str) -> Iterator[list[logging.LogRecord]]:
+def logged(name: str) -> Iterator[list[logging.LogRecord]]:
     """Collect the records of the logger ``name`` and of its children."""
     handler = BufferingHandler(capacity=sys.maxsize)
     logging.getLogger(name).addHandler(handler)
@@ -259,7 +263,7 @@ def train_case(case: Case, seed: int, fashion: Path) -> Run:
     task = TASKS[case.task]
     config = case.config(seed)
     dataset = task.data(fashion)
-    with tempfile.TemporaryDirectory() as folder, _logged("hpc_fl") as records:
+    with tempfile.TemporaryDirectory() as folder, logged("hpc_fl") as records:
         run_dir = Path(folder, "run")
 
         def rank(transport: Transport) -> Result:
@@ -275,9 +279,8 @@ def train_case(case: Case, seed: int, fashion: Path) -> Run:
 
         # The dense result does not depend on the ranks, beyond rounding.
         ranks = 1 if case.codec == DENSE else case.ranks
-        result = run_ranks(ranks, rank, _SECONDS, hosts=[one * case.nodes // ranks for one in range(ranks)])[
-            0
-        ]
+        hosts = [number * case.nodes // ranks for number in range(ranks)]
+        result = run_ranks(ranks, rank, TIME_LIMIT, hosts=hosts)[0]
         last_round = read_jsonl(run_dir / "metrics.jsonl")[-1]
     warnings = [text for one in records if TRAIN.four_bits in (text := one.getMessage())]
     return Run(
@@ -296,5 +299,5 @@ def final_score(case: Case, seed: int, fashion: Path) -> float:
 
 def score_and_alarm(case: Case, seed: int, fashion: Path) -> tuple[float, bool]:
     """Return :func:`final_score`, and whether the oscillation guard has acted."""
-    with _logged(delay.__name__) as alarms:
+    with logged(delay.__name__) as alarms:
         return final_score(case, seed, fashion), bool(alarms)

@@ -1,17 +1,23 @@
 """The accuracy panel: its verdicts, and the stored scores of the last release."""
 
 import json
-from math import nan
+from math import inf, nan
+from pathlib import Path
 
 import pytest
 
 from hpc_fl.bench import BENCHMARKS, panel, run_benchmark
 from hpc_fl.bench.compression.tasks import DENSE, Run
+from hpc_fl.bench.panel import rows
+from hpc_fl.bench.panel.counts import compare_outcomes
+from hpc_fl.bench.panel.drawn_runs import Method, Outcome, methods_of, train_draw
+from hpc_fl.bench.panel.draws import Draw
+from hpc_fl.bench.panel.stored import Baseline
 from hpc_fl.errors import ConfigError
 
 
 def test_the_last_release_has_a_score_for_every_run_of_the_panel():
-    codecs, seeds = (BENCHMARKS["panel"].options[key][0].split(",") for key in ("codecs", "seeds"))
+    codecs, seeds = panel.ROW_CODECS, BENCHMARKS["panel"].options["seeds"][0].split(",")
     stored = json.loads(panel.RELEASED.read_text())["scores"]
     expected = {f"{row}, {codec}": seeds for row in panel.ROWS for codec in (DENSE, *codecs)}
     assert {title: list(scores) for title, scores in stored.items()} == expected
@@ -31,7 +37,7 @@ def test_the_last_release_has_a_score_for_every_run_of_the_panel():
     ],
 )
 def test_a_row_fails_if_it_is_worse_beyond_its_spread_or_one_seed_is_ruined(found, by_accuracy, holds):
-    assert panel.compare_scores("row", found, "0.6.0", [80] * 3, by_accuracy=by_accuracy).holds is holds
+    assert rows.compare_scores("row", found, "0.6.0", [80] * 3, by_accuracy=by_accuracy).holds is holds
 
 
 @pytest.mark.parametrize(
@@ -47,7 +53,7 @@ def test_a_row_fails_if_it_is_worse_beyond_its_spread_or_one_seed_is_ruined(foun
     ],
 )
 def test_a_ruined_run_must_warn_and_a_healthy_one_must_not_warn_of_noise(run, holds):
-    assert panel.check_warnings("row", [run], [Run(80, 1.0)], by_accuracy=True).holds is holds
+    assert rows.check_warnings("row", [run], [Run(80, 1.0)], by_accuracy=True).holds is holds
 
 
 @pytest.mark.slow
@@ -63,3 +69,80 @@ def test_the_panel_fails_against_a_release_that_had_half_the_loss(tmp_path):
 def test_a_seed_that_the_release_lacks_is_refused_before_any_run():
     with pytest.raises(ConfigError, match="lacks the row or seed '77'"):
         run_benchmark("panel", ["seeds=77"], None)
+
+
+def test_the_last_release_has_every_draw_and_a_third_of_them_converge():
+    draws = [Draw.of(seed) for seed in range(100)]
+    methods = {draw: methods_of(draw, panel.DRAW_CODECS) for draw in draws}
+    released = Baseline.read(str(panel.RELEASED)).outcomes(methods)
+    converged, *others = compare_outcomes(released, "release", released)
+    assert converged.holds
+    checked = {record.case.partition(",")[0] for record in others if record.holds}
+    assert checked == {"fourbit", "onebit", "qtopk", "fourbit on a ring", "onebit on a ring"}
+
+
+def outcomes(*runs, dense_loss=0.1):
+    """Return a draw for each run under 1-bit, given as (loss, accuracy, warned). Dense runs have 80%."""
+    return {
+        Draw.of(seed): {
+            Method(DENSE): Outcome(dense_loss, 80, 1.0, 0.0, warned=False),
+            Method("onebit"): Outcome(loss, accuracy, 1.0, 0.0, warned),
+        }
+        for seed, (loss, accuracy, warned) in enumerate(runs)
+    }
+
+
+HEALTHY, POOR = (0.1, 80, False), (0.2, 80, False)
+SILENT, WARNED, FALSE_WARNING = (0.3, 80, False), (0.3, 80, True), (0.1, 80, True)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("released", "now", "failures"),
+    [
+        ([HEALTHY], [POOR], []),
+        ([HEALTHY], [WARNED], ["ruined"]),
+        ([HEALTHY], [(0.1, 74, False)], ["ruined", "ruined without a warning"]),
+        ([HEALTHY], [(inf, 0, True)], ["ruined"]),
+        ([WARNED], [SILENT], ["ruined without a warning"]),
+        ([SILENT], [WARNED], []),
+        ([SILENT, HEALTHY], [HEALTHY, SILENT], []),
+        ([HEALTHY], [FALSE_WARNING], ["false warnings"]),
+        ([HEALTHY], [(0.2, 80, True)], []),
+    ],
+)
+def test_the_draws_fail_if_more_runs_are_ruined_or_warn_falsely(released, now, failures):
+    records = compare_outcomes(outcomes(*now), "release", outcomes(*released))
+    assert [record.case.partition(": ")[2] for record in records if record.holds is False] == failures
+
+
+def test_a_draw_that_does_not_train_when_dense_is_not_counted():
+    failed = outcomes((9.0, 10, False), dense_loss=0.9)
+    assert [record.case.partition(",")[0] for record in compare_outcomes(failed, "", {})] == ["dense"]
+
+
+def test_each_poor_run_is_named_by_its_seed():
+    cases = [record.case for record in compare_outcomes(outcomes(HEALTHY, POOR, WARNED), "", {})]
+    named = [case.partition(" (")[0] for case in cases if case.startswith("onebit, draw")]
+    assert named == [
+        "onebit, draw 1: poor, +0.0 points, silent",
+        "onebit, draw 2: ruined, +0.0 points, warns",
+    ]
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("draws", "named"), [("5000", "lacks the draw"), ("9-3", "range of seeds"), ("-1", "range of seeds")]
+)
+def test_unusable_draws_are_refused_before_any_run(draws, named):
+    with pytest.raises(ConfigError, match=named):
+        run_benchmark("panel", [f"draws={draws}"], None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", ["smooth", "linear", "digits", "text"])
+def test_a_draw_trains_on_ranks_and_on_a_ring(task):
+    draw = Draw.of(0)._replace(task=task, strategy="fedavg", optimizer="AdamW", rounds=3, steps=2, ranks=2)
+    for method in (Method("onebit"), Method("fourbit", on_ring=True)):
+        outcome = train_draw(draw, method, Path())
+        assert outcome.lowest_loss < outcome.loss < outcome.initial_loss

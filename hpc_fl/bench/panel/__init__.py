@@ -1,0 +1,68 @@
+"""``hpc-fl bench panel``: whether compression's defaults are as accurate as in the last release.
+
+The panel has fixed rows, each of which is compared with the release's, and runs that are drawn from seeds,
+whose failures are counted.
+"""
+
+import os
+from collections.abc import Iterator
+from typing import Final
+
+from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench.compression.tasks import CODECS
+from hpc_fl.bench.panel.counts import run_draws
+from hpc_fl.bench.panel.drawn_runs import methods_of
+from hpc_fl.bench.panel.draws import Draw
+from hpc_fl.bench.panel.rows import ROWS, cases_of, run_rows
+from hpc_fl.bench.panel.stored import RELEASED, Baseline, Recording
+from hpc_fl.bench.record import Record
+from hpc_fl.core.telemetry.track import say
+from hpc_fl.errors import ConfigError
+
+ROW_CODECS: Final = ("onebit", "qtopk")
+DRAW_CODECS: Final = ("fourbit", "onebit", "qtopk")
+DRAWS: Final = "0-99"
+
+
+def run(options: dict[str, str]) -> Iterator[list[Record]]:
+    """Train the selected rows and draws, and yield their records."""
+    selects_runs = "rows" in options or "draws" in options
+    opts = BenchmarkOptions(
+        "panel",
+        options,
+        rows="" if selects_runs else ",".join(ROWS),
+        draws="" if selects_runs else DRAWS,
+        codecs="",
+        baseline=str(RELEASED),
+        jobs=str(len(os.sched_getaffinity(0))),
+    )
+    codecs = opts.names("codecs", CODECS)
+    cases = cases_of(opts.names("rows", ROWS), codecs if "codecs" in options else ROW_CODECS)
+    draws = [Draw.of(seed) for seed in _seeds(opts["draws"])]
+    methods = {draw: methods_of(draw, codecs if "codecs" in options else DRAW_CODECS) for draw in draws}
+
+    # A baseline that lacks a run is refused before anything trains.
+    baseline = Baseline.read(opts["baseline"])
+    if not selects_runs and baseline.predates_draws:
+        say(f"{baseline.path} was recorded without draws, so only the rows run.")
+        methods = {}
+    released_scores = baseline.scores(list(cases), opts.numbers("seeds", 0))
+    released_outcomes = baseline.outcomes(methods)
+
+    recording = Recording(opts["record"])
+    yield from run_rows(cases, opts, baseline.release, released_scores, recording)
+    if methods:
+        yield run_draws(methods, opts, baseline.release, released_outcomes, recording)
+
+
+def _seeds(option: str) -> list[int]:
+    """Parse seeds and inclusive ranges of them, such as ``7,100-199``."""
+    seeds: list[int] = []
+    for word in filter(None, option.split(",")):
+        first, dash, last = word.partition("-")
+        if not dash:
+            last = first
+        if not (first.isdecimal() and last.isdecimal() and int(first) <= int(last)):
+            raise ConfigError(f"draws: got {word!r}, expected a seed or a range of seeds, such as 100-199")
+        seeds += range(int(first), int(last) + 1)
+    return seeds
