@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from hpc_fl.models.int8 import load_weights
     from hpc_fl.training.executors.function import Batches, LocalContext
 
-__version__: Final = "0.7.0"
+__version__: Final = "0.8.0"
 
 # By default an idle OpenMP thread spins for 3 ms before it sleeps, which slows down other jobs on the same
 # cores many times over. This value is about 10 us. OpenMP reads it when torch is imported.
