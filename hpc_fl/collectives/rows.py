@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from zlib_ng.zlib_ng import crc32
 
-from hpc_fl.collectives.call import Checks, CollectiveCall, sum_overflow_error
+from hpc_fl.collectives.call import Checks, CollectiveCall, Placement, sum_overflow_error
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.comm.group import GroupTransport
 from hpc_fl.comm.phases import Phases
@@ -37,6 +37,8 @@ Kind = Literal["alltoall", "allgather"]
 FEW_RANKS: Final = 8
 """Up to so many CPU ranks exchange a message per peer, which overlaps with encoding. More exchange rows."""
 _CHECKSUM_BYTES: Final = 4
+_LONG_PART: Final = 1 << 16
+"""From this many bytes a row, a part in host memory gets its own collective, which saves three copies."""
 _ALIGNMENT: Final = 16
 """The kernels use vector loads on parts that start at a multiple of this many bytes."""
 AT_ONCE: Final = 1 << 24
@@ -76,6 +78,26 @@ class RowLink:
         Raises:
             WireError: If a row that came through host memory is corrupt. The error names the sender.
         """
+        widths = [part.shape[1] * part.itemsize for part in rows.parts]
+        self._ledger.add("allreduce", (self.size - 1) * sum(widths))
+        is_on_hosts = self._call.placement is Placement.HOST and rows.parts[-1].is_cpu
+        if not self._direct and is_on_hosts and widths[-1] >= _LONG_PART:
+            return (yield from self._exchange_last_apart(kind, rows))
+        return (yield from self._exchange_joined(kind, rows))
+
+    def _exchange_last_apart(self, kind: Kind, rows: Rows) -> Phases[Rows]:
+        """Move the last part without a copy, and then its checksums together with the other parts."""
+        *first_parts, last_part = rows.parts
+        sent = last_part.contiguous().view(torch.uint8)
+        checksums = torch.from_numpy(_checksums(sent.numpy()))
+        self._ledger.add("headers", (self.size - 1) * _CHECKSUM_BYTES)
+        received = yield from self.move(kind, sent)
+        others = yield from self._exchange_joined(kind, Rows([*first_parts, checksums], rows.failed))
+        *received_parts, received_checksums = others.parts
+        _require_checksums(received.numpy(), received_checksums.numpy())
+        return Rows([*received_parts, received.view(last_part.dtype)], others.failed)
+
+    def _exchange_joined(self, kind: Kind, rows: Rows) -> Phases[Rows]:
         columns, widths, parts, targets = [], [], [], []
         for part in rows.parts:
             columns.append(part.view(torch.uint8))
@@ -83,7 +105,6 @@ class RowLink:
             parts.append(part.new_empty(self.size, part.shape[1]))
             targets.append(parts[-1].view(torch.uint8))
         failed, sends_flags = rows.failed, self._call.checks is None
-        self._ledger.add("allreduce", (self.size - 1) * sum(widths))
         if isinstance(self._transport, GroupTransport) and not sends_flags:
             # The parts are in flight together, which saves joining and separating them.
             requests = list(map(partial(self._transport.launch, kind), columns, targets))
@@ -133,8 +154,7 @@ class RowLink:
         signed = np.concatenate([rows, _checksums(rows)], 1)
         received = (yield from self.move(kind, torch.from_numpy(signed))).numpy()
         rows, checksums = received[:, :-_CHECKSUM_BYTES], received[:, -_CHECKSUM_BYTES:]
-        for source in np.flatnonzero((_checksums(rows) != checksums).any(1)):
-            raise WireError(f"message of rank {source}: payload checksum does not match: the data is corrupt")
+        _require_checksums(rows, checksums)
         return rows
 
     def conclude(
@@ -191,6 +211,11 @@ def bytes_leaving_node(ranks: int, per_node: int, to_each: float, gathered: floa
 
 def _checksums(rows: Any) -> Any:
     return np.fromiter(map(crc32, rows), np.uint32, len(rows)).view(np.uint8).reshape(len(rows), -1)
+
+
+def _require_checksums(rows: Any, checksums: Any) -> None:
+    for source in np.flatnonzero((_checksums(rows) != checksums).any(1)):
+        raise WireError(f"message of rank {source}: payload checksum does not match: the data is corrupt")
 
 
 def rows_device(x: Tensor) -> torch.device:

@@ -25,12 +25,12 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives.call import CollectiveCall
+from hpc_fl.collectives.host_rounded_coder import Frames, HostRoundedCoder
 from hpc_fl.collectives.messages import sent_by
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.piece_coder import Found, PieceCoder
 from hpc_fl.collectives.plan import Network, plan_reduction
 from hpc_fl.collectives.prepared import Prepared, Workspace
-from hpc_fl.collectives.rotated_coder import Frames, RotatedCoder
 from hpc_fl.collectives.rounded_coder import RoundedCoder
 from hpc_fl.collectives.row_coders import ChunkRows, RoundedRows, RowCoder, SignRows
 from hpc_fl.collectives.rows import Contributions
@@ -69,6 +69,9 @@ class Sharded(ShardedState):
             self._messages = SignMessages(self.codec)
         self._frames = lru_cache(1)(lambda _length: Frames())
         self._rounds = type(self.codec) in (QSGD, RotatedOneBit) and self.codec.rounds_to_nearest
+        # The kept messages of 4 bits take up to a byte for each element. Wider codes keep none.
+        is_four_bits = self._rounds and isinstance(self.codec, QSGD) and self.codec.width == 4
+        self._keeps_frames = is_four_bits or type(self.codec) is RotatedOneBit
         # A rank begins with its neighbour, or all would send to rank 0 first.
         self._turns = lru_cache(1)(lambda n: self._cut(n).turns(self._transport.rank + 1))
         self._row_coder = lru_cache(1)(self._make_row_coder)
@@ -156,8 +159,8 @@ class Sharded(ShardedState):
     def _piece_coder(self, job: ShardedCall) -> PieceCoder:
         """Return the fastest coder for the codec and the device."""
         is_on_host = job.x.is_cpu and not isinstance(job.x, MultiDeviceTensor)
-        if is_on_host and type(self.codec) is RotatedOneBit:
-            return RotatedCoder(job, self.codec, self._add_up, self._frames(job.x.numel()))
+        if is_on_host and self._keeps_frames:
+            return HostRoundedCoder(job, self.codec, self._add_up, self._frames(job.x.numel()))
         if is_on_host and self._messages is not None:
             return SignCoder(job, self.codec, self._add_up, self._messages)
         if self._rounds:

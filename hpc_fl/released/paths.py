@@ -97,6 +97,7 @@ PATHS: Final[dict[str, str]] = {
     "batch": "cluster.slurm",
     "batch.slurm": "cluster.slurm.commands",
     "collectives.dense.twolevel": "collectives.dense.hierarchical",
+    "collectives.rotated_coder": "collectives.host_rounded_coder",
     "collectives.sign_batch": "collectives.row_coders",
     "collectives.two_levels": "collectives.node_sum",
     "comm.membership.protocol": "comm.membership_protocol",

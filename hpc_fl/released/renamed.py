@@ -154,6 +154,7 @@ RENAMED: Final[dict[str, str]] = {
     "collectives.dense.hierarchical": "TwoLevel=HierarchicalAllreduce",
     "collectives.dense.ring": "Course=RingPlan",
     "collectives.formulas": "union=expected_union_size",
+    "collectives.host_rounded_coder": "RotatedCoder=HostRoundedCoder",
     "collectives.intranode": "Common=SharedBuffers make_common=make_shared_buffers",
     "collectives.messages": "Arrival=PendingPayload others=other_ranks",
     "collectives.node_sum": "TwoLevels=NodeSumCompression",

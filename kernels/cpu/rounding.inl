@@ -242,9 +242,11 @@ uint32_t round_nearest(const float* g, const float* e, float* residual, int64_t 
 }
 
 // Adds a block's values times `share` to `sum`. It may read any byte from `codes` up to `end`.
-inline void add_levels(F (&sum)[NEAREST_BLOCK / W], const uint8_t* codes, const uint8_t* end, int width,
-                       const Places (&places)[2], uint16_t scale, float share) {
+[[gnu::always_inline]] inline void add_levels(F (&sum)[NEAREST_BLOCK / W], const uint8_t* codes, const uint8_t* end,
+                                              int width, const Places (&places)[2], uint16_t scale, float share) {
     constexpr int READ = 16;  // bytes per load
+    // An owner reads a row of each rank, which are more streams than the processor prefetches by itself.
+    __builtin_prefetch(codes + 256);
     uint8_t padded[NEAREST_BLOCK + READ];
     if (const int bytes = NEAREST_BLOCK / 8 * width; end - codes < bytes + READ) {
         __builtin_memset(padded, 0, sizeof padded);
@@ -285,11 +287,13 @@ inline void add_levels(F (&sum)[NEAREST_BLOCK / W], const uint8_t* codes, const 
 }
 
 // Writes n elements from `first` on, which are whole blocks. `base` and `out` point to the first of them.
-template <int size>
+// A `fixed` width other than 0 makes the shifts and masks constants.
+template <int size, int fixed>
 void sum_whole(const RoundedTerms& given, int64_t first, int64_t n, const float* base, float* out, bool streams) {
     const RoundedTerms terms = given;  // a copy that no store can alias
     const Factors factors(terms.key);
-    const int width = terms.width, bytes = size / 8 * width;
+    const int width = fixed ? fixed : terms.width;
+    const int bytes = size / 8 * width;
     const Places places[2] = {{0, width}, {GROUP - W, width}};
     const uint8_t* const end = terms.codes + terms.count * terms.blocks * bytes;
     // Streaming stores would all come at once after a rotation, and stall. Prefetches overlap with it.
@@ -318,8 +322,9 @@ void sum_whole(const RoundedTerms& given, int64_t first, int64_t n, const float*
 
 void sum_rounded(const RoundedTerms& terms, int64_t first, int64_t n, const float* base, float* out, bool streams) {
     const auto whole = terms.width == 1   ? sum_rotated_signs
-                       : terms.width == 2 ? sum_whole<ROTATED_BLOCK>
-                                          : sum_whole<NEAREST_BLOCK>;
+                       : terms.width == 2 ? sum_whole<ROTATED_BLOCK, 2>
+                       : terms.width == 4 ? sum_whole<NEAREST_BLOCK, 4>
+                                          : sum_whole<NEAREST_BLOCK, 0>;
     const int64_t size = rounding_block(terms.width), rest = n % size, done = n - rest;
     whole(terms, first, done, base, out, streams);
     if (!rest) return;

@@ -34,7 +34,10 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     "collectives": Benchmark(
         "Dense and compressed allreduce, against Horovod, gloo and MPI.",
         6, "where=local n=1e6 p=2 times=3 warmup=3", {
-        "where": ("both", "lab (the virtual cluster; needs root), local (shared memory) or both."),
+        "where": ("both", (
+            "lab (the virtual cluster; needs root), local (shared memory) or both. Also processor: a rank's "
+            "processor time under fourbit and 1-bit, by default with n=8e6 and p=4,32."
+        )),
         "n": ("", "Buffer sizes in elements (default: 25e6 in the lab, 2^24 in shared memory)."),
         "hosts": HOSTS,
         "rate": RATE,
@@ -46,8 +49,8 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "runs": ("50", "Short PowerSGD runs in the lab, none of which may hang."),
         "plot": FIGURE,
         "schemes": (
-            "dense,ring,dense mean,bf16,qsgd 4 bit,onebit,onebit blocks,onebit rotated,vote,topk 1%,"
-            "topk 0.1%,regions 1%,ternary 1%,randomk 1%,lowrank 4",
+            "dense,ring,dense mean,bf16,qsgd 4 bit,fourbit,onebit,onebit blocks,onebit rotated,vote,"
+            "topk 1%,topk 0.1%,regions 1%,ternary 1%,randomk 1%,lowrank 4",
             "Schemes to measure.",
         ),
     }),

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench.collectives import processor_time
 from hpc_fl.bench.collectives.cases import CASES, DENSE, PEERS, POWERSGD, installed
 from hpc_fl.bench.collectives.display import draw, print_table
 from hpc_fl.bench.collectives.ranks import Series, Timing, timings_of
@@ -37,6 +38,12 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     opts = BenchmarkOptions("collectives", {key: one for key, one in options.items() if key != "subjects"})
     # All options are read before anything is measured.
     hosts, in_lab, locally = opts.number("hosts", 2), _lab_series(opts), _local_series(opts)
+    if opts["where"] == "processor":
+        n = opts.number("n", 8) if opts["n"] else processor_time.N
+        rank_counts = opts.numbers("p", 2) if "p" in opts.given else processor_time.RANKS
+        repeats = {"times": opts.number("times"), "warmup": opts.number("warmup")}
+        yield from ([record] for record in processor_time.compare_codecs(n, rank_counts, **repeats))
+        return
     records: list[Record] = []
     for place in _places(opts):
         if place.name == "lab":
@@ -55,7 +62,7 @@ def _places(opts: BenchmarkOptions) -> list[Place]:
     """Return where to measure. Raises :class:`ConfigError` if ``where=lab`` but no cluster can be created."""
     where, local = opts["where"], Place("local", None)
     if where not in ("lab", "local", "both"):
-        raise ConfigError(f"where: got {where!r}, expected lab, local or both")
+        raise ConfigError(f"where: got {where!r}, expected lab, local, both or processor")
     if where == "local":
         return [local]
     if reason := netns.unavailable_reason(opts["rate"]):

@@ -7,11 +7,12 @@ import torch
 from hpc_fl.collectives import DenseAllreduce, Halves, HierarchicalAllreduce, Ring, reduction
 from hpc_fl.collectives.dense import chunked
 from hpc_fl.collectives.dense.shared_mean import SharedMean
-from hpc_fl.collectives.rotated_coder import RotatedCoder
+from hpc_fl.collectives.host_rounded_coder import HostRoundedCoder
 from hpc_fl.collectives.rounded_coder import RoundedCoder
+from hpc_fl.collectives.rows import RowLink
 from hpc_fl.collectives.sign_coder import SignCoder
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
-from hpc_fl.compression import BF16, FP16, Chunks, OneBit, Payload, QTopK, SignSGD, TopK
+from hpc_fl.compression import BF16, FP16, QSGD, Chunks, OneBit, Payload, QTopK, SignSGD, TopK
 from hpc_fl.compression.payload import Frame
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import CodecError, TransportError, WireError
@@ -75,21 +76,63 @@ def test_fused_one_bit_equals_the_general_path(monkeypatch, size, n, block, opti
 @pytest.mark.parametrize(
     "options", [{}, {"decay": 0.5, "mean": False}, {"feedback": False}, {"servers": 1}, {"deferred": True}]
 )
-def test_rotated_one_bit_in_reused_messages_equals_the_general_path(monkeypatch, size, n, options):
+@pytest.mark.parametrize(
+    "codec",
+    [OneBit.rotated(), QSGD(4, rounding="nearest"), QSGD(4, rounding="adaptive")],
+    ids=["rotated", "nearest", "adaptive"],
+)
+def test_rounding_into_reused_messages_equals_the_general_path(monkeypatch, codec, size, n, options):
     monkeypatch.setattr("hpc_fl.collectives.ownership._PIECE", 2000)
-    direct = count_calls(monkeypatch, RotatedCoder, "decode")
-    found = run_ranks(size, lambda t: history(t, n, OneBit.rotated(), **options))
+    direct = count_calls(monkeypatch, HostRoundedCoder, "decode")
+    found = run_ranks(size, lambda t: history(t, n, codec, **options))
     assert direct
-    monkeypatch.setattr("hpc_fl.collectives.sharded.RotatedCoder", lambda *given: RoundedCoder(*given[:-1]))
-    assert run_ranks(size, lambda t: history(t, n, OneBit.rotated(), **options)) == found
+    monkeypatch.setattr(
+        "hpc_fl.collectives.sharded.HostRoundedCoder", lambda *given: RoundedCoder(*given[:-1])
+    )
+    assert run_ranks(size, lambda t: history(t, n, codec, **options)) == found
+
+
+@pytest.mark.parametrize(("size", "n"), [(2, 5), (3, 1003), (4, 7777)])
+@pytest.mark.parametrize(
+    "codec", [OneBit.rotated(), OneBit(), QSGD(4, rounding="nearest"), TopK(0.1)], ids=repr
+)
+def test_rows_whose_long_part_moves_apart_equal_joined_rows(monkeypatch, codec, size, n):
+    def without_ledger(transport):
+        options = {"scheme": "bounded"} if codec.selects else {}
+        return [call[:-1] for call in history(transport, n, codec, **options)]
+
+    monkeypatch.setattr("hpc_fl.collectives.plan.FEW_RANKS", 1)
+    moved_apart = count_calls(monkeypatch, RowLink, "_exchange_last_apart")
+    joined = run_ranks(size, without_ledger)
+    assert not moved_apart
+    monkeypatch.setattr("hpc_fl.collectives.rows._LONG_PART", 1)
+    assert run_ranks(size, without_ledger) == joined
+    assert moved_apart
+
+
+def test_a_corrupt_long_part_of_a_row_names_its_sender(monkeypatch):
+    honest = RowLink.move
+
+    def corrupting(link, kind, rows):
+        received = yield from honest(link, kind, rows)
+        if rows.shape[1] == 256:  # the codes of a shard
+            received[1, 7] ^= 1
+        return received
+
+    monkeypatch.setattr("hpc_fl.collectives.plan.FEW_RANKS", 1)
+    monkeypatch.setattr("hpc_fl.collectives.rows._LONG_PART", 1)
+    monkeypatch.setattr(RowLink, "move", corrupting)
+    codec = QSGD(4, rounding="nearest")
+    with pytest.raises(WireError, match="message of rank 1: payload checksum"):
+        run_ranks(2, lambda transport: reduction(transport, codec).allreduce(torch.ones(1024)))
 
 
 @pytest.mark.parametrize(("key", "scale", "named"), [(1, 0, "expected format"), (0, 0x7FC0, "too large")])
 def test_rotated_one_bit_refuses_another_rotation_or_an_invalid_scale(monkeypatch, key, scale, named):
-    codec, honest = OneBit.rotated(), RotatedCoder.encode
+    codec, honest = OneBit.rotated(), HostRoundedCoder.encode
     forged = Payload(codec.id, 256, (np.full(1, scale, np.uint16), np.zeros(32, np.uint8)), (1, key))
     monkeypatch.setattr(
-        RotatedCoder, "encode", lambda c, piece: forged if c.transport.rank else honest(c, piece)
+        HostRoundedCoder, "encode", lambda c, piece: forged if c.transport.rank else honest(c, piece)
     )
     with pytest.raises(WireError, match=f"message of rank 1: .*{named}"):
         run_ranks(2, lambda transport: reduction(transport, codec).allreduce(torch.ones(512), round_=0))

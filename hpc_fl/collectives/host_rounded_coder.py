@@ -1,4 +1,4 @@
-"""The pieces of a sharded reduction with rotated 1-bit in host memory.
+"""The pieces of a sharded reduction with rotated 1-bit or 4 bits, in host memory.
 
 The messages and residuals are bitwise those of :class:`RoundedCoder`. Each kernel evicts the interpreter from
 the cache, which makes the Python between two kernels several times slower. This coder therefore calls the
@@ -14,7 +14,7 @@ from hpc_fl.collectives.messages import PendingPayload, sent_by
 from hpc_fl.collectives.piece_coder import Found
 from hpc_fl.collectives.residual import Piece, Residual
 from hpc_fl.collectives.rounded_coder import RoundedCoder
-from hpc_fl.compression import Payload, RotatedOneBit
+from hpc_fl.compression import QSGD, Payload, RotatedOneBit
 from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.nearest_blocks import nearest_sizes
 from hpc_fl.compression.payload import Frame
@@ -25,8 +25,8 @@ Frames = dict[tuple[Piece, int | None], Frame]
 
 
 @dataclass
-class RotatedCoder(RoundedCoder):
-    """A :class:`RoundedCoder` for :class:`RotatedOneBit` and a buffer in host memory.
+class HostRoundedCoder(RoundedCoder):
+    """A :class:`RoundedCoder` for a buffer in host memory.
 
     Attributes:
         frames: The memory of the messages. The sum of another rank's piece arrives in the memory from which
@@ -37,7 +37,7 @@ class RotatedCoder(RoundedCoder):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        assert isinstance(self.codec, RotatedOneBit)
+        assert isinstance(self.codec, QSGD | RotatedOneBit)
         self._form = self.codec.at(self.job.call.number, 0).nearest
         self._kernels = backend_of(self.x)
         self._array = self.x.numpy()
@@ -55,6 +55,7 @@ class RotatedCoder(RoundedCoder):
         return self._compress(self._array, piece, self.job.residual, self._frame(piece))
 
     def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
+        form = self._form
         share = shares[self.transport.rank]
         residual = self.job.sums_residual
         terms = [(rank, one) for rank, one in sorted(found.items()) if one is not None and shares[rank] > 0]
@@ -69,14 +70,15 @@ class RotatedCoder(RoundedCoder):
         local = piece.shifted(-self.first)
         own = self._array[piece.start : piece.stop]
         total = self._sums[local.start : local.stop]
-        self._kernels.sum_rounded(codes, scales, weights, 1, 1.0, own, share, total, self._form.key)
+        self._kernels.sum_rounded(codes, scales, weights, form.width, 1.0, own, share, total, form.key)
         return self._compress(self._sums, local, residual, self._frame(piece))
 
     def decode(self, payload: Payload, piece: Piece) -> None:
         self._validate(payload)
         scales, codes = payload.parts
         out = self._array[piece.start : piece.stop]
-        self._kernels.sum_rounded(codes[None], scales[None], None, 1, 1.0, None, 0.0, out, self._form.key)
+        form = self._form
+        self._kernels.sum_rounded(codes[None], scales[None], None, form.width, 1.0, None, 0.0, out, form.key)
 
     def _compress(self, values: Array, piece: Piece, residual: Residual | None, frame: Frame) -> Frame | None:
         """Encode a piece of ``values`` into ``frame``, or return None if it is not finite."""
@@ -84,9 +86,10 @@ class RotatedCoder(RoundedCoder):
         if residual is not None:
             old, _, new = residual.on_host(piece)
         scales, codes = frame.parts
+        width, adaptive, key = self._form
         try:
             self._kernels.add_rounded(
-                values[piece.start : piece.stop], old, new, 1, codes, scales, False, self._form.key
+                values[piece.start : piece.stop], old, new, width, codes, scales, adaptive, key
             )
         except NotFiniteError:
             return None
@@ -102,7 +105,7 @@ class RotatedCoder(RoundedCoder):
 
     def _frame(self, piece: Piece, source: int | None = None) -> Frame:
         if (piece, source) not in self.frames:
-            blocks, code_bytes = nearest_sizes(len(piece), 1)
+            blocks, code_bytes = nearest_sizes(len(piece), self._form.width)
             parts = np.zeros(blocks, np.uint16), np.zeros(code_bytes, np.uint8)
             self.frames[piece, source] = Frame.like(
                 Payload(self.codec.id, len(piece), parts, self._form.meta)
