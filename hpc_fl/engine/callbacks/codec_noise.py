@@ -29,6 +29,7 @@ from hpc_fl.training.evaluation.measure import Values, evaluation_mode
 logger = logging.getLogger(__name__)
 
 _KEY: Final = "codec_noise"
+_NO_MISTAKE_KEY: Final = "codec_noise_without_mistakes"
 _SAMPLES: Final = 256
 _ROTATIONS: Final = 8
 _FIRST_ROTATION: Final = 10**6
@@ -67,6 +68,7 @@ class CodecNoise(Callback):
         self._rounds_done = 0
         self._measured_after = 0
         self._noise: float | None = None
+        self._makes_no_mistake = False
         self._has_warned = False
         self._if_last: Callable[[], None] | None = None
         """Measures the latest step, in case early stopping ends the run with it."""
@@ -96,18 +98,22 @@ class CodecNoise(Callback):
     def _measure(self, previous: Tensor | None, params: Tensor) -> None:
         """Measure the step from ``previous``, which is None if it could not be kept (collective)."""
         # A rank that fails still takes part in the sum, and its NaNs tell the others.
-        sums = np.full(1 + _ROTATIONS, np.nan)
+        sums = np.full(2 + _ROTATIONS, np.nan)
         if previous is not None:
             with _logging_failure():
-                sums = self._summed_losses(previous, params)
+                sums = self._summed_scores(previous, params)
         self.evaluator.transport.allreduce(sums)
-        is_valid = np.isfinite(sums).all() and sums[0] > 0
-        self._noise = float(np.abs(sums[1:] / sums[0] - 1).mean()) if is_valid else None
+        mistakes = sums[0]
+        loss = sums[1]
+        noisy_losses = sums[2:]
+        is_valid = np.isfinite(sums[1:]).all() and loss > 0
+        self._noise = float(np.abs(noisy_losses / loss - 1).mean()) if is_valid else None
+        self._makes_no_mistake = bool(mistakes == 0)
         self._measured_after = self._rounds_done
 
     @torch.no_grad()
-    def _summed_losses(self, previous: Tensor, params: Tensor) -> Values:
-        """Return the summed loss of this rank's samples: at ``params``, and then for each rotation."""
+    def _summed_scores(self, previous: Tensor, params: Tensor) -> Values:
+        """Return the mistakes and the loss of this rank's samples at ``params``, and each noisy loss."""
         model = self.evaluator.model
         with ExitStack() as undo:
             if self.keeps_working_model:
@@ -116,6 +122,8 @@ class CodecNoise(Callback):
             undo.enter_context(evaluation_mode(model.module))
             undo.enter_context(eager_trial())
             undo.callback(model.load, params)
+            with restored_generators():
+                mistakes = self.evaluator.sampled_mistakes(_SAMPLES)
             summed_loss = self.evaluator.sampled_loss(_SAMPLES)
             losses = []
             for rotation in (None, *range(_FIRST_ROTATION, _FIRST_ROTATION + _ROTATIONS)):
@@ -123,7 +131,7 @@ class CodecNoise(Callback):
                     self._load_encoded_step(previous, params, RotatedOneBit(rotation))
                 with restored_generators():  # A model that draws in evaluation draws alike in each pass.
                     losses.append(summed_loss())
-        return np.array(losses)
+        return np.array([mistakes, *losses])
 
     def _load_encoded_step(self, previous: Tensor, params: Tensor, codec: Codec) -> None:
         """Load ``previous``, plus the encoding of its step to ``params``, into the working model."""
@@ -151,6 +159,8 @@ class CodecNoise(Callback):
     def _warn_from(self, limit: float) -> None:
         if self._has_warned or self._current is None or self._current < limit:
             return
+        if self._makes_no_mistake:  # The loss is then near 0, where a harmless change is a large share of it.
+            return
         self._has_warned = True
         self.warn(
             f"exchange.codec: the noise of 1-bit moves this model's loss by {self._current:.0%} in round "
@@ -171,11 +181,15 @@ class CodecNoise(Callback):
         return {} if self._current is None else {_KEY: self._current}
 
     def checkpoint_meta(self) -> Mapping[str, Any]:
-        return {_KEY: [self._measured_after, self._noise, self._has_warned]}
+        return {
+            _KEY: [self._measured_after, self._noise, self._has_warned],
+            _NO_MISTAKE_KEY: self._makes_no_mistake,
+        }
 
     def restore_meta(self, meta: Mapping[str, Any]) -> None:
         if _KEY in meta:
             self._measured_after, self._noise, self._has_warned = meta[_KEY]
+        self._makes_no_mistake = meta.get(_NO_MISTAKE_KEY, False)
 
     def summary(self) -> Mapping[str, str]:
         if not self._measured_after:

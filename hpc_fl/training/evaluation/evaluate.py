@@ -221,6 +221,20 @@ class Evaluator:
         All ranks together take about that many ``samples``, evenly spaced. Nothing is sent, and neither the
         user's metrics nor later scores are affected.
         """
+        sums = self._sampled_sums(samples)
+        return lambda: float(sums()[0, 0])
+
+    def sampled_mistakes(self, samples: int) -> float:
+        """Count the loaded model's wrong predictions on the samples of :meth:`sampled_loss`.
+
+        Returns NaN unless the model is a classifier.
+        """
+        if not self.loss.classifies:
+            return float("nan")
+        right, counted = self._sampled_sums(samples)()[1]
+        return float(counted - right)
+
+    def _sampled_sums(self, samples: int) -> Callable[[], Values]:
         share = self._share
         total = int(share.counts.sum())
         # A store that is divided by batches has the samples of all ranks. One sample is too few for a batch.
@@ -234,7 +248,7 @@ class Evaluator:
 
         store = share.subset(rows_of)
         measure = copy(self._measure)
-        return lambda: float(measure.total(store, self._part)[0, 0])
+        return lambda: measure.total(store, self._part)
 
     @torch.no_grad()
     def try_metrics(self) -> None:
