@@ -299,8 +299,15 @@ class From10(Migration):
         _add_missing(tree.get("evaluate"), codec_noise=True)
 
 
+class From11(Migration):
+    """Upgrade from format 11, whose DiLoCo started further ahead, and whose server extrapolated every tensor.
+
+    ``ResumeInfo`` has what its runs keep.
+    """
+
+
 STEPS: Final[tuple[type[Migration], ...]] = (
-    From1, From2, From3, From4, From5, From6, From7, From8, From9, From10,
+    From1, From2, From3, From4, From5, From6, From7, From8, From9, From10, From11,
 )  # fmt: skip
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""

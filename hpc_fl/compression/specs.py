@@ -40,6 +40,7 @@ class Spec(ValidatedOptions):
         lossy: Whether the compression error is large enough to harm training.
         coarse: Whether so much of each update waits in the residual that momentum needs delay compensation.
             None means that the codec does not say. The oscillation guard then watches server momentum.
+        keeps_units: Whether a payload decodes to the units of its buffer, and not to bare signs.
         sends_float32: Whether the payload is the buffer itself.
         half_format: The 16-bit format in which a dense allreduce may sum the buffers, if any.
         scales_signs: Whether it sends every sign with a mean magnitude, which delays nearly every element.
@@ -67,6 +68,7 @@ class Spec(ValidatedOptions):
     selects: ClassVar[bool] = False
     lossy: ClassVar[bool] = False
     coarse: ClassVar[bool | None] = None
+    keeps_units: ClassVar[bool] = True
     sends_float32: ClassVar[bool] = False
     half_format: ClassVar[Literal["fp16", "bf16"] | None] = None
     scales_signs: ClassVar[bool] = False
@@ -333,6 +335,7 @@ class SignSgdSpec(Spec):
     id = 7
     size = "ceil(n/8) + 4"
     coarse = True
+    keeps_units = False
     collectives = ("vote", "allgather")
     mixers = ()
 
@@ -464,6 +467,10 @@ class ChainSpec(Spec):
             raise CodecError(
                 "chain: values.segments: the selected values are not grouped by tensor; use values.block"
             )
+
+    @property
+    def keeps_units(self) -> bool:  # type: ignore[override]
+        return self.values.keeps_units
 
     @property
     def contracts(self) -> bool:

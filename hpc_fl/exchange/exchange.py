@@ -126,6 +126,7 @@ class Exchange(ABC):
             that shares no parameters.
         sparse: Whether the codec sends only some elements of an update.
         lookahead: The rounds by which a server step with momentum should extrapolate the aggregate.
+        undelayed: The ascending ranges of the aggregate that arrive without delay, and need no extrapolation.
         guard: Decides when the residuals are damped, so that they do not make momentum oscillate.
         exact_rows: The elements that bypass the codec, in a buffer of their own among ``layouts``.
 
@@ -146,6 +147,7 @@ class Exchange(ABC):
     failing: int = 0
     sparse: bool = False
     lookahead: float = 0.0
+    undelayed: Sequence[slice] = ()
     guard: OscillationGuard | None = None
     exact_rows: ExactRows = field(default_factory=ExactRows)
     left_out: list[int] = field(default_factory=list, init=False)

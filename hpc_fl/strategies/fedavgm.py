@@ -5,11 +5,12 @@ Hsu, Qi, Brown: Measuring the Effects of Non-Identical Data Distribution for Fed
 """
 
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
 
-from hpc_fl.strategies.momentum import momentum_step, stable_lookahead
+from hpc_fl.strategies.momentum import lookahead_by_range, momentum_step, stable_lookahead
 from hpc_fl.strategies.specs import FedAvgMSpec
 from hpc_fl.strategies.strategy import ServerState, Strategy
 
@@ -40,5 +41,10 @@ class FedAvgM(FedAvgMSpec, Strategy):
         return {"momentum": torch.zeros(trainable, dtype=torch.float32, device=device)}
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
-        m, ahead, nesterov = state["momentum"], self.round.lookahead, self._is_nesterov
-        momentum_step(params, update, m, lr=self.lr, beta=self.momentum, lookahead=ahead, nesterov=nesterov)
+        take_step = partial(momentum_step, lr=self.lr, beta=self.momentum, nesterov=self._is_nesterov)
+        momentum = state["momentum"]
+        if not (self.round.lookahead and self.round.undelayed):
+            take_step(params, update, momentum, lookahead=self.round.lookahead)
+            return
+        for place, lookahead in lookahead_by_range(len(params), self.round.lookahead, self.round.undelayed):
+            take_step(params[place], update[place], momentum[place], lookahead=lookahead)

@@ -10,6 +10,7 @@ proportional to the last change of m, which makes the step an extrapolation. Nes
 share = 1 - beta. Ma, Yarats: Quasi-Hyperbolic Momentum and Adam for Deep Learning, ICLR 2019.
 """
 
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from torch import Tensor
@@ -49,6 +50,18 @@ def momentum_step(
         params.add_(update, alpha=lr).add_(momentum, alpha=lr * beta)
     else:
         params.add_(momentum, alpha=lr)
+
+
+def lookahead_by_range(n: int, lookahead: float, undelayed: Sequence[slice]) -> Iterator[tuple[slice, float]]:
+    """Divide n elements into ranges, each with its extrapolation: 0 in the ascending ``undelayed`` ones."""
+    done = 0
+    for place in undelayed:
+        if place.start > done:
+            yield slice(done, place.start), lookahead
+        yield place, 0.0
+        done = place.stop
+    if done < n:
+        yield slice(done, n), lookahead
 
 
 def stable_lookahead(lr: float, beta: float, *, nesterov: bool = False) -> float:

@@ -22,6 +22,7 @@ from hpc_fl.core.state import PartyStates, flatten_party_states, party_substates
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.strategies.diloco import DiLoCo
+from hpc_fl.training.context import with_round
 
 
 def split_into_fragments(segments: Sequence[Segment], fragments: int) -> list[Sequence[Segment]]:
@@ -213,11 +214,25 @@ class Streams:
         agreed = self.agreed[place]
         update = place_like(update, agreed)
         if counted:
-            self.strategy.step(agreed, update, {"momentum": self.momentum[place]})
+            self._strategy_of(place).step(agreed, update, {"momentum": self.momentum[place]})
         for party in parties.values():
             own = party.model[place]
             merged = self.merge(agreed, own, update)
             own.copy_(merged if merged.isfinite().all() else agreed)
+
+    def _strategy_of(self, place: slice) -> DiLoCo:
+        """Return the strategy for a step on a range, whose round counts undelayed elements from its start."""
+        undelayed = []
+        for fragment in self.fragments:
+            offset = fragment.place.start - place.start
+            for tensor in fragment.exchange.undelayed:
+                start = max(tensor.start + offset, 0)
+                stop = min(tensor.stop + offset, place.stop - place.start)
+                if start < stop:
+                    undelayed.append(slice(start, stop))
+        if not undelayed:
+            return self.strategy
+        return with_round(self.strategy, self.strategy.round.updated(undelayed=undelayed))
 
     def merge(self, agreed: Tensor, own: Tensor, update: Tensor) -> Tensor:
         """Return the values that replace a party's ``own`` after ``update`` has led to ``agreed``."""

@@ -61,6 +61,7 @@ class Round:
         lookahead: The rounds by which a server step with momentum is to extrapolate, because error feedback
             delays the aggregate. See :func:`hpc_fl.strategies.momentum.newest_share`.
         optimizer: The local optimiser with its schedule.
+        undelayed: The ascending ranges of the aggregate that bypass the codec, and so need no ``lookahead``.
     """
 
     number: int = 0
@@ -80,6 +81,7 @@ class Round:
     sparse: bool = False
     lookahead: float = 0.0
     optimizer: OptimizerSpec | None = field(default=None, compare=False, repr=False)
+    undelayed: Sequence[slice] = field(default=(), compare=False, repr=False)
 
     def scheduled(self, lr: float) -> float:
         """Return this round's value of a learning rate that starts at ``lr`` and follows the schedule."""

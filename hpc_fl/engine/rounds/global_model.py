@@ -203,6 +203,7 @@ class GlobalModelRounds(Rounds):
             robust=self.exchange.robust,
             sparse=self.exchange.sparse,
             lookahead=self.exchange.lookahead,
+            undelayed=self.exchange.undelayed,
         )
 
     def _reconcile(self, strategy: Strategy, before: PartyStates, deliveries: Mapping[int, Delivery]) -> None:

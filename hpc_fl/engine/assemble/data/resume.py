@@ -40,6 +40,9 @@ _STEPS_AHEAD_SINCE: Final = {1: 9, 2: 10}
 _SEPARATES_WINDOWS_SINCE: Final = 9
 _LONG_SHIFT_SINCE: Final = 11
 _EXACT_TENSORS_SINCE: Final = 11
+_BOUNDS_DILOCO_SINCE: Final = 12
+_STEPS_EXACT_PLAINLY_SINCE: Final = 12
+_ENCODES_ALL_SIGNS_SINCE: Final = 12
 
 
 def read_resume_info(
@@ -104,6 +107,9 @@ def read_resume_info(
         uncompensated=uncompensated,
         usual_shift=since < _LONG_SHIFT_SINCE,
         encodes_all=since < _EXACT_TENSORS_SINCE,
+        overshoots=since < _BOUNDS_DILOCO_SINCE,
+        extrapolates_exact=since < _STEPS_EXACT_PLAINLY_SINCE,
+        exact_under_signs=since < _ENCODES_ALL_SIGNS_SINCE,
     )
 
 

@@ -44,6 +44,11 @@ class ResumeInfo:
         uncompensated: The run has a user's codec, and began in a release that gave those no extrapolation.
         usual_shift: The run began in a release in which DiLoCo started no further ahead than others.
         encodes_all: The run began in a release that had no default for ``exchange.exact``.
+        overshoots: The run began in a release in which DiLoCo with Adam started up to 2 residuals ahead, and
+            extrapolated beyond the stable limit.
+        extrapolates_exact: The run began in a release that also extrapolated the tensors that bypass the
+            codec.
+        exact_under_signs: The run began in a release that gave ``exchange.exact`` its default under signSGD.
     """
 
     recipe: Preprocessing | None = None
@@ -73,6 +78,9 @@ class ResumeInfo:
     uncompensated: bool = False
     usual_shift: bool = False
     encodes_all: bool = False
+    overshoots: bool = False
+    extrapolates_exact: bool = False
+    exact_under_signs: bool = False
 
     @property
     def reads_as_earlier(self) -> bool:

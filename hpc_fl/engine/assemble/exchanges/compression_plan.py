@@ -12,13 +12,14 @@ from hpc_fl.config import Config
 from hpc_fl.config.codecs import SECTIONS, CodecSection
 from hpc_fl.config.modes import Mode
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.exchanges.codec import declared_codec
 from hpc_fl.engine.assemble.exchanges.delay import codec_is_idle, has_outer_momentum, is_adaptive
 from hpc_fl.engine.assemble.exchanges.exact import default_exact, named_exact, padding_rows
 from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
 from hpc_fl.engine.assemble.exchanges.step_ahead import why_no_step_ahead
 from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.errors import few
-from hpc_fl.strategies.step_ahead import LONG_SHIFT, USUAL_SHIFT, Shift
+from hpc_fl.strategies.step_ahead import FORMAT_11_LONG_SHIFT, LONG_SHIFT, USUAL_SHIFT, Shift
 
 
 @dataclass(frozen=True)
@@ -29,7 +30,9 @@ class CompressionPlan:
         configured: The codec of the configuration, with the defaults of :mod:`hpc_fl.compression.defaults`.
         why_not_ahead: Why the run has no step-ahead error feedback, or None if it has.
         shift: How far the parties start ahead, if they do.
+        bounds_extrapolation: Whether the server keeps to its stable extrapolation under any local optimiser.
         exact: The names of the parameters that are sent as float32.
+        extrapolates_exact: Whether the server extrapolates those parameters too, as in stored runs.
         padding: By parameter name, the row of an embedding that is sent as float32.
         unrotated: The parameters whose exchange takes plain blocks in place of a rotation.
     """
@@ -37,7 +40,9 @@ class CompressionPlan:
     configured: CodecSection = field(default_factory=SECTIONS["identity"])
     why_not_ahead: str | None = "there is no codec"
     shift: Shift = USUAL_SHIFT
+    bounds_extrapolation: bool = False
     exact: frozenset[str] = frozenset()
+    extrapolates_exact: bool = False
     padding: Mapping[str, int] = field(default_factory=dict)
     unrotated: frozenset[str] = frozenset()
 
@@ -97,13 +102,19 @@ def plan_compression(
         why_not_ahead = "the run began without it"
     if why_not_ahead is None and (hook := watching_hook()):
         why_not_ahead = f"a callback has {hook}"
-    plan = CompressionPlan(config.exchange.codec, why_not_ahead)
+    plan = CompressionPlan(config.exchange.codec, why_not_ahead, extrapolates_exact=before.extrapolates_exact)
     rotates_ahead = plan.starts_ahead and plan.codec.spec.rotates_by_round
     if rotates_ahead and is_adaptive(config) and has_outer_momentum(config) and not before.usual_shift:
-        plan = replace(plan, shift=LONG_SHIFT)
+        if before.overshoots:
+            plan = replace(plan, shift=FORMAT_11_LONG_SHIFT)
+        else:
+            # The long shift and the extrapolation both make up for the delay. In full, they overshoot.
+            plan = replace(plan, shift=LONG_SHIFT, bounds_extrapolation=True)
     if module is None or config.mode in (Mode.GOSSIP, Mode.VERTICAL):
         return plan
-    takes_default = config.exchange.exact is None and not before.encodes_all
+    # A server rate that suits a codec's own units would hardly move a tensor that bypasses the codec.
+    suits_codec = declared_codec(config.exchange.codec).keeps_units or before.exact_under_signs
+    takes_default = config.exchange.exact is None and suits_codec and not before.encodes_all
     exact = default_exact(config, module) if takes_default else named_exact(config, module)
     if config.exchange.compresses and not codec_is_idle(config, ranks):
         plan = replace(plan, exact=exact)

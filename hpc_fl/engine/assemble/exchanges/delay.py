@@ -37,10 +37,16 @@ def has_outer_momentum(config: Config) -> bool:
     return strategy.is_of_family("outer_optimizer") and bool(momentum_of(strategy))
 
 
-def compensation_options(context: ExchangeContext, strategy: Strategy, *, tracked: bool) -> dict[str, Any]:
+def compensation_options(
+    context: ExchangeContext, strategy: Strategy, *, tracked: bool, bounds_extrapolation: bool = False
+) -> dict[str, Any]:
     """Return the arguments of an :class:`Exchange` with which it compensates the delay.
 
-    With ``tracked`` buffers, the parties' state relies on every residual being sent in full.
+    Args:
+        context: The run's configuration and ranks.
+        strategy: The strategy, whose server step is extrapolated.
+        tracked: Whether the parties' state relies on every residual being sent in full.
+        bounds_extrapolation: Whether an adaptive local optimiser gets no longer extrapolation than SGD.
     """
     config, transport = context.config, context.transport
     if config.exchange.delay_compensation is False:
@@ -54,6 +60,8 @@ def compensation_options(context: ExchangeContext, strategy: Strategy, *, tracke
     if guard := None if tracked else delay.guard(momentum_of(strategy), warn):
         guard.is_bounded = is_adaptive(config)
     lookahead = delay.extrapolation(strategy, local_is_adaptive=is_adaptive(config))
+    if bounds_extrapolation:
+        lookahead = min(lookahead, strategy.longest_lookahead())
     return {"lookahead": 0.0 if context.uncompensated else lookahead, "guard": guard}
 
 

@@ -19,6 +19,7 @@ from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import UPDATES
 from hpc_fl.compression import Codec
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.exchange import ExchangeSection
@@ -74,7 +75,8 @@ def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = Fals
     try:
         return compression.ErrorFeedback(codec, **options.model_dump(exclude={"enabled", "local"}))
     except CodecError as error:
-        raise ConfigError(f"exchange.error_feedback with exchange.codec: {codec.name}: {error}") from error
+        name = short_name(codec)
+        raise ConfigError(f"exchange.error_feedback with exchange.codec: {name}: {error}") from error
 
 
 def sparse_scheme(section: ExchangeSection) -> str:
@@ -129,7 +131,16 @@ def make_exchange(
         options["tracked"] = tracked
         options["damping"] = dict.fromkeys(paired_buffers(config, strategy) if damping < 1 else (), damping)
     if config.exchange.secure is None:
-        options |= compensation_options(context, strategy, tracked=bool(paired_buffers(config, strategy)))
+        options |= compensation_options(
+            context,
+            strategy,
+            tracked=bool(paired_buffers(config, strategy)),
+            bounds_extrapolation=plan.bounds_extrapolation,
+        )
+    if plan.exact and not plan.extrapolates_exact:
+        options["undelayed"] = exact.hidden
+        if plan.exact >= {segment.name for segment in model.shared_segments}:
+            options["lookahead"] = 0.0  # Nothing is delayed, so every strategy takes its dense step.
     if config.attack is not None and config.attack.name == "nan" and not model.shared:
         options["failing"] = config.attack.parties
     build = EXCHANGES["sharded" if config.comm.servers else config.exchange.carrier]
@@ -217,7 +228,7 @@ def _require_collective(section: ExchangeSection, codec: Codec) -> None:
     supported = [one for one in usable if one in section.codec.spec.carried_by and one != "allgather"]
     if section.carrier not in supported:
         raise ConfigError(
-            f"exchange.collective: got {section.carrier!r} with exchange.codec: {section.codec.name}, "
+            f"exchange.collective: got {section.carrier!r} with exchange.codec: {short_name(section.codec)}, "
             f"expected {' or '.join((*supported, 'allgather'))}"
         )
 
