@@ -24,6 +24,7 @@ from hpc_fl.cluster.slurm.sweep import Sweep
 from hpc_fl.comm.launch.agent import PR_SET_PDEATHSIG
 from hpc_fl.comm.launch.mpirun import available_cores, handling_signals
 from hpc_fl.comm.launch.python import module_command
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.config.load import dump_settings
 from hpc_fl.engine.rundir import RunDir, new_folder
@@ -60,7 +61,8 @@ def warn_of_idle_codecs(runs: Mapping[str, Config], more_ranks: str) -> None:
         return
     from hpc_fl.engine.assemble.exchanges.delay import codec_is_idle  # This loads torch.
 
-    if idle := dict.fromkeys(one.exchange.codec.name for one in runs.values() if codec_is_idle(one, 1)):
+    idle_codecs = (config.exchange.codec for config in runs.values() if codec_is_idle(config, 1))
+    if idle := dict.fromkeys(map(short_name, idle_codecs)):
         typer.echo(
             f"warning: one rank sends nothing, so an allreduce with {' or '.join(idle)} repeats the dense "
             f"run. Add {more_ranks}, or encode each party's update with exchange.collective=allgather.",

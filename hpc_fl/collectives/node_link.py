@@ -17,6 +17,7 @@ from hpc_fl.collectives.plan import NEED_WHOLE_BUFFERS, Network, plan_reduction
 from hpc_fl.collectives.rows import bytes_leaving_node
 from hpc_fl.collectives.sparse.choice import AUTO
 from hpc_fl.compression import Codec, OneBit
+from hpc_fl.compression.four_bits import FOUR_BITS, is_four_bits, short_name
 from hpc_fl.compression.sections import codec_for
 
 MOST_SHARE: Final = 0.505
@@ -86,9 +87,10 @@ def warn_of_small_saving(reduction: Compressed, n: int, device: torch.device) ->
         remedy = "levels=2"
     else:
         remedy, better = "a stronger codec such as 1-bit in two levels", in_two.share(OneBit(), n, "sharded")
+    name = FOUR_BITS if is_four_bits(codec, per_step=True) else short_name(codec)
     warn_once(
-        f"saving of {codec.name} on {link}",
-        f"The codec {codec.name} saves less than half of the bytes on a node's link: it sends up to about "
+        f"saving of {name} on {link}",
+        f"The codec {name} saves less than half of the bytes on a node's link: it sends up to about "
         f"{share:.0%} of a dense ring's. With {remedy}, and equally many ranks on each node, that is "
         f"{better:.0%}.",
     )

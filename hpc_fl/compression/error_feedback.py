@@ -14,6 +14,7 @@ from torch import Tensor
 from hpc_fl.compression.arrays import as_array, as_tensor, set_elements
 from hpc_fl.compression.backends import on_device
 from hpc_fl.compression.codec import Codec, Kept, apply_decay, require_decay
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.compression.payload import Payload
 from hpc_fl.core.multidevice import MultiDeviceTensor, parts_of, place_like
@@ -54,7 +55,7 @@ class ErrorFeedback:
         if masking and not (momentum and codec.selects):
             raise CodecError(
                 f"error feedback: masking needs momentum above 0 and a codec that chooses elements; "
-                f"momentum = {momentum} and {codec.name} given"
+                f"momentum = {momentum} and {short_name(codec)} given"
             )
         self.codec, self._momentum, self._masking, self._decay = codec, momentum, masking, decay
         self._kept: dict[int, Kept] = {}

@@ -7,6 +7,7 @@ from typing import Final
 
 from hpc_fl.compression.codec import Buffer, Codec
 from hpc_fl.compression.defaults import GOSSIP, UNROTATED
+from hpc_fl.compression.four_bits import FOUR_BITS, spelled_out
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.rotated_signs import RotatedOneBit
 from hpc_fl.compression.signs import OneBit
@@ -18,6 +19,8 @@ CODECS: Final[dict[str, type[Codec]]] = {
     name: resolve_name(f"{__package__}.{spec.made_by}") for name, spec in SPECS.items()
 }
 """The built-in codec classes by configuration name."""
+NAMES: Final = (*CODECS, FOUR_BITS)
+"""The names by which a script selects a codec."""
 BUILT_IN: Final[tuple[type[Codec], ...]] = (*CODECS.values(), RotatedOneBit)
 
 
@@ -37,7 +40,11 @@ _BY_ID: Final = _by_id(BUILT_IN)
 
 
 def named_codec(
-    given: Codec | str | None, shapes: Iterable[Sequence[int]] = ((1,),), *, gossips: bool = False
+    given: Codec | str | None,
+    shapes: Iterable[Sequence[int]] = ((1,),),
+    *,
+    gossips: bool = False,
+    per_step: bool = False,
 ) -> Codec | None:
     """Return the codec of a name, with the defaults of a script. A codec, or None, is returned as it is.
 
@@ -45,14 +52,18 @@ def named_codec(
         given: A codec, its name, or None for float32.
         shapes: The shapes of the buffer's tensors, for ``"lowrank"``. The default is a placeholder.
         gossips: Whether the codec encodes a model for its neighbours.
+        per_step: Whether the codec encodes the gradients of each step.
 
     Raises:
         CodecError: If no codec has this name, or the codec has an option without a default.
     """
     if not isinstance(given, str):
         return given
-    if given not in CODECS:
-        raise CodecError(f"codec: got {given!r}, expected a codec or one of {', '.join(CODECS)}")
+    if given not in NAMES:
+        raise CodecError(f"codec: got {given!r}, expected a codec or one of {', '.join(NAMES)}")
+    if given == FOUR_BITS:
+        keys = spelled_out(per_step=per_step)
+        return CODECS[keys.pop("name")](**keys)
     kind = CODECS[given]
     options = (GOSSIP if gossips else UNROTATED).options(given, {})
     for option in fields(kind):

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import MISSING, Field, dataclass, fields
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Self, TypeVar, cast, get_args
 
-from pydantic import create_model, model_validator
+from pydantic import AfterValidator, create_model, model_validator
 
 from hpc_fl.compression import limits, specs
 from hpc_fl.compression.defaults import AUTO_BLOCK, SECTION, UNROTATED
+from hpc_fl.compression.four_bits import FOUR_BITS, spelled_out
 from hpc_fl.compression.specs import SPECS, Spec
 from hpc_fl.config.section import Custom, Named, Section, one_of
 from hpc_fl.core.limits import Count
@@ -127,6 +128,21 @@ class CustomCodec(Custom, CodecSection):
         return _Own()
 
 
+FourBit: Final = Named.plain(FOUR_BITS, "Short for ``qsgd`` with 4 bits and nearest rounding.")
+
+
+def _one_of_codecs(default: str, *sections: type[Named]) -> Any:
+    """Return the field type for a choice among codecs, in which ``fourbit`` becomes its long spelling."""
+
+    def spell_out(section: Named) -> Any:
+        if not isinstance(section, FourBit):
+            return section
+        keys = spelled_out()
+        return SECTIONS[keys["name"]](**keys)
+
+    return Annotated[one_of(default, *sections), AfterValidator(spell_out)]
+
+
 def _section_class(kind: type[Spec]) -> type[CodecSection]:
     """Build the section class whose keys are a codec's options, with their limits and defaults."""
     keys: dict[str, Any] = {
@@ -145,7 +161,9 @@ def _key_definition(option: Field[Any]) -> tuple[Any, Any]:
     if isinstance(option.default, Spec):
         default_name = option.default.name
         choices = [SECTIONS[kind.name] for kind in get_args(option.type)]
-        return one_of(default_name, *choices), SECTIONS[default_name]()
+        if specs.QsgdSpec in get_args(option.type):
+            choices.append(FourBit)
+        return _one_of_codecs(default_name, *choices), SECTIONS[default_name]()
     return option.type, ... if option.default is MISSING else option.default
 
 
@@ -164,4 +182,4 @@ for _name, _kind in _KINDS.items():  # a chain's options are the sections of ear
 if TYPE_CHECKING:
     Codec = CodecSection
 else:
-    Codec = one_of("identity", *SECTIONS.values(), CustomCodec)
+    Codec = _one_of_codecs("identity", FourBit, *SECTIONS.values(), CustomCodec)

@@ -7,6 +7,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any
 
+from hpc_fl.compression.four_bits import FOUR_BITS, is_four_bits
 from hpc_fl.config.scopes import SCOPES, leaves
 from hpc_fl.errors import ConfigError
 
@@ -42,6 +43,8 @@ def set_key(tree: Tree, path: Sequence[str], value: Any) -> None:
             inner = {"name": inner}
         tree[section] = inner = dict(inner) if isinstance(inner, dict) else {}
         tree = inner
+    if last == "name" and value == FOUR_BITS and is_four_bits(tree):  # It is the same component.
+        return
     if last == "name" and sections and tree.get("name") not in (None, value):
         tree.clear()
     tree[last] = value

@@ -16,6 +16,7 @@ from pydantic import ValidationError
 
 from hpc_fl.checkpoint.migrations import FORMAT, migrate_config
 from hpc_fl.compression.defaults import AUTO_BLOCK
+from hpc_fl.compression.four_bits import is_four_bits
 from hpc_fl.compression.specs import GOSSIP_RATIO, SIGN_BLOCK, USUAL_RATIO
 from hpc_fl.config.aggregators import Counting, Robust
 from hpc_fl.config.compatibility.exchange import compares_too_few_updates, ignores_global_k
@@ -79,6 +80,8 @@ def keep_earlier_defaults(requested: dict[str, Any], stored: Mapping[str, Any]) 
     if (requested["gossip"]["method"], stored["gossip"]["method"]) == ("auto", "choco"):
         requested["gossip"]["method"] = "choco"
     codec = stored["codec"]
+    if is_four_bits(codec) and is_four_bits(requested["codec"]):  # The long spelling may state its block.
+        requested["codec"] = dict(codec)
     defaults = [codec | {"block": block} for block in (AUTO_BLOCK, SIGN_BLOCK)]
     had_earlier_block = codec["name"] == "onebit" and codec["block"] in (None, SIGN_BLOCK)
     if had_earlier_block and requested["codec"] in defaults:

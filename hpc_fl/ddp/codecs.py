@@ -9,7 +9,8 @@ from pydantic import TypeAdapter, ValidationError
 
 from hpc_fl.collectives.reduction import REDUCTIONS
 from hpc_fl.compression import Codec, Identity
-from hpc_fl.compression.registry import CODECS
+from hpc_fl.compression.four_bits import FOUR_BITS, spelled_out
+from hpc_fl.compression.registry import CODECS, NAMES
 from hpc_fl.compression.specs import SparsitySpec, Spec
 from hpc_fl.config import codecs as sections
 from hpc_fl.errors import CodecError
@@ -49,8 +50,8 @@ def _from_section(options: dict[str, Any]) -> Codec:
     Sparsifiers get the usual defaults. 1-bit keeps the one scale per piece with which it was released here.
     """
     name = options.get("name")
-    if name not in CODECS:
-        raise CodecError(f"codec: name {name!r} given; one of {', '.join(CODECS)} expected")
+    if name not in NAMES:
+        raise CodecError(f"codec: name {name!r} given; one of {', '.join(NAMES)} expected")
     try:
         section: sections.CodecSection = TypeAdapter(sections.Codec).validate_python(options)
     except ValidationError as error:
@@ -58,6 +59,8 @@ def _from_section(options: dict[str, Any]) -> Codec:
         raise CodecError(f"codec: {problems}") from None
     if section.own_elements:
         raise CodecError("codec: personal needs a model per party, but DDP has one model. Leave it out.")
+    if name == FOUR_BITS:
+        section = section.model_copy(update=spelled_out(per_step=True))
     return section.make(CODECS, (1,), shapes=_NO_SHAPES)
 
 

@@ -24,6 +24,7 @@ from hpc_fl.compression.arrays import all_finite, as_array, module_of
 from hpc_fl.compression.backends import on_device
 from hpc_fl.compression.backends.tensor_array import TensorArray
 from hpc_fl.compression.floats import Half
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.compression.reading import Reading, require_id
 from hpc_fl.compression.specs import SparsitySpec
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -191,7 +192,7 @@ class DirectMixer(EncodedMixer):
     def __init__(self, transport: Transport, ledger: Ledger, placement: Placement, codec: Codec) -> None:
         if codec.needs_feedback:
             raise CodecError(
-                f"direct gossip: {codec.name} needs error feedback; use CHOCO or DeepSqueeze for it"
+                f"direct gossip: {short_name(codec)} needs error feedback; use CHOCO or DeepSqueeze for it"
             )
         super().__init__(transport, ledger, placement, codec, 1.0)
 

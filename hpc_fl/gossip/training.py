@@ -14,6 +14,7 @@ from torch.optim import SGD, Optimizer
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.gossip.choco import ChocoMixer
 from hpc_fl.gossip.encoded import EncodedMixer, Step
@@ -327,8 +328,9 @@ def warnings_of(run: GossipRun, choice: Choice, *, measures_mixing: bool = False
     is_slow = (is_sparse and not looks_ahead) or mixers.period is None or mixers.method == "squeeze"
     if not measures_mixing and (mixers.step < LEAST_MIXING if isinstance(mixers.step, float) else is_slow):
         yield (
-            f"with {run.codec.name} on {schedule.name}, the consensus step is so small that models hardly "
-            "mix on non-IID data. Use 1-bit with its default step on a static topology, or 16-bit floats."
+            f"with {short_name(run.codec)} on {schedule.name}, the consensus step is so small that models "
+            "hardly mix on non-IID data. Use 1-bit with its default step on a static topology, or 16-bit "
+            "floats."
         )
 
 

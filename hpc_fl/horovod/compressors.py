@@ -14,6 +14,8 @@ from hpc_fl.collectives.reduction import Route
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import QSGD, Codec, LowRank, OneBit, QTopK, TopK
 from hpc_fl.compression.defaults import HOROVOD, HOROVOD_BLOCK
+from hpc_fl.compression.four_bits import FOUR_BITS
+from hpc_fl.compression.registry import named_codec
 from hpc_fl.compression.specs import LowRankSpec
 from hpc_fl.optimizers.delay_compensation import needs_correction
 from hpc_fl.optimizers.method import DEFAULT_RATIO, Method
@@ -125,6 +127,11 @@ class Compression:
         """
         method = Method.within(ratio)
         return Compensated(method.codec, method, route=Route(levels), ratio=ratio)
+
+    @staticmethod
+    def fourbit(*, levels: int | None = None) -> Encoding:
+        """Return 4-bit quantisation with adaptive rounding, which ``compensated()`` chooses for Adam."""
+        return Encoding(named_codec(FOUR_BITS, per_step=True), route=Route(levels))
 
     @staticmethod
     def topk(ratio: float = 0.01, *, levels: int | None = None, scheme: str = "auto") -> Encoding:

@@ -72,13 +72,15 @@ class SynchronousOptimizer(LocalOptimizer):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.codec = named_codec(self.codec, [one.shape for one in self.model.parameters])
+        self.codec = named_codec(self.codec, [one.shape for one in self.model.parameters], per_step=True)
         route = Route(self.levels, self.scheme).arguments(self.codec)
         self._reduction = reduction(self._transport, self.codec, ledger=self.ledger, **route)
         self._bucket = Bucket(0, self.model.parameters, torch.float32, 1.0)
         self._bucket.share = float(self._reduction.feedback)
         warn_of_small_saving(self._reduction, self._bucket.n, self.model.device)
-        advice = f'codec=QSGD(4, rounding="{rounding_for(self.optimizer)}")'
+        advice = PER_STEP.four_bits
+        if rounding_for(self.optimizer) == "nearest":  # SGD can diverge under fourbit's adaptive rounding.
+            advice = 'codec=QSGD(4, rounding="nearest")'
         if self._transport.size > 1:
             self._watch.check_sparsity(self.optimizer, self.codec, 'codec="qtopk"', advice)
         delay = FeedbackDelay(self.codec, self._reduction.feedback and self._transport.size > 1, PER_STEP)

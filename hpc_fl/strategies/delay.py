@@ -58,12 +58,9 @@ class Interface(NamedTuple):
     four_bits: str
 
 
-TRAIN: Final = Interface(
-    "updates", "round", "exchange.codec={}", "exchange.codec='{name: qsgd, width: 4, rounding: nearest}'"
-)
-SCRIPT: Final = Interface("updates", "round", 'codec="{}"', 'codec=QSGD(4, rounding="nearest")')
-# Nearest rounding never sends a gradient that is far smaller than its neighbours, which Adam would train.
-PER_STEP: Final = Interface("gradients", "step", SCRIPT.named_codec, 'codec=QSGD(4, rounding="adaptive")')
+TRAIN: Final = Interface("updates", "round", "exchange.codec={}", "exchange.codec=fourbit")
+SCRIPT: Final = Interface("updates", "round", 'codec="{}"', 'codec="fourbit"')
+PER_STEP: Final = SCRIPT._replace(sends="gradients", period="step")
 
 
 def momentum_of(strategy: Strategy) -> float:

@@ -35,7 +35,7 @@ CODECS: Final[Mapping[str, Any]] = {
     "unrotated": {"name": "onebit", "block": 64},
     "topk": "topk",
     "qtopk": "qtopk",
-    "fourbit": {"name": "qsgd", "width": 4, "rounding": "nearest"},
+    "fourbit": "fourbit",
     "bf16": "bf16",
 }
 """The coarse codecs, and the finer ones that the manual recommends where those lose."""

@@ -11,6 +11,7 @@ from hpc_fl.collectives.cluster_model import ClusterModel, Work
 from hpc_fl.collectives.cost import CANDIDATES, choose_codec, handshake_seconds
 from hpc_fl.collectives.formulas import WORK, work_of
 from hpc_fl.compression import Codec, Identity
+from hpc_fl.compression.four_bits import FOUR_BITS, is_four_bits
 from hpc_fl.errors import ConfigError
 
 SECURE: Final = "secure sum"
@@ -102,6 +103,8 @@ def _masked(machine: Machine, world: ClusterModel, codec: Codec, n: int) -> Work
 
 def _named(codec: Codec) -> str:
     """Return the codec's name with the options that determine its payload size."""
+    if is_four_bits(codec):
+        return FOUR_BITS
     options = {key: getattr(codec, key, None) for key in ("ratio", "k", "width", "rank")}
     return " ".join(
         [codec.name, *(f"{key}={value:g}" for key, value in options.items() if value is not None)]

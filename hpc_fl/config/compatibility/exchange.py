@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config.aggregators import Counting, Robust
 from hpc_fl.config.exchange import ErrorFeedbackSection
 from hpc_fl.config.modes import Mode
@@ -26,7 +27,7 @@ def check_collective(config: RunSchema) -> Iterator[str]:
             )
     if collective not in codec.spec.carried_by:
         yield (
-            f"exchange.collective: got {exchange.collective!r} with exchange.codec: {codec.name}, "
+            f"exchange.collective: got {exchange.collective!r} with exchange.codec: {short_name(codec)}, "
             f"expected {' or '.join(('auto', *codec.spec.carried_by))}"
         )
     if exchange.warmup and collective in ("dense", "allgather"):
@@ -103,7 +104,7 @@ def check_error_feedback(config: RunSchema) -> Iterator[str]:
     """Yield an error if error feedback, or its masking, has no meaning for the codec."""
     exchange = config.exchange
     feedback, codec = exchange.error_feedback, exchange.codec
-    got = f"exchange.error_feedback: got true with exchange.codec: {codec.name}"
+    got = f"exchange.error_feedback: got true with exchange.codec: {short_name(codec)}"
     if feedback.enabled and not exchange.compresses:
         yield f"{got}, which is lossless and leaves no residual. Remove exchange.error_feedback."
     if feedback.enabled and codec.spec.lossy and codec.spec.unbiased:
@@ -120,8 +121,8 @@ def check_error_feedback(config: RunSchema) -> Iterator[str]:
         )
     if feedback.masking and not codec.spec.selects:
         yield (
-            f"exchange.error_feedback.masking: got true with exchange.codec: {codec.name}, which selects no "
-            "elements. Use a sparsifier such as topk, or remove masking."
+            f"exchange.error_feedback.masking: got true with exchange.codec: {short_name(codec)}, which "
+            "selects no elements. Use a sparsifier such as topk, or remove masking."
         )
 
 
@@ -136,7 +137,8 @@ def check_own_elements(config: RunSchema) -> Iterator[str]:
     if f"cohort={cohort}" in UPDATE_BASED_COHORTS:
         yield f"{got} cohort: {cohort}, which compares whole updates. Use another cohort."
     if not exchange.codec.spec.selects:
-        yield f"{got} exchange.codec: {exchange.codec.name}, which selects no elements. Use topk instead."
+        name = short_name(exchange.codec)
+        yield f"{got} exchange.codec: {name}, which selects no elements. Use topk instead."
     local = exchange.error_feedback.local
     plain = ErrorFeedbackSection(enabled=local or None, local=local)
     if exchange.aggregator.name != "mean" or exchange.error_feedback != plain:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config.exchange import CHANGING, DIRECTED
 from hpc_fl.config.schema import RunSchema
 
@@ -25,7 +26,7 @@ def check_mixing(config: RunSchema) -> Iterator[str]:
     methods += ("lookahead",) if "choco" in methods else ()
     if method not in methods:
         yield (
-            f"exchange.gossip.method: got {gossip.method!r} with exchange.codec: {codec.name}, "
+            f"exchange.gossip.method: got {gossip.method!r} with exchange.codec: {short_name(codec)}, "
             f"expected {' or '.join(('auto', *methods))}"
         )
     if gossip.radius is not None and method not in ("dense", "direct"):
@@ -41,13 +42,13 @@ def check_mixing(config: RunSchema) -> Iterator[str]:
     has_copies = method in ("choco", "lookahead")
     if has_copies and topology.name == "random_matching":
         yield (
-            f"exchange.topology: got {topology.name!r} with exchange.codec: {codec.name}, whose compressed "
-            f"differences (exchange.gossip.method: {name}) need neighbours that recur in order. Use "
-            "one_peer_exponential or ring, or a codec such as bf16."
+            f"exchange.topology: got {topology.name!r} with exchange.codec: {short_name(codec)}, whose "
+            f"compressed differences (exchange.gossip.method: {name}) need neighbours that recur in order. "
+            "Use one_peer_exponential or ring, or a codec such as bf16."
         )
     if has_copies and (config.cohort.name != "all" or config.strategy.spec.directed):
         yield (
-            f"exchange.codec: got {codec.name!r} (exchange.gossip.method: {name}) with cohort: "
+            f"exchange.codec: got {short_name(codec)!r} (exchange.gossip.method: {name}) with cohort: "
             f"{config.cohort.name} and strategy: {config.strategy.name}, but compressed differences need all "
             "parties and doubly stochastic weights. Use cohort: all and a strategy other than sgp, or "
             "exchange.gossip.method: squeeze, or a codec such as bf16."
@@ -87,6 +88,6 @@ def check_gossip_strategy(config: RunSchema) -> Iterator[str]:
     if spec.pairwise and not (pairwise and exchange.method == "dense"):
         yield (
             f"strategy.name: got {strategy!r} with exchange.topology: {topology}, exchange.codec: "
-            f"{exchange.codec.name} and cohort: {config.cohort.name}. Use a static undirected topology such "
-            "as ring, codec identity and cohort all."
+            f"{short_name(exchange.codec)} and cohort: {config.cohort.name}. Use a static undirected "
+            "topology such as ring, codec identity and cohort all."
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config.cohort import FixedRounds
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.privacy import ClipSection
@@ -92,8 +93,8 @@ def check_vertical(config: RunSchema) -> Iterator[str]:
         or not codec.spec.divisible
     ):
         yield (
-            f"exchange.codec: got {codec.name} with partition: vertical, where every batch has other samples "
-            "and error feedback cannot work. Use a codec that needs none, such as bf16 or qsgd."
+            f"exchange.codec: got {short_name(codec)} with partition: vertical, where every batch has other "
+            "samples and error feedback cannot work. Use a codec that needs none, such as bf16 or qsgd."
         )
     if any(isinstance(one, ClipSection) and one.per_segment for one in config.exchange.transforms):
         yield (

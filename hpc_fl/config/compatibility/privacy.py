@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from math import comb
 from typing import Final
 
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config.cohort import PoissonSection
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.modes import Mode
@@ -23,8 +24,9 @@ def check_secure_aggregation(config: RunSchema) -> Iterator[str]:
     got = "exchange.secure: given with"
     if exchange.carrier not in ("dense", "linear") or exchange.codec.name not in ("identity", "randomk"):
         yield (
-            f"{got} exchange.codec: {exchange.codec.name} and exchange.collective: {exchange.collective}, "
-            "which reveal more than a sum. Use codec identity or randomk, and collective auto."
+            f"{got} exchange.codec: {short_name(exchange.codec)} and exchange.collective: "
+            f"{exchange.collective}, which reveal more than a sum. Use codec identity or randomk, and "
+            "collective auto."
         )
     if config.comm.transport == "horovod":
         yield f"{got} comm.transport: horovod, which cannot carry masked sums. Use mpi or torch."
@@ -70,8 +72,8 @@ def check_noise(config: RunSchema) -> Iterator[str]:
         yield f"{got}out 32-bit secure aggregation to hide each share. Set exchange.secure, with bits: 32."
     if noise.where == "central" and exchange.codec.name != "identity" and exchange.secure is None:
         yield (
-            f"{got} exchange.codec: {exchange.codec.name}, which changes an update after it was clipped. Use "
-            "codec identity, or exchange.secure with randomk."
+            f"{got} exchange.codec: {short_name(exchange.codec)}, which changes an update after it was "
+            "clipped. Use codec identity, or exchange.secure with randomk."
         )
     if (weighting := getattr(config.strategy, "weighting", "samples")) != "equal":
         yield (

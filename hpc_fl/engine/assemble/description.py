@@ -12,6 +12,7 @@ from hpc_fl.comm.gpu_use import gpu_use, shared_gpus
 from hpc_fl.comm.missing_gpus import unused_gpu_warnings, why_gpus_unused
 from hpc_fl.comm.mpi.library import hidden_mpi_warning
 from hpc_fl.comm.runtime import is_torch
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.config.aggregators import Robust
 from hpc_fl.config.modes import Mode
@@ -58,7 +59,7 @@ def describe_run(context: RunContext) -> dict[str, str]:
 
 
 def _describe_codec(context: RunContext) -> str:
-    name = context.config.exchange.codec.name
+    name = short_name(context.config.exchange.codec)
     if codec_is_idle(context.config, context.transport.size):
         return f"{name} (encodes nothing on one rank)"
     remarks = "; ".join(filter(None, [*context.compression.remarks(), context.why_codec]))
@@ -200,8 +201,9 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
     exchange, strategy = context.config.exchange, context.config.strategy
     if codec_is_idle(context.config, context.transport.size):
         yield (
-            f"one rank: nothing is sent, so {exchange.codec.name} encodes nothing and this run is dense. "
-            "Start more ranks with -n 2, or encode each party's update with exchange.collective=allgather."
+            f"one rank: nothing is sent, so {short_name(exchange.codec)} encodes nothing and this run is "
+            "dense. Start more ranks with -n 2, or encode each party's update with "
+            "exchange.collective=allgather."
         )
     starts_ahead = context.compression.starts_ahead
     yield from accuracy_warnings(context.config, context.transport.size, starts_ahead=starts_ahead)

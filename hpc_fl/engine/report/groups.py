@@ -14,6 +14,7 @@ from statistics import fmean, stdev
 from typing import Any, Final
 
 from hpc_fl.checkpoint.migrations import infer_format, migrate_config
+from hpc_fl.compression.four_bits import FOUR_BITS, is_four_bits
 from hpc_fl.config.load import parse_yaml
 from hpc_fl.engine.report.folder import RunRecords, read_run
 from hpc_fl.engine.report.history import Cost, Series, with_costs
@@ -258,7 +259,9 @@ def _settings(run: RunRecords) -> dict[str, str]:
 
 def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
     for key, value in tree.items():
-        if isinstance(value, dict):
+        if isinstance(value, dict) and is_four_bits(value):
+            yield f"{prefix}{key}", FOUR_BITS
+        elif isinstance(value, dict):
             yield from _flatten(value, f"{prefix}{key}.")
         else:
             # A component is identified by its name: exchange.codec=topk, as on the command line.

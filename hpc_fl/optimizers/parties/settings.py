@@ -5,7 +5,7 @@ from typing import Final, TypeAlias
 
 from hpc_fl import strategies
 from hpc_fl.compression import Codec, Identity
-from hpc_fl.compression.registry import CODECS, named_codec, with_sign_blocks
+from hpc_fl.compression.registry import NAMES, named_codec, with_sign_blocks
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.gossip import topology as graphs
 from hpc_fl.strategies.specs import SPECS
@@ -25,7 +25,7 @@ def codec_of(given: Codec | str | None, *, gossips: bool) -> Codec | None:
     if given is None or type(given) is Identity:
         return None
     if not isinstance(given, Codec):
-        raise CodecError(f"codec: got {given!r}, expected a codec or one of {', '.join(CODECS)}")
+        raise CodecError(f"codec: got {given!r}, expected a codec or one of {', '.join(NAMES)}")
     if gossips and not given.mixed_by:
         raise CodecError(f'codec: {given.name} cannot gossip. Use "onebit" or "topk", or no topology.')
     return with_sign_blocks(given)

@@ -146,3 +146,13 @@ def test_a_draw_trains_on_ranks_and_on_a_ring(task):
     for method in (Method("onebit"), Method("fourbit", on_ring=True)):
         outcome = train_draw(draw, method, Path())
         assert outcome.lowest_loss < outcome.loss < outcome.initial_loss
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("strategy", "head_factor"), [("diloco", 1), ("diloco", 10), ("fedavgm", 10)])
+def test_server_momentum_with_adam_settles_near_the_dense_loss_under_1_bit(strategy, head_factor):
+    fixed = {"task": "smooth", "optimizer": "AdamW", "activation": "Tanh", "depth": 1, "width": 96}
+    fixed |= {"rate_factor": 2.0, "steps": 16, "rounds": 36, "ranks": 2}
+    draw = Draw.of(1)._replace(strategy=strategy, head_factor=head_factor, **fixed)
+    dense, onebit = (train_draw(draw, Method(codec), Path()) for codec in (DENSE, "onebit"))
+    assert onebit.loss < 1.5 * dense.loss

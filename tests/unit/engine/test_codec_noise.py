@@ -87,14 +87,32 @@ def test_only_raw_columns_warn_and_only_once_across_a_resume(spread, warnings, t
     assert list(found) == [10, 11, 13]
     assert len(noise_warnings(caplog)) == warnings
     for text in noise_warnings(caplog):
-        assert all(part in text for part in (f"{found[10]:.0%}", "Standardise", "exchange.exact", "width: 4"))
+        assert all(part in text for part in (f"{found[10]:.0%}", "Standardise", "exchange.exact", "=fourbit"))
 
 
 @pytest.mark.parametrize(("noise", "rounds"), [(0.19, []), (0.21, [11]), (0.49, [11]), (0.51, [10])])
 def test_the_early_measurement_has_the_higher_limit(noise, rounds, tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(CodecNoise, "_summed_losses", lambda *_: np.array([1, *[1 + noise, 1 - noise] * 4]))
+    monkeypatch.setattr(
+        CodecNoise, "_summed_scores", lambda *_: np.array([5, 1, *[1 + noise, 1 - noise] * 4])
+    )
     train(tmp_path, 1, rounds=11, exchange=ALONE)
     assert [int(text.split("in round ")[1][:2]) for text in noise_warnings(caplog)] == rounds
+
+
+@pytest.mark.parametrize(("wrong_labels", "warnings"), [(0, 0), (1, 1)])
+def test_only_a_classifier_without_a_mistake_is_spared_the_warning(
+    wrong_labels, warnings, tmp_path, caplog, monkeypatch
+):
+    monkeypatch.setattr("hpc_fl.engine.callbacks.codec_noise._FINAL_LIMIT", 0.0)
+    labels = np.arange(len(X)) % 4
+    x = (X + 10 * nn.functional.one_hot(torch.from_numpy(labels), 60)).numpy()
+    labels[:wrong_labels] += 1
+    given = {"dataset": hpc_fl.from_arrays("blobs", x[TEST:], labels[TEST:], x[:TEST], labels[:TEST])}
+    result, found = train(tmp_path, given=given, rounds=8)
+    assert result.accuracy == pytest.approx(1 - wrong_labels / TEST)
+    assert found[8] > 0
+    train(tmp_path, given=given | {"resume": True}, rounds=8)
+    assert len(noise_warnings(caplog)) == warnings
 
 
 def test_a_run_that_loses_its_patience_measures_its_last_round(tmp_path):

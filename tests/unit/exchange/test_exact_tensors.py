@@ -15,8 +15,7 @@ from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.errors import ConfigError
 
 CLIP = {"name": "clip", "norm": 0.01}
-FOUR_BITS = {"name": "qsgd", "width": 4, "rounding": "nearest"}
-CODECS = ["onebit", "topk", "qtopk", "randomk", "lowrank", "ternary", "signsgd", "qsgd", "bf16", FOUR_BITS]
+CODECS = ["onebit", "topk", "qtopk", "randomk", "lowrank", "ternary", "signsgd", "qsgd", "bf16", "fourbit"]
 
 
 def model():
@@ -62,6 +61,55 @@ def test_a_run_that_sends_every_tensor_exactly_is_dense(codec, tmp_path):
     torch.testing.assert_close(found, trained(tmp_path / "dense", {}, rounds=3))
 
 
+ADAM = {"steps": 2, "executor": "loop", "optimizer": {"name": "AdamW", "lr": 0.01}}
+STREAMED = {"name": "diloco", "fragments": 2, "delay": 1}
+
+
+@pytest.mark.parametrize("codec", ["onebit", "qtopk", "lowrank"])
+@pytest.mark.parametrize("strategy", ["fedavgm", "diloco", STREAMED, "fedadam"], ids=str)
+def test_server_momentum_stays_dense_if_every_tensor_is_exact(strategy, codec, tmp_path):
+    keys = {"strategy": strategy, "training": ADAM, "rounds": 4}
+    found = trained(tmp_path / "coded", {"codec": codec, "exact": ["*"]}, **keys)
+    torch.testing.assert_close(found, trained(tmp_path / "dense", {}, **keys), rtol=0, atol=1e-4)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("strategy", "keys"),
+    [
+        ("fedavgm", {}),
+        ("diloco", {}),
+        ({"name": "diloco", "fragments": 2}, {}),
+        ("diloco", {"parallel": {"party_ranks": 2}, "hosts": "aaaa"}),
+    ],
+    ids=str,
+)
+def test_the_server_extrapolates_only_the_encoded_tensors(strategy, keys, tmp_path):
+    # The first fragment is 0.weight. The second one then trains alike in both runs.
+    exchange = {"codec": "onebit", "exact": ["*.weight"]}
+    keys = {"strategy": strategy, "training": ADAM} | keys
+    found = trained(tmp_path / "compensated", exchange, **keys)
+    plain = trained(tmp_path / "plain", exchange | {"delay_compensation": False}, **keys)
+    same = {name for name in plain if torch.equal(found[name], plain[name])}
+    assert same == {"0.weight", "2.weight"}
+
+
+def test_a_run_of_format_11_resumes_with_extrapolated_exact_tensors(tmp_path):
+    exchange, keys = {"codec": "onebit", "exact": ["2.*"]}, {"strategy": "fedavgm", "training": ADAM}
+    with pytest.MonkeyPatch.context() as release:
+        release.setattr("hpc_fl.engine.rundir.FORMAT", 11)
+        release.setattr(
+            "hpc_fl.strategies.fedavgm.lookahead_by_range", lambda n, rounds, _: [(slice(n), rounds)]
+        )
+        trained(tmp_path / "resumed", exchange, rounds=2, **keys)
+        whole = trained(tmp_path / "whole", exchange, rounds=4, **keys)
+    resumed = trained(tmp_path / "resumed", exchange, rounds=4, resume=True, **keys)
+    torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+    assert not torch.allclose(
+        trained(tmp_path / "new", exchange, rounds=4, **keys)["2.bias"], whole["2.bias"]
+    )
+
+
 @pytest.mark.parametrize("collective", ["auto", "allgather"])
 def test_a_huge_exact_update_adds_no_noise_to_its_neighbours(collective, tmp_path):
     exchange = {"codec": "onebit", "collective": collective}
@@ -80,6 +128,10 @@ def test_a_huge_exact_update_adds_no_noise_to_its_neighbours(collective, tmp_pat
         ({"0.*": {"lr": 0.5}}, {"exact": []}, set()),
         ({"0.*": {"lr": 0.5}}, {"exact": ["2.bias"]}, {"2.bias"}),
         ({"0.*": {"lr": 0.5}}, {"codec": "identity"}, set()),
+        ({"0.*": {"lr": 0.5}}, {"codec": "signsgd"}, set()),
+        ({"0.*": {"lr": 0.5}}, {"codec": {"name": "chain", "values": "signsgd"}}, set()),
+        ({"0.*": {"lr": 0.5}}, {"codec": "hpc_fl.compression:SignSGD"}, set()),
+        ({"0.*": {"lr": 0.5}}, {"codec": "chain"}, {"0.bias"}),
     ],
 )
 def test_the_default_is_the_small_tensors_with_another_rate(groups, exchange, expected):
@@ -122,15 +174,19 @@ def test_a_pattern_that_matches_nothing_is_refused_with_the_names(tmp_path):
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize(("format_", "exact"), [(10, []), (11, ["0.bias"])])
-def test_a_resumed_run_keeps_the_default_of_its_release(format_, exact, tmp_path):
+@pytest.mark.parametrize(
+    ("format_", "codec", "exact"),
+    [(10, "onebit", []), (11, "onebit", ["0.bias"]), (11, "signsgd", ["0.bias"])],
+)
+def test_a_resumed_run_keeps_the_default_of_its_release(format_, codec, exact, tmp_path):
     keys = {"training": grouped({"0.bias": {"lr": 0.5}})}
     with pytest.MonkeyPatch.context() as release:
         release.setattr("hpc_fl.engine.rundir.FORMAT", format_)
+        release.setattr("hpc_fl.compression.specs.SignSgdSpec.keeps_units", True)
         release.setattr(f"{plan_compression.__module__}.default_exact", lambda *_: frozenset(exact))
-        trained(tmp_path / "resumed", {"codec": "onebit"}, rounds=2, **keys)
-    resumed = trained(tmp_path / "resumed", {"codec": "onebit"}, rounds=4, resume=True, **keys)
-    whole = trained(tmp_path / "whole", {"codec": "onebit", "exact": exact}, rounds=4, **keys)
+        trained(tmp_path / "resumed", {"codec": codec}, rounds=2, **keys)
+    resumed = trained(tmp_path / "resumed", {"codec": codec}, rounds=4, resume=True, **keys)
+    whole = trained(tmp_path / "whole", {"codec": codec, "exact": exact}, rounds=4, **keys)
     torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
 
 

@@ -6,11 +6,14 @@ from torch import nn
 
 from hpc_fl import FlatModel
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.compression import LowRank, OneBit, TopK
+from hpc_fl.compression import QSGD, LowRank, OneBit, TopK
 from hpc_fl.compression.registry import named_codec
+from hpc_fl.ddp.codecs import resolve_codec
 from hpc_fl.errors import CodecError
 from hpc_fl.gossip.topology import ring
+from hpc_fl.horovod import Compression
 from hpc_fl.optimizers import DecentralisedOptimizer, DiLoCo, SynchronousOptimizer
+from hpc_fl.optimizers.parties.settings import codec_of
 
 
 def trained(kind, codec):
@@ -45,3 +48,24 @@ def test_a_name_gets_the_defaults_of_train(kind):
 def test_a_name_that_selects_no_codec_is_an_error(name, advice):
     with pytest.raises(CodecError, match=advice):
         named_codec(name)
+
+
+@pytest.mark.parametrize(
+    ("kind", "rounding"),
+    [(DiLoCo, "nearest"), (DecentralisedOptimizer, "nearest"), (SynchronousOptimizer, "adaptive")],
+)
+def test_fourbit_rounds_models_to_the_nearest_level_and_gradients_adaptively(kind, rounding):
+    optimizer_codec = named_codec("fourbit", per_step=kind is SynchronousOptimizer)
+    assert optimizer_codec == QSGD(4, rounding=rounding)
+    assert torch.equal(trained(kind, "fourbit"), trained(kind, optimizer_codec))
+
+
+def test_fourbit_is_adaptive_under_ddp_and_horovod_and_nearest_in_a_federation():
+    adaptive = QSGD(4, rounding="adaptive")
+    assert resolve_codec("fourbit", 100) == resolve_codec({"name": "fourbit"}, 100) == adaptive
+    assert Compression.fourbit().codec == adaptive
+    assert (
+        codec_of("fourbit", gossips=False) == codec_of("fourbit", gossips=True) == QSGD(4, rounding="nearest")
+    )
+    with pytest.raises(CodecError, match="width"):
+        resolve_codec({"name": "fourbit", "width": 8}, 100)

@@ -17,7 +17,7 @@ from hpc_fl.engine.assemble.exchanges.compression_plan import plan_compression
 from hpc_fl.engine.assemble.parts import make_strategy
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.strategies import DiLoCo, FedAdam, FedAvg, FedAvgM
-from hpc_fl.strategies.step_ahead import USUAL_SHIFT, write_shift
+from hpc_fl.strategies.step_ahead import USUAL_SHIFT, Shift, write_shift
 
 X, Y = torch.randn(40, 12, generator=torch.Generator().manual_seed(0)).split([11, 1], 1)
 OWNERS = np.repeat([0, 1], [30, 10])
@@ -177,27 +177,54 @@ ADAM = {"steps": 2, "executor": "loop", "optimizer": {"name": "AdamW", "lr": 0.0
 @pytest.mark.parametrize(
     ("changes", "residuals"),
     [
-        ({}, 2.0),
+        ({}, 1.5),
         ({"training": {"steps": 2}}, 1.05),
         ({"exchange": {"codec": "qtopk"}}, 1.05),
         ({"strategy": "fedavgm"}, 1.5),
         ({"strategy": {"name": "diloco", "lr": 1, "momentum": 0}}, 0.15),
     ],
 )
-def test_only_diloco_with_an_adaptive_optimiser_and_one_bit_starts_two_residuals_ahead(changes, residuals):
+def test_only_diloco_with_an_adaptive_optimiser_and_one_bit_starts_further_ahead(changes, residuals):
     asked = config(**{"strategy": "diloco", "training": ADAM, "exchange": {"codec": "onebit"}} | changes)
     write_shift(out := torch.empty(11), X[0], 1.0, make_strategy(asked), {}, plan_compression(asked, 2).shift)
     torch.testing.assert_close(out, residuals * X[0])
 
 
-def test_a_run_of_format_10_resumes_with_its_shorter_shift(tmp_path):
+class Lookaheads(hpc_fl.Callback):
+    def __init__(self):
+        self.seen = set()
+
+    def after_server_step(self, params, round_):
+        self.seen.add(round_.lookahead)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("changes", "callbacks", "is_bounded"),
+    [({}, [], True), ({}, [Inspector()], False), ({"strategy": "fedavgm"}, [], False)],
+)
+def test_only_diloco_that_starts_ahead_keeps_to_its_stable_extrapolation(
+    changes, callbacks, is_bounded, tmp_path
+):
+    asked = config(**{"strategy": "diloco", "training": ADAM, "exchange": {"codec": "onebit"}} | changes)
+    given = {"run_dir": tmp_path, "callbacks": [lookaheads := Lookaheads(), *callbacks]}
+    run_ranks(2, lambda one: hpc_fl.train(asked, transport=one, **given))
+    stable = make_strategy(asked).longest_lookahead()
+    assert stable < 2
+    assert lookaheads.seen == {stable if is_bounded else 2}
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(("format_", "shift"), [(10, USUAL_SHIFT), (11, Shift(share=0.3, most=2.0))])
+def test_a_stored_run_resumes_with_its_shift_and_its_unbounded_extrapolation(format_, shift, tmp_path):
     def train(name, rounds, **more):
         keys = {"strategy": "diloco", "training": ADAM, "exchange": {"codec": "onebit"}, "rounds": rounds}
         return run_ranks(2, lambda one: params_of(run(one, tmp_path / name, **keys, **more)))[0]
 
     with pytest.MonkeyPatch.context() as earlier_release:
-        earlier_release.setattr(f"{plan_compression.__module__}.LONG_SHIFT", USUAL_SHIFT)
-        earlier_release.setattr("hpc_fl.engine.rundir.FORMAT", 10)
+        earlier_release.setattr(f"{plan_compression.__module__}.LONG_SHIFT", shift)
+        earlier_release.setattr("hpc_fl.strategies.FedAvgM.longest_lookahead", lambda _: 2.0)
+        earlier_release.setattr("hpc_fl.engine.rundir.FORMAT", format_)
         train("earlier", 2)
         whole = train("whole", 4)
     train("earlier", 3, resume=True)
@@ -225,7 +252,7 @@ def test_diloco_with_adam_names_four_bits_if_it_cannot_start_ahead(
     run_ranks(
         2, lambda one: hpc_fl.train(asked, transport=one, run_dir=tmp_path, callbacks=callbacks * one.rank)
     )
-    assert sum("step-ahead" in text and "width: 4" in text for text in caplog.messages) == warns
+    assert sum("step-ahead" in text and "=fourbit" in text for text in caplog.messages) == warns
 
 
 def test_fedavgm_with_top_k_ends_near_its_dense_loss_without_damping(capsys):

@@ -10,6 +10,7 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.scaling.sweep.workload import NONE, Point, SweepWorkload
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.comm.runtime import available_cores
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry.track import say
 from hpc_fl.errors import ConfigError
@@ -72,7 +73,7 @@ def _combinations(opts: BenchmarkOptions, workload: SweepWorkload, most_ranks: i
     parties = {"strong": strong, "weak": per_rank}
     sizes = opts.numbers("params") if workload.is_built_in and not workload.sets("model.hidden") else (0,)
     graph = "ring" if base.exchange.topology is None else base.exchange.topology.name
-    defaults = {"codec": [*_CODECS, base.exchange.codec.name], "topology": [NONE, graph]}
+    defaults = {"codec": [*_CODECS, short_name(base.exchange.codec)], "topology": [NONE, graph]}
     topologies, codecs, collectives, links = (
         opts[key].split(",") if opts[key] else defaults.get(key, [])
         for key in ("topology", "codec", "collective", "link")
@@ -133,6 +134,7 @@ def _require_effects(opts: BenchmarkOptions, workload: SweepWorkload, points: Se
 
     exchange = workload.base.exchange
     graph = NONE if exchange.topology is None else exchange.topology.name
+    lacks_codec = lacks("codec", exchange.codec.name) and lacks("codec", short_name(exchange.codec))
     only_weak = lacks("scaling", "strong"), "without scaling=strong"
     conditions = {
         "total": only_weak,
@@ -140,7 +142,7 @@ def _require_effects(opts: BenchmarkOptions, workload: SweepWorkload, points: Se
         "cohort": only_weak,
         "parties": (lacks("scaling", "weak") and bool(opts["total"]), "on strong scaling, which has total"),
         "params": (not points[0].params, "on a model that you have configured"),
-        "exchange.codec": (lacks("codec", exchange.codec.name), "unless the option codec lists it"),
+        "exchange.codec": (lacks_codec, "unless the option codec lists it"),
         "exchange.topology": (lacks("topology", graph), "unless the option topology lists it"),
         "exchange.collective": (lacks("collective", "auto"), "beside the option collective"),
         "exchange.levels": (lacks("link", NONE), "with link, whose virtual hosts have one rank each"),

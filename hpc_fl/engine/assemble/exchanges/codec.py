@@ -11,6 +11,7 @@ from hpc_fl.compression import Codec
 from hpc_fl.compression.backends import on_device
 from hpc_fl.compression.backends.choice import cuda
 from hpc_fl.compression.backends.cupy_launcher import import_cupy, why_no_cupy
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.compression.registry import BUILT_IN, CODECS, needs_cupy
 from hpc_fl.compression.specs import Spec
@@ -148,6 +149,6 @@ def _require_kernels(codec: Codec, device: torch.device) -> None:
     except ConfigError as error:
         others = ", ".join(name for name, kind in CODECS.items() if not needs_cupy(kind))
         raise ConfigError(
-            f"exchange.codec: {codec.name} cannot run on {device}: {error}. "
-            f"These codecs need no CuPy: {others}, and qsgd with rounding=nearest."
+            f"exchange.codec: {short_name(codec)} cannot run on {device}: {error}. "
+            f"These codecs need no CuPy: {others} and fourbit."
         ) from error

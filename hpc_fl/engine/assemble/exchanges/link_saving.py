@@ -19,6 +19,7 @@ from hpc_fl.collectives.node_link import MOST_SHARE, NodeLink, has_known_saving
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import gate_of
 from hpc_fl.compression import Codec
+from hpc_fl.compression.four_bits import short_name
 from hpc_fl.config import Config
 from hpc_fl.config.load import apply_overrides
 from hpc_fl.core.telemetry.log import print_and_log
@@ -84,9 +85,9 @@ class _Estimate:
             return ""
         baseline = "a dense ring's" if self._replaces_ring(config) else "the uncompressed bytes"
         return (
-            f"exchange.codec: {config.exchange.codec.name} saves less than half of the bytes on a node's "
-            f"link: with {self.link.per_node} of {self.link.ranks} ranks on a node, it sends up to about "
-            f"{share:.0%} of {baseline}. {self._remedy()}"
+            f"exchange.codec: {short_name(config.exchange.codec)} saves less than half of the bytes on a "
+            f"node's link: with {self.link.per_node} of {self.link.ranks} ranks on a node, it sends up to "
+            f"about {share:.0%} of {baseline}. {self._remedy()}"
         )
 
     def _remedy(self) -> str:
