@@ -32,7 +32,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     }),
     "panel": Benchmark(
         "The accuracy and the warnings of compression's defaults, against the last release.",
-        25, "rows=physical,raw draws=0-2 codecs=onebit seeds=0", {
+        15, "rows=physical,raw draws=0-2 codecs=onebit seeds=0", {
         "rows": (None, "Fixed rows (default: all, unless draws are given)."),
         "draws": (None, "Seeds of drawn runs, such as 100-199 (default: 0-99, unless rows are given)."),
         "codecs": (None, "Codecs besides dense (default: onebit,qtopk, and fourbit in the draws)."),
