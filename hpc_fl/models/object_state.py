@@ -57,9 +57,12 @@ class ObjectState:
         pending: list[object] = [module]
         while pending:
             one = pending.pop()
-            if id(one) not in seen and not isinstance(one, _IMMUTABLE + _OF_THE_PROGRAM):
-                seen[id(one)] = one
-                pending += self._record(one)
+            if id(one) in seen:
+                continue
+            with suppress(Exception):  # An object that refuses to be read is left as it is.
+                if not isinstance(one, _IMMUTABLE + _OF_THE_PROGRAM):
+                    seen[id(one)] = one
+                    pending += self._record(one)
 
     def restore(self) -> list[str]:
         """Undo the changes since the record, and return the types of the objects whose change remains."""
@@ -75,8 +78,8 @@ class ObjectState:
         if isinstance(one, list | deque | set | bytearray):
             self._undo.append(partial(_restore_elements, one, elements := list(one)))
             return elements
-        if isinstance(one, tuple | frozenset):
-            return one
+        if isinstance(one, tuple | frozenset):  # A subclass may have no length, as e3nn's Irrep has none.
+            return iter(one)
         if isinstance(one, MethodType | partial):
             return (one.__self__,) if isinstance(one, MethodType) else (one.func, one.args, one.keywords)
         if isinstance(one, Tensor):
