@@ -117,4 +117,12 @@ def _is_blurred(values: Tensor) -> bool:
     lost = (values.float() - values).abs().amax(0).minimum(extent)
     # A column that is constant except for noise, such as a field's boundary, loses nothing that matters.
     negligible = torch.finfo(torch.float32).eps * extent.max()
-    return bool(((lost > _TOLERATED_ERROR * extent) & (lost > negligible)).any())
+    is_blurred = (lost > _TOLERATED_ERROR * extent) & (lost > negligible)
+    if not is_blurred.any():
+        return False
+    # Nor does the flat end of a profile, if columns of its magnitude vary by far more, as in kelvin.
+    magnitude = values.abs().amax(0).nan_to_num(posinf=0.0).flatten()
+    sorted_magnitude, order = magnitude.sort()
+    widest_from = extent.flatten()[order].flip(0).cummax(0).values.flip(0)
+    widest_of_kind = widest_from[torch.searchsorted(sorted_magnitude, magnitude / 2)]
+    return bool((is_blurred.flatten() & (lost.flatten() > _TOLERATED_ERROR * widest_of_kind)).any())

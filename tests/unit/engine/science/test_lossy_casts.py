@@ -66,6 +66,18 @@ def test_only_rounding_that_erases_differences_gets_a_warning(form, tmp_path):
     assert "inputs are rounded" not in said
 
 
+@pytest.mark.parametrize(("offset", "height"), [(293, 50), (101_325, 300), (-4000, 2)])
+def test_the_flat_ends_of_a_profile_get_no_warning(offset, height, tmp_path):
+    centres = np.linspace(0.4, 0.6, 40)[:, None]
+    profiles = offset + height * np.exp(-((np.linspace(0, 1, 63) - centres) ** 2) / 0.005)
+    assert "rounded" not in run("arrays", profiles, profiles, tmp_path, nn.Linear(63, 63))
+
+
+def test_a_wide_column_of_another_magnitude_excuses_no_offset(tmp_path):
+    stamps = X * [1e4, 1, 1] + [0, 0, 1e8]
+    assert "inputs are rounded" in run("arrays", stamps, X, tmp_path)
+
+
 def test_two_samples_that_are_close_by_chance_get_no_warning(tmp_path):
     close = 300.1 + np.array([[0, 0, 0], [1, 1, 1e-5]])
     assert "rounded" not in run("arrays", close, close, tmp_path)
