@@ -136,7 +136,7 @@ class FlatModel:
         self._left_out = {k: p for k, p in module.named_parameters() if not p.requires_grad and holds(k)}
         self.changing_frozen = tuple(name for name in self._left_out if name in changing)
         self._places = [
-            (Slot(module, name), p, parts_of(p)[0], parts_of(p)[0].data_ptr())
+            (Slot(module, name), p, parts_of(p)[0], parts_of(p)[0].data)
             for name, p in zip(parameters, self._parameters, strict=True)
         ]
         self._statistics = [(segment, Slot(module, segment.name)) for segment in self.buffer_segments]
@@ -266,17 +266,11 @@ class FlatModel:
         Raises:
             ModelError: See :meth:`require_joined`.
         """
-        for segment, (_, parameter, _, address) in zip(self.segments, self._places, strict=True):
-            view = segment.of(self.values)
-            if segment.dtype != torch.float32:  # Only the change counts, not the rounding of the start.
-                view.add_(as_real(parameter).float() - view.to(segment.dtype.to_real()).float())
-            elif parameter.data_ptr() != address and (parameter.dtype, parameter.device) == (
-                view.dtype,
-                view.device,
-            ):
-                view.copy_(parameter)
-                parameter.data = self._data_of(segment)
         self.require_joined()
+        for segment, parameter in zip(self.segments, self._parameters, strict=True):
+            if segment.dtype != torch.float32:  # Only the change counts, not the rounding of the start.
+                view = segment.of(self.values)
+                view.add_(as_real(parameter).float() - view.to(segment.dtype.to_real()).float())
 
     @torch.no_grad()
     def collect_buffers(self) -> None:
@@ -298,6 +292,8 @@ class FlatModel:
             view = segment.of(self.grads)
             if parameter.grad is None:
                 view.zero_()
+            elif parameter.grad.is_sparse:  # That of nn.Embedding(sparse=True).
+                view.zero_().add_(parameter.grad.coalesce().float())
             else:
                 view.copy_(as_real(parameter.grad))
         self.clear_grads()
@@ -320,17 +316,22 @@ class FlatModel:
     def require_joined(self) -> None:
         """Check that the module still uses the flat buffer and has not changed a constant buffer.
 
+        Values that were assigned to a parameter's ``.data``, as by a max-norm layer, are copied back into it.
+
         Raises:
             ModelError: If a parameter was replaced, for example by ``load_state_dict(assign=True)`` or
                 ``module.double()``, or a buffer with the rule ``constant`` has changed.
         """
-        for slot, parameter, first_part, address in self._places:
-            if slot.tensor is not parameter or first_part.data_ptr() != address:
+        for slot, parameter, first_part, memory in self._places:
+            if slot.tensor is parameter and first_part.data_ptr() == memory.data_ptr():
+                continue
+            if slot.tensor is not first_part or _form(first_part) != _form(memory):
                 raise ModelError(
                     f"parameter {slot.name} has left the flat buffer that is trained: load_state_dict("
-                    "assign=True), .to() or .double() have replaced it; make a new FlatModel(module) after "
-                    "such a call, and the optimiser after that"
+                    "assign=True), .to(), .double() or data of another shape have replaced it; make a new "
+                    "FlatModel(module) after such a call, and the optimiser after that"
                 )
+            first_part.data = memory.copy_(first_part.data)
         for constant in self._constants:
             constant.require_unchanged()
 
@@ -373,7 +374,7 @@ class FlatModel:
     def aliases_trained(self, tensor: Tensor) -> bool:
         """Return whether a tensor views a trained parameter, as after ``teacher.data = student.data``."""
         start = parts_of(tensor)[0].data_ptr()
-        return any(start == address for _, _, _, address in self._places)
+        return any(start == memory.data_ptr() for _, _, _, memory in self._places)
 
     @property
     def has_local_state(self) -> bool:
@@ -423,6 +424,10 @@ class FlatModel:
                 if not segment.of(update).isfinite().all():
                     return f"{segment.name} is not finite"
         return f"its loss{' or its local state' if self.has_local_state else ''} is not finite"
+
+
+def _form(tensor: Tensor) -> tuple[object, ...]:
+    return tensor.shape, tensor.dtype, tensor.device
 
 
 def tensors_of(module: nn.Module) -> dict[str, Tensor]:

@@ -24,6 +24,7 @@ from hpc_fl.core.rng import key
 from hpc_fl.core.slots import ModelShare
 from hpc_fl.core.state import PartyStates
 from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.errors import ModelError
 from hpc_fl.training.batching.batches import BatchPlan
 from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
 from hpc_fl.training.determinism import seed_generators
@@ -125,6 +126,7 @@ class LoopExecutor:
             self.before_step()
             activity.note_step(step, int(plan.steps[0]))
             total += take_step(stepper, step)
+        model.require_joined()  # The forward pass may have assigned to a parameter's .data.
         # A party without samples has not trained, and is not in the mean of those that have.
         valid = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()
@@ -248,11 +250,22 @@ class LocalStepper:
         if not self.work.gradient_only:
             self.work.optimizer.set_rate(self._optimizer, self.round_, self.taken)
             self.taken += 1
-            self._optimizer.step(self._closure(loss, again))
+            self._step_optimizer(self._closure(loss, again))
             if self._gathers:
                 self._publish()
         if not self._gathers:
             self.model.clear_grads()
+
+    def _step_optimizer(self, closure: Callable[[], Tensor] | None) -> None:
+        try:
+            self._optimizer.step(closure)
+        except RuntimeError as error:
+            if not any(leaf.grad is not None and leaf.grad.is_sparse for leaf in self._leaves):
+                raise
+            raise ModelError(
+                f"training.optimizer: {self.work.optimizer.name} with these options cannot take sparse "
+                "gradients. Build the model's embeddings with sparse=False."
+            ) from error
 
     def _take_gradients(self) -> None:
         """Apply the hook and clipping to the flat gradient, if one is used, and pass it to the optimiser."""
