@@ -8,6 +8,7 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from hpc_fl.core.forward import Output
+from hpc_fl.models.object_state import ObjectState
 
 Attributes = dict[tuple[str, str], Any]
 """The values of plain attributes, by the name of the layer and that of the attribute."""
@@ -44,19 +45,31 @@ def misleading_caches(
         The names of these attributes, and whether they are unusable: they make the second pass fail, or hold
         the indices of other inputs. Other values, such as a mean, may be meant to stay.
     """
-    original = attributes_of(module)
-    _assign(module, emptied)
-    first()
+    objects = ObjectState(module)
+
+    def from_the_start(attributes: Attributes, call: Callable[[], Output]) -> Output:
+        """Run a pass with these attributes, and with the module's own generators as at the start."""
+        objects.restore()
+        _assign(module, attributes)
+        return call()
+
+    from_the_start(emptied, first)
+    filled_before = attributes_of(module)
+    from_the_start(emptied, first)
     filled = attributes_of(module)
-    with_cache = _first_tensor(second())
+    with_cache = _first_tensor(from_the_start(filled, second))
     if with_cache is None:  # It has not reached all the attributes that each pass assigns.
         first()
     after = attributes_of(module)
-    kept = {key: value for key, value in emptied.items() if after.get(key) is filled.get(key)}
-    _assign(module, filled | kept)
-    without_cache = _first_tensor(second())
+    kept = {
+        key: value
+        for key, value in emptied.items()
+        # A value that differs between two passes on the same inputs says nothing about the inputs.
+        if after.get(key) is filled.get(key) and _are_close(filled_before.get(key), filled.get(key))
+    }
+    without_cache = _first_tensor(from_the_start(filled | kept, second))
     refilled = attributes_of(module)
-    _assign(module, dict.fromkeys(refilled, _ABSENT) | original)
+    objects.restore()
     if without_cache is None or _are_close(with_cache, without_cache):
         return [], False
     differing = [key for key in kept if not _are_close(filled.get(key), refilled.get(key))]
