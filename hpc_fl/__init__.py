@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from hpc_fl.engine.session import Result, train
     from hpc_fl.errors import HpcFlError
     from hpc_fl.models.int8 import load_weights
+    from hpc_fl.training.evaluation.function import EvaluationBatches, EvaluationContext
     from hpc_fl.training.executors.function import Batches, LocalContext
 
 __version__: Final = "0.8.0"
@@ -62,6 +63,7 @@ _NAMES: Final = {
     "core.flat": ("FlatModel",),
     "models.int8": ("load_weights",),
     "engine.session": ("Result", "train"),
+    "training.evaluation.function": ("EvaluationBatches", "EvaluationContext"),
     "training.executors.function": ("Batches", "LocalContext"),
 }
 """The public names, by the module that defines them."""
@@ -72,6 +74,8 @@ __all__ = [
     "Callback",
     "Config",
     "Dataset",
+    "EvaluationBatches",
+    "EvaluationContext",
     "Federation",
     "FlatModel",
     "HpcFlError",

@@ -305,6 +305,10 @@ class From11(Migration):
     ``ResumeInfo`` has what its runs keep.
     """
 
+    @staticmethod
+    def config(tree: Tree) -> None:
+        _add_missing(tree.get("evaluate"), function=None)
+
 
 STEPS: Final[tuple[type[Migration], ...]] = (
     From1, From2, From3, From4, From5, From6, From7, From8, From9, From10, From11,

@@ -51,6 +51,8 @@ UNRESTRICTED: Final = frozenset(
     | {"exchange.delay_compensation"}
     | choices("partition", "dirichlet shards quantity shuffle natural")
     | keys("evaluate", "every parties metrics monitor mode samples estimate codec_noise")
+    # compatibility/evaluation.py names what it excludes.
+    | {"evaluate.function"}
     | keys("checkpoint", "every keep best seconds frozen load_frozen")
     | keys("telemetry", "progress tensorboard report mlflow wandb audit")
     | keys("comm", "transport threads timeout key interface")

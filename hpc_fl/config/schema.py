@@ -39,6 +39,7 @@ class Evaluate(Section):
         estimate: Whether gossip scores a compressed estimate of the mean model, except at checkpoints and at
             the end. None does so under a codec, unless ``every``, ``monitor`` or ``stop`` is set.
         codec_noise: Whether a run under rotated 1-bit measures how far the codec's noise moves the loss.
+        function: The user's function that computes the scores in place of the built-in evaluation.
     """
 
     every: Count | None = None
@@ -50,6 +51,7 @@ class Evaluate(Section):
     samples: Count | Literal["all"] | None = None
     estimate: bool | None = None
     codec_noise: bool = True
+    function: Literal["python"] | FunctionName | None = None
 
 
 class CheckpointSection(Section):
@@ -267,6 +269,11 @@ class RunSchema(Section):
     def keeps_pace(self) -> str:
         """The name of the synchronisation mode: ``pace``, or else the strategy's default."""
         return self.strategy.spec.paces[0] if self.pace is None else str(self.pace.name)
+
+    @property
+    def calls_model(self) -> bool:
+        """Whether the run calls the model itself. With both of the user's functions, only they do."""
+        return self.training.local is None or self.evaluate.function is None
 
     @property
     def keeps_optimizer(self) -> bool:

@@ -16,6 +16,11 @@ from hpc_fl.core.input_gradients import call_with_autograd
 from hpc_fl.core.slots import input_dtype
 from hpc_fl.errors import ModelError
 
+OWN_FUNCTIONS_ADVICE: Final = (
+    "To call the model in your own way, give hpc_fl.train both local= and evaluate=."
+)
+"""Ends each refusal of a model's inputs or outputs."""
+
 Arguments = tuple[Any, ...]
 """The positional arguments of a call, followed by its :class:`Keywords` if it has any."""
 
@@ -93,7 +98,7 @@ def logits_of(returned: object) -> Tensor:
     if logits is None:
         raise ModelError(
             f"the model returned a {type(returned).__name__} without logits: return a tensor, a tuple that "
-            "holds one, or a mapping or object with 'logits'"
+            f"holds one, or a mapping or object with 'logits'. {OWN_FUNCTIONS_ADVICE}"
         )
     return logits
 

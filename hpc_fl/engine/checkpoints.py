@@ -50,7 +50,7 @@ class RoundCheckpoints:
         self._clock = clock or RoundClock(context.world, self._settings.seconds)
         self._checkpointer, self._callbacks = checkpointer, callbacks
         self._records, self._recorder = records, recorder
-        self._default_monitor = Monitor.built_in(context.work.loss.default_score)
+        self._default_monitor = Monitor.built_in(context.default_score)
         self._monitor = monitor or self._default_monitor
         self._best: float | None = None
         """The best score so far, with the sign that makes higher better."""

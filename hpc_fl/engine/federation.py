@@ -297,11 +297,10 @@ def _callbacks_and_monitor(
     context: RunContext, rounds: Rounds, checkpoints: CheckpointStore | SeparateStores, records: RoundRecords
 ) -> tuple[Iterable[Callback], Monitor | None]:
     """Return the callbacks that the configuration implies, and the score that chooses the best checkpoint."""
-    loss = context.work.loss
     monitor = make_monitor(
         context.config.evaluate,
-        rounds.metrics,
-        classifies=loss.classifies,
+        context.scorer or rounds.metrics,
+        classifies=context.has_accuracy,
         own_models=rounds.own_test is not None,
         private=is_private(context.config),
     )
@@ -312,12 +311,13 @@ def _callbacks_and_monitor(
         context.parties,
         context.online,
         context.transport,
-        loss=loss,
+        has_accuracy=context.has_accuracy,
+        default_score=context.default_score,
         monitor=monitor,
         own_models=by_own_models,
         shared_folder=isinstance(checkpoints, CheckpointStore),
         training_seconds=lambda: records.trained,
     )
     if by_own_models:
-        monitor = Monitor.built_in(loss.default_score, own=True)
+        monitor = Monitor.built_in(context.default_score, own=True)
     return callbacks, monitor

@@ -10,11 +10,21 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils import _pytree as pytree
 
-from hpc_fl.core.forward import PLAIN_CALL, Arguments, ModelCall, Output, describe_inputs, invoke, read_output
+from hpc_fl.core.forward import (
+    OWN_FUNCTIONS_ADVICE,
+    PLAIN_CALL,
+    Arguments,
+    ModelCall,
+    Output,
+    describe_inputs,
+    invoke,
+    read_output,
+)
 from hpc_fl.core.input_gradients import lacks_gradients
-from hpc_fl.core.slots import input_dtype
-from hpc_fl.errors import ModelError
+from hpc_fl.core.slots import input_dtype, named_tensors
+from hpc_fl.errors import ModelError, few
 from hpc_fl.models.compiled import eager_trial
+from hpc_fl.models.first_call import FIRST_CALL_ADVICE
 from hpc_fl.models.preserve import preserved_buffers
 
 
@@ -126,6 +136,23 @@ def trial_forward(
     return TrialResult(outputs, frozenset(changed), smallest, call, targets, others)
 
 
+def without_trial(module: nn.Module) -> TrialResult:
+    """Return what is known of a module that only the user's own functions call.
+
+    Raises:
+        ModelError: If the module has lazy layers, whose weights do not exist yet.
+    """
+    if lazy := [name for name, tensor in named_tensors(module).items() if is_lazy(tensor)]:
+        raise ModelError(
+            f"the model creates {few(lazy)} at its first call, which no run makes with both local= and "
+            f"evaluate=. {FIRST_CALL_ADVICE}"
+        )
+    # BatchNorm1d may get a single value of each feature from a sample.
+    smallest_batch = 2 if any(isinstance(layer, nn.BatchNorm1d) for layer in module.modules()) else 1
+    no_outputs = torch.zeros(0, dtype=torch.float32)
+    return TrialResult(no_outputs, frozenset(), smallest_batch, replace(PLAIN_CALL, own_loss=True))
+
+
 def _not_all_zero(x: Tensor) -> Tensor:
     """Add noise to floating-point zeros, which would leave many running statistics unchanged."""
     if x.is_floating_point() and not x.any():
@@ -137,7 +164,7 @@ def _column_advice(x: Any, call: ModelCall) -> str:
     passed = [repr(name) for name in x if name not in call.dropped] if isinstance(x, dict) else []
     if len(passed) < 2:
         return ""
-    return f". If one of the columns {', '.join(passed)} is no input, such as an id, remove that column."
+    return f". If one of the columns {', '.join(passed)} is no input, such as an id, remove that column"
 
 
 def _forward(
@@ -152,9 +179,9 @@ def _forward(
     except Exception as error:
         if lacks_gradients(error) and not call.differentiates:
             return _forward(module, replace(call, differentiates=True), x, targets)
+        cause = _describe_failing_layer(module, arguments) + _first_line(error).rstrip(".")
         raise ModelError(
-            f"the model cannot take {given}: {_describe_failing_layer(module, arguments)}{_first_line(error)}"
-            f"{_column_advice(x, call)}"
+            f"the model cannot take {given}: {cause}{_column_advice(x, call)}. {OWN_FUNCTIONS_ADVICE}"
         ) from error
     output = (
         Output(returned, None)
@@ -164,7 +191,7 @@ def _forward(
     if output.logits is None and output.loss is None:
         raise ModelError(
             f"the model gives a {type(returned).__name__} without logits for {given}; expected a tensor, a "
-            "tuple of tensors, or a mapping or object with 'logits' or 'loss'"
+            f"tuple of tensors, or a mapping or object with 'logits' or 'loss'. {OWN_FUNCTIONS_ADVICE}"
         )
     if any(leaf._version != version for leaf, version in versions):
         module.register_forward_pre_hook(_copy_inputs)  # the module would overwrite the stored samples

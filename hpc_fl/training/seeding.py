@@ -27,6 +27,7 @@ class Stream(IntEnum):
     STRAGGLE = 10
     PACE = 11
     BUCKETS = 12
+    EVALUATION = 13
 
 
 def permutations(keys: NDArray[np.uint64], counts: NDArray[np.int64]) -> NDArray[np.int64]:

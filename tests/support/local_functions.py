@@ -54,3 +54,30 @@ def adversarial(model, batches, context):
         optimizers["generator"].step()
     context.state.update({name: one.state_dict() for name, one in optimizers.items()})
     return {"penalty": penalty}
+
+
+def score(model, batches, context):
+    """Evaluate a classifier. The median margin is no mean, so it needs the whole test set."""
+    logits, labels = map(torch.cat, zip(*((model(x), y) for x, y in batches), strict=True))
+    assert not model.training
+    assert len(labels) == len(batches.dataset)
+    return {
+        "loss": nn.functional.cross_entropy(logits, labels),
+        "accuracy": (logits.argmax(1) == labels).double().mean(),
+        "margin": (logits[:, 0] - logits[:, 1]).median(),
+        "round": context.round,
+    }
+
+
+def wrecking(model, batches, context):
+    """Evaluate, and then change all that a function can reach."""
+    scores = score(model, batches, context)
+    x, _ = next(iter(batches))
+    with torch.enable_grad():
+        model.train()(x.zero_() + torch.rand_like(x)).sum().backward()
+    for parameter in model.parameters():
+        parameter.mul_(3).requires_grad_(False)
+    model.double().cpu().register_forward_hook(lambda *_: 1 / 0)
+    model[0] = nn.Linear(1, 1)
+    torch.manual_seed(context.round)
+    return scores

@@ -191,3 +191,13 @@ def test_force_field_example_learns_the_forces(tmp_path: Path) -> None:
     start([str(EXAMPLES / "force_field.py")], tmp_path, ranks=2)
     (run_dir,) = (tmp_path / "runs").iterdir()
     assert losses(run_dir)[-1] < 0.03  # The targets have a variance of 1.1.
+
+
+@pytest.mark.slow
+def test_molecules_example_learns_the_forces(tmp_path: Path) -> None:
+    start([str(EXAMPLES / "molecules.py")], tmp_path, ranks=2)
+    (run_dir,) = (tmp_path / "runs").iterdir()
+    records = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
+    assert (
+        records[-1]["metrics"]["force_error"] < 0.25 * records[0]["initial_scores"]["metrics"]["force_error"]
+    )

@@ -1,4 +1,4 @@
-"""The model, the data and the training function, which are the same under Flower and hpc_fl."""
+"""The model, the data, the training and the test, which are the same under Flower and hpc_fl."""
 
 import torch
 from sklearn.datasets import load_digits
@@ -29,3 +29,14 @@ def train(model: nn.Module, loader: DataLoader, epochs: int) -> float:
             optimizer.step()
             total += loss.item()
     return total / (epochs * len(loader))
+
+
+@torch.no_grad()
+def test(model: nn.Module, loader: DataLoader) -> tuple[float, float]:
+    """Return the mean loss and the accuracy."""
+    loss = hits = 0.0
+    for images, labels in loader:
+        logits = model(images)
+        loss += nn.functional.cross_entropy(logits, labels, reduction="sum").item()
+        hits += (logits.argmax(1) == labels).sum().item()
+    return loss / len(loader.dataset), hits / len(loader.dataset)

@@ -10,7 +10,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from hpc_fl.config.compatibility import exchange, gossip, parties, privacy, strategy, timing, training
+from hpc_fl.config.compatibility import (
+    evaluation,
+    exchange,
+    gossip,
+    parties,
+    privacy,
+    strategy,
+    timing,
+    training,
+)
 from hpc_fl.config.compatibility.support import check_support
 from hpc_fl.config.compatibility.transport import check_transport
 from hpc_fl.config.data import counts_parties
@@ -56,6 +65,7 @@ _VALUE_CHECKS: Final[tuple[Check, ...]] = (
     strategy.check_cohort_selection,
     gossip.check_mixing,
     gossip.check_gossip_strategy,
+    evaluation.check_function,
 )
 _READ_PARTIES: Final = (parties.check_cohort_size, training.check_steps, strategy.check_local_optimizer)
 

@@ -42,7 +42,6 @@ from hpc_fl.engine.rounds.monitor import Monitor
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.strategies import Distil
 from hpc_fl.training.executor import LocalWork
-from hpc_fl.training.objectives.losses import Loss
 
 
 def make_loop_callbacks(
@@ -52,7 +51,8 @@ def make_loop_callbacks(
     online: Online,
     transport: Transport,
     *,
-    loss: Loss,
+    has_accuracy: bool,
+    default_score: str,
     monitor: Monitor | None,
     own_models: bool,
     shared_folder: bool,
@@ -66,7 +66,8 @@ def make_loop_callbacks(
         parties: The parties and their placement.
         online: Reloads the data.
         transport: The ranks that host parties.
-        loss: Says whether the task has an accuracy, and which score counts by default.
+        has_accuracy: Whether the scores include an accuracy.
+        default_score: The score that counts without a ``monitor``.
         monitor: The score that ``evaluate.monitor`` names, if any.
         own_models: Whether early stopping watches the accuracy and the loss of the parties' own models.
         shared_folder: Whether all ranks see the same checkpoints.
@@ -78,7 +79,7 @@ def make_loop_callbacks(
     may_join = config.cohort.within is not None or allows_absent_sites(config)
     yield PartyNames(list(parties.store.names), parties.dataset.classes, parties.sizes, may_join)
     stopping = EarlyStopping(
-        config.stop or Stop(), loss.classifies, monitor, own_models=own_models, default=loss.default_score
+        config.stop or Stop(), has_accuracy, monitor, own_models=own_models, default=default_score
     )
     if (noise := rounds.callbacks.find(CodecNoise)) is not None:
         noise.may_stop = lambda done: stopping.has_last_chance and done % (config.evaluate.every or 1) == 0
@@ -92,7 +93,8 @@ def make_loop_callbacks(
     if (limit := config.max_failed_rounds) is not None:
         if config.keeps_pace != "synchronous":  # Give every party that many attempts.
             limit *= ceil(config.parties / rounds.cohort.expected())
-        yield FailedRoundLimit(limit)
+        # A private run says nothing about its samples.
+        yield FailedRoundLimit(limit, store=None if parties.private else parties.store)
     if config.comm.balance and shared_folder:
         yield LoadBalancing(
             transport, parties.sizes, parties.placement, config.comm.servers, training_seconds

@@ -29,6 +29,7 @@ from hpc_fl.engine.assemble.frozen_weights import FrozenWeights, frozen_keys
 from hpc_fl.engine.rounds import Rounds, RoundState
 from hpc_fl.errors import listed
 from hpc_fl.strategies.streams import split_into_fragments
+from hpc_fl.training.evaluation.measure import evaluation_mode, loading_weights
 
 
 class Checkpointer:
@@ -122,9 +123,11 @@ class Checkpointer:
 
     def _global_module(self, params: Tensor) -> nn.Module:
         """Return the module with ``params`` and the mean of the parties' local buffers."""
-        self._context.model.load(params)
-        self._context.buffers.enter_mean(self._context.transport)
-        self._context.model.share.gather()
+        model = self._context.model
+        with evaluation_mode(model.module), loading_weights(model.module):  # Each layer keeps its mode.
+            model.load(params)
+            self._context.buffers.enter_mean(self._context.transport)
+        model.share.gather()
         return self._rounds.module()
 
     def restore(self, snapshot: Snapshot, warn: Callable[[str], None]) -> None:

@@ -50,7 +50,7 @@ from hpc_fl.engine.assemble.privacy import as_trial, first_call_notices, make_mo
 from hpc_fl.engine.assemble.scheduler import in_virtual_time
 from hpc_fl.engine.assemble.training.dp_sgd import with_calibrated_noise
 from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
-from hpc_fl.engine.assemble.training.function import local_function, why_no_epsilon
+from hpc_fl.engine.assemble.training.function import evaluation_function, local_function, why_no_epsilon
 from hpc_fl.engine.assemble.training.group_memory import with_group_size
 from hpc_fl.engine.assemble.training.loss import output_notices
 from hpc_fl.engine.assemble.training.work import (
@@ -67,6 +67,8 @@ from hpc_fl.parallel import Split
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.determinism import deterministic_cudnn
+from hpc_fl.training.evaluation.function import EvaluationFunction, IsolatedFunction
+from hpc_fl.training.evaluation.function_scores import FunctionScorer
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
 from hpc_fl.training.executors import auto
 from hpc_fl.training.executors.function import LocalFunction
@@ -112,6 +114,7 @@ class RunContext:
         own_hooks: Whether one of the user's callbacks on this rank sees local training.
         compression: The encoding, and whether parties start ahead.
         checkpoint_bytes: An estimate of a checkpoint's shared files, and of the files of all ranks.
+        scorer: Scores models with the user's evaluation function, if the run has one.
     """
 
     config: Config
@@ -145,6 +148,19 @@ class RunContext:
     own_hooks: bool = False
     compression: CompressionPlan = field(default_factory=CompressionPlan)
     checkpoint_bytes: tuple[int, int] = (0, 0)
+    scorer: FunctionScorer | None = None
+
+    @property
+    def has_accuracy(self) -> bool:
+        """Whether the scores include an accuracy. A function has said that once the rounds are built."""
+        return self.work.loss.classifies if self.scorer is None else self.scorer.has_accuracy
+
+    @property
+    def default_score(self) -> str:
+        """The name of the score that judges the run, unless ``evaluate.monitor`` names one."""
+        if self.scorer is None:
+            return self.work.loss.default_score
+        return "accuracy" if self.has_accuracy else "loss"
 
     @property
     def record(self) -> PrivacyRecord:
@@ -185,6 +201,7 @@ def make_context(
     min_sites: int = 0,
     kept: KeptModule | None = None,
     local: LocalFunction | None = None,
+    evaluate: EvaluationFunction | None = None,
     unset: Sequence[str] = (),
     own_schedule: ScheduleSection | None = None,
     callbacks: Sequence[Callback] = (),
@@ -205,6 +222,7 @@ def make_context(
         min_sites: The fewest contributing ranks that a site's policy demands.
         kept: Has the module of an earlier session, which is used again unless the model is split.
         local: The local training function from Python, if any.
+        evaluate: The evaluation function from Python, if any.
         unset: Which of ``partition`` and ``parties`` the user has left open, so that the data may set them.
         own_schedule: The learning-rate schedule as this rank was given it, with any functions from Python.
         callbacks: The user's callbacks on this rank, which may keep parties on their home ranks.
@@ -221,7 +239,9 @@ def make_context(
         asked = with_own_codec_collective(asked, world.size)
     transport, party = divide_ranks(asked, world)
     party = None if party is None else declare(party, SPLIT_MODEL)
-    reader, local = data_reader(asked, dataset, before), local_function(asked, local)
+    reader = data_reader(asked, dataset, before)
+    local = local_function(asked, local)
+    evaluate = evaluation_function(asked, evaluate)
 
     def read(round_: int) -> _Opened:
         made = open_data(lambda: _as_begun(reader(round_), before))
@@ -252,11 +272,28 @@ def make_context(
         with deterministic_cudnn([device], enabled=asked.deterministic):  # Executors are timed here.
             placed = place_model(asked, built, parties, world, transport, party, before, callbacks)
             context = _with_training(placed, read, world, transport, party, spans, given)
+        if evaluate is not None:
+            context = replace(context, scorer=_make_scorer(context, evaluate))
         context.parties.start()
     except BaseException:
         parties.close()
         raise
     return replace(context, min_sites=min_sites, before=before)
+
+
+def _make_scorer(context: RunContext, evaluate: EvaluationFunction) -> FunctionScorer:
+    config = context.config
+    return FunctionScorer(
+        function=IsolatedFunction(evaluate, context.model, config.seed),
+        test=context.parties.test,
+        store=context.parties.judged,
+        device=context.model.device,
+        batch_size=config.training.batch_size,
+        scores_parties=config.evaluate.parties,
+        has_made_no_call=not config.calls_model,
+        transport=context.transport,
+        ledger=context.ledger,
+    )
 
 
 def _as_begun(opened: _Opened, before: ResumeInfo) -> _Opened:

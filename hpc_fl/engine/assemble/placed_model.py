@@ -89,7 +89,10 @@ def module_for_parties(
     built = (
         build() if kept is None or workers is not None else kept.get((device, parties.dataset.classes), build)
     )
-    warnings = list(cache_warnings(built.module, built.trial.call, built.emptied_caches, parties))
+    warnings = [
+        *built.warnings,
+        *cache_warnings(built.module, built.trial.call, built.emptied_caches, parties),
+    ]
     if built.has_node_masks:
         warnings += mask_warnings(asked, built.trial.call, parties)
     built = replace(built, warnings=tuple(warnings))

@@ -39,6 +39,7 @@ from hpc_fl.engine.assemble.vertical import make_vertical
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.callbacks.codec_noise import CodecNoise
 from hpc_fl.engine.callbacks.duality_gap import DualityGap
+from hpc_fl.engine.callbacks.evaluation_function import EvaluationRounds
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.model_checks import ModelChecks
 from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
@@ -96,7 +97,12 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
         reset = rounds.reset_params if isinstance(rounds, GossipRounds) else lambda: None
         checks = ModelChecks(guard, checks_updates=context.config.training.dp is None, reset_params=reset)
         rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
-    if isinstance(rounds, GlobalModelRounds) and _measures_noise(context):
+    has_noise = isinstance(rounds, GlobalModelRounds) and _measures_noise(context)
+    if context.scorer is not None:
+        counter = EvaluationRounds(context.scorer.function, skips_noise=has_noise)
+        rounds.callbacks = CallbackGroup([*rounds.callbacks.members, counter])
+    elif has_noise:
+        assert isinstance(rounds, GlobalModelRounds)
         noise = CodecNoise(
             evaluator=rounds.evaluator,
             exact=rounds.exchange.exact_rows.ranges,
@@ -168,6 +174,12 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     if context.compression.starts_ahead:
         arguments |= _step_ahead_arguments(context, exchange, is_lean=is_lean)
     if strategy.whole_gradient:
+        if not config.calls_model:
+            raise ConfigError(
+                f"strategy: {config.strategy.name} with these options computes gradients itself, but a run "
+                "with training.local and evaluate.function never calls the model. Use the strategy's "
+                "defaults."
+            )
         work = frozen_epoch(context.work)
         # Separate buffers, so that the extra pass does not change those of the parties.
         extra_pass = make_executor(

@@ -24,7 +24,7 @@ from hpc_fl.models.compiled import eager_trial
 from hpc_fl.strategies.delay import TRAIN
 from hpc_fl.training.determinism import restored_generators
 from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
-from hpc_fl.training.evaluation.measure import Values, evaluation_mode
+from hpc_fl.training.evaluation.measure import Values, evaluation_mode, loading_weights
 
 logger = logging.getLogger(__name__)
 
@@ -118,20 +118,26 @@ class CodecNoise(Callback):
         with ExitStack() as undo:
             if self.keeps_working_model:
                 undo.callback(model.values.copy_, _host_copy(model.values))
-            model.load(params)
             undo.enter_context(evaluation_mode(model.module))
+            self._load(params)
             undo.enter_context(eager_trial())
-            undo.callback(model.load, params)
+            undo.callback(self._load, params)
             with restored_generators():
                 mistakes = self.evaluator.sampled_mistakes(_SAMPLES)
             summed_loss = self.evaluator.sampled_loss(_SAMPLES)
             losses = []
             for rotation in (None, *range(_FIRST_ROTATION, _FIRST_ROTATION + _ROTATIONS)):
                 if rotation is not None:
-                    self._load_encoded_step(previous, params, RotatedOneBit(rotation))
+                    with loading_weights(model.module):
+                        self._load_encoded_step(previous, params, RotatedOneBit(rotation))
                 with restored_generators():  # A model that draws in evaluation draws alike in each pass.
                     losses.append(summed_loss())
         return np.array([mistakes, *losses])
+
+    def _load(self, params: Tensor) -> None:
+        model = self.evaluator.model
+        with loading_weights(model.module):
+            model.load(params)
 
     def _load_encoded_step(self, previous: Tensor, params: Tensor, codec: Codec) -> None:
         """Load ``previous``, plus the encoding of its step to ``params``, into the working model."""

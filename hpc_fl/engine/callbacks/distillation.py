@@ -25,7 +25,7 @@ from hpc_fl.exchange.robust.median import FEWEST_FOR_MEDIAN, Median
 from hpc_fl.strategies.distil import Distil
 from hpc_fl.training.batching.rows import Rows
 from hpc_fl.training.context import Round
-from hpc_fl.training.evaluation.measure import Measure
+from hpc_fl.training.evaluation.measure import Measure, loading_weights
 from hpc_fl.training.executor import LocalWork, Trained
 from hpc_fl.training.objectives.losses import CrossEntropy
 from hpc_fl.training.objectives.objective import standard_loss
@@ -96,10 +96,14 @@ class Distillation(Callback):
                 targets = self._median_outputs(samples.x, round_.counted, params)
             else:
                 targets = self._mean_outputs(samples.x, round_.counted)
-            self.model.load(params)
+            self._load(params)
             self._student.robust_over = self.transport if round_.robust else None
             self._student.learn(samples, targets, round_.number)
             params[: self.model.trainable] = self.model.params
+
+    def _load(self, values: Tensor) -> None:
+        with loading_weights(self.model.module):
+            self.model.load(values)
 
     def _keep_accepted(self, round_: Round) -> None:
         """Drop the teachers whose update did not count, and give the others their accepted update."""
@@ -133,7 +137,7 @@ class Distillation(Callback):
         """Return a model's outputs in host memory. Logits are normalised, since their offset is arbitrary."""
         if not len(x):
             return torch.zeros(0, dtype=torch.float32)
-        self.model.load(values)
+        self._load(values)
         outputs = torch.cat([*self._measure.outputs(x)]).float().cpu()
         return outputs.log_softmax(-1) if isinstance(standard_loss(self.work.loss), CrossEntropy) else outputs
 
@@ -142,7 +146,7 @@ class Distillation(Callback):
         """Return the weighted mean of the teachers' outputs for ``x``."""
         weight, total = torch.zeros(1, dtype=torch.float64), torch.zeros(0, dtype=torch.float32)
         for share, model in self._models(parties):
-            self.model.load(model)
+            self._load(model)
             outputs = (
                 torch.cat([*self._measure.outputs(x)]) * share
                 if len(x)

@@ -41,6 +41,7 @@ from hpc_fl.strategies.strategy import Strategy
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.context import Round, round_of, with_round
 from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
+from hpc_fl.training.evaluation.measure import loading_weights
 from hpc_fl.training.executor import LocalWork, Received, StepHook, Trained, starting_rows
 from hpc_fl.training.hooks import chain_hooks
 from hpc_fl.training.optim import preserve_values
@@ -429,7 +430,8 @@ class GlobalModelRounds(Rounds):
 
     def evaluate(self) -> Scores:
         self._aggregate.reclaim()
-        self.model.load(self.params)
+        with loading_weights(self.model.module):
+            self.model.load(self.params)
         guard = self.callbacks.find(OpenedRounds)
         if guard is None:
             return self.evaluator()

@@ -9,6 +9,7 @@ from hpc_fl.config.schema import Evaluate
 from hpc_fl.core.telemetry.totals import METRICS
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.evaluation.evaluate import Scores
+from hpc_fl.training.evaluation.function_scores import FunctionScorer
 from hpc_fl.training.evaluation.user_metrics import UserMetrics
 
 OWN: Final = "own_"
@@ -49,7 +50,7 @@ class Monitor:
 
 def make_monitor(
     section: Evaluate,
-    metrics: UserMetrics | None,
+    metrics: UserMetrics | FunctionScorer | None,
     *,
     classifies: bool,
     own_models: bool = False,
@@ -61,7 +62,7 @@ def make_monitor(
 
     Args:
         section: The ``evaluate`` section.
-        metrics: The user's metrics.
+        metrics: The user's metrics, or the scorer of the user's evaluation function.
         classifies: Whether the task has an accuracy.
         own_models: Whether the parties' own models are scored.
         private: Whether the run adds noise, which those models lack.

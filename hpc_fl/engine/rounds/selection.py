@@ -19,7 +19,7 @@ from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.exchange import Updates
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.exchange.outbox import finite_rows
-from hpc_fl.training.evaluation.measure import Measure
+from hpc_fl.training.evaluation.measure import Measure, loading_weights
 from hpc_fl.training.executor import LocalBuffers
 from hpc_fl.training.seeding import Stream
 
@@ -84,13 +84,13 @@ class HighestLoss(Selection):
 
     @torch.no_grad()
     def before(self, drawn: tuple[int, ...], params: Tensor) -> tuple[int, ...]:
-        self.model.module.eval()
         losses = np.zeros(len(drawn))
         mine = {place: party for place, party in enumerate(drawn) if party in self._here}
         store = self.store.of(list(mine.values()))
         for place, party in mine.items():
-            self.model.load(params)
-            self.buffers.enter(party)
+            with loading_weights(self.model.module):
+                self.model.load(params)
+                self.buffers.enter(party)
             total, count = self.measure.by_parties(store, [party])[0, 0]
             losses[place] = total / count if count else -np.inf
         self.measure.reduce(losses, "control")

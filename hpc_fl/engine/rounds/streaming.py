@@ -26,6 +26,7 @@ from hpc_fl.exchange.outbox import gather_party_ids, gather_round_totals
 from hpc_fl.strategies.streams import PartyModel, Streams
 from hpc_fl.training.context import Round, round_of
 from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
+from hpc_fl.training.evaluation.measure import loading_weights
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.executors.loop import LoopExecutor
 
@@ -148,7 +149,8 @@ class StreamingRounds(Rounds):
         )
 
     def evaluate(self) -> Scores:
-        self.model.load(self.params)
+        with loading_weights(self.model.module):
+            self.model.load(self.params)
         return self.evaluator()
 
     def is_residual(self, name: str) -> bool:

@@ -17,7 +17,7 @@ from hpc_fl.config import Config, load_config, make_config
 from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
 from hpc_fl.data import DataLike
 from hpc_fl.engine.addons.run_hooks import run_hooks
-from hpc_fl.engine.assemble.training.function import with_function_from_python
+from hpc_fl.engine.assemble.training.function import with_functions_from_python
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.session.audit import behind_gate, logged
 from hpc_fl.engine.session.elastic import train_under_ulfm, train_with_ticket
@@ -27,6 +27,7 @@ from hpc_fl.engine.session.session import Session
 from hpc_fl.engine.session.stopped import exit_if_stopped, note_stop
 from hpc_fl.engine.session.successive import RUNS
 from hpc_fl.errors import ConfigError
+from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
 
@@ -48,6 +49,7 @@ def train(
     spare: bool = False,
     callbacks: Iterable[Callback] = (),
     local: LocalFunction | None = None,
+    evaluate: EvaluationFunction | None = None,
 ) -> Result:
     """Run federated training. Under a launcher, every rank must call this with equal arguments.
 
@@ -89,6 +91,9 @@ def train(
             pass the same kinds in the same order.
         local: A function of (model, batches, :class:`hpc_fl.LocalContext`) that trains a party's model in
             place, instead of the built-in loop. It may return its loss, or a dictionary of metrics.
+        evaluate: A function of (model, batches, :class:`hpc_fl.EvaluationContext`) that scores the model on a
+            whole test set, instead of the built-in evaluation. It returns a dictionary of numbers with
+            ``loss`` among them. With ``local`` too, the run never calls the model itself.
 
     Returns:
         The trained model, its scores and the run folder, on every rank.
@@ -104,13 +109,13 @@ def train(
         ```
     """
     ticket = _ticket(join, spare=spare)
-    config = _complete_config(
-        config, ticket, elastic=elastic or join is not None, has_local=local is not None
-    )
+    config = _complete_config(config, ticket, local, evaluate, elastic=elastic or join is not None)
     rules = None
     if policy is not None:
         rules = run_hooks().as_rules(policy)
-    request = Request(config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks), local)
+    request = Request(
+        config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks), local, evaluate
+    )
     watched = signals or StopSignals()
     with RUNS.run():
         if ticket is not None and transport is None and comm is None:
@@ -157,14 +162,18 @@ def _train(request: Request, transport: Transport, signals: StopSignals) -> Resu
 
 
 def _complete_config(
-    config: Config | None, ticket: Ticket | None, *, elastic: bool, has_local: bool
+    config: Config | None,
+    ticket: Ticket | None,
+    local: LocalFunction | None,
+    evaluate: EvaluationFunction | None,
+    *,
+    elastic: bool,
 ) -> Config:
     """Return the configuration, or its default, with what the other arguments of ``train`` imply."""
     if config is None and ticket and ticket.config:
         config = make_config(ticket.config)
     config = config or load_config()
-    if has_local:
-        config = with_function_from_python(config)
+    config = with_functions_from_python(config, local, evaluate)
     if elastic or config.elastic.enabled:
         return config.model_copy(update={"elastic": config.elastic.model_copy(update={"enabled": True})})
     require_no_elastic_settings(config)

@@ -23,6 +23,7 @@ from hpc_fl.engine.session.recovery import ElasticSession
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
 from hpc_fl.engine.session.successive import RUNS
+from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
 
@@ -40,6 +41,7 @@ class Request:
     rules: object
     callbacks: tuple[Callback, ...] = ()
     local: LocalFunction | None = None
+    evaluate: EvaluationFunction | None = None
     token: object = field(default_factory=object)
     """Identifies the call across its sessions, without keeping its arguments alive."""
 
@@ -67,6 +69,7 @@ class Request:
             elastic=elastic,
             callbacks=self.callbacks,
             local=self.local,
+            evaluate=self.evaluate,
         )
         RUNS.note_module(session.context.model.module, self.token, continues=session.context.continues)
         return session

@@ -76,6 +76,7 @@ from hpc_fl.errors import HpcFlError
 from hpc_fl.models.frozen_norms import release_norms
 from hpc_fl.parallel import display
 from hpc_fl.training.determinism import deterministic_cudnn
+from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.evaluation.user_metrics import Metric
 from hpc_fl.training.executors.function import LocalFunction
 
@@ -105,6 +106,7 @@ class Session:
         elastic: ElasticSession | None = None,
         callbacks: Iterable[Callback] = (),
         local: LocalFunction | None = None,
+        evaluate: EvaluationFunction | None = None,
     ) -> None:
         transport = behind_gate(with_staging(transport), config, run_dir, resume=resume)
         objects = {"model": model, "data": dataset}
@@ -157,6 +159,7 @@ class Session:
                 min_sites=agreement.min_sites,
                 kept=None if elastic is None else elastic.module,
                 local=local,
+                evaluate=evaluate,
                 unset=unset_division(config),
                 own_schedule=config.training.schedule,
                 callbacks=self._callbacks,

@@ -24,6 +24,7 @@ from hpc_fl.sites.policy.paths import arguments_in
 _FUNCTION_KEYS: Final = (
     "training.loss",
     "training.local",
+    "evaluate.function",
     *(f"training.schedule.{key}" for key in FUNCTION_ARGUMENTS),
 )
 _REMEDY: Final = "To allow it, list it under functions in this site's policy"

@@ -14,7 +14,7 @@ from hpc_fl.core.slots import as_bytes
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.models.ensemble import Combine, EnsembleModule, combine_contributions, member_contribution
 from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
-from hpc_fl.training.evaluation.measure import Values, ratios, score_terms, scores_of
+from hpc_fl.training.evaluation.measure import Values, loading_weights, ratios, score_terms, scores_of
 from hpc_fl.training.evaluation.user_metrics import by_position
 from hpc_fl.training.objectives.objective import reads_batches
 
@@ -58,7 +58,6 @@ class EnsembleEvaluator(Evaluator):
 
     @torch.no_grad()
     def __call__(self) -> Scores:
-        self.model.module.eval()
         total, members, scores = (
             torch.zeros(0, dtype=torch.float32),
             self._members(),
@@ -66,8 +65,9 @@ class EnsembleEvaluator(Evaluator):
         )
         hosted = [party for party in self.store.party_ids if members[party]]
         for party in hosted or [-1]:  # -1 is the common model that all begin with.
-            if party >= 0:
-                self.buffers.enter(party)
+            with loading_weights(self.model.module):
+                if party >= 0:
+                    self.buffers.enter(party)
             outputs, y = self._predictions()
             found = member_contribution(outputs, self.combine)
             if party >= 0 or not members.any():
@@ -112,13 +112,15 @@ class EnsembleEvaluator(Evaluator):
         members, hosts = self._members(), {p: rank for rank, ids in enumerate(self.placement) for p in ids}
         made = {}
         for party in np.flatnonzero(members).tolist():
-            self.buffers.enter(party)
+            with loading_weights(self.model.module):
+                self.buffers.enter(party)
             state = self.model.local_state()
             for name, tensor in state.items():
                 sent = as_bytes(tensor.cpu())
                 declare(self.transport, PARTY_MODELS).broadcast(sent, hosts[party])
                 self.ledger.add("measuring", sent.nbytes if self.transport.rank == hosts[party] else 0)
                 state[name] = sent.view(tensor.dtype).view(tensor.shape)
-            self.model.load_local_state(state)
+            with loading_weights(self.model.module):
+                self.model.load_local_state(state)
             made[str(party)] = deepcopy(self.model.module)
         return EnsembleModule(made or {"0": deepcopy(self.model.module)}, self.combine)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from copy import copy
 from dataclasses import KW_ONLY, dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final, Literal
 
 import numpy as np
@@ -23,10 +23,12 @@ from hpc_fl.data.stores.on_demand import store_of
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.training.evaluation.auroc_interval import Census
 from hpc_fl.training.evaluation.binary_metrics import Integers
+from hpc_fl.training.evaluation.function_scores import FunctionScorer
 from hpc_fl.training.evaluation.measure import (
     Measure,
     Values,
     evaluation_mode,
+    loading_weights,
     rank_sample_indices,
     ratios,
     scores_of,
@@ -75,6 +77,7 @@ class Evaluator:
         masking: Set if the sites hide their data from each other. No party's scores are then sent.
         own_test: Set to score the parties' own models on test samples, as ``Scores.own_loss`` and so on.
         sample: Limits the samples on which the parties' models are scored. None scores all.
+        function: Set if the user's function computes the scores, in place of ``loss`` and ``metrics``.
         initial: The scores of :meth:`score_initial`, if it has found any.
         own: The state of parties that keep a whole ``model`` (n,) beside the global one.
         pooling: Combines the ranks' sums.
@@ -97,6 +100,7 @@ class Evaluator:
     masking: ScoreMasking | None = None
     own_test: OwnTest | None = None
     sample: ScoreSample | None = None
+    function: FunctionScorer | None = None
     initial: Scores | None = field(default=None, init=False)
     own: PartyStates = field(default_factory=dict, init=False)
 
@@ -108,6 +112,8 @@ class Evaluator:
         )
         if self.metrics is not None:
             self.metrics.classes_first = self.loss.classes_first
+        if self.function is not None:  # The test set is not divided among the ranks.
+            return
         self._share, self._part = self._held_out_share()
         if self.targets or self.masking is not None or self.local:
             self._target_share, self._people = self._share_by_person()
@@ -207,6 +213,9 @@ class Evaluator:
 
         This also tries the user's metrics, as :meth:`try_metrics` does.
         """
+        if self.function is not None:
+            self.initial = self._function_scores_as_built(self.function)
+            return
         values = self.model.values.clone()
         with evaluation_mode(self.model.module):
             sums, metrics = self._shared_sums()
@@ -214,6 +223,11 @@ class Evaluator:
             loss, accuracy, f1 = scores_of(self.pooling.add(sums))
             self.initial = Scores(loss, accuracy, None, f1=f1, metrics=metrics)
         self.model.load(values)  # A forward pass may write to weights, as nn.Embedding(max_norm=...) does.
+
+    def _function_scores_as_built(self, function: FunctionScorer) -> Scores:
+        with evaluation_mode(self.model.module):
+            function.score_shared_model()
+        return function.combine()
 
     def sampled_loss(self, samples: int) -> Callable[[], float]:
         """Return a function that sums the loaded model's loss over this rank's part of some test samples.
@@ -253,6 +267,8 @@ class Evaluator:
     @torch.no_grad()
     def try_metrics(self) -> None:
         """Compute the user's metrics once, so that one fails before training. Every rank must call this."""
+        if self.function is not None:
+            self._function_scores_as_built(self.function)
         if self.metrics is None or self.pooling.withheld:
             return
         training = self.model.module.training
@@ -267,8 +283,10 @@ class Evaluator:
     @torch.no_grad()
     def __call__(self) -> Scores:
         """Score the model. Every rank must call this and gets the same scores."""
-        self.model.module.eval()
-        self.buffers.enter_mean(self.transport)
+        with loading_weights(self.model.module):
+            self.buffers.enter_mean(self.transport)
+        if self.function is not None:
+            return self._function_scores(self.function)
         sums, metrics = self._shared_sums()
         rows, table, parties = self._own_scores(self.own_test)
         if self.masking is None:
@@ -278,11 +296,18 @@ class Evaluator:
         scores = self._marked(replace(self._own_scorer.add_to(scores), metrics=metrics))
         return self._with_local(scores, sums, rows, parties)
 
+    def _function_scores(self, function: FunctionScorer) -> Scores:
+        function.score_shared_model()
+        has_own_models = self.model.has_local_state or self.own or self.own_test is not None
+        load_each = partial(self._each_own_model, self.store) if has_own_models else None
+        function.score_parties(load_each, self.own_test)
+        return function.combine(self.own_test)
+
     @torch.no_grad()
     def unpooled(self) -> Scores:
         """Score the model on this rank's samples, and sum no score over the ranks (collective)."""
-        self.model.module.eval()
-        self.buffers.enter_mean(self.transport)
+        with loading_weights(self.model.module):
+            self.buffers.enter_mean(self.transport)
         sums, self._by_party = self._measure.total(self._share, self._part), None
         rows, _, parties = self._own_scores(None)
         scores = Scores(float("nan"), None, None, repeated=True, in_unit_range=self._measure.in_unit_range)
@@ -345,10 +370,16 @@ class Evaluator:
             return
         shared = self.model.values.clone()
         for party in parties:
-            self.model.load(self.own.get(party, {}).get("model", shared))
-            self.buffers.enter(party)
+            self._load_party(party, self.own.get(party, {}).get("model", shared))
             yield party
-        self.model.load(shared)
+        with loading_weights(self.model.module):
+            self.model.load(shared)
+
+    def _load_party(self, party: int, values: Tensor) -> None:
+        """Load ``values`` (n,) and the party's local state for an evaluation."""
+        with loading_weights(self.model.module):
+            self.model.load(values)
+            self.buffers.enter(party)
 
     def _rows(self, x: Tensor, y: Tensor, people: Integers) -> list[TargetRows]:
         """Return the loaded model's predictions for each target."""
@@ -415,13 +446,13 @@ class ConsensusEvaluator(Evaluator):
         )
         norms = [torch.linalg.vector_norm(one, dtype=torch.float64).to(mean.device) for one in differences]
         squares = sum(norm**2 for norm in torch.stack(norms).tolist()) if norms else 0.0
-        self.model.module.eval()
+        if self.function is not None:
+            return self._function_scores_of_parties(self.function, rows, mean, squares, distance)
         sums_of_own, scores = self._own_models(rows)
         groups = [ratios(sums_of_own), *scores]
         # This precedes the mean's scores, which use the same metrics.
         result = self._own_scorer.add_to(Scores(float("nan"), None, None))
-        self.model.load(mean)
-        self.buffers.enter_mean(self.transport)
+        self._load_mean(mean)
         shared, metrics = self._shared_sums()
         sums = np.append(shared, squares)
         sums, (own, model_accuracy, model_loss) = self._measure.together(sums, groups)
@@ -442,6 +473,28 @@ class ConsensusEvaluator(Evaluator):
             model_loss=model_loss,
         )
         return self._marked(result)
+
+    def _load_mean(self, mean: Tensor) -> None:
+        with loading_weights(self.model.module):
+            self.model.load(mean)
+            self.buffers.enter_mean(self.transport)
+
+    def _function_scores_of_parties(
+        self, function: FunctionScorer, rows: Tensor, mean: Tensor, squares: float, distance: float | None
+    ) -> Scores:
+        """Let the function score the ``rows`` and their ``mean``, from which they differ by ``squares``."""
+
+        def load_each() -> Iterator[int]:
+            for party, row in zip(self.store.party_ids, rows, strict=True):
+                self._load_party(party, row)
+                yield party
+
+        function.score_parties(load_each, self.own_test, on_shared_test=True)
+        self._load_mean(mean)
+        function.score_shared_model()
+        if distance is None:
+            distance = float(np.sqrt(self._measure.sum(np.array([squares]))[0] / self.parties))
+        return replace(function.combine(self.own_test), consensus_distance=distance)
 
     @torch.no_grad()
     def mean(self, rows: Tensor) -> Tensor:
@@ -481,8 +534,7 @@ class ConsensusEvaluator(Evaluator):
         for party, count, row in zip(store.party_ids, store.counts, rows, strict=True):
             if test is None or not (sample is None or sample.includes(party)):
                 continue
-            self.model.load(row)
-            self.buffers.enter(party)
+            self._load_party(party, row)
             if count:
                 own = np.vstack([own, self._own_scorer.on_own_samples(store, party)[which]])
             loss, accuracy, _ = scores_of(self._own_scorer.on_shared_test(test, party, parts))

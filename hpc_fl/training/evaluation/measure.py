@@ -73,6 +73,17 @@ def evaluation_mode(module: nn.Module) -> Iterator[None]:
             layer.training = training
 
 
+@contextmanager
+def loading_weights(module: nn.Module) -> Iterator[None]:
+    """Let the block load other weights into a module, which is in evaluation mode afterwards.
+
+    A layer may cache what it derives from its weights until ``train()`` is called, as GPyTorch's do.
+    """
+    module.train()
+    yield
+    module.eval()
+
+
 class Measure:
     """Evaluates the model in ``model.values``. The caller puts the module into evaluation mode.
 

@@ -59,7 +59,7 @@ class LocalContext:
 
 
 @dataclass(frozen=True)
-class _Samples:
+class SampleCount:
     """Stands for a DataLoader's data set where a script only takes its length."""
 
     count: int
@@ -82,7 +82,7 @@ class Batches:
     ) -> None:
         self._feed, self._party, self._before_step, self._opened = feed, party, before_step, opened
         self._length, self._passes, self.taken = int(replace(feed).plan(party).steps[0]), 0, 0
-        self.dataset: Sized = _Samples(feed.store.samples(party))
+        self.dataset: Sized = SampleCount(feed.store.samples(party))
         self.batch_size = feed.work.steps.batch_size or len(self.dataset)
 
     def __len__(self) -> int:
@@ -193,7 +193,8 @@ class FunctionExecutor(LoopExecutor):
             raise ModelError(
                 f"training.local: the function has changed {few(changed)}, which the model treats as "
                 "constant and so is not exchanged. Build a parameter with requires_grad=True, give a buffer "
-                "a rule in training.buffers, or use context.state."
+                "a rule in training.buffers, or use context.state. If the model's first call sets it, call "
+                "the model once in the function that builds it."
             )
         return metrics
 

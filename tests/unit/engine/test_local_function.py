@@ -308,4 +308,6 @@ def test_the_port_of_a_flower_client_learns(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(EXAMPLE)
     runpy.run_path(f"{EXAMPLE}/with_hpc_fl.py", run_name="__main__")
-    assert read_jsonl(next(tmp_path.glob("runs/*/metrics.jsonl")))[-1]["accuracy"] > 0.85
+    record = read_jsonl(next(tmp_path.glob("runs/*/metrics.jsonl")))[-1]
+    assert record["accuracy"] > 0.85
+    assert record["metrics"] == {"num-examples": 297}

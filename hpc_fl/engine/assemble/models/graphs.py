@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.config import Config
-from hpc_fl.core.forward import ModelCall
+from hpc_fl.core.forward import ModelCall, Output
 from hpc_fl.core.rng import GLOBAL_GENERATORS
 from hpc_fl.data.batch import Batch
 from hpc_fl.data.stores.on_demand import example_of
@@ -18,6 +18,7 @@ from hpc_fl.errors import ModelError, few
 from hpc_fl.models.compiled import eager_trial
 from hpc_fl.models.input_cache import Attributes, misleading_caches
 from hpc_fl.models.preserve import preserved_buffers
+from hpc_fl.training.determinism import restored_generators
 from hpc_fl.training.evaluation.measure import evaluation_mode
 from hpc_fl.training.objectives.losses import IGNORED
 from hpc_fl.training.objectives.probe import attempt
@@ -40,7 +41,7 @@ def mask_warnings(config: Config, call: ModelCall, parties: Parties) -> Iterator
     own_loss = call.own_loss and config.training.loss == "auto"
     if not own_loss and config.training.local is None and _has_labels_in(example, held_out):
         faults.append("trains on held-out nodes")
-    if not own_loss or call.task is not None:
+    if config.evaluate.function is None and (not own_loss or call.task is not None):
         test = example_of(parties.test, 1, torch.device("cpu")) if parties.test else parties.judged.example(1)
         if test is not None and _has_labels_in(test, _node_mask(test, "train_mask")):
             faults.append("scores training nodes")
@@ -73,6 +74,11 @@ def _has_labels_in(batch: Batch, mask: Tensor | None) -> bool:
     return bool(mask[counted].any(0).all())
 
 
+def _repeatable_pass(module: nn.Module, call: ModelCall, batch: Batch) -> Output:
+    with restored_generators():
+        return attempt(module, call, batch)
+
+
 def cache_warnings(
     module: nn.Module, call: ModelCall, emptied: Attributes, parties: Parties
 ) -> Iterator[str]:
@@ -85,11 +91,11 @@ def cache_warnings(
     if not emptied or store.sequential:
         return
     device = next(module.parameters()).device
-    trial = partial(attempt, module, call, example_of(parties.dataset.train, 2, device))
+    trial = partial(_repeatable_pass, module, call, example_of(parties.dataset.train, 2, device))
     # One of two parties has other samples than the trial.
     for party in [party for party in store.party_ids if store.samples(party)][:2]:
         (batch,) = store.batches([Request(party, np.arange(min(2, store.samples(party))), 0)])
-        own = partial(attempt, module, call, batch.to(device))
+        own = partial(_repeatable_pass, module, call, batch.to(device))
         with (
             GLOBAL_GENERATORS,
             torch.no_grad(),

@@ -240,6 +240,9 @@ class MemoryPlan:
 
     def _unsplit_peak(self) -> int:
         module, dataset = self._built.module.train(), self._parties.dataset
+        sizes = tensor_sizes(module)
+        if not self._config.calls_model:  # Only the user's functions know the activations.
+            return self.buffers.footprint().peak(list(sizes.values()), 0)
         loss = make_loss(self._config, dataset, self._built.trial)
 
         def batch_loss(count: int) -> Tensor:
@@ -250,7 +253,6 @@ class MemoryPlan:
             step = step_memory(module, batch_loss, self._batch_size, self._config.training.accumulate > 1)
         if is_vmap:
             step = self._group_bytes(step)
-        sizes = tensor_sizes(module)
         return self.buffers.footprint().peak(
             list(sizes.values()), step, *self._evaluation([frozenset(sizes)])
         )

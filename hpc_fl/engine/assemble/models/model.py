@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
 from inspect import signature
@@ -35,12 +35,14 @@ from hpc_fl.data.precision import in_float64
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.models.first_call import first_call_warnings
 from hpc_fl.engine.assemble.models.graphs import has_node_masks
 from hpc_fl.engine.assemble.parts import component, empty_batch, personal_patterns
 from hpc_fl.errors import ConfigError, ModelError, TransportError
 from hpc_fl.models import hidden_matrices
-from hpc_fl.models.checks import TrialResult, require_no_device_map, trial_forward
+from hpc_fl.models.checks import TrialResult, require_no_device_map, trial_forward, without_trial
 from hpc_fl.models.deferred import build_deferred, host_memory_reason, materialize
+from hpc_fl.models.first_call import InitialWeights
 from hpc_fl.models.frozen_norms import hold_frozen_norms
 from hpc_fl.models.input_cache import Attributes, attributes_of, emptied_caches
 from hpc_fl.models.preserve import ModuleState
@@ -65,7 +67,7 @@ _BEFORE_PLACEMENT: Final[dict[nn.Module, Callable[[], None]]] = {}
 
 @dataclass(frozen=True)
 class BuiltModule:
-    """A seeded module that has passed a trial forward pass.
+    """A seeded module that has passed a trial forward pass, unless only the user's functions call it.
 
     Attributes:
         module: The module.
@@ -166,27 +168,17 @@ def make_module(
         silence_cudnn_warning(module)  # The trials run on copies and on deferred weights.
         if not before.trains_all_norms:
             hold_frozen_norms(module)
-        source = in_float64(dataset.train) if takes_float64(module, before) else dataset.train
-        batch, single = (example_of(source, count, device) for count in (2, 1))
-        trials = unguarded_trials if before.unguarded else private_trials
-        attributes = attributes_of(module)
-        with trials(module, batch) if guards_model(config) else nullcontext(TrialFindings()) as findings:
-            call = find_call(module, batch)
-            trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
-            if _may_be_binary(config, trial):
-                trial = with_probabilities(trial, module, batch)
-            matrices = (
-                frozenset[str]()
-                if config.training.rest is None
-                else _muon_parameters(config, module, batch, call)
-            )
+        if config.calls_model:
+            tried = _try_module(config, dataset, module, device, before)
+        else:
+            tried = BuiltModule(module, without_trial(module), frozenset(), (), None)
         fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
-    if config.training.rest is not None and not matrices:
+    if config.calls_model and config.training.rest is not None and not tried.matrices:
         raise ModelError(
             f"training.optimizer: {config.training.optimizer.name} updates hidden matrices, and the model "
             "has none between its inputs and its last layer. Use another optimiser, such as AdamW."
         )
-    if trial.call.differentiates and config.parallel.splits:
+    if tried.trial.call.differentiates and config.parallel.splits:
         raise ModelError(
             "the model cannot be split, because its forward pass differentiates through its own layers. "
             "Remove parallel.stages, parallel.shards and parallel.party_ranks."
@@ -202,9 +194,34 @@ def make_module(
             f"training.personal: {list(config.training.personal)} matches every parameter, and parties would "
             "learn nothing from each other. Leave at least one parameter shared."
         )
-    # With noise, no further pass may see private rows.
-    caches = {} if guards_model(config) else emptied_caches(module, attributes)
-    return BuiltModule(module, trial, matrices, shapes, fallback, findings, caches, has_node_masks(single))
+    return replace(tried, shared_shapes=shapes, fallback=fallback)
+
+
+def _try_module(
+    config: Config, dataset: data.Dataset, module: nn.Module, device: torch.device, before: ResumeInfo
+) -> BuiltModule:
+    """Run the trial passes, and return their findings. The shared shapes and the fallback are left empty."""
+    source = in_float64(dataset.train) if takes_float64(module, before) else dataset.train
+    batch = example_of(source, 2, device)
+    single = example_of(source, 1, device)
+    trials = unguarded_trials if before.unguarded else private_trials
+    is_guarded = guards_model(config)
+    attributes = attributes_of(module)
+    weights = None if is_guarded else InitialWeights(module)
+    with trials(module, batch) if is_guarded else nullcontext(TrialFindings()) as findings:
+        call = find_call(module, batch)
+        trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
+        if _may_be_binary(config, trial):
+            trial = with_probabilities(trial, module, batch)
+        matrices = frozenset[str]()
+        if config.training.rest is not None:
+            matrices = _muon_parameters(config, module, batch, call)
+    built = BuiltModule(module, trial, matrices, (), None, findings, has_node_masks=has_node_masks(single))
+    if weights is None:  # With noise, no further pass may see private rows.
+        return built
+    caches = emptied_caches(module, attributes)
+    warnings = tuple(first_call_warnings(module, weights, trial.call, batch))
+    return replace(built, emptied_caches=caches, warnings=warnings)
 
 
 def _check_complex_parameters(config: Config, module: nn.Module) -> None:

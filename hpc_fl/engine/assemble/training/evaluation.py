@@ -49,6 +49,10 @@ def make_metrics(context: RunContext, given: Mapping[str, Metric] | None) -> Use
     config, named = context.config, context.config.evaluate.metrics
     if not isinstance(given, Mapping | None) or not all(isinstance(name, str) for name in given or ()):
         raise ConfigError(f"metrics: got {given!r:.60}; expected a dictionary such as {{'f1': function}}")
+    if given and context.scorer is not None:
+        raise ConfigError(
+            "metrics: given with evaluate.function, which computes all scores. Return the metrics from it."
+        )
     found = {name: _load_metric(name, path) for name, path in named.items()} | dict(given or {})
     if config.mode is Mode.VERTICAL:
         _require_auroc(config, found, targets_of(context.parties.recipe, context.work.loss))
@@ -102,7 +106,9 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         ConfigError: If the run watches a score that it does not have.
         HpcFlError: If a metric fails.
     """
-    parties, scoring = context.parties, plan_party_scoring(context)
+    parties = context.parties
+    scoring = plan_party_scoring(context)
+    has_metrics = metrics is not None or context.scorer is not None
     spread, sampled = scoring.enabled, None if scoring.sample is None else scoring.sample.size
     evaluator = kind(
         context.model,
@@ -118,13 +124,13 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         people=parties.people,
         local=context.config.data.local,
         masking=_masking(context),
-        own_test=choose_own_test(
-            context, has_metrics=metrics is not None, scores_parties=spread, sampled=sampled
-        ),
+        own_test=choose_own_test(context, has_metrics=has_metrics, scores_parties=spread, sampled=sampled),
         sample=scoring.sample,
+        function=context.scorer,
         **options,
     )
-    _require_auroc(context.config, () if metrics is None else metrics.names, evaluator.targets)
+    if context.scorer is None:
+        _require_auroc(context.config, () if metrics is None else metrics.names, evaluator.targets)
     if evaluator.pooling.withheld is not None:
         _require_watched_score(context.config, evaluator)
         if context.world.rank == 0:
@@ -135,6 +141,8 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         evaluator.try_metrics()
     else:
         evaluator.score_initial()
+    if context.scorer is not None:  # Only a call tells the names of its scores.
+        _require_auroc(context.config, context.scorer.names, ())
     return evaluator
 
 
@@ -216,6 +224,8 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
     Every rank must exhaust the iterator.
     """
     config, call, loss = context.config, context.model.call, context.work.loss
+    if not config.calls_model:
+        return
     if call.dropped:
         yield f"the model does not take the batch entries {few(sorted(call.dropped))}, which are left out"
     if call.unused_loss:
@@ -233,7 +243,7 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
     if call.own_loss and config.training.balance_classes:
         yield "warning: training.balance_classes replaces the model's own loss by a weighted cross-entropy"
     if isinstance(loss, OwnLoss):
-        yield from _own_loss_notices(call, loss)
+        yield from _own_loss_notices(call, loss, is_scored=context.scorer is None)
     elif call.shifted:
         yield "the model shifts its labels, so training.loss gets logits and labels that are already aligned"
     yield from _party_score_notices(context)
@@ -253,9 +263,11 @@ def _party_score_notices(context: RunContext) -> Iterator[str]:
         )
 
 
-def _own_loss_notices(call: ModelCall, loss: OwnLoss) -> Iterator[str]:
+def _own_loss_notices(call: ModelCall, loss: OwnLoss, *, is_scored: bool) -> Iterator[str]:
     shift = ", in which each position predicts the next label" if call.shifted else ""
     yield f"training uses the model's own loss{shift}"
+    if not is_scored:
+        return
     if call.trains_for_loss:
         yield (
             "the model returns its loss only in training mode, so evaluation uses that mode too, except "

@@ -1,8 +1,9 @@
-"""Finds the user's local training function, and decides what privacy holds with it."""
+"""Finds the user's functions for local training and evaluation, and decides what holds with them."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from inspect import signature
+from typing import Any
 
 import torch
 
@@ -14,12 +15,22 @@ from hpc_fl.core.slots import running_statistics
 from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.models.model import BuiltModule
 from hpc_fl.errors import ConfigError
+from hpc_fl.training.evaluation.function import EvaluationFunction
 from hpc_fl.training.executors.function import LocalFunction
 
 
-def with_function_from_python(config: Config) -> Config:
-    """Note in the configuration that ``local`` was passed. Raises ConfigError for options that exclude it."""
-    config = config.model_copy(update={"training": config.training.model_copy(update={"local": FROM_PYTHON})})
+def with_functions_from_python(
+    config: Config, local: LocalFunction | None, evaluate: EvaluationFunction | None
+) -> Config:
+    """Note in the configuration which functions were passed. Raises ConfigError if an option excludes one."""
+    sections: dict[str, object] = {}
+    if local is not None:
+        sections["training"] = config.training.model_copy(update={"local": FROM_PYTHON})
+    if evaluate is not None:
+        sections["evaluate"] = config.evaluate.model_copy(update={"function": FROM_PYTHON})
+    if not sections:
+        return config
+    config = config.model_copy(update=sections)
     if problem := next(check_config(config), None):
         raise ConfigError(problem)
     return config
@@ -27,20 +38,31 @@ def with_function_from_python(config: Config) -> Config:
 
 def local_function(config: Config, given: LocalFunction | None) -> LocalFunction | None:
     """Return the ``given`` function or the configured one, if any. Raises ConfigError for a bad one."""
-    name = config.training.local
+    return _function("training.local", config.training.local, "local", given)
+
+
+def evaluation_function(config: Config, given: EvaluationFunction | None) -> EvaluationFunction | None:
+    """Return the ``given`` function or the configured one, if any. Raises ConfigError for a bad one."""
+    return _function("evaluate.function", config.evaluate.function, "evaluate", given)
+
+
+def _function(
+    key: str, name: str | None, argument: str, given: Callable[..., Any] | None
+) -> Callable[..., Any] | None:
+    """Return the function that ``key`` has as ``name``, or that ``train`` was ``given`` as ``argument``."""
     if (name == FROM_PYTHON) != (given is not None):
         raise ConfigError(
-            f"training.local: the run has {name}, but this rank was given {'a' if given else 'no'} function "
-            "from Python. Pass the same local= to hpc_fl.train on every rank, and when you resume."
+            f"{key}: the run has {name}, but this rank was given {'a' if given else 'no'} function "
+            f"from Python. Pass the same {argument}= to hpc_fl.train on every rank, and when you resume."
         )
     if name is None:
         return None
-    function = import_function(name, "training.local") if given is None else given
+    function = import_function(name, key) if given is None else given
     try:
         signature(function).bind(None, None, None)
     except (TypeError, ValueError):
         raise ConfigError(
-            f"training.local: got {function!r:.80}, expected a function of (model, batches, context)"
+            f"{key}: got {function!r:.80}, expected a function of (model, batches, context)"
         ) from None
     return function
 

@@ -15,7 +15,7 @@ from hpc_fl.comm.gate import declare, gate_of
 from hpc_fl.comm.gate.kinds.updates import CLASS_COUNTS, LABELS_KNOWN
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.core.forward import ModelCall
+from hpc_fl.core.forward import OWN_FUNCTIONS_ADVICE, ModelCall
 from hpc_fl.data.source import float_label_advice, has_flat_targets
 from hpc_fl.data.stores.on_demand import store_of
 from hpc_fl.data.stores.parties import PartyStore
@@ -73,11 +73,16 @@ def make_loss(config: Config, dataset: data.Dataset, trial: TrialResult | None =
     name = config.training.loss
     if trial is None:
         return _named_loss(name, dataset, _task(dataset, torch.from_numpy(empty_batch(dataset)[1])))
-    own = name == "auto" and trial.call.own_loss
-    loss = (
-        OwnLoss(trial.call.task, trial.call.classes_first) if own else _loss_of_logits(name, dataset, trial)
-    )
-    check_outputs(trial, loss, dataset)
+    if not config.calls_model:
+        return OwnLoss(None)
+    try:
+        if name == "auto" and trial.call.own_loss:
+            loss: Loss = OwnLoss(trial.call.task, trial.call.classes_first)
+        else:
+            loss = _loss_of_logits(name, dataset, trial)
+        check_outputs(trial, loss, dataset)
+    except ModelError as error:
+        raise ModelError(f"{str(error).rstrip('.')}. {OWN_FUNCTIONS_ADVICE}") from error
     return _for_probabilities(loss, trial)
 
 

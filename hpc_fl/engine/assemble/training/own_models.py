@@ -89,7 +89,7 @@ def own_model_notices(context: RunContext, test: OwnTest | None) -> Iterator[str
     elif is_private(config):
         yield f"{mean}, which have no noise"
     elif test is not None:
-        name = monitor or context.work.loss.default_score
+        name = monitor or context.default_score
         yield f"{mean}. For those, set evaluate.monitor={OWN}{'loss' if name == 'auroc' else name}."
     else:
         yield f"{mean}, which are not scored (evaluate.parties)"

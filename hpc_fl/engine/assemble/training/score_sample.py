@@ -44,6 +44,8 @@ class PartyScoring:
 def plan_party_scoring(context: RunContext) -> PartyScoring:
     """Return how the parties are scored. It depends on no clock. Every rank must call this."""
     config, parties, judged = context.config, context.parties, context.parties.judged
+    if context.scorer is not None:  # The function gets whole test sets.
+        return PartyScoring(config.evaluate.parties)
     is_readable = judged.whole or (judged.on_demand and (judged.held_out or not parties.store.sequential))
     if not config.evaluate.parties or not is_readable or config.mode is Mode.VERTICAL:
         return PartyScoring(config.evaluate.parties and is_readable)

@@ -70,7 +70,8 @@ def make_work(
     require_supported_batches(
         config, example, trial.call, collated=parties.store.collated, classes_first=first
     )
-    check_targets(loss, parties, transport, trial.outputs)
+    if config.calls_model:
+        check_targets(loss, parties, transport, trial.outputs)
     check_shift(trial.call, parties.store)
     section = config.training
     if section.balance_classes:
@@ -212,6 +213,9 @@ def with_speeds(
 
 def _smallest_batch(config: Config, smallest: int, parties: Parties) -> int:
     """Return ``smallest``, the fewest samples that the model trains on, unless a batch would have fewer."""
+    small = np.flatnonzero((parties.sizes > 0) & (parties.sizes < smallest)).tolist()
+    if not config.calls_model and (small or config.training.batch_size == 1):
+        return 1  # No trial has shown that the model fails on one sample.
     if smallest > 1 and config.training.dp is not None:
         raise ModelError(
             "training.dp: the model cannot train on a single sample, which per-sample gradients need. "
@@ -219,7 +223,6 @@ def _smallest_batch(config: Config, smallest: int, parties: Parties) -> int:
         )
     if smallest > 1 and config.training.batch_size == 1:
         raise ConfigError("training.batch_size: got 1, but the model's BatchNorm needs 2 or more samples")
-    small = np.flatnonzero((parties.sizes > 0) & (parties.sizes < smallest)).tolist()
     if small:
         raise DataError(
             f"{len(small)} of {config.parties} parties have 1 sample (party {few(small)}), and the model's "

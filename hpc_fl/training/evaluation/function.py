@@ -1,0 +1,191 @@
+"""Calls the user's own evaluation function, and undoes what it does to the model and the generators."""
+
+import random
+from collections.abc import Callable, Iterator, Mapping, Sized
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from math import ceil
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.input_gradients import lacks_gradients
+from hpc_fl.core.rng import key
+from hpc_fl.core.slots import named_tensors
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.errors import ModelError, few
+from hpc_fl.models.first_call import FIRST_CALL_ADVICE, InitialWeights
+from hpc_fl.models.object_state import ObjectState
+from hpc_fl.models.preserve import digest_in_place, preserved_buffers
+from hpc_fl.training.determinism import restored_generators, seed_generators
+from hpc_fl.training.executors.function import SampleCount
+from hpc_fl.training.executors.isolation import Isolation
+from hpc_fl.training.seeding import Stream
+
+
+@dataclass(frozen=True)
+class EvaluationContext:
+    """The third argument of an evaluation function.
+
+    Attributes:
+        round: The number of rounds that have trained the model. It is 0 for the initial model.
+        party: The party whose test samples or own model the call gets. None for the shared model on the
+            shared test set.
+        device: The device of the model and the batches.
+    """
+
+    round: int
+    party: int | None
+    device: torch.device
+
+
+class EvaluationBatches:
+    """A whole test set in order, used like a DataLoader. Its batches have the form of :class:`Batches`.
+
+    Attributes:
+        dataset: An object whose length is the number of samples.
+        batch_size: The largest size of a batch. The batches have nearly equal sizes.
+    """
+
+    def __init__(self, store: PartyStore, owner: int, batch_size: int | None) -> None:
+        self._store = store
+        self._owner = owner
+        self.dataset: Sized = SampleCount(store.samples(owner))
+        self.batch_size = batch_size or len(self.dataset)
+
+    def __len__(self) -> int:
+        return ceil(len(self.dataset) / self.batch_size)
+
+    def __iter__(self) -> Iterator[Any]:
+        for _, batch in self._store.scan([self._owner], self.batch_size):
+            yield batch.as_collated()
+
+
+EvaluationFunction: TypeAlias = Callable[[nn.Module, EvaluationBatches, EvaluationContext], Mapping[str, Any]]
+"""Returns the module's scores on the batches by name, with ``loss`` among them."""
+
+
+class IsolatedFunction:
+    """An evaluation function whose calls leave no trace in the model or in the global generators.
+
+    Args:
+        function: The user's function.
+        model: The model, which the caller loads and puts into evaluation mode.
+        seed: The run's seed. A call draws the same numbers in every round and on every rank.
+
+    Attributes:
+        rounds_done: The round that the function is told.
+    """
+
+    def __init__(self, function: EvaluationFunction, model: FlatModel, seed: int) -> None:
+        self._function = function
+        self._model = model
+        self._seed = seed
+        self._isolation = Isolation()
+        self.rounds_done = 0
+
+    def __call__(
+        self, batches: EvaluationBatches, party: int | None, *, is_first_call: bool = False
+    ) -> dict[str, float]:
+        """Return the scores of the loaded model.
+
+        Args:
+            batches: The test set.
+            party: See :class:`EvaluationContext`.
+            is_first_call: Whether nothing has called the model yet.
+
+        Raises:
+            ModelError: If the function returns no valid scores or changes what cannot be undone, or if the
+                first call initialises the model's weights.
+        """
+        model = self._model
+        call = partial(self._call, batches, EvaluationContext(self.rounds_done, party, model.device))
+        initialised: list[str] = []
+        with _undone(model):
+            weights = InitialWeights(model.module) if is_first_call else None
+            scores = _as_scores(call())
+            if weights is not None:
+                initialised = weights.set_only_once(call)
+        if initialised:
+            raise ModelError(
+                f"the model initialises {few(initialised)} at its first call, which no run makes with both "
+                f"local= and evaluate=. {FIRST_CALL_ADVICE}"
+            )
+        return scores
+
+    def _call(self, batches: EvaluationBatches, context: EvaluationContext) -> object:
+        model = self._model
+        seed = key(self._seed, Stream.EVALUATION, 0 if context.party is None else context.party + 1)
+        with restored_generators(), self._isolation.party(model.device), torch.no_grad(), model.casting():
+            seed_generators(seed, model.devices)
+            np.random.seed(key(seed) >> 32)  # noqa: NPY002
+            random.seed(seed)
+            try:
+                return self._function(model.module, batches, context)
+            except RuntimeError as error:
+                if not lacks_gradients(error):
+                    raise
+                raise ModelError(
+                    f"evaluate.function: {str(error).rstrip('.')}. The function runs under torch.no_grad(). "
+                    "Decorate it with @torch.enable_grad() if it differentiates."
+                ) from error
+
+
+@contextmanager
+def _undone(model: FlatModel) -> Iterator[None]:
+    """Undo what the block does to the model, unless it fails. Raise ModelError for a lasting change.
+
+    The trained values are copied to the host. A frozen base may be far larger, and is only checked.
+    """
+    module = model.module
+    objects = ObjectState(module)
+    values = model.values.to("cpu", copy=True)
+    frozen = {name: tensor for name, tensor in module.named_parameters() if not tensor.requires_grad}
+    party_frozen = {name: frozen[name].to("cpu", copy=True) for name in model.changing_frozen}
+    digests = {name: digest_in_place(tensor) for name, tensor in frozen.items()}
+    leaves = [tensor for tensor in named_tensors(module).values() if tensor.is_leaf]
+    before = [(tensor, tensor.data, tensor.grad, tensor.requires_grad) for tensor in leaves]
+    for tensor in leaves:
+        tensor.grad = None
+
+    with preserved_buffers(module):
+        yield
+        lasting = objects.restore()
+        for tensor, memory, grad, requires_grad in before:  # This undoes casts, moves and backward passes.
+            tensor.grad = None
+            tensor.data = memory
+            tensor.requires_grad_(requires_grad)
+            tensor.grad = grad
+    for name, value in party_frozen.items():
+        frozen[name].copy_(value)
+    model.load(values)
+
+    lasting += [name for name, tensor in frozen.items() if digest_in_place(tensor) != digests[name]]
+    if lasting:
+        raise ModelError(
+            f"evaluate.function: the function has changed {few(lasting)} in the model, which cannot be "
+            "undone for training. Let the function work on copy.deepcopy(model)."
+        )
+
+
+def _as_scores(returned: object) -> dict[str, float]:
+    advice = "Return a dictionary of numbers, such as {'loss': loss, 'accuracy': accuracy}."
+    if not isinstance(returned, Mapping):
+        raise ModelError(f"evaluate.function: the function returned {returned!r:.80}. {advice}")
+    if "loss" not in returned:
+        raise ModelError(
+            f"evaluate.function: the function returned no 'loss', only {list(returned)}. {advice}"
+        )
+    scores = {}
+    for name, value in returned.items():
+        try:
+            scores[str(name)] = float(value.detach() if isinstance(value, Tensor) else value)
+        except (TypeError, ValueError, RuntimeError):
+            raise ModelError(
+                f"evaluate.function: the function returned {value!r:.60} as {name!r}. {advice}"
+            ) from None
+    return scores
