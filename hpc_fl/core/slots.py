@@ -130,9 +130,10 @@ class ConstantBuffer:
             return
         if _digest(tensor) != self._digest:
             raise ModelError(
-                f"buffer {self.slot.name} has changed, but it is treated as constant because the model's "
-                "first pass did not change it. Give it a rule in training.buffers or FlatModel's rules: "
-                f"{{{self.slot.name}: mean}}, or local"
+                f"buffer {self.slot.name} has changed, but it is treated as constant because no first pass "
+                "has changed it. If it marks an initialisation, call the model once in the function that "
+                "builds it. Otherwise give it a rule in training.buffers or FlatModel's rules: "
+                "{{self.slot.name}: mean}, or local"
             )
         self._tensor, self._version = tensor, version
 

@@ -331,6 +331,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
     requested |= _chosen_division(config, stored, predates_account=folder.predates_account())
     fixed = {key: (stored[key], requested[key]) for key in requested if key not in _CHANGEABLE_ON_RESUME}
     fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")
+    fixed["evaluate.function"] = stored["evaluate"].get("function"), requested["evaluate"].get("function")
     for key, values in fixed.items():
         if values[0] != values[1]:
             where, was, new = _first_difference(key, *values)

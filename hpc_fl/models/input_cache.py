@@ -78,6 +78,28 @@ def misleading_caches(
     return [".".join(key).lstrip(".") for key in differing], is_unusable
 
 
+def drawn_at_first_call(module: nn.Module, call: Callable[[int], object]) -> list[str]:
+    """Return the attributes that the first call fills from the global generators, and later calls keep.
+
+    Args:
+        module: A module in evaluation mode that has not been called. It is called, and not reset afterwards.
+        call: Calls the module, with the global generators seeded by the given number.
+    """
+    objects = ObjectState(module)
+    before = attributes_of(module)
+    call(0)
+    filled = attributes_of(module)
+    emptied = emptied_caches(module, before)
+    module.train().eval()  # This clears the caches of derived weights.
+    call(0)
+    later = attributes_of(module)
+    kept = [key for key in emptied if later.get(key) is filled[key]]
+    objects.restore()
+    call(1)
+    refilled = attributes_of(module)
+    return [".".join(key).lstrip(".") for key in kept if not _are_close(filled[key], refilled.get(key))]
+
+
 def _assign(module: nn.Module, values: Attributes) -> None:
     layers: dict[str, nn.Module] = dict(module.named_modules())
     for (name, key), value in values.items():

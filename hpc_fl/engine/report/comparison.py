@@ -15,8 +15,17 @@ from statistics import fmean
 from textwrap import fill
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from hpc_fl.core.telemetry.totals import METRICS
 from hpc_fl.core.telemetry.units import byte_unit, format_bytes, format_seconds, time_unit
-from hpc_fl.engine.report.groups import ALLREDUCE, IDLE, MEASURES, RunGroup, first_reaching, mean_and_spread
+from hpc_fl.engine.report.groups import (
+    ALLREDUCE,
+    IDLE,
+    MEASURES,
+    RunGroup,
+    first_reaching,
+    mean_and_spread,
+    metrics_of,
+)
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -35,7 +44,7 @@ _ANY_WIDTH: Final = 10_000
 _CELL_WIDTH: Final = 24
 _LEGEND_WIDTH: Final = 130
 """The characters of a legend's row that fit the width of a figure."""
-_REQUIREMENT: Final = re.compile(r"\s*(\w+)\s*(>=|<=|>|<)\s*(\S+)\s*")
+_REQUIREMENT: Final = re.compile(r"\s*([^\s<>=]+)\s*(>=|<=|>|<)\s*(\S+)\s*")
 
 
 @dataclass(frozen=True)
@@ -51,13 +60,13 @@ class Requirement:
         """Parse text such as "accuracy>=0.9". Raise :class:`ConfigError` if it is malformed."""
         match = _REQUIREMENT.fullmatch(text)
         try:
-            if match is None or match[1] not in MEASURES:
+            if match is None or not (match[1] in MEASURES or match[1].startswith(METRICS)):
                 raise ValueError(text)
             return cls(match[1], match[2], float(match[3]))
         except ValueError:
             raise ConfigError(
-                f"--require: got {text!r}, expected accuracy>=0.9, or another of {', '.join(MEASURES)}, then "
-                ">=, <=, > or <, then a number"
+                f"--require: got {text!r}, expected accuracy>=0.9, or another of {', '.join(MEASURES)} or "
+                f"{METRICS}NAME, then >=, <=, > or <, then a number"
             ) from None
 
     def failures(self, groups: Sequence[RunGroup]) -> Iterator[str]:
@@ -125,6 +134,7 @@ def _measures(groups: Sequence[RunGroup], target: float | None) -> _Columns:
         scores = ["accuracy"]
     further = "model_accuracy", "auroc", "bits_per_byte"
     scores += [more for more in further if any(_has_score(group, more) for group in groups)]
+    scores += _metric_names(groups)
     columns: _Columns = defaultdict(list)
     for group in groups:
         if any(len(one.runs) > 1 for one in groups):
@@ -139,6 +149,10 @@ def _measures(groups: Sequence[RunGroup], target: float | None) -> _Columns:
         if target is not None:
             columns[f"to {target:g}"].append(_format_cost_to_target(group, target))
     return columns
+
+
+def _metric_names(groups: Sequence[RunGroup]) -> list[str]:
+    return list(dict.fromkeys(name for group in groups for run in group.runs for name in metrics_of(run)))
 
 
 def _is_simulated(group: RunGroup) -> bool:
@@ -156,7 +170,7 @@ def _footnotes(groups: Sequence[RunGroup], target: float | None) -> list[str]:
 
 
 def _has_score(group: RunGroup, score: str) -> bool:
-    return any(score in run.history.last_with for run in group.runs)
+    return any(score in run.history.last_with or score in metrics_of(run) for run in group.runs)
 
 
 def _title(key: str) -> str:
@@ -215,13 +229,14 @@ def write_csv(groups: Sequence[RunGroup], target: float | None, path: Path) -> N
         for run in group.runs:
             row = {"run": run.path, "group": number, **group.settings}
             row |= {name: "" if isnan(value := measure(run)) else value for name, measure in MEASURES.items()}
+            row |= {name: "" if isnan(value) else value for name, value in metrics_of(run).items()}
             reached = None if target is None else first_reaching(run, target)
             if reached is not None:
                 row |= zip(costs, reached, strict=True)
             rows.append(row)
     try:
         with path.open("w", newline="", encoding="utf-8") as file:
-            writer = csv.DictWriter(file, ["run", "group", *keys, *MEASURES, *costs])
+            writer = csv.DictWriter(file, ["run", "group", *keys, *MEASURES, *costs, *_metric_names(groups)])
             writer.writeheader()
             writer.writerows(rows)
     except OSError as error:

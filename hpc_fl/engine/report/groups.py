@@ -16,6 +16,7 @@ from typing import Any, Final
 from hpc_fl.checkpoint.migrations import infer_format, migrate_config
 from hpc_fl.compression.four_bits import FOUR_BITS, is_four_bits
 from hpc_fl.config.load import parse_yaml
+from hpc_fl.core.telemetry.totals import METRICS
 from hpc_fl.engine.report.folder import RunRecords, read_run
 from hpc_fl.engine.report.history import Cost, Series, with_costs
 from hpc_fl.engine.rundir import RunDir
@@ -52,6 +53,12 @@ MEASURES: Final[Mapping[str, Callable[[RunRecords], float]]] = {
     "evaluation_bytes": lambda run: run.totals.bytes_evaluation,
 }
 """Functions that summarise a run: its final test scores (NaN if missing), rounds, bytes and time."""
+
+
+def metrics_of(run: RunRecords) -> dict[str, float]:
+    """Return the last values of the user's metrics, each under ``metrics/`` and its name."""
+    metrics = run.history.last_with.get("metrics", {}).get("metrics") or {}
+    return {METRICS + name: nan if value is None else float(value) for name, value in metrics.items()}
 
 
 def first_reaching(run: RunRecords, accuracy: float) -> Cost | None:
@@ -92,7 +99,9 @@ class RunGroup:
         return self.settings.get(key, "")
 
     def values(self, measure: str) -> list[float]:
-        """Return each run's value of ``measure``, a key of :data:`MEASURES`."""
+        """Return each run's value of ``measure``, a key of :data:`MEASURES` or of :func:`metrics_of`."""
+        if measure.startswith(METRICS):
+            return [metrics_of(run).get(measure, nan) for run in self.runs]
         return [MEASURES[measure](run) for run in self.runs]
 
     @cached_property

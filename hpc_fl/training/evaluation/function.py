@@ -19,6 +19,7 @@ from hpc_fl.core.slots import named_tensors
 from hpc_fl.data.stores.parties import PartyStore
 from hpc_fl.errors import ModelError, few
 from hpc_fl.models.first_call import FIRST_CALL_ADVICE, InitialWeights
+from hpc_fl.models.input_cache import attributes_of, drawn_at_first_call, emptied_caches
 from hpc_fl.models.object_state import ObjectState
 from hpc_fl.models.preserve import digest_in_place, preserved_buffers
 from hpc_fl.training.determinism import restored_generators, seed_generators
@@ -100,16 +101,23 @@ class IsolatedFunction:
 
         Raises:
             ModelError: If the function returns no valid scores or changes what cannot be undone, or if the
-                first call initialises the model's weights.
+                first call sets the model's weights or draws tensors that the model keeps.
         """
-        model = self._model
-        call = partial(self._call, batches, EvaluationContext(self.rounds_done, party, model.device))
-        initialised: list[str] = []
-        with _undone(model):
-            weights = InitialWeights(model.module) if is_first_call else None
-            scores = _as_scores(call())
-            if weights is not None:
-                initialised = weights.set_only_once(call)
+        module = self._model.module
+        call = partial(self._call, batches, EvaluationContext(self.rounds_done, party, self._model.device))
+        if not is_first_call:
+            with _undone(self._model):
+                return _as_scores(call(0))
+
+        attributes = attributes_of(module)
+        with _undone(self._model):
+            weights = InitialWeights(module)
+            scores = _as_scores(call(0))
+            has_new_tensors = bool(emptied_caches(module, attributes))
+            initialised = weights.set_only_once(partial(call, 0))
+        if has_new_tensors and not initialised:
+            with _undone(self._model):
+                initialised = drawn_at_first_call(module, call)
         if initialised:
             raise ModelError(
                 f"the model initialises {few(initialised)} at its first call, which no run makes with both "
@@ -117,9 +125,9 @@ class IsolatedFunction:
             )
         return scores
 
-    def _call(self, batches: EvaluationBatches, context: EvaluationContext) -> object:
+    def _call(self, batches: EvaluationBatches, context: EvaluationContext, draw: int) -> object:
         model = self._model
-        seed = key(self._seed, Stream.EVALUATION, 0 if context.party is None else context.party + 1)
+        seed = key(self._seed, Stream.EVALUATION, 0 if context.party is None else context.party + 1, draw)
         with restored_generators(), self._isolation.party(model.device), torch.no_grad(), model.casting():
             seed_generators(seed, model.devices)
             np.random.seed(key(seed) >> 32)  # noqa: NPY002

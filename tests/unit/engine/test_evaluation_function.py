@@ -11,8 +11,10 @@ import torch
 from support.local_functions import plain, score, wrecking
 from torch import nn
 from torch.utils.data import TensorDataset
+from typer.testing import CliRunner
 
 import hpc_fl
+from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.engine.assemble.models.memory import plan_memory
@@ -261,6 +263,58 @@ def test_a_model_that_needs_a_first_call_is_told_so_and_then_trains(tmp_path, ma
         train(tmp_path / "refused", model=make, **functions)
     result = train(tmp_path / "called", model=called_once, **functions)
     assert result.loss < result.initial_scores.loss
+
+
+class Remembering(nn.Linear):
+    """Keeps a random tensor: for ever, until ``train()``, or until its next call."""
+
+    def __init__(self, until):
+        super().__init__(6, 2)
+        self.until = until
+        self.noise = None
+
+    def train(self, mode=True):
+        if mode and self.until == "train":
+            self.noise = None
+        return super().train(mode)
+
+    def forward(self, x):
+        if self.noise is None or self.until == "call":
+            self.noise = torch.rand(6)
+        return super().forward(x + self.noise)
+
+
+def test_only_a_draw_that_the_model_keeps_needs_a_first_call(tmp_path):
+    functions = {"local": plain, "evaluate": score}
+    with pytest.raises(ModelError, match="initialises noise at its first call"):
+        train(tmp_path / "kept", model=lambda: Remembering("ever"), **functions)
+    for until in ("train", "call"):
+        result = train(tmp_path / until, model=lambda until=until: Remembering(until), **functions)
+        assert result.loss < result.initial_scores.loss
+
+
+def test_spectral_normalisation_trains_with_the_rule_from_the_manual(tmp_path):
+    task = {"model": lambda: mlp(nn.utils.spectral_norm(nn.Linear(5, 5))), "local": plain}
+    with pytest.raises(ModelError, match=r"training\.buffers"):
+        train(tmp_path / "refused", evaluate=score, **task)
+    result = train(tmp_path / "own", 'training.buffers={"*_[uv]": mean}', evaluate=score, **task)
+    assert_same_weights(result, train(tmp_path / "built-in", **task))
+
+
+def test_a_resume_keeps_the_function(tmp_path):
+    train(tmp_path, "rounds=1", evaluate=score)
+    with pytest.raises(ConfigError, match=r"evaluate\.function: got None"):
+        train(tmp_path, resume=True)
+
+
+def test_compare_shows_and_checks_the_metrics(tmp_path):
+    train(tmp_path / "run", evaluate=lambda *_: {"loss": 1, "wer": 0.25})
+    command = ["compare", str(tmp_path / "run"), "--csv", str(tmp_path / "runs.csv"), "--require"]
+    passed = CliRunner().invoke(app, [*command, "metrics/wer<=0.3"])
+    assert passed.exit_code == 0
+    assert re.search(r"metrics/wer.*0\.2500", passed.output, re.DOTALL)
+    assert re.search(r",metrics/wer\n.*,0\.25\n", (tmp_path / "runs.csv").read_text())
+    assert CliRunner().invoke(app, [*command, "metrics/wer<=0.2"]).exit_code == 1
 
 
 def change_frozen(model, *_):
