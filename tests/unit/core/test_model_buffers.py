@@ -242,7 +242,7 @@ def test_a_constant_buffer_that_changes_later_is_named_in_the_error(tmp_path: Pa
 @pytest.mark.parametrize(
     "part",
     [
-        lambda module: module.double().float(),
+        lambda module: module.double(),
         lambda module: module.load_state_dict(nn.Linear(2, 2).state_dict(), assign=True),
     ],
 )

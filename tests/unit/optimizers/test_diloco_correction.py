@@ -12,7 +12,7 @@ from torch import nn
 
 from hpc_fl import FlatModel
 from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.compression import QSGD, OneBit, RandomK, TopK
+from hpc_fl.compression import OneBit, RandomK, TopK
 from hpc_fl.errors import CheckpointError, ConfigError, ModelError
 from hpc_fl.optimizers import DiLoCo, ElasticDiLoCo, FedAvg, SynchronousOptimizer
 
@@ -90,7 +90,7 @@ def test_diloco_is_corrected_as_fedavg_is(optimizer):
 @pytest.mark.parametrize("run", [run_ranks, run_process_groups])
 def test_a_damped_run_warns_once_and_resumes_exactly_with_fragments_in_flight(run, caplog):
     whole = run(2, partial(pushed, steps=36, growth=1.05))
-    assert caplog.text.count('rounding="nearest"') == 1
+    assert caplog.text.count('codec="fourbit"') == 1
     resumed = run(2, partial(pushed, steps=36, growth=1.05, resume=dict))
     for name in ("params", "momentum", "kept.0.update.residual"):
         assert_equal([one[name] for one in resumed], [one[name] for one in whole])
@@ -172,7 +172,7 @@ def test_the_codec_that_the_per_step_warning_names_trains_small_gradients():
 
     with pytest.warns(RuntimeWarning, match="gradients") as caught:
         run_ranks(2, lambda ranks: trained(ranks, OneBit(), lambda step: (-1.2) ** step, 20))
-    width, rounding = re.search(r'QSGD\((\d), rounding="(\w+)"\)', str(caught[0].message)).groups()
-    advised, sizes = QSGD(int(width), rounding=rounding), torch.logspace(-4, 0, 64)
+    advised = re.search(r'codec="(\w+)"', str(caught[0].message))[1]
+    sizes = torch.logspace(-4, 0, 64)
     found, _ = run_ranks(2, lambda ranks: trained(ranks, advised, lambda _: -sizes, 20))
     assert found.min() > 0.1, "uncompressed, every element moves by 0.2"
