@@ -1,6 +1,6 @@
 """Detection of the launcher that started this process.
 
-Only the standard library is imported, unless the launcher tells the job's size to MPI alone.
+Only the standard library is imported, unless a caller is about to connect and only MPI knows the job's size.
 """
 
 import os
@@ -28,6 +28,8 @@ _MPI_LAUNCHERS: Final = (
     ("mpiexec", "MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
 )
 _PMIX_RANK: Final = "PMIX_RANK"
+_OPEN_MPI_START: Final = "OMPI_MCA_ess"
+"""This is "singleton" for the children of a script that has started Open MPI 4 without a launcher."""
 _JOB_VARIABLES: Final = ("PMIX_NAMESPACE", "SLURM_JOB_ID", "SLURM_STEP_ID")
 """What tells a rank of one MPI job from the same rank of another."""
 _TORCH_RANK: Final = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID")
@@ -88,11 +90,18 @@ def launched() -> Launch | None:
     An sbatch script and an salloc shell do not count either. Nor does a subprocess of a rank that has already
     connected. The variables with which MPI would join the rank's job are removed from its environment.
 
+    This never starts MPI. A launcher with only PMIx's variables counts only after :func:`sized_launch`.
+
     Raises:
         ConfigError: If RANK and WORLD_SIZE do not describe a rank of a job.
     """
+    return _innermost_launch()[0]
+
+
+def _innermost_launch() -> tuple[Launch | None, str]:
+    """Return the launch, and the variable that holds its MPI rank, or "" if it has none."""
     mpi, marker = _mpi_launch()
-    if marker and (is_inherited(rank := (marker, *_JOB_VARIABLES)) or ancestor_uses_mpi(rank)):
+    if marker and _belongs_to_ancestor(marker):
         for name in [name for name in os.environ if name.startswith(_CONNECTION_PREFIXES)]:
             del os.environ[name]
         _Process.of_rank, mpi, marker = True, None, ""
@@ -100,25 +109,47 @@ def launched() -> Launch | None:
         if mpi is not None and not _is_inside(torch, mpi, marker):
             continue
         if torch.size > 1:
-            return torch
+            return torch, ""
         if torch.by == TORCHRUN:
             mpi, marker = None, ""
-    if marker == _PMIX_RANK and not _Process.pmix_size:
-        # Only now, because MPI would abort in the several processes that torchrun starts for one rank.
-        # A rank beyond MPI's size proves that MPI has missed the job, which runtime.start reports.
-        _Process.pmix_size = max(world_size(), int(os.environ[_PMIX_RANK]) + 1)
-        claim((_PMIX_RANK, *_JOB_VARIABLES))
-        return _mpi_launch()[0]
-    return mpi
+    return mpi, marker
+
+
+def _belongs_to_ancestor(marker: str) -> bool:
+    """Return whether the MPI rank in the variable ``marker`` is that of an ancestor of this process."""
+    rank = marker, *_JOB_VARIABLES
+    if is_inherited(rank) or ancestor_uses_mpi(rank):
+        return True
+    return marker == _PMIX_RANK and (_is_pool_worker() or os.environ.get(_OPEN_MPI_START) == "singleton")
+
+
+def _is_pool_worker() -> bool:
+    multiprocessing = sys.modules.get("multiprocessing")
+    return multiprocessing is not None and multiprocessing.parent_process() is not None
+
+
+def sized_launch() -> Launch | None:
+    """Like :func:`launched`, for a caller that is about to connect the ranks.
+
+    If the launcher has set only PMIx's variables, this starts MPI to learn the job's size (collective).
+    """
+    launch, marker = _innermost_launch()
+    # MPI would abort in the several processes that torchrun starts for one rank, which have no marker.
+    if marker != _PMIX_RANK or _Process.pmix_size:
+        return launch
+    # A rank beyond MPI's size proves that MPI has missed the job, which runtime.start reports.
+    _Process.pmix_size = max(world_size(), int(os.environ[_PMIX_RANK]) + 1)
+    claim((_PMIX_RANK, *_JOB_VARIABLES))
+    return _mpi_launch()[0]
 
 
 def connectable_launch() -> Launch | None:
-    """Like :func:`launched`, for a caller that is about to start MPI if the launch does not need torch.
+    """Like :func:`sized_launch`, for a caller that is about to start MPI if the launch does not need torch.
 
     Cray's srun sets PMI's variables whether or not a container's MPI can use them. If torch's variables
     describe the same tasks, MPI is therefore tried, and torch takes over unless it connects them.
     """
-    launch = launched()
+    launch = sized_launch()
     if launch is None or as_srun_tasks(launch) is None:
         return launch
     if any(one and one.size == launch.size for one in (_from_torch_variables(), _from_default_group())):
@@ -223,8 +254,7 @@ def _is_inside(torch: Launch, mpi: Launch, marker: str) -> bool:
     process, environment = torch_launcher_process()
     if torch.by == TORCH_SCRIPT or (torch.by == TORCH_VARIABLES and process == os.getpid()):
         # The script has grouped MPI's ranks, for example by node, unless it has started processes itself.
-        multiprocessing = sys.modules.get("multiprocessing")
-        return torch.size > mpi.size or bool(multiprocessing and multiprocessing.parent_process())
+        return torch.size > mpi.size or _is_pool_worker()
     return marker in environment if environment else torch.by == TORCHRUN
 
 

@@ -23,6 +23,7 @@ from hpc_fl.comm.launchers import (
     connectable_launch,
     is_subprocess_of_rank,
     launched,
+    sized_launch,
 )
 from hpc_fl.comm.membership_protocol import TICKET_VARIABLE
 from hpc_fl.comm.mpi.library import initialise, open_mpi_defaults, watch_for_finalize
@@ -136,7 +137,7 @@ def start(
             "Use ElasticDiLoCo, hvd.elastic.run or train(elastic=True), or start it without --elastic."
         )
     keep_freed_memory()
-    launch = connectable_launch() if comm is None and transport == "auto" else launched()
+    launch = connectable_launch() if comm is None and transport == "auto" else sized_launch()
     if comm is None and launch is None:
         from hpc_fl.comm.threads.transport import solo
 
@@ -298,12 +299,13 @@ def set_threads(transport: "Transport", threads: int | None) -> int:
 
     if threads is not None and threads < 1:
         raise ConfigError(f"threads: {threads} given, 1 or more expected")
+    cores = available_cores()
     place = f"{os.uname().nodename} {sorted(os.sched_getaffinity(0))}"
     mine = np.frombuffer(blake2b(place.encode(), digest_size=8).digest(), np.int64)
     places = np.zeros(transport.size, np.int64)
     transport.allgather(mine, places)
     sharing = int((places == mine[0]).sum())
-    share = max(1, available_cores() // sharing)
+    share = max(1, cores // sharing)
     text = os.environ.get("OMP_NUM_THREADS", "")
     given = int(text) if text.isdecimal() else 0
     number = threads or given or share

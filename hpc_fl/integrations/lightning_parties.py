@@ -15,7 +15,7 @@ from torch import distributed as dist
 from torch.utils.data import DistributedSampler
 
 from hpc_fl.comm.launch.mpirun import in_step_of_srun
-from hpc_fl.comm.launchers import launched
+from hpc_fl.comm.launchers import launched, sized_launch
 from hpc_fl.errors import ConfigError
 from hpc_fl.integrations.own_collectives import Evenness, needs_of
 from hpc_fl.integrations.packages import import_framework
@@ -94,7 +94,7 @@ class Federated(_DDP):  # type: ignore[misc]
 
     def setup_environment(self) -> None:
         """Start the process groups, of which DDP gets the party's."""
-        if (launch := launched()) and self.world_size < launch.size:
+        if (launch := sized_launch()) and self.world_size < launch.size:
             raise ConfigError(
                 f"Lightning sees {self.world_size} of the {launch.size} ranks of {launch.by}. Set the "
                 "Trainer's num_nodes, and its devices to the ranks on each node."

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import distributed as dist
 
-from hpc_fl.comm.launchers import SRUN, claim_launch, launched
+from hpc_fl.comm.launchers import SRUN, claim_launch, sized_launch
 from hpc_fl.errors import ConfigError
 from hpc_fl.integrations.parties import of_all_ranks
 from hpc_fl.optimizers import party_mesh
@@ -35,7 +35,8 @@ def connect_before_arguments(arguments_class: Any) -> None:
 
     @wraps(set_up)
     def connect_and_set_up(args: Any) -> None:
-        if "LOCAL_RANK" not in os.environ and (launch := launched()) and launch.size > 1:
+        may_connect = dist.is_initialized() or args.ddp_backend in ("gloo", "nccl") or args.use_cpu
+        if may_connect and "LOCAL_RANK" not in os.environ and (launch := sized_launch()) and launch.size > 1:
             needs_address = args.ddp_backend in ("gloo", "nccl") or (args.use_cpu and launch.by != SRUN)
             if dist.is_initialized() or (needs_address and "MASTER_ADDR" not in os.environ):
                 _connect_like_torchrun(launch.size, on_cpu=args.use_cpu)
@@ -46,7 +47,7 @@ def connect_before_arguments(arguments_class: Any) -> None:
 
 def span_all_ranks(trainer: Any) -> None:
     """Repeat the device set-up of a trainer that has taken its rank for the whole job (collective)."""
-    args, launch = trainer.args, launched()
+    args, launch = trainer.args, sized_launch()
     if launch is None or launch.size == 1 or args.world_size > 1:
         return
     args.use_cpu = args.device.type == "cpu"  # Accelerate connects CPUs only on request.

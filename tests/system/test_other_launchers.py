@@ -49,6 +49,30 @@ def test_ranks_with_only_the_variables_of_pmix_connect_and_their_subprocesses_do
     assert output.count("2 ranks over MPI") == output.count("None, MPI loaded: False") == 2
 
 
+def test_asking_for_the_launcher_and_printing_an_error_start_no_mpi():
+    plan = "import sys\nfrom hpc_fl.cli import main\nsys.argv = ['hpc-fl', 'plan', 'rounds=many']\n"
+    script = f"{plan}try:\n    main()\nexcept SystemExit:\n    pass\n{SHOW_LAUNCH}"
+    output = on_two_ranks(ONLY_PMIX, script)
+    assert output.count("hpc-fl: rounds") == output.count("MPI loaded: False") == 2
+
+
+@pytest.mark.parametrize("method", ["spawn", "fork"])
+def test_the_workers_of_a_pool_under_pmix_each_run_alone(method):
+    script = (
+        "import multiprocessing\n"
+        f"with multiprocessing.get_context({method!r}).Pool(2) as pool:\n"
+        f"    pool.starmap(exec, [({CONNECT!r}, {{}})] * 2, chunksize=1)"
+    )
+    assert on_two_ranks(ONLY_PMIX, script).count("1 ranks over") == 4
+
+
+def test_the_child_of_a_script_that_has_started_open_mpi_4_runs_alone():
+    inherited = "export OMPI_MCA_ess=singleton PMIX_RANK=0 PMIX_NAMESPACE=2003894273 PMIX_SERVER_URI3=unused"
+    output = output_of(start(after(inherited, CONNECT + SHOW_LAUNCH)))
+    assert "1 ranks over" in output
+    assert "None, MPI loaded: False" in output
+
+
 def test_ranks_of_pmix_with_torchs_variables_leave_mpi_alone():
     output = on_two_ranks(
         f"{ONLY_PMIX}; export RANK=$PMIX_RANK WORLD_SIZE=2 MASTER_ADDR=127.0.0.1", SHOW_LAUNCH

@@ -13,9 +13,9 @@ from hpc_fl.bench.processes import worker
 from hpc_fl.collectives.cluster_model import ClusterModel
 from hpc_fl.collectives.cost import CodecChoice, Shapes, choose_codec
 from hpc_fl.collectives.probe import measure_world
-from hpc_fl.comm import runtime
 from hpc_fl.comm.launch.mpirun import launch
 from hpc_fl.comm.launch.python import module_command
+from hpc_fl.comm.launchers import sized_launch
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import load_config
 from hpc_fl.core.telemetry.track import say
@@ -37,7 +37,7 @@ def tune(settings: Sequence[str], ranks: int | None) -> int:
     Raises:
         ConfigError: If ``ranks`` is missing in a single process, or is given under a launcher.
     """
-    if runtime.launched() is None:
+    if sized_launch() is None:
         if ranks is None:
             raise ConfigError(
                 "--tune: there is only this process: give the number of ranks with -n, or start it by mpirun "

@@ -14,7 +14,7 @@ from hpc_fl.cluster.checks.report import Report, Runner
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gpu_use import shared_gpus
-from hpc_fl.comm.launchers import SRUN, device_rank
+from hpc_fl.comm.launchers import SRUN, device_rank, sized_launch
 from hpc_fl.comm.missing_gpus import usable_gpus
 from hpc_fl.comm.torch.transport import TorchTransport, connect
 from hpc_fl.comm.transport import Transport
@@ -28,7 +28,7 @@ def check_cluster(path: Path, limit: float) -> int:
         path: The JSON file that rank 0 writes.
         limit: The seconds after which a check counts as hung, and the job is ended.
     """
-    launch = runtime.launched()
+    launch = sized_launch()
     report = Report(path if launch is None or launch.rank == 0 else None, limit)
     with report.check("connect"):
         control, usable = _connect(report, launch)

@@ -14,7 +14,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.group.departure import PARTY_GROUPS, announce_departure
-from hpc_fl.comm.launchers import as_srun_tasks, device_rank, launched
+from hpc_fl.comm.launchers import as_srun_tasks, device_rank, sized_launch
 from hpc_fl.comm.torch import addresses
 from hpc_fl.comm.torch.rendezvous import START_WITHIN, serve_store
 from hpc_fl.errors import ConfigError
@@ -84,7 +84,7 @@ def _divide(nodes: list[list[int]], ranks_per_party: int | None) -> torch.Tensor
 
 def _start(backend: str, timeout: timedelta) -> None:
     """Initialise torch.distributed on the launcher's ranks."""
-    launch = launched()
+    launch = sized_launch()
     if launch is None:
         dist.init_process_group(backend, store=HashStore(), rank=0, world_size=1)
         return
