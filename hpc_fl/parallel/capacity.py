@@ -24,6 +24,7 @@ from hpc_fl.models.deferred import DeferredTensor, host_bytes
 
 _PROC: Final = Path("/proc")
 _CGROUPS: Final = Path("/sys/fs/cgroup")
+_NUMA_NODES: Final = Path("/sys/devices/system/node")
 
 
 class Pool(NamedTuple):
@@ -52,15 +53,34 @@ def allocated_on(module: nn.Module, device: torch.device) -> int:
 
 def pools_of(device: torch.device) -> list[Pool]:
     """Return every known limit on allocations on ``device``. Caches and swap space count as free."""
-    if device.type == "cuda":
-        cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
-        key = _key(torch.cuda.get_device_properties(device).uuid)
-        return [Pool(key, str(device), torch.cuda.mem_get_info(device)[0] + cached)]
     host = read_counters(_PROC / "meminfo")
+    if device.type == "cuda":
+        properties = torch.cuda.get_device_properties(device)
+        cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+        if properties.is_integrated and "MemAvailable" in host:  # CUDA would count the file cache as used.
+            return [Pool(_key("host"), f"the host and {device}", host["MemAvailable"] + cached)]
+        return [Pool(_key(properties.uuid), str(device), torch.cuda.mem_get_info(device)[0] + cached)]
     if "MemAvailable" not in host:
         return []
     swap = host.get("SwapFree", 0)
-    return [Pool(_key("host"), "the host", host["MemAvailable"] + swap), *_control_groups(swap)]
+    available = max(0, host["MemAvailable"] - _available_on_gpu_nodes())
+    return [Pool(_key("host"), "the host", available + swap), *_control_groups(swap)]
+
+
+def _available_on_gpu_nodes() -> int:
+    """Return the part of MemAvailable that is GPU memory.
+
+    Grace Hopper shows that as NUMA nodes without processors. Without NVIDIA's driver, such a node is host
+    memory, as that of a Xeon Max is.
+    """
+    if not (_PROC / "driver/nvidia").exists():
+        return 0
+    available = 0
+    for node in _NUMA_NODES.glob("node[0-9]*"):
+        if not _read(node / "cpulist"):
+            counters = read_counters(node / "meminfo", skipped_words=2)  # A line begins with "Node 4".
+            available += sum(counters.get(name, 0) for name in ("MemFree", "Active(file)", "Inactive(file)"))
+    return available
 
 
 def free_bytes(device: torch.device) -> float:
@@ -74,6 +94,15 @@ def fair_shares(devices: Sequence[torch.device], world: Transport) -> list[float
     keys = allgather_json(world, [pool.key for limits in pools for pool in limits])
     users = Counter(key for theirs in keys for key in theirs)
     return [min((pool.free / users[pool.key] for pool in limits), default=inf) for limits in pools]
+
+
+def with_host_demand(demands: Mapping[torch.device, Demand], nbytes: float) -> Mapping[torch.device, Demand]:
+    """Return the ``demands`` with ``nbytes`` more of host memory, which the run is certain to take."""
+    if not nbytes:
+        return demands
+    host = torch.device("cpu")
+    least, expected, allocated = demands.get(host, Demand(0, 0))
+    return {**demands, host: Demand(least + round(nbytes), expected + round(nbytes), allocated)}
 
 
 def require_fit(demands: Mapping[torch.device, Demand], weights: float, world: Transport) -> None:
@@ -103,7 +132,7 @@ def require_fit(demands: Mapping[torch.device, Demand], weights: float, world: T
         available = max(pool.free for pool in pools) + sum(demand.allocated for demand in wanted)
         expected = sum(demand.expected for demand in wanted)
         where = pools[0].name + (f" of rank {ranks[0]}" if world.size > 1 else "")
-        where += f" (shared by {len(ranks)} ranks)" if len(ranks) > 1 else ""
+        where += f" (shared by {len(set(ranks))} ranks)" if len(set(ranks)) > 1 else ""
         sizes = (
             f"its weights take {format_bytes(weights)}, and training needs about {format_bytes(expected)} "
             f"(at least {format_bytes(needed)}) on {where}, where {format_bytes(available)} are available. "
@@ -117,9 +146,9 @@ def require_fit(demands: Mapping[torch.device, Demand], weights: float, world: T
             logging.getLogger(__name__).warning("the model may not fit: %s", sizes)
 
 
-def read_counters(path: Path) -> dict[str, int]:
+def read_counters(path: Path, skipped_words: int = 0) -> dict[str, int]:
     """Parse lines such as "MemAvailable: 12 kB" or "file 4096" into bytes. A missing file has none."""
-    lines = (line.split() for line in _read(path).splitlines())
+    lines = (line.split()[skipped_words:] for line in _read(path).splitlines())
     return {
         words[0].rstrip(":"): int(words[1]) * (1024 if words[-1] == "kB" else 1)
         for words in lines

@@ -59,6 +59,7 @@ class Footprint:
         scratch: The temporary copies of the largest tensor during an optimiser step.
         gathers: Whether the gradients move into one of the copies before the optimiser step.
         master_weights: Whether parameters of other dtypes have a float32 copy.
+        on_host: The copies that a GPU's rank keeps in host memory.
     """
 
     training: float = 0.0
@@ -68,6 +69,7 @@ class Footprint:
     scratch: float = 0.0
     gathers: bool = False
     master_weights: bool = False
+    on_host: float = 0.0
 
     def peak(self, tensors: Sequence[TensorSize], backward: float, evaluation: float = 0.0) -> int:
         """Return the expected peak bytes of a device.

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.parallel.capacity import Demand, allocated_on, require_fit
+from hpc_fl.parallel.capacity import Demand, allocated_on, require_fit, with_host_demand
 from hpc_fl.parallel.capture import Capture
 from hpc_fl.parallel.memory import Footprint, TensorSize
 from hpc_fl.parallel.profile import Cost
@@ -195,7 +195,10 @@ class Plan:
             for (owner, device), places in self._places().items()
             if owner == rank
         }
-        require_fit(demands, sum(size.nbytes for size in self.sizes.values()), world)
+        hosted = [places for (owner, _), places in self._places().items() if owner == rank]
+        trained = sum(size.master for places in hosted for size in self._tensors(places)[0])
+        weights = sum(size.nbytes for size in self.sizes.values())
+        require_fit(with_host_demand(demands, self.options.footprint.on_host * trained), weights, world)
 
     def _places(self) -> dict[tuple[int, torch.device], list[_Place]]:
         places: dict[tuple[int, torch.device], list[_Place]] = {}

@@ -148,6 +148,7 @@ def _properties(device=None):
         multi_processor_count=1,
         memory_clock_rate=1_000_000,
         memory_bus_width=256,
+        is_integrated=0,
         total_memory=usage(device).capacity,
         uuid=_uuid(device_index(device)),
     )

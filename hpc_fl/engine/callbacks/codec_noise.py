@@ -21,6 +21,7 @@ from hpc_fl.compression import Codec, RotatedOneBit
 from hpc_fl.core.multidevice import place_like
 from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.models.compiled import eager_trial
+from hpc_fl.parallel.capacity import free_bytes
 from hpc_fl.strategies.delay import TRAIN
 from hpc_fl.training.determinism import restored_generators
 from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
@@ -86,7 +87,8 @@ class CodecNoise(Callback):
             return
         previous = None
         with _logging_failure():
-            previous = _host_copy(params)
+            if self._copies_fit(params):
+                previous = _host_copy(params)
         yield
         if is_early or done == self.rounds:
             self._measure(previous, params)
@@ -94,6 +96,12 @@ class CodecNoise(Callback):
             self._if_last = partial(self._measure, previous, params)
         if is_early:
             self._warn_from(_EARLY_LIMIT)
+
+    def _copies_fit(self, params: Tensor) -> bool:
+        """Return whether the host has room for the copies of all its ranks."""
+        copies = 2 if self.keeps_working_model else 1
+        nbytes = params.numel() * params.element_size()
+        return copies * nbytes * self.evaluator.transport.local_size <= free_bytes(torch.device("cpu"))
 
     def _measure(self, previous: Tensor | None, params: Tensor) -> None:
         """Measure the step from ``previous``, which is None if it could not be kept (collective)."""
@@ -201,7 +209,8 @@ class CodecNoise(Callback):
         if not self._measured_after:
             return {}
         if self._noise is None:
-            return {"1-bit noise": "unknown: the loss is not positive and finite, or the measurement failed"}
+            causes = "the loss is not positive and finite, host memory is short, or the measurement failed"
+            return {"1-bit noise": f"unknown: {causes}"}
         return {"1-bit noise": f"{self._noise:.1%} of the loss, in round {self._measured_after}"}
 
 

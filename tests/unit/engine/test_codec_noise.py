@@ -161,6 +161,14 @@ def test_a_failure_on_one_rank_ends_no_run(tmp_path, monkeypatch):
     assert summary(tmp_path / "failing").startswith("unknown")
 
 
+@pytest.mark.parametrize(("copies", "is_measured"), [(1.9, False), (2.0, True)])
+def test_the_measurement_needs_room_for_the_copies_of_all_ranks(copies, is_measured, tmp_path, monkeypatch):
+    monkeypatch.setattr("hpc_fl.engine.callbacks.codec_noise.free_bytes", lambda _: copies * 4 * 61 * 4)
+    _, noise = train(tmp_path)
+    assert bool(noise) == is_measured
+    assert ("host memory is short" in summary(tmp_path)) != is_measured
+
+
 NOISE = [{"name": "clip", "norm": 1.0}, {"name": "noise", "multiplier": 0.1, "where": "local"}]
 
 

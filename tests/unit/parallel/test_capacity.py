@@ -1,5 +1,7 @@
 """Free host memory respects control groups, and the ranks of a host share it."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from laws.training_laws import config
@@ -10,6 +12,14 @@ from hpc_fl.errors import ModelError
 from hpc_fl.parallel import capacity
 
 CPU = torch.device("cpu")
+NUMA_NODES = {
+    "nodes/node0/cpulist": "0-71\n",
+    "nodes/node0/meminfo": "Node 0 MemTotal:  8000 kB\nNode 0 MemFree:  7000 kB\n",
+    "nodes/node4/cpulist": "\n",
+    "nodes/node4/meminfo": "Node 4 MemFree:  2500 kB\nNode 4 Inactive(file):  500 kB\n",
+    "nodes/node5/cpulist": "\n",
+    "nodes/node5/meminfo": "Node 5 MemTotal:  0 kB\nNode 5 MemFree:  0 kB\n",
+}
 
 
 @pytest.fixture
@@ -17,6 +27,7 @@ def machine(tmp_path, monkeypatch):
     """Return a function that describes a machine with 10.24 MB available by the given files."""
     monkeypatch.setattr(capacity, "_PROC", tmp_path / "proc")
     monkeypatch.setattr(capacity, "_CGROUPS", tmp_path / "groups")
+    monkeypatch.setattr(capacity, "_NUMA_NODES", tmp_path / "nodes")
 
     def describe(files):
         for name, text in ({"proc/meminfo": "MemAvailable: 10000 kB"} | files).items():
@@ -48,12 +59,27 @@ def machine(tmp_path, monkeypatch):
             },
             6000,
         ),
+        (NUMA_NODES, 10_240_000),
+        (NUMA_NODES | {"proc/driver/nvidia/version": "NVRM"}, 7000 * 1024),
     ],
-    ids=["host", "cgroup-v2", "cgroup-v1"],
+    ids=["host", "cgroup-v2", "cgroup-v1", "xeon-max", "grace-hopper"],
 )
 def test_free_memory_is_the_tightest_limit(machine, files, expected):
     machine(files)
     assert capacity.free_bytes(CPU) == expected
+
+
+@pytest.mark.parametrize(("is_integrated", "expected"), [(0, 1000), (1, 10_240_000)])
+def test_a_gpu_that_shares_the_hosts_memory_has_the_hosts_figure(
+    machine, monkeypatch, is_integrated, expected
+):
+    machine({})
+    properties = SimpleNamespace(uuid="gpu", is_integrated=is_integrated)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (1000, 10**8))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 0)
+    monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: 0)
+    assert capacity.free_bytes(torch.device("cuda:0")) == expected
 
 
 def test_a_model_that_fits_one_rank_is_rejected_for_three_on_the_same_host(machine, tmp_path):

@@ -19,7 +19,7 @@ from hpc_fl.engine.assemble.models.model import BuiltModule, make_module
 from hpc_fl.errors import ModelError
 from hpc_fl.models.budget import OverBudget, parameter_budget
 from hpc_fl.models.deferred import deferred_tensors, materialize
-from hpc_fl.parallel.capacity import Demand, allocated_on, free_bytes, require_fit
+from hpc_fl.parallel.capacity import Demand, allocated_on, free_bytes, require_fit, with_host_demand
 from hpc_fl.parallel.memory import Footprint, tensor_sizes
 
 
@@ -62,7 +62,8 @@ def require_whole_fit(
     """Raise ModelError on all ranks if a device cannot train the whole module. Every rank must call this."""
     sizes = list(tensor_sizes(module).values())
     demand = Demand(footprint.lower_bound(sizes), footprint.peak(sizes, 0), allocated_on(module, device))
-    require_fit({device: demand}, sum(one.nbytes for one in sizes), world)
+    on_host = footprint.on_host * sum(size.master for size in sizes)
+    require_fit(with_host_demand({device: demand}, on_host), sum(one.nbytes for one in sizes), world)
 
 
 @contextmanager

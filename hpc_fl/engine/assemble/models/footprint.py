@@ -113,12 +113,13 @@ class RunBuffers:
             scratch=scratch,
             gathers=self._flat_gradient,
             master_weights=True,
+            on_host=self.on_host(),
         )
 
     def on_host(self) -> float:
         """Count the copies that a GPU's rank keeps in host memory, to roll its party's optimiser back."""
         is_kept = self.config.keeps_optimizer and lean.is_alone_on_gpu(self.device, self.hosted)
-        return self._optimizer_state if is_kept else 0
+        return self._optimizer_state if is_kept and self.config.rounds > 1 else 0
 
     def checkpoint_bytes(self, nodes: int) -> tuple[int, int]:
         """Estimate a checkpoint without frozen weights: its shared files, and the files of all ranks."""
