@@ -8,9 +8,12 @@ With 2 bits, the ratio 1.5 of the two magnitudes is a compromise between Gaussia
 
 from dataclasses import dataclass
 
-from hpc_fl.compression.arrays import move_all_like
+import numpy as np
+
+from hpc_fl.compression.arrays import HOST, as_tensor, module_of, move_all_like
 from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.backends.chunks import code_bytes, low_bits, selected_count
+from hpc_fl.compression.backends.refusal import Refusal
 from hpc_fl.compression.codec import Inputs, Kept
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site
@@ -69,6 +72,35 @@ class Chunks(ChunksSpec, KernelCodec):
 
     @classmethod
     def _read_section(cls, payload: Payload, like: Array) -> Reading:
+        indices, values = cls._entries(payload, like)
+        backend_of(values).check()
+        nonzero = values != 0
+        return sparse_reading(indices[nonzero], values[nonzero])
+
+    @classmethod
+    def _read_summand(cls, payload: Payload, like: Array) -> Reading:
+        is_received = validation_site(payload, like) is HOST
+        if module_of(like) is np or not is_received:
+            return cls.read(payload, like)
+        return cls._read_sections(cls._read_without_waiting, payload, like)
+
+    @classmethod
+    def _read_without_waiting(cls, payload: Payload, like: Array) -> Reading:
+        """Read a received payload for a GPU. Its next ``check()`` reports gaps that lead beyond a chunk.
+
+        Removing the padding would wait for the GPU. It is added instead, with the value 0, as such gaps are.
+        """
+        indices, values = map(as_tensor, cls._entries(payload, like))
+        indices.clamp_(0, payload.n - 1)
+
+        def add(weight: float, out: Array) -> None:
+            as_tensor(out).index_add_(0, indices, values * weight)
+
+        return Reading(add)
+
+    @staticmethod
+    def _entries(payload: Payload, like: Array) -> tuple[Array, Array]:
+        """Return the unchecked indices and values with their padding, on the device of ``like``."""
         require(len(payload.meta) == 3, payload, "size, keep and bits expected as meta")
         try:
             codec = Chunks(*payload.meta)
@@ -81,18 +113,20 @@ class Chunks(ChunksSpec, KernelCodec):
         scales, codes, unary = validated_parts(payload, site, *layout)
         require(unary.size <= codec._most_unary(n), payload, "its unary codes are too long")
         require_scales(scales, payload)
+        k = selected_count(n, codec.size, codec.keep)
+        is_uploaded = site is HOST and module_of(like) is not np
+        if is_uploaded and (count := int.from_bytes(unary.tobytes()).bit_count()) != k:
+            raise Refusal.MASK_BITS(count, k, 8 * unary.size)
         # The decoded indices and values have eight times the payload's bytes, so a GPU decodes them itself.
         scales, codes, unary = move_all_like([scales, codes, unary], like)
         backend = backend_of(unary)
-        k = selected_count(n, codec.size, codec.keep)
         ones, indices = backend.empty(k, "int32"), backend.empty(k, "int32")
         values = backend.empty(k, "float32")
         backend.decode_mask(unary, 8 * unary.size, ones)
-        backend.check()
+        if not is_uploaded:
+            backend.check()
         backend.decode_chunks(codes, scales, ones, n, *form, indices, values)
-        backend.check()
-        nonzero = values != 0
-        return sparse_reading(indices[nonzero], values[nonzero])
+        return indices, values
 
 
 @dataclass(frozen=True)

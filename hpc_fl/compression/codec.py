@@ -180,12 +180,17 @@ class Codec(Spec, ABC):
         """
 
     @classmethod
+    def _read_summand(cls, payload: Payload, like: Array) -> Reading:
+        """Like :meth:`read`, for a caller that needs neither the reading's indices nor its values."""
+        return cls.read(payload, like)
+
+    @classmethod
     def decode(cls, payload: Payload, out: Buffer) -> None:
         """Overwrite ``out`` (n,) with the decoded payload."""
         require_id(payload, cls.id, cls.name)
         array = output_of(payload, out)
         with on_device(array):
-            cls.read(payload, array).into(array)
+            cls._read_summand(payload, array).into(array)
 
     @classmethod
     def accumulate(cls, payload: Payload, weight: float, out: Buffer) -> None:
@@ -193,7 +198,7 @@ class Codec(Spec, ABC):
         require_id(payload, cls.id, cls.name)
         array = output_of(payload, out)
         with on_device(array):
-            cls.read(payload, array).add(weight, array)
+            cls._read_summand(payload, array).add(weight, array)
 
 
 def inputs_of(x: Buffer, kept: Kept | None, spare: Tensor, names: tuple[str, ...]) -> Inputs:

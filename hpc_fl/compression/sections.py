@@ -7,6 +7,7 @@ The payload of such a buffer joins those of its sections::
 """
 
 from abc import abstractmethod
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import accumulate, pairwise
 from typing import Any, TypeVar
@@ -88,9 +89,14 @@ class KernelCodec(Codec):
 
     @classmethod
     def read(cls, payload: Payload, like: Array) -> Reading:
+        return cls._read_sections(cls._read_section, payload, like)
+
+    @staticmethod
+    def _read_sections(read: Callable[[Payload, Array], Reading], payload: Payload, like: Array) -> Reading:
+        """Apply ``read`` to each section of a payload, and join the results."""
         if payload.n <= signature.MAX_N:
-            return cls._read_section(payload, like)
-        readings = [(section, cls._read_section(one, like[section])) for section, one in _split(payload)]
+            return read(payload, like)
+        readings = [(section, read(one, like[section])) for section, one in _split(payload)]
 
         def add(weight: float, out: Array) -> None:
             for section, reading in readings:

@@ -11,9 +11,13 @@ from standin import mpi
 from torch import nn
 
 import hpc_fl
+from hpc_fl.collectives.sparse.quantised import QuantisedSum
 from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.compression import QTopK
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.assemble import MemoryPlan
 from hpc_fl.engine.assemble.models import devices, lean
+from hpc_fl.parallel import capacity
 from hpc_fl.training.executors.loop import LocalStepper
 
 pytestmark = [pytest.mark.standin, pytest.mark.gpus(2)]
@@ -137,6 +141,38 @@ def test_qtopk_uploads_only_the_payloads(tmp_path):
 def test_the_rollback_downloads_adams_state_once_and_the_plan_counts_it_on_the_host(tmp_path):
     assert copied(tmp_path, "a", strategy="diloco", optimizer=ADAMW) == pytest.approx(8, abs=0.1)
     assert MemoryPlan(configured(1, strategy="diloco", optimizer=ADAMW)).buffers.on_host() == 2
+
+
+@pytest.mark.parametrize("parallel", [{}, {"stages": 2}])
+def test_the_rollback_copies_of_all_ranks_must_fit_the_host(parallel, tmp_path, monkeypatch, capsys):
+    config = configured(2, width=48, strategy="diloco", optimizer=ADAMW, parallel=parallel)
+    copy_bytes = 8 * sum(parameter.numel() for parameter in network(48).parameters())
+    monkeypatch.setattr(capacity, "_PROC", tmp_path)
+
+    def run(copies):
+        (tmp_path / "meminfo").write_text(f"MemAvailable: {int(copies * copy_bytes)}")
+        run_dir = tmp_path / str(copies)
+        return run_ranks(2, lambda transport: hpc_fl.train(config, transport=transport, run_dir=run_dir), 120)
+
+    run(2.1)
+    with pytest.raises(SystemExit):
+        run(1.9)
+    assert "on the host of rank 0 (shared by 2 ranks)" in capsys.readouterr().err
+
+
+def test_the_waits_of_a_qtopk_exchange_do_not_grow_with_the_ranks():
+    def waits(transport):
+        collective = QuantisedSum(transport, Ledger(), QTopK(), feedback=True)
+        x = torch.randn(9000, generator=torch.Generator().manual_seed(transport.rank))
+        on_gpu = x.cuda()
+        collective.allreduce(on_gpu.clone())
+        with standin.record(this_thread=True) as activity:
+            QuantisedSum(transport, Ledger(), QTopK(), feedback=True).allreduce(on_gpu)
+        QuantisedSum(transport, Ledger(), QTopK(), feedback=True).allreduce(x)
+        assert torch.equal(on_gpu.cpu(), x)
+        return len(activity.syncs)
+
+    assert run_ranks(5, waits, 120)[0] == run_ranks(2, waits, 120)[0]
 
 
 @pytest.mark.parametrize("keys", [DILOCO, DILOCO | {"parallel": {"shards": 2}}], ids=["whole", "shards"])

@@ -98,14 +98,13 @@ def test_kernels_run_on_both_gpus_and_the_buffer_stays_there(name):
 
 @pytest.mark.standin
 @pytest.mark.parametrize("name", WITH_KERNELS)
-def test_decoding_a_received_payload_waits_for_the_gpu_only_for_chunks(name):
+def test_decoding_a_received_payload_does_not_wait_for_the_gpu(name):
     codec, outputs = codec_named(name, N), [ODD.zeros(), unsplit("cuda:1").zeros()]
     payload = codec.encode(normal(0, N))
     with standin.record() as activity:
         for out in outputs:
             codec.decode(payload, out)
-    # A GPU decodes chunks itself, so their three checks and their two selections wait for it.
-    assert len(activity.syncs) <= (5 if name in ("chunks", "qtopk") else 0), activity.syncs
+    assert not activity.syncs, activity.syncs
 
 
 @pytest.mark.standin
