@@ -64,7 +64,15 @@ def available_cores() -> int:
     """Return the number of usable cores: the minimum of the CPU affinity, cgroup quota and Slurm's share.
 
     Slurm's share (SLURM_CPUS_ON_NODE) matters on clusters that do not bind processes (TaskPlugin=task/none).
+
+    Raises:
+        ConfigError: On another system than Linux.
     """
+    if not hasattr(os, "sched_getaffinity"):
+        raise ConfigError(
+            f"hpc_fl needs Linux, and this system is {sys.platform}. Run it in a container or a virtual "
+            "machine."
+        )
     slurm = os.environ.get("SLURM_CPUS_ON_NODE", "")
     limits = [len(os.sched_getaffinity(0)), _quota_cores(), int(slurm) if slurm.isdecimal() else None]
     return max(1, min(limit for limit in limits if limit is not None))

@@ -31,9 +31,9 @@ TrainedRound = tuple[tuple[int, ...], ExchangeResult]
 
 def with_agreed_stop(result: ExchangeResult, transport: Transport, *, stop: bool) -> ExchangeResult:
     """Return ``result``, whose ``stop`` says whether any rank has asked to stop (collective)."""
-    if transport.size > 1 and not transport.agree(int(not stop)):
-        return replace(result, stop=True)
-    return result
+    if transport.size > 1:
+        stop = not transport.agree(int(not stop))
+    return replace(result, stop=True) if stop else result
 
 
 @dataclass(frozen=True)

@@ -355,3 +355,14 @@ def test_a_loop_of_the_callers_own_learns_of_any_ranks_stop(tmp_path, exchange):
         return [result.stop for _, result in results]
 
     assert run_ranks(2, stops, 60) == [[False, True, True]] * 2
+
+
+def test_a_loop_in_one_process_learns_of_its_own_stop(tmp_path):
+    federation = Session(config(), solo(), run_dir=tmp_path / "run").federation
+    assert [federation.step(stop=stop)[1].stop for stop in (False, True)] == [False, True]
+
+
+def test_another_system_than_linux_gets_one_clear_error(tmp_path, monkeypatch):
+    monkeypatch.delattr("os.sched_getaffinity")
+    with pytest.raises(ConfigError, match="hpc_fl needs Linux"):
+        hpc_fl.train(config(), run_dir=tmp_path)
