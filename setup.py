@@ -1,5 +1,7 @@
 """What pyproject.toml cannot say: the kernels' place and their compilation."""
 
+import os
+import platform
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -11,6 +13,10 @@ from setuptools.command.build_ext import build_ext
 CPU = Path("kernels", "cpu")
 NANOBIND = Path(nanobind.include_dir()).parent
 """Its headers, its own part of the module, and what that part includes."""
+ARM_FLAGS = ["-fno-schedule-insns"] if platform.machine() == "aarch64" else []
+"""On Arm, GCC orders the instructions before it assigns registers, and then spills most of a rotation."""
+STRICT_FLAGS = ["-Werror"] if os.environ.get("HPC_FL_WERROR") else []
+"""CI sets that variable. A newer compiler's warning must not cost a user the kernels."""
 
 
 def files(*endings: str) -> list[str]:
@@ -34,6 +40,7 @@ class ParallelBuild(build_ext):
 
 
 setup(
+    platforms=["Linux"],
     cmdclass={"build_ext": ParallelBuild},
     # Installed as a top-level package of its own, kernels/ would clash with others of that name.
     packages=[*find_packages(include=["hpc_fl*"]), "hpc_fl._kernels"],
@@ -56,6 +63,8 @@ setup(
                 "-fvisibility=hidden",
                 "-Wall",
                 "-Wextra",
+                *ARM_FLAGS,
+                *STRICT_FLAGS,
             ],
             extra_link_args=["-fopenmp"],
             optional=True,  # without a compiler the reference takes its place, and `hpc-fl doctor` says so

@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# Checks, before a release, the other MPI libraries and the oldest compilers that the manual names.
+# Checks, before a release, the other MPI libraries, the oldest compilers and the Arm kernels that the manual names.
 #
 #   bash scripts/test_machines.sh mpi [FOLDER]          Intel MPI and Open MPI 4.1 must give Open MPI 5's models
 #   bash scripts/test_machines.sh compilers [FOLDER]    the kernels of GCC 9 and clang 15 must pass their tests
+#   bash scripts/test_machines.sh arm                   the kernels for Arm must give x86's bits under qemu
 #
 # It needs x86-64, .venv (scripts/setup.sh dev), micromamba, and Debian's clang-15 and libomp-15-dev.
+# For arm, it needs only Debian's g++-aarch64-linux-gnu and qemu-user.
 # The rest is downloaded into FOLDER, by default in the user's cache.
 set -euo pipefail
 
@@ -51,8 +53,9 @@ compilers)
     check_compiler "$tools/gcc9/bin/x86_64-conda-linux-gnu-g++"
     check_compiler clang++-15
     ;;
+arm) bash "$root/tests/arm/run.sh" "$work" same count ;;
 *)
-    echo "test_machines: got '${1:-}', expected mpi or compilers" >&2
+    echo "test_machines: got '${1:-}', expected mpi, compilers or arm" >&2
     exit 2
     ;;
 esac

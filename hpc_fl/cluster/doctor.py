@@ -116,8 +116,9 @@ def _kernels() -> Iterator[Finding]:
     if library.find_library() is None:
         yield Finding("kernels", "reference (NumPy): the compiled ones are missing", library.BUILD_ADVICE)
         return
-    sets = list(library.load().sets)
-    yield Finding("kernels", f"native, {sets[-1]} (this processor also runs {', '.join(sets[:-1])})")
+    *others, best = library.load().sets
+    also = f" (this processor also runs {', '.join(others)})" if others else ""
+    yield Finding("kernels", f"native, {best}{also}")
 
 
 def _torch() -> Iterator[Finding]:

@@ -153,8 +153,16 @@ struct Blocks {
                         int64_t m, float* out);
 };
 
-extern const Blocks blocks_portable, blocks_avx2, blocks_avx512;
+extern const Blocks blocks_portable, blocks_avx2, blocks_avx512, blocks_neon;
 
-// Returns the function table of an instruction set below isa_count(): 0 portable, 1 AVX2, 2 AVX-512.
+// Returns the table of an instruction set that this architecture lacks.
+static constexpr Blocks unavailable(const char* name) {
+    Blocks blocks{};
+    blocks.name = name;
+    blocks.supported = [] { return false; };
+    return blocks;
+}
+
+// Returns the function table of an instruction set below isa_count(): 0 portable, 1 AVX2, 2 AVX-512, 3 NEON.
 const Blocks& blocks_of(int32_t isa);
 int32_t isa_count();

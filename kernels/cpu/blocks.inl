@@ -7,10 +7,13 @@
 //   F multiply_add(F a, F b, F c)   a * b + c, only for exact products, so that fusing the two changes no bit
 //   F look_up(const ByteTable& table, const uint8_t* bytes, int i)   vector i of the bytes' concatenated rows
 //   and the functions listed in quantize.inl
+// A template marked Replaceable is a default. A set with a shorter way defines a plain function of that name.
 // Those files must not include headers with inline functions: the linker could keep the copy compiled for the wider
 // instruction set, which would then run on a processor that lacks it.
 
 namespace {
+
+using Replaceable = void;
 
 constexpr int64_t LINE = 16;  // elements per cache line
 // The prefetch distance in elements. Lines are fetched to the L2 cache, which can await more of them than the L1.
@@ -30,7 +33,27 @@ inline F flipped(F size, uint32_t bits) {
     return float_of(bits_of(size) ^ (set & INT32_MIN));
 }
 
+// Returns `size`, which has no sign bit, with that of `sign`.
+template <typename = Replaceable>
 inline F with_sign(F size, F sign) { return float_of(bits_of(size) | (bits_of(sign) & INT32_MIN)); }
+
+// Returns the sign bits of 64 elements.
+template <typename = Replaceable>
+[[gnu::always_inline]] inline uint64_t negative_word(const F* x) {
+    uint64_t word = 0;
+#pragma GCC unroll 16
+    for (int i = 0; i < 64 / W; ++i) word |= static_cast<uint64_t>(negative(x[i])) << i * W;
+    return word;
+}
+
+// Returns, for each of 64 elements, a bit that says whether it is at least `bar`.
+template <typename = Replaceable>
+[[gnu::always_inline]] inline uint64_t at_least_word(const I* x, I bar) {
+    uint64_t word = 0;
+#pragma GCC unroll 16
+    for (int i = 0; i < 64 / W; ++i) word |= static_cast<uint64_t>(at_least(x[i], bar)) << i * W;
+    return word;
+}
 
 inline uint32_t largest(I x) {
     int32_t top = 0;
@@ -81,18 +104,18 @@ uint32_t select_in(const float* g, const float* e, float* c, int64_t n, int64_t 
     int64_t i = 0;
     // This loop has no unpredictable branch, which would stall the loads from memory.
     for (; i + SPAN <= n; i += SPAN) {
-        uint64_t word = 0;
+        I sizes[SPAN / W];
+#pragma GCC unroll 16
         for (int j = 0; j < SPAN; j += W) {
-            prefetch(g + i + j);
-            if (has_e) prefetch(e + i + j);
+            if (j % LINE == 0) prefetch(g + i + j);
+            if (j % LINE == 0 && has_e) prefetch(e + i + j);
             const F x = has_e ? load(g + i + j) + load(e + i + j) : load(g + i + j);
-            const I size = magnitude(x);
+            const I size = sizes[j / W] = magnitude(x);
             store(sums + i + j, x);
             put<output>(c, i + j, size >= static_cast<int32_t>(cleared) ? F{} : x);
             top = larger(top, size);
-            word |= static_cast<uint64_t>(at_least(size, bar)) << j;
         }
-        hits[i / SPAN] = word;
+        hits[i / SPAN] = at_least_word(sizes, bar);
     }
     // Most words have at most two hits. Those are written unconditionally, and overwritten if they do not exist.
     uint16_t places[STRETCH + 2];

@@ -27,6 +27,7 @@ inline void produce(float* out, int64_t n, bool streams, const Vector& vector) {
         partly(static_cast<int64_t>(-address % 64 / 4));
         for (; i + W <= n; i += W) stream(out + i, vector(i, W));
     }
+#pragma GCC unroll 2
     for (; i + W <= n; i += W) store(out + i, vector(i, W));
     partly(n);
 }

@@ -5,9 +5,9 @@ constexpr int32_t GEOMETRIC = 0x8000, SPACINGS = 8, OCTAVE = 128;
 
 // A height has 15 bits, so the arithmetic runs on two vectors at once. Each isa_*.cpp must define:
 //   Halves high_products(Halves x, Halves y)     the upper 16 bits of each product
-typedef int16_t Heights __attribute__((vector_size(4 * W)));
 
 // Returns the sign bits and heights of x in the even lanes, and those of y in the odd ones.
+template <typename = Replaceable>
 inline Heights upper_halves(F x, F y) { return (Heights)((U)x >> 16 | ((U)y & 0xffff0000)); }
 inline U pair_sums(Heights x) { return ((U)x & 0xffff) + ((U)x >> 16); }
 inline I larger_halves(I a, I b) { return (I)((Heights)a > (Heights)b ? (Heights)a : (Heights)b); }
@@ -123,7 +123,7 @@ template <int width>
             q[j] = (I)level & 0xffff, q[j + 1] = (I)((U)level >> 16);
             decoded[j] = (F)(value << 16), decoded[j + 1] = (F)(value & 0xffff0000);
         }
-        write_codes(q, x + i, width, codes + i * W / 8 * width);
+        write_codes(narrow(q), x + i, width, codes + i * W / 8 * width);
         for (int j = 0; j < 4; ++j) x[i + j] = decoded[j];
     }
 }
@@ -135,6 +135,7 @@ template <int width>
         prefetch(g + i);
         if (e) prefetch(e + i);
     }
+#pragma GCC unroll 16
     for (int i = 0; i < NEAREST_BLOCK / W; ++i) {
         total[i] = e ? load(g + i * W) + load(e + i * W) : load(g + i * W);
         top = larger(top, magnitude(total[i]));
@@ -147,14 +148,16 @@ template <int width>
 [[gnu::always_inline]] inline void encode_adaptive(const float* g, const F (&total)[NEAREST_BLOCK / W], uint32_t top,
                                                    uint16_t geometric, float* residual, uint8_t* codes, uint16_t* scale) {
     F x[NEAREST_BLOCK / W];
+#pragma GCC unroll 16
     for (int i = 0; i < NEAREST_BLOCK / W; ++i) x[i] = total[i];
     const bool is_sent = top >= LEAST_SENT && !is_zero(g);
     if (is_sent && geometric)
         round_geometric<width>(x, *scale = geometric, codes);
     else
         round_evenly(x, is_sent ? top : 0, width, codes, scale);
-    if (residual)
-        for (int i = 0; i < NEAREST_BLOCK / W; ++i) store(residual + i * W, total[i] - x[i]);
+    if (!residual) return;
+#pragma GCC unroll 16
+    for (int i = 0; i < NEAREST_BLOCK / W; ++i) store(residual + i * W, total[i] - x[i]);
 }
 
 // Rounds whole blocks, and returns the largest magnitude.

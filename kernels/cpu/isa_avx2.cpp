@@ -75,6 +75,6 @@ const Blocks blocks_avx2 = table("avx2", supported);
 
 #else
 
-const Blocks blocks_avx2 = {"avx2", [] { return false; }};
+const Blocks blocks_avx2 = unavailable("avx2");
 
 #endif

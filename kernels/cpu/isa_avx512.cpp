@@ -82,6 +82,6 @@ const Blocks blocks_avx512 = table("avx512", supported);
 
 #else
 
-const Blocks blocks_avx512 = {"avx512", [] { return false; }};
+const Blocks blocks_avx512 = unavailable("avx512");
 
 #endif

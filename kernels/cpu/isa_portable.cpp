@@ -1,4 +1,4 @@
-// Any processor: four lanes, which is SSE2 on x86-64 and NEON on Arm.
+// Any processor: four lanes, with whatever vector instructions the compiler finds.
 #include "blocks.h"
 
 namespace {

@@ -8,6 +8,7 @@ typedef int32_t I __attribute__((vector_size(4 * W)));
 typedef uint32_t U __attribute__((vector_size(4 * W)));
 typedef uint64_t Words __attribute__((vector_size(4 * W)));
 typedef uint16_t Halves __attribute__((vector_size(4 * W)));
+typedef int16_t Heights __attribute__((vector_size(4 * W)));
 typedef uint16_t Shorts __attribute__((vector_size(2 * W)));
 typedef uint8_t Codes __attribute__((vector_size(4 * W)));
 typedef int8_t Signed __attribute__((vector_size(4 * W)));

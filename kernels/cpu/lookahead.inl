@@ -4,14 +4,20 @@ namespace {
 
 constexpr int SIGN_VECTORS = SIGN_BLOCK / W;
 
-inline float sum_by_halves(F (&x)[SIGN_VECTORS]) {
+// Adds every `step`-th vector, in the order of adding the second half to the first again and again.
+template <int step = 1>
+[[gnu::always_inline]] inline F vectors_by_halves(const F* x) {
+    if constexpr (step == SIGN_VECTORS)
+        return *x;
+    else
+        return vectors_by_halves<2 * step>(x) + vectors_by_halves<2 * step>(x + step);
+}
+
+inline float sum_by_halves(const F (&x)[SIGN_VECTORS]) {
+    F sum = vectors_by_halves(x);
 #pragma GCC unroll 4
-    for (int half = SIGN_VECTORS / 2; half; half /= 2)
-#pragma GCC unroll 8
-        for (int i = 0; i < half; ++i) x[i] += x[i + half];
-#pragma GCC unroll 4
-    for (int distance = W / 2; distance; distance /= 2) x[0] += exchanged(x[0], distance);
-    return x[0][0];
+    for (int distance = W / 2; distance; distance /= 2) sum += exchanged(sum, distance);
+    return sum[0];
 }
 
 // Returns the block's sign bits.

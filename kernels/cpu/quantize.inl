@@ -2,7 +2,8 @@
 // vector. Each isa_*.cpp must define:
 //   U first_halves(U x, U y), second_halves(U x, U y)
 //       interleave the 16-bit halves of x (low) and y (high), from the first or second half of each 128 bits
-//   Codes narrow(const I* x)       saturate four vectors to signed bytes, in an order specific to the set
+//   Codes narrow(const I* x)       convert four vectors to bytes, in an order specific to the set.
+//       Unless the set has its own sign_bytes, this must saturate.
 //   Codes in_order(Codes x)        permute the result of narrow() into lane order
 //   Packed pack_fours(Codes x)     like in_order(), but pack two 4-bit codes per byte
 //   I unpack(const uint8_t* x, Codes bytes, U bits)     extract codes as Places describes; reads 16 bytes
@@ -24,12 +25,18 @@ inline U drawn(U j, uint32_t k0, uint32_t k1) {
     return x ^ x >> 16;
 }
 
-// Returns the one-byte codes of TURN levels in the order of narrow(), with the sign bits of x in bit width - 1.
-inline Codes signed_codes(const I* q, const F* x, int width) {
-    const I signs[4] = {bits_of(x[0]), bits_of(x[1]), bits_of(x[2]), bits_of(x[3])};
-    const Codes negative = (Codes)((Signed)narrow(signs) < 0);
+// Returns a byte for each of TURN elements in the order of narrow(), whose highest bit is the element's sign.
+template <typename = Replaceable>
+inline Signed sign_bytes(const F* x) {
+    const I bits[4] = {bits_of(x[0]), bits_of(x[1]), bits_of(x[2]), bits_of(x[3])};
+    return (Signed)narrow(bits);
+}
+
+// Returns the one-byte codes of TURN narrowed levels, with the sign bits of x in bit width - 1.
+inline Codes signed_codes(Codes levels, const F* x, int width) {
+    const Codes negative = (Codes)(sign_bytes(x) < 0);
     const uint8_t sign = static_cast<uint8_t>(1 << (width - 1));
-    return narrow(q) | (negative & sign);
+    return levels | (negative & sign);
 }
 
 struct Quantizer {
@@ -56,7 +63,7 @@ struct Quantizer {
         for (int i = 0; i < 4; ++i) q[i] = __builtin_convertvector(size[i], I);  // truncation is floor here
         for (int i = 0; i < 4; ++i) size[i] = __builtin_convertvector(q[i], F) * unit;
         for (int i = 0; i < 4; ++i) store(x + i * W, v[i] - with_sign(size[i], v[i]));
-        return signed_codes(q, v, width);
+        return signed_codes(narrow(q), v, width);
     }
 };
 

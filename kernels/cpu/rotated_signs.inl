@@ -26,12 +26,10 @@ template <int step = 1>
 
 // Writes a rotated block's 256 signs, and its mean magnitude as bf16. Returns the bits of that mean as float32.
 [[gnu::always_inline]] inline uint32_t pack_signs(const F (&x)[VECTORS], uint8_t* codes, uint16_t* scale_bits) {
-    constexpr int together = W < 8 ? 2 : 1;  // the vectors whose signs fill whole bytes
-#pragma GCC unroll 32
-    for (int i = 0; i < VECTORS; i += together) {
-        uint32_t word = 0;
-        for (int j = 0; j < together; ++j) word |= negative(x[i + j]) << j * W;
-        __builtin_memcpy(codes + i * W / 8, &word, together * W / 8);
+#pragma GCC unroll 4
+    for (int i = 0; i < ROTATED_BLOCK; i += 64) {
+        const uint64_t word = negative_word(x + i / W);
+        __builtin_memcpy(codes + i / 8, &word, sizeof word);
     }
     F sum = magnitudes_by_halves(x);
 #pragma GCC unroll 4
@@ -57,7 +55,7 @@ template <int step = 1>
         return look_up(BYTES.transformed, codes, i);
     });
     const F scale = F{} + float_of(uint32_t{scale_bits} << 16);
-#pragma GCC unroll 32
+#pragma GCC unroll 64
     for (int i = 0; i < VECTORS; ++i) x[i] = multiply_add(x[i], scale, F{}) * factors.of[i];  // Adding 0 removes -0.
 }
 
@@ -84,7 +82,7 @@ uint32_t encode_rotated_signs(const float* g, const float* e, float* residual, i
         if (!residual) continue;
         // 3. The new residual is the difference from what a receiver decodes.
         unpack_signs(x, codes + at / 8, scales[at / ROTATED_BLOCK], factors, residual + at);
-#pragma GCC unroll 32
+#pragma GCC unroll 64
         for (int i = 0; i < VECTORS; ++i) store(residual + at + i * W, total[i] - x[i]);
     }
     return highest;
@@ -122,7 +120,7 @@ void sum_rotated_signs(const RoundedTerms& given, int64_t first, int64_t n, cons
         F x[VECTORS];
         if (only_decodes) {
             unpack_signs(x, terms.codes + block * (ROTATED_BLOCK / 8), terms.scales[block], factors, out + at);
-#pragma GCC unroll 32
+#pragma GCC unroll 64
             for (int i = 0; i < VECTORS; ++i) store(out + at + i * W, x[i]);
             continue;
         }
@@ -131,7 +129,7 @@ void sum_rotated_signs(const RoundedTerms& given, int64_t first, int64_t n, cons
             prefetch_vector(out + at, i);
             return x[i];
         });
-#pragma GCC unroll 32
+#pragma GCC unroll 64
         for (int i = 0; i < VECTORS; ++i) {
             const F sum = x[i] * factors.of[i] * terms.factor;
             store(out + at + i * W, base ? load(base + at + i * W) * terms.weight + sum : sum);

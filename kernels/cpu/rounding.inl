@@ -88,7 +88,7 @@ template <int done = 1, int count = VECTORS, int first = 0, typename Input>
         hadamard<done, count / 2, first>(x, input);
         hadamard<done, count / 2, first + count / 2>(x, input);
         if (count * W <= done) return;
-#pragma GCC unroll 16
+#pragma GCC unroll 32
         for (int i = first; i < first + count / 2; ++i) {
             const F low = x[i], high = x[i + count / 2];
             x[i] = low + high, x[i + count / 2] = low - high;
@@ -112,9 +112,9 @@ template <int done = 1, int count = VECTORS, int first = 0, typename Input>
     for (int i = 0; i < VECTORS; ++i) x[i] *= factors.of[i];
 }
 
-// Writes the codes of a TURN, given their levels and the elements whose signs they take.
-inline void write_codes(const I* q, const F* x, int width, uint8_t* codes) {
-    const Codes bytes = signed_codes(q, x, width);
+// Writes the codes of a TURN, given their narrowed levels and the elements whose signs they take.
+inline void write_codes(Codes levels, const F* x, int width, uint8_t* codes) {
+    const Codes bytes = signed_codes(levels, x, width);
     if (width == 4) {
         const Packed packed = pack_fours(bytes);
         __builtin_memcpy(codes, &packed, sizeof packed);
@@ -131,7 +131,7 @@ inline void write_codes(const I* q, const F* x, int width, uint8_t* codes) {
 }
 
 // Encodes the block x with evenly spaced levels up to the magnitude `top`, and overwrites it with its decoded values.
-// Adding 0 turns a decoded -0 into the 0 that a receiver's sum has.
+// The levels have the elements' signs, so that a level of 0 decodes to the +0 that a receiver's sum has.
 [[gnu::always_inline]] inline void round_evenly(F (&x)[NEAREST_BLOCK / W], uint32_t top, int width, uint8_t* codes,
                                                 uint16_t* scale_bits) {
     constexpr int count = NEAREST_BLOCK / W;
@@ -141,10 +141,15 @@ inline void write_codes(const I* q, const F* x, int width, uint8_t* codes) {
         inverse = 1 / scale;
     }
     *scale_bits = static_cast<uint16_t>(bits_of(scale) >> 16);
-    I q[count];
-    for (int i = 0; i < count; ++i) q[i] = __builtin_convertvector(float_of(magnitude(x[i])) * inverse + 0.5f, I);
-    for (int i = 0; i < count; i += 4) write_codes(q + i, x + i, width, codes + i * W / 8 * width);
-    for (int i = 0; i < count; ++i) x[i] = with_sign(__builtin_convertvector(q[i], F) * scale, x[i]) + 0.0f;
+#pragma GCC unroll 4
+    for (int first = 0; first < count; first += 4) {
+        F* const turn = x + first;
+        I q[4];
+        for (int i = 0; i < 4; ++i) q[i] = __builtin_convertvector(turn[i] * inverse + with_sign(F{} + 0.5f, turn[i]), I);
+        const Signed levels = (Signed)narrow(q);
+        write_codes((Codes)(levels < 0 ? -levels : levels), turn, width, codes + first * W / 8 * width);
+        for (int i = 0; i < 4; ++i) turn[i] = __builtin_convertvector(q[i], F) * scale;
+    }
 }
 
 // Calls round_evenly with the block's largest magnitude, and returns the bits of that.
@@ -181,7 +186,7 @@ inline uint32_t round_block(F (&x)[NEAREST_BLOCK / W], int width, uint8_t* codes
         scale = float_of((bits_of((unbiased < cap ? unbiased : cap) * (float_of(top) / 2047)) + 0x8000) & ~0xffffu);
     }
     *scale_bits = static_cast<uint16_t>(bits_of(scale) >> 16);
-    for (int i = 0; i < count; i += 4) write_codes(q + i, x + i, 2, codes + i * W / 4);
+    for (int i = 0; i < count; i += 4) write_codes(narrow(q + i), x + i, 2, codes + i * W / 4);
     for (int i = 0; i < count; ++i) x[i] = with_sign(q[i] != 0 ? F{} + 3 * scale : F{} + scale, x[i]) + 0.0f;
     return top;
 }

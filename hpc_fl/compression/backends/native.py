@@ -18,7 +18,7 @@ class Native(Backend):
     """The C++ implementation of :class:`Backend`.
 
     Args:
-        isa: The instruction set: ``portable``, ``avx2`` or ``avx512``. None selects the best available.
+        isa: The instruction set: ``portable``, ``avx2``, ``avx512`` or ``neon``. None selects the best.
         threads: The maximum number of threads per call. None uses ``torch.get_num_threads()``.
         per_thread: The minimum number of elements per thread.
 
