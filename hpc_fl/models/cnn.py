@@ -57,8 +57,11 @@ def cnn(
         layers += [nn.Conv2d(inputs, outputs, kernel, padding=padding), nn.ReLU()]
     first, second = ([nn.Dropout(rate)] if rate else [] for rate in rates)
     features = channels[-1] * height * width
-    layers += [nn.MaxPool2d(2), nn.Flatten(), *first, nn.Linear(features, hidden), nn.ReLU()]
-    return nn.Sequential(*layers, *second, nn.Linear(hidden, classes))
+    layers.insert(
+        -1, nn.MaxPool2d(2)
+    )  # Pooling commutes with the ReLU, which then has a quarter of the work.
+    layers += [nn.Flatten(), *first, nn.Linear(features, hidden), nn.ReLU()]
+    return _ChannelsLastSequential(*layers, *second, nn.Linear(hidden, classes))
 
 
 def _pooled(size: int, convolutions: int, kernel: int, padding: int) -> int:
@@ -72,12 +75,25 @@ def _pooled(size: int, convolutions: int, kernel: int, padding: int) -> int:
     return (size - lost) // 2
 
 
-class _ChannelsLast(nn.Module):
-    """Stores images pixel by pixel, which makes pooling and convolutions of few channels faster on a CPU."""
+def _channels_last(images: Tensor) -> Tensor:
+    """Store images pixel by pixel, which makes pooling and convolutions of few channels faster on a CPU."""
+    # contiguous() would keep the strides of a single channel, and vmap has no channels_last.
+    return images.movedim(1, -1).clone(memory_format=torch.contiguous_format).movedim(-1, 1)
 
+
+class _ChannelsLast(nn.Module):
     def forward(self, images: Tensor) -> Tensor:
-        # contiguous() would keep the strides of a single channel, and vmap has no channels_last.
-        return images.movedim(1, 3).clone(memory_format=torch.contiguous_format).movedim(3, 1)
+        return _channels_last(images)
+
+
+class _ChannelsLastSequential(nn.Sequential):
+    """Changes its inputs' layout without a further layer, which would renumber the stored parameters."""
+
+    def forward(self, input: Tensor) -> Tensor:
+        outputs = _channels_last(input)
+        for layer in self:
+            outputs = layer(outputs)
+        return outputs
 
 
 def lenet(

@@ -13,6 +13,13 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "rounds": ("", "Timed rounds (default: depends on the shape)."),
         "executor": ("auto", "The value of training.executor."),
     }),
+    "cnn": Benchmark(
+        "Local training of the built-in CNN, against the usual order and layout of its layers.",
+        7, "case=loop times=1", {
+        "case": ("loop,vmap,split", "Ways of training: two executors, and two pipeline stages on the CPU."),
+        "tasks": ("femnist,cifar", "The shapes of the images and the batches."),
+        "times": ("7", "Timed runs of each model."),
+    }),
     "simulators": Benchmark(
         "FedAvg's MNIST recipe or the standard jobs, against Flower and pfl-research (needs root).",
         13, "rounds=5 turns=1 layouts=workers", {

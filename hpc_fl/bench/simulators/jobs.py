@@ -11,6 +11,7 @@ from functools import cached_property, lru_cache
 from typing import Any, ClassVar, Final
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 
 from hpc_fl.data import Dataset, from_arrays
@@ -92,6 +93,13 @@ class _Lstm(nn.Module):
         return self.head(self.lstm(x)[0][:, -1])
 
 
+class _ChannelsLast(nn.Module):
+    """Stores images pixel by pixel, as hpc_fl's ``cnn`` does."""
+
+    def forward(self, images: Tensor) -> Tensor:
+        return images.movedim(1, 3).clone(memory_format=torch.contiguous_format).movedim(3, 1)
+
+
 def model(name: str) -> nn.Module:
     """Return a job's model in plain PyTorch, which every framework trains."""
     shape = JOBS[name].shape
@@ -101,8 +109,8 @@ def model(name: str) -> nn.Module:
         return _Lstm(shape[1])
     pooled = 64 * (shape[1] // 2 - 2) ** 2
     return nn.Sequential(
-        nn.Conv2d(shape[0], 32, 3), nn.ReLU(), nn.Conv2d(32, 64, 3), nn.ReLU(), nn.MaxPool2d(2),
-        nn.Dropout(0.25), nn.Flatten(), nn.Linear(pooled, 128), nn.ReLU(),
+        _ChannelsLast(), nn.Conv2d(shape[0], 32, 3), nn.ReLU(), nn.Conv2d(32, 64, 3), nn.MaxPool2d(2),
+        nn.ReLU(), nn.Flatten(), nn.Dropout(0.25), nn.Linear(pooled, 128), nn.ReLU(),
         nn.Dropout(0.5), nn.Linear(128, _CLASSES),
     )  # fmt: skip
 

@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
-from hpc_fl.bench import BENCHMARKS, run_benchmark
+from hpc_fl.bench import BENCHMARKS, cnn, run_benchmark
 from hpc_fl.bench import prox as prox_benchmark
 from hpc_fl.bench.accuracy import run as run_accuracy
 from hpc_fl.bench.memory import config_for
@@ -190,3 +191,15 @@ def test_a_quick_run_checks_no_target(monkeypatch, capsys):
     assert run_benchmark("prox", [], None, quick=True)
     assert "FAILS" not in capsys.readouterr().out
     assert not run_benchmark("prox", [], None)
+
+
+def test_the_cnn_is_compared_with_a_model_that_computes_the_same():
+    task = cnn.TASKS["femnist"]
+    built_in = cnn._built_in(task).eval()
+    usual = cnn._usual(task).eval()
+    usual.load_state_dict(built_in.state_dict())
+    images = torch.randn(3, *task.shape)
+    torch.testing.assert_close(built_in(images), usual(images))
+    assert [type(layer) for layer in usual[3:5]] == [torch.nn.ReLU, torch.nn.MaxPool2d]
+    assert usual[:2](images).is_contiguous()
+    assert built_in[:2](images).is_contiguous(memory_format=torch.channels_last)
