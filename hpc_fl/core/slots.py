@@ -133,7 +133,7 @@ class ConstantBuffer:
                 f"buffer {self.slot.name} has changed, but it is treated as constant because no first pass "
                 "has changed it. If it marks an initialisation, call the model once in the function that "
                 "builds it. Otherwise give it a rule in training.buffers or FlatModel's rules: "
-                "{{self.slot.name}: mean}, or local"
+                f"{{{self.slot.name}: mean}}, or local"
             )
         self._tensor, self._version = tensor, version
 

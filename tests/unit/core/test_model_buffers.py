@@ -235,7 +235,7 @@ def test_a_reassigned_buffer_is_still_tracked() -> None:
 
 
 def test_a_constant_buffer_that_changes_later_is_named_in_the_error(tmp_path: Path) -> None:
-    with pytest.raises(ModelError, match="buffer scale has changed"):
+    with pytest.raises(ModelError, match=r"buffer scale has changed.*\{scale: mean\}"):
         train(config(), model=lambda: Moving(9), dataset=data(), run_dir=tmp_path)
 
 
