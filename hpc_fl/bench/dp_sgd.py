@@ -209,7 +209,9 @@ def _step(digits: data.Dataset, name: str, times: int) -> list[Record]:
     """Time a step of both sides, and the drawing of its noise, which is subtracted for the target."""
     x, y = _tensors(digits.train)
     module = MODELS[name](x.shape[1:], 10)
-    opacus_steps = _opacus_loop(deepcopy(module), x, y, _TIMED_BATCH / len(x), 1.0, 0.1, _TIMED_STEPS)
+    # Opacus computes wrong gradients from channels-last images, which the cnn's bare layers do not make.
+    layers = nn.Sequential(*module.children()) if name == "cnn" else module
+    opacus_steps = _opacus_loop(deepcopy(layers), x, y, _TIMED_BATCH / len(x), 1.0, 0.1, _TIMED_STEPS)
     model, record = FlatModel(module), PrivacyRecord()
     work = LocalWork(
         LocalSteps(_TIMED_BATCH, steps=_TIMED_STEPS), OptimizerSpec(), LOSSES["cross_entropy"], 0

@@ -1,5 +1,6 @@
 """Small convolutional networks."""
 
+from collections import OrderedDict
 from collections.abc import Sequence
 from itertools import pairwise
 
@@ -88,6 +89,12 @@ class _ChannelsLast(nn.Module):
 
 class _ChannelsLastSequential(nn.Sequential):
     """Changes its inputs' layout without a further layer, which would renumber the stored parameters."""
+
+    def __getitem__(self, idx: slice | int) -> nn.Module:
+        """Return a layer, or a plain ``nn.Sequential`` of several, whose inputs need not be images."""
+        if isinstance(idx, slice):
+            return nn.Sequential(OrderedDict(list(self.named_children())[idx]))
+        return super().__getitem__(idx)
 
     def forward(self, input: Tensor) -> Tensor:
         outputs = _channels_last(input)

@@ -22,7 +22,7 @@ _Function = Callable[..., Any]
 
 _PER_SAMPLE: Final[frozenset[_Function]] = frozenset(
     (
-        F.relu, F.leaky_relu, F.elu, F.gelu, F.silu, F.dropout, Tensor.contiguous,
+        F.relu, F.leaky_relu, F.elu, F.gelu, F.silu, F.dropout, Tensor.contiguous, Tensor.clone,
         torch.relu, torch.tanh, torch.sigmoid, Tensor.relu, Tensor.tanh, Tensor.sigmoid,
         Tensor.add, Tensor.sub, Tensor.mul, Tensor.div,
         F.max_pool2d, F.avg_pool2d, F.adaptive_avg_pool2d,
@@ -157,6 +157,10 @@ class _Checker(TorchFunctionMode):
     def flatten(self, _: _Function, x: Tensor, start_dim: int = 0, end_dim: int = -1) -> Tensor | None:
         return x.flatten(start_dim, end_dim) if start_dim > 0 else None
 
+    def movedim(self, _: _Function, x: Tensor, source: Any, destination: Any) -> Tensor | None:
+        keeps_batch = all(isinstance(dim, int) and dim % x.ndim for dim in (source, destination))
+        return x.movedim(source, destination) if keeps_batch else None
+
     def reshape(self, _: _Function, x: Tensor, *sizes: Any, **kwargs: Any) -> Tensor | None:
         shape = sizes[0] if len(sizes) == 1 and isinstance(sizes[0], Sequence) else sizes
         if kwargs or not shape:
@@ -195,6 +199,7 @@ _HANDLERS: Final[dict[_Function, _Function]] = {
     **dict.fromkeys((torch.flatten, Tensor.flatten), _Checker.flatten),
     **dict.fromkeys((torch.reshape, Tensor.reshape, Tensor.view), _Checker.reshape),
     **dict.fromkeys((Tensor.size, Tensor.shape.__get__), _Checker.size),  # type: ignore[attr-defined]
+    Tensor.movedim: _Checker.movedim,
     **dict.fromkeys((F.linear, F.conv2d), _Checker.layer),
     Tensor.__len__: lambda *_: 1,
 }

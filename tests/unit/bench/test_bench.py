@@ -201,5 +201,11 @@ def test_the_cnn_is_compared_with_a_model_that_computes_the_same():
     images = torch.randn(3, *task.shape)
     torch.testing.assert_close(built_in(images), usual(images))
     assert [type(layer) for layer in usual[3:5]] == [torch.nn.ReLU, torch.nn.MaxPool2d]
-    assert usual[:2](images).is_contiguous()
-    assert built_in[:2](images).is_contiguous(memory_format=torch.channels_last)
+    assert built_in[:2](images).is_contiguous()
+    layouts = []
+    for model in (usual, built_in):
+        model[1].register_forward_hook(
+            lambda _layer, _inputs, outputs: layouts.append(outputs.is_contiguous())
+        )
+        model(images)
+    assert layouts == [True, False]

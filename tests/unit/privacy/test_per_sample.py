@@ -12,6 +12,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import ModelError
 from hpc_fl.privacy import per_sample
 from hpc_fl.privacy.dp_sgd import PrivateBackward
+from hpc_fl.privacy.layerwise import UnsupportedOperationError, checked_forward
 from hpc_fl.training.objectives.losses import LOSSES, CustomLoss
 
 pytestmark = pytest.mark.filterwarnings("ignore:There is a performance drop")
@@ -197,7 +198,8 @@ def test_clipped_gradient_equals_that_of_opacus(name):
     opacus = pytest.importorskip("opacus")
     make, shape = CASES[name]
     module, (x, y) = make(), batch(shape)
-    theirs = copy.deepcopy(module)
+    # Opacus takes a convolution's input to be contiguous. A slice of the cnn keeps its inputs' layout.
+    theirs = copy.deepcopy(module[:] if name == "cnn" else module)
     wrapped, sgd = opacus.GradSampleModule(theirs), torch.optim.SGD(theirs.parameters(), 0.0)
     options = {"noise_multiplier": 0.0, "max_grad_norm": NORM, "expected_batch_size": SAMPLES}
     optimizer = opacus.optimizers.DPOptimizer(sgd, **options)
@@ -221,6 +223,12 @@ def test_common_layers_need_no_vmap(name, monkeypatch):
     monkeypatch.delattr(per_sample.PerSampleGradients, "_vectorised")
     make, shape = CASES[name]
     assert private_gradient(make(), *batch(shape)).any()
+
+
+@pytest.mark.parametrize(("source", "destination"), [(0, 1), (1, 0), (-2, 1), ((0,), (1,))])
+def test_moving_the_batch_dimension_is_not_taken_layer_by_layer(source, destination):
+    with pytest.raises(UnsupportedOperationError, match="movedim"):
+        checked_forward(lambda x: x.movedim(source, destination), torch.ones(3, 3), [])
 
 
 def test_a_custom_loss_cannot_mix_samples():

@@ -236,7 +236,7 @@ def test_own_code_runs_by_name_and_from_a_script(
     from hpc_fl.engine.session import train
 
     page = ROOT / "docs" / "federated" / "own-code.md"
-    module, script, _plateau, _metrics = blocks(page, "python")
+    module, script, _layout, _plateau, _metrics = blocks(page, "python")
     (tmp_path / "mine.py").write_text(module)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
