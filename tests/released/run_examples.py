@@ -24,5 +24,7 @@ for word in sys.argv[1:]:
                 sys.argv = ["hpc-fl", "train", file, *settings]
                 runpy.run_module("hpc_fl", run_name="__main__")
         else:
+            sys.path.insert(0, str(Path(file).parent))  # as Python does for a script
             runpy.run_path(file, run_name="__main__")
+            del sys.path[0]
     print("".join(f"{word}: {line}\n" for line in said.getvalue().splitlines()), end="", flush=True)
