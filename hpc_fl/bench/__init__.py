@@ -85,7 +85,8 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
 
     if name not in BENCHMARKS:
         raise ConfigError(f"bench: got {name!r}, expected one of {', '.join(BENCHMARKS)}")
-    minutes, quick_options = BENCHMARKS[name].minutes, BENCHMARKS[name].quick
+    minutes = BENCHMARKS[name].minutes
+    quick_options = BENCHMARKS[name].quick
     if any("config" in declared for declared in BENCHMARKS[name].case_options.values()):
         # A configuration file is given as for ``hpc-fl train``.
         options = [one if "=" in one else f"config={one}" for one in options]
@@ -96,7 +97,8 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
         raise ConfigError(f"bench {name}: {bad[0]!r}: options are written key=value")
     module = import_module(f"hpc_fl.bench.{name}")
     show = getattr(module, "show", print_records)
-    head, records = header(name), list[Record]()
+    head = header(name)
+    records = list[Record]()
     if json_file is not None:
         # Fail now, not after the first case, if the file cannot be written.
         write_records(json_file, head, records)

@@ -83,7 +83,8 @@ class Runs:
             fixed = [f"seed={seed}", f"rounds={self.rounds}", "evaluate.parties=false", *quiet]
             command = [*module_command(), "train", str(self.config), *fixed, *settings]
             run_command([*command, "-n", str(self.ranks), "--run-dir", str(folder)])
-            first, rounds = read_jsonl(folder / "events.jsonl")[0], read_jsonl(folder / "metrics.jsonl")
+            first = read_jsonl(folder / "events.jsonl")[0]
+            rounds = read_jsonl(folder / "metrics.jsonl")
         exchanged = [sent for kind, sent in rounds[-2:][0]["bytes_sent"].items() if kind != "control"]
         return {
             "accuracy": rounds[-1].get("accuracy"),
@@ -114,5 +115,6 @@ class Runs:
                 a lead, and None sets no target.
         """
         baseline, others = reference
-        accuracy, baseline_accuracy = _mean_accuracy_percent(results), _mean_accuracy_percent(others)
+        accuracy = _mean_accuracy_percent(results)
+        baseline_accuracy = _mean_accuracy_percent(others)
         return Record.accuracy(title, accuracy, baseline, baseline_accuracy, margin, **self.facts(results))

@@ -27,7 +27,10 @@ from hpc_fl.training.batching.batches import plan_batches
 
 TIME_TARGET: Final = 1.05
 MEMORY_TARGET: Final = 1.10
-_PARTIES, _BATCH, _LR, _CLASSES = 4, 32, 0.01, 10
+_PARTIES = 4
+_BATCH = 32
+_LR = 0.01
+_CLASSES = 10
 
 
 class Images(Dataset[tuple[Tensor, int]]):
@@ -128,7 +131,8 @@ class _PlainLoop:
     """FedAvg by hand, with one persistent DataLoader over the batches that the session's parties train on."""
 
     def __init__(self, session: Session, images: Images, workers: int) -> None:
-        self._context, self._round = session.context, 0
+        self._context = session.context
+        self._round = 0
         self._rows = make_partition(self._context.config, self._context.parties.dataset).rows
         self._module = copy.deepcopy(self._context.model.module).train()
         self._batches: list[list[int]] = []
@@ -139,7 +143,8 @@ class _PlainLoop:
 
     def plan(self) -> None:
         """Choose the batches of the next round."""
-        work, parties = self._context.work, range(_PARTIES)
+        work = self._context.work
+        parties = range(_PARTIES)
         plan = plan_batches(work.steps, self._rows.sizes, parties, work.seed, self._round)
         self._steps, self._round = plan.steps.tolist(), self._round + 1
         self._batches[:] = [
@@ -149,7 +154,8 @@ class _PlainLoop:
         ]
 
     def round(self) -> None:
-        parameters, batches = list(self._module.parameters()), iter(self._loader)
+        parameters = list(self._module.parameters())
+        batches = iter(self._loader)
         start = parameters_to_vector(parameters).detach()
         mean = torch.zeros_like(start)
         for steps, share in zip(self._steps, self._rows.sizes / self._rows.sizes.sum(), strict=True):

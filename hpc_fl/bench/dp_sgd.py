@@ -72,12 +72,15 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the accuracy at each epsilon, then those of each model's step."""
     opts = BenchmarkOptions("dp_sgd", options)
     cases = opts.names("case", dict.fromkeys(("accuracy", "step")))
-    names, epsilons = opts.names("model", MODELS), _positive(opts, "epsilon")
+    names = opts.names("model", MODELS)
+    epsilons = _positive(opts, "epsilon")
     grid = [
         Hyperparameters(*one)
         for one in product(opts.numbers("epochs"), opts.numbers("batches"), _positive(opts, "lr"))
     ]
-    tuning, seeds, times = opts.number("tuning"), opts.number("seeds"), opts.number("times")
+    tuning = opts.number("tuning")
+    seeds = opts.number("seeds")
+    times = opts.number("times")
     _opacus()
     digits = data.digits()
     with warnings.catch_warnings():  # Opacus warns about its random source and about its own hooks.
@@ -118,7 +121,8 @@ def _accuracy(
         results = [trainer(digits, epsilon, best, seed) for seed in seeds]
         return fmean(results), f"{best}; standard error {pstdev(results) / sqrt(len(results)):.2f}"
 
-    (ours, our_setting), (theirs, their_setting) = measure(_train_ours), measure(_train_opacus)
+    (ours, our_setting) = measure(_train_ours)
+    (theirs, their_setting) = measure(_train_opacus)
     return Record.of(
         f"digits, linear, epsilon {epsilon:g} ({our_setting})",
         ours,
@@ -162,7 +166,8 @@ def _train_ours(digits: data.Dataset, epsilon: float, setting: Hyperparameters, 
 def _train_opacus(digits: data.Dataset, epsilon: float, setting: Hyperparameters, seed: int) -> float:
     torch.manual_seed(seed)
     x, y = _tensors(digits.train)
-    module, steps = models.logistic(x.shape[1:], 10), setting.epochs * setting.batches
+    module = models.logistic(x.shape[1:], 10)
+    steps = setting.epochs * setting.batches
     multiplier = _opacus_multiplier(epsilon, 1 / setting.batches, steps)
     _opacus_loop(module, x, y, 1 / setting.batches, multiplier, setting.lr, steps)()
     return _percent_correct(module, digits)
@@ -216,7 +221,8 @@ def _step(digits: data.Dataset, name: str, times: int) -> list[Record]:
     work = LocalWork(
         LocalSteps(_TIMED_BATCH, steps=_TIMED_STEPS), OptimizerSpec(), LOSSES["cross_entropy"], 0
     )
-    store, settings = data.PartyStore(x, y, [0], [len(x)]), DpSgd(1.0, 1.0, "poisson")
+    store = data.PartyStore(x, y, [0], [len(x)])
+    settings = DpSgd(1.0, 1.0, "poisson")
     executor = PrivateExecutor(model, store, work, LocalBuffers(model), settings, record)
     received, mechanism = model.values.clone(), GaussianMechanism(1.0, Event("sample", 1.0), record)
     subjects: list[Callable[[], object]] = [
@@ -227,7 +233,8 @@ def _step(digits: data.Dataset, name: str, times: int) -> list[Record]:
     ]
     seconds = interleave(*(partial(timed, subject) for subject in subjects), times=times, warmup=2)
     ours, theirs, our_noise, their_noise = (total / _TIMED_STEPS for total in seconds)
-    fields, case = {"n": model.n, "threads": torch.get_num_threads()}, f"{name}, batch {_TIMED_BATCH}"
+    fields = {"n": model.n, "threads": torch.get_num_threads()}
+    case = f"{name}, batch {_TIMED_BATCH}"
     return [
         Record.of(
             f"{case}: step without noise", ours - our_noise, "Opacus", theirs - their_noise, 1, **fields

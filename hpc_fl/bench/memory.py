@@ -31,7 +31,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
 
 def _many_parties(opts: BenchmarkOptions) -> Iterator[list[Record]]:
-    width, times = opts.number("width"), opts.number("times")
+    width = opts.number("width")
+    times = opts.number("times")
     cases = {
         f"{executor} (ranks: {count})": (executor, count)
         for executor in opts["executor"].split(",")
@@ -43,7 +44,8 @@ def _many_parties(opts: BenchmarkOptions) -> Iterator[list[Record]]:
             plain_peak = median(run_worker(plain, width) for _ in range(times))
             continue
         results = [run_worker(measure, executor, width, where=count) for _ in range(times)]
-        above, one = median(run["peak"] for run in results) - plain_peak, results[0]
+        above = median(run["peak"] for run in results) - plain_peak
+        one = results[0]
         title = f"FedAvg, {executor} ({one['executor']})" if executor == "auto" else f"FedAvg, {executor}"
         fields = {"n": one["n"], "ranks": count, "threads": one["threads"]}
         yield [Record.at_most(title, above / (4 * one["n"]), TARGET, "buffers", **fields)]
@@ -72,7 +74,8 @@ def measure(executor: str, width: int) -> dict[str, Any]:
         session = Session(config, transport, run_dir=folder / "run")
         session.federation.last = _ROUNDS
         session.run()
-        chosen, n = session.context.executor_choice.name, session.federation.model.n
+        chosen = session.context.executor_choice.name
+        n = session.federation.model.n
         return {
             "peak": max_over_ranks(transport, resident()["VmHWM"]),
             "n": n,

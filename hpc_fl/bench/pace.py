@@ -69,7 +69,8 @@ def _virtual(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     periods = f"simulate={{periods: {[1.0] * 9 + [float(SLOWEST)]}}}"
     settings = "parties=10", periods, f"stop.accuracy={float(opts['accuracy']) / 100}"
     for seed in track({f"one slow party, seed {seed}": seed for seed in runs.seeds}):
-        buffered, waiting = runs.run(seed, *settings, BUFFER), runs.run(seed, *settings)
+        buffered = runs.run(seed, *settings, BUFFER)
+        waiting = runs.run(seed, *settings)
         yield [
             Record.of(
                 f"virtual time to {opts['accuracy']}%, fedbuff, seed {seed}", buffered["seconds"][-1],
@@ -92,7 +93,8 @@ def _real(_: BenchmarkOptions) -> Iterator[list[Record]]:
 
 def _arrivals(_: BenchmarkOptions) -> Iterator[list[Record]]:
     """Time the arrival scheduler with a million parties, of which a thousand train concurrently."""
-    times, count = Durations((1.0,), 1, "exponential"), 20_000
+    times = Durations((1.0,), 1, "exponential")
+    count = 20_000
     pace = VirtualAsynchronous(range(MILLION), times, concurrency=1000, buffer=10, seed=0)
     began = time.perf_counter()
     pace.arrivals(count // 10 - 1)
@@ -135,7 +137,8 @@ def _overlap(opts: BenchmarkOptions) -> Iterator[list[Record]]:
             lab.run([*module_command(), "train", *words, "--run-dir", str(folder)], capture=True)
             records = read_jsonl(folder / "metrics.jsonl")[3:-1]
             results[overlap] = sum(record["round_seconds"] for record in records) / len(records)
-    case, plain = "a round with overlapped exchange", "no overlap"
+    case = "a round with overlapped exchange"
+    plain = "no overlap"
     yield [Record.of(case, results[True], plain, results[False], None, n=10_000_000, ranks=2, unit="s")]
 
 

@@ -28,13 +28,16 @@ _PER_PARTY: Final = 2
 _CODECS: Final = (None, "onebit")
 _STEPS: Final = 10
 """The steps of the smallest party in a round. Without gossip, each further party has half as many more."""
-_LR, _ROWS, _RATE = 0.003, 4, "1gbit"
+_LR = 0.003
+_ROWS = 4
+_RATE = "1gbit"
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of each case."""
     opts = BenchmarkOptions("parties", options)
-    cases, seeds = opts.names("case", dict.fromkeys([*_LOSS_CASES, "link"])), opts.numbers("seeds", 0)
+    cases = opts.names("case", dict.fromkeys([*_LOSS_CASES, "link"]))
+    seeds = opts.numbers("seeds", 0)
     if not seeds:
         raise ConfigError("seeds: got none, expected numbers such as 0,1,2")
     if "link" in cases and (reason := netns.unavailable_reason(_RATE)):
@@ -51,7 +54,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
             ]
             continue
         parties, target = _LOSS_CASES[case]
-        ranks, limit = parties * _PER_PARTY, TIME_LIMIT * 2 * len(seeds)
+        ranks = parties * _PER_PARTY
+        limit = TIME_LIMIT * 2 * len(seeds)
         pairs = run_worker(losses, source, case, opts.number("rounds"), seeds, where=ranks, timeout=limit)
         named = [(f"seed {seed}", pair, None) for seed, pair in zip(seeds, pairs, strict=True)]
         yield [
@@ -70,7 +74,8 @@ def losses(source: str, case: str, rounds: int, seeds: Sequence[int]) -> list[li
 
 def _train(run: Run, mesh: DeviceMesh, codec: str | None, *, gossips: bool) -> float:
     """Train for ``run.steps`` rounds. Each party has one stretch of the text, and so its own topics."""
-    text, party = text_of(run.source), mesh["across"].get_local_rank()
+    text = text_of(run.source)
+    party = mesh["across"].get_local_rank()
     steps = [_STEPS if gossips else _STEPS * (2 + one) // 2 for one in range(mesh["across"].size())]
     share = len(text.training_rows) // sum(steps)
     rows = text.training_rows[share * sum(steps[:party]) :][: share * steps[party]]
@@ -79,10 +84,8 @@ def _train(run: Run, mesh: DeviceMesh, codec: str | None, *, gossips: bool) -> f
     federation = FedAvg(
         model, mesh["across"], weight=len(rows), codec=codec, topology="ring" if gossips else None
     )
-    random, total = (
-        torch.Generator().manual_seed(run.seed * mesh.size() + mesh.get_rank()),
-        run.steps * steps[party],
-    )
+    random = torch.Generator().manual_seed(run.seed * mesh.size() + mesh.get_rank())
+    total = run.steps * steps[party]
     for done in range(total):
         optimizer.param_groups[0]["lr"] = run.lr * cosine(done, steps=total)
         _step(model, optimizer, rows[torch.randint(len(rows), (_ROWS,), generator=random)])

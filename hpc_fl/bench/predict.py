@@ -52,7 +52,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     places = _parse_points(opts["points"])
     if reason := netns.unavailable_reason(_FITTED_RATE):
         raise ConfigError(reason)
-    times, errors = opts.number("times"), list[float]()
+    times = opts.number("times")
+    errors = list[float]()
     machine = average_machines(
         [_fit(hosts) for hosts in track({f"fit on {hosts} hosts": hosts for hosts in _FITTED})]
     )

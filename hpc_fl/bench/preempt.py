@@ -45,7 +45,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     Preemption times are uniform within twice the time to the first round, so half of them hit the start-up.
     """
     opts = BenchmarkOptions("preempt", options)
-    times, ranks = opts.number("times"), opts.number("ranks")
+    times = opts.number("times")
+    ranks = opts.number("ranks")
     rng = random.Random(opts.number("seed", 0))
     with tempfile.TemporaryDirectory() as temporary:
         short, preempted, uninterrupted = (Path(temporary) / name for name in ("short", "disturbed", "calm"))

@@ -140,7 +140,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield two records for each case: the bound with the noise, and the bound without it."""
     opts = BenchmarkOptions("privacy_audit", options, case=",".join(CASES))
     for name in track({name: name for name in opts.names("case", CASES)}):
-        case, records = CASES[name], []
+        case = CASES[name]
+        records = []
         for noise in (True, False):
             bound, reported = audit(case, opts.number("seed", least=0), noise=noise)
             records.append(
@@ -176,7 +177,8 @@ def audit(case: AuditCase, seed: int, *, noise: bool = True) -> tuple[float, flo
     replaced = sampling == "shuffle" or config.cohort.name == "uniform"
     # An absent canary is replaced by its opposite, or removed by giving it a zero gradient.
     x = np.diag(np.where(present, 1, -1 if replaced else 0)).astype(np.float32)
-    y, groups = np.full(CANARIES, _TARGET, np.float32), np.arange(CANARIES) % config.parties
+    y = np.full(CANARIES, _TARGET, np.float32)
+    groups = np.arange(CANARIES) % config.parties
     dataset = from_arrays("canaries", x, y, np.zeros_like(x[:1]), y[:1], groups=groups)
 
     def train(transport: Transport) -> Tensor:

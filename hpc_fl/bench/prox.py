@@ -45,10 +45,12 @@ def data(alpha: float = 1.0, beta: float = 1.0, devices: int = 30, seed: int = 0
     sizes = rng.lognormal(4, 2, devices).astype(np.int64) + 50
     deviations = np.arange(1, FEATURES + 1) ** -0.6
     x, y = [], []
-    models, centres = rng.normal(0, alpha, devices), rng.normal(0, beta, devices)
+    models = rng.normal(0, alpha, devices)
+    centres = rng.normal(0, beta, devices)
     for size, model, centre in zip(sizes, models, centres, strict=True):
         features = rng.normal(centre, 1, FEATURES) + rng.normal(0, 1, (size, FEATURES)) * deviations
-        weights, bias = rng.normal(model, 1, (FEATURES, CLASSES)), rng.normal(model, 1, CLASSES)
+        weights = rng.normal(model, 1, (FEATURES, CLASSES))
+        bias = rng.normal(model, 1, CLASSES)
         x.append(features.astype(np.float32))
         y.append((features @ weights + bias).argmax(1))
     everything = np.concatenate(x), np.concatenate(y)
@@ -60,7 +62,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield, for each seed, FedProx's final loss, and the loss's spread with 90% stragglers."""
     opts = BenchmarkOptions("prox", options)
     runs = Runs(DIGITS, opts.number("rounds"), opts.number("ranks"), opts.numbers("seeds", 0))
-    prox, ten = f"strategy={{name: fedprox, mu: {opts['mu']}}}", "cohort={name: uniform, size: 10}"
+    prox = f"strategy={{name: fedprox, mu: {opts['mu']}}}"
+    ten = "cohort={name: uniform, size: 10}"
     # With 9 stragglers of 10, FedAvg drops them and FedProx uses their partial work.
     cases = {
         "all in time": ((ten,), (ten, prox)),

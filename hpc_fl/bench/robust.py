@@ -31,7 +31,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the accuracy of every aggregation rule, for each attack and each Dirichlet alpha."""
     opts = BenchmarkOptions("robust", options)
     runs = Runs(DIGITS, opts.number("rounds"), 1, opts.numbers("seeds", 0))
-    rules, attacks = opts.names("rule", RULES) or tuple(RULES), opts.names("lie", dict.fromkeys(ATTACKS))
+    rules = opts.names("rule", RULES) or tuple(RULES)
+    attacks = opts.names("lie", dict.fromkeys(ATTACKS))
     alphas = [float(alpha) for alpha in opts["alpha"].split(",")]
     clean = {alpha: _trained(runs, alpha, "mean") for alpha in alphas}
     cases = {

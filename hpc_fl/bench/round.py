@@ -121,7 +121,8 @@ def _compare_with_single_run(alone: Record, together: list[Record]) -> list[Reco
     more = {"n": alone.n, "ranks": alone.ranks, "threads": alone.threads}
     ours = max(record.seconds for record in together)
     plain = max(record.yardstick_seconds or 0.0 for record in together)
-    jobs, loop = len(together), alone.yardstick_seconds or 0.0
+    jobs = len(together)
+    loop = alone.yardstick_seconds or 0.0
     return [
         Record.of(f"{jobs} runs at once", ours, "one alone", alone.seconds, alone.bar, **more),
         Record.of(f"{jobs} plain torch loops at once", plain, "one alone", loop, None, **more),
@@ -177,7 +178,8 @@ class _RoundComparison:
     def __init__(self, shape: Shape, transport: Transport, executor: str, folder: Path) -> None:
         training = {**shape.config["training"], "executor": executor}
         config = make_config({**shape.config, "training": training})
-        self._shape, self._transport = shape, transport
+        self._shape = shape
+        self._transport = transport
         self._session = Session(config, transport, run_dir=folder)
         self._federation, store = self._session.federation, self._session.parties.store
         self._plain = PlainLoop(
@@ -225,7 +227,8 @@ class _RoundComparison:
         slowest = np.array([*seconds, self._session.context.ledger.total / self._federation.round])
         self._transport.allreduce(slowest, "max")
         ours, theirs, sent = map(float, slowest)
-        title, n = f"{name} ({self._session.context.executor_choice.name})", self._federation.model.n
+        title = f"{name} ({self._session.context.executor_choice.name})"
+        n = self._federation.model.n
         baseline = f"{self._shape.baseline}, {self._plain_threads} thr."
         fields = {"n": n, "ranks": self._transport.size, "threads": self._threads, "bytes": int(sent)}
         return Record.of(title, ours, baseline, theirs, self._shape.target, **fields)
@@ -233,7 +236,8 @@ class _RoundComparison:
 
 def measure(name: str, rounds: int, executor: str) -> dict[str, Any]:
     """Time a shape against the plain loop, and return the record as a dict. Every rank must call this."""
-    shape, few = SHAPES[name], max(1, rounds // 10)
+    shape = SHAPES[name]
+    few = max(1, rounds // 10)
     with worker() as (transport, folder):
         comparison = _RoundComparison(shape, transport, executor, folder / "run")
         comparison.tune_baseline_threads(torch.get_num_threads(), few)

@@ -25,7 +25,10 @@ from hpc_fl.privacy.secure_sum import SecureSum
 _DIGITS_N: Final = 22_602
 _IDS, _IDS_SECONDS = "intersection of ids", 180.0
 """The case's name, and its target for a million ids on each of two ranks."""
-_DENSE, _SECURE, _TOPK, _SPARSE = "dense", "secure", "topk 1%", "secure, 5%, 4 bits"
+_DENSE = "dense"
+_SECURE = "secure"
+_TOPK = "topk 1%"
+_SPARSE = "secure, 5%, 4 bits"
 _EIGHT_BITS: Final = "secure, 8 bits"
 _TARGETS: Final = {_SECURE: 1.2, _EIGHT_BITS: 0.6}
 """The largest acceptable ratios of secure aggregation's time to a plain dense allreduce's."""
@@ -122,7 +125,8 @@ def _encryption(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Compare homomorphic aggregation with masking, on 4 ranks in shared memory."""
     series = Series(_DIGITS_N, ENCRYPTED, times=opts.number("times"), warmup=1, cases=__name__)
     results = {timing.name: timing for timing in timings_of(series, 4)}
-    fields, masks = {"n": _DIGITS_N, "ranks": 4}, results[_SECURE]
+    fields = {"n": _DIGITS_N, "ranks": 4}
+    masks = results[_SECURE]
     for name in ENCRYPTED:
         one = results[name]
         yield [
@@ -140,7 +144,8 @@ def _ids(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 
 def _times(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Time dense and sparse secure aggregation on the virtual cluster."""
-    n, hosts = opts.numbers("n", 8)[0], opts.number("hosts", 2)
+    n = opts.numbers("n", 8)[0]
+    hosts = opts.number("hosts", 2)
     series = Series(
         n,
         tuple(name for name in CASES if name not in (*ENCRYPTED[1:], _IDS)),

@@ -50,9 +50,12 @@ def over_gpus(features: int) -> Iterator[list[Record]]:
 def _compare(
     features: int, device: str, parallel: dict[str, int], titles: tuple[str, str], target: float | None
 ) -> list[Record]:
-    n, peaks, errors = LAYERS * features * (features + 1), [], []
+    n = LAYERS * features * (features + 1)
+    peaks = []
+    errors = []
     for title, section in zip(titles, (parallel, {}), strict=True):
-        settings, ranks = settings_for(features, device, section), section.get("party_ranks", 1)
+        settings = settings_for(features, device, section)
+        ranks = section.get("party_ranks", 1)
         with TemporaryDirectory() as folder:
             measured = run_worker(measure, settings, folder, where=ranks)
         planned = run_worker(predict, settings)

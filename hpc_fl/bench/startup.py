@@ -25,7 +25,8 @@ _OURS: Final = tuple(module_command())
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the time to the first round, then the time of ``hpc-fl --help``."""
     opts = BenchmarkOptions("startup", options)
-    ranks, times = opts.number("ranks"), opts.number("times")
+    ranks = opts.number("ranks")
+    times = opts.number("times")
     cases: dict[str, Callable[[], Record]] = {
         "until first round": partial(_first_round, ranks, times),
         "hpc-fl --help": partial(_help, 3 * times),

@@ -40,7 +40,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     opts = BenchmarkOptions("strategies", options)
     names = dict.fromkeys(("fedavg", *opts.names("strategy", STRATEGIES)))
     runs = Runs(DIGITS, opts.number("rounds"), opts.number("ranks"), opts.numbers("seeds", 0))
-    goal, skews = f"stop.accuracy={float(opts['accuracy']) / 100}", opts["skew"].split(",")
+    goal = f"stop.accuracy={float(opts['accuracy']) / 100}"
+    skews = opts["skew"].split(",")
     results: dict[str, dict[str, list[dict[str, Any]]]] = {skew: {} for skew in skews}
     for skew, name in track({f"{name}, Dirichlet({skew})": (skew, name) for skew in skews for name in names}):
         settings = (*TRAINING, goal, f"partition.alpha={skew}", f"strategy={STRATEGIES[name]}")

@@ -87,7 +87,8 @@ def _compare(shape: str, suffix: str, percent: int) -> list[Record]:
             for number, size in enumerate((40, small, GROWTH * small))
         )
         (before, held), (seconds, peak) = (run_worker(measure, first, path) for path in paths)
-    case, baseline = f"{suffix}, {GROWTH * small:,} {unit}", f"{small:,}"
+    case = f"{suffix}, {GROWTH * small:,} {unit}"
+    baseline = f"{small:,}"
     return [
         Record.of(f"time, {case}", seconds, baseline, before, TARGET),
         Record.of(f"memory, {case}", peak, baseline, held, TARGET, unit="MB"),
@@ -97,7 +98,8 @@ def _compare(shape: str, suffix: str, percent: int) -> list[Record]:
 def measure(warm_up: str, path: str) -> tuple[float, float]:
     """Return the processor seconds and the growth of the peak memory in MB of reading ``path``."""
     _read(warm_up)
-    before, start = resident()["VmHWM"], time.process_time()
+    before = resident()["VmHWM"]
+    start = time.process_time()
     _read(path)
     # A small table may fit into memory that the warm-up has freed, so growth counts from 10 MB.
     return time.process_time() - start, max(10.0, (resident()["VmHWM"] - before) / 1e6)

@@ -66,7 +66,8 @@ class ModelIdentity:
     @classmethod
     def of(cls, model: FlatModel, party: Transport | None) -> Self:
         """Describe a model, which reads its frozen weights once. All ranks of ``party`` must call this."""
-        saved, buffers = model.state_dict().keys(), dict(model.module.named_buffers())
+        saved = model.state_dict().keys()
+        buffers = dict(model.module.named_buffers())
         plain_saved = set(map(_plain, saved))
         frozen = {
             _plain(name): _digest(tensor, is_buffer=name in buffers)
@@ -75,7 +76,8 @@ class ModelIdentity:
         }
         trained = {one.name: list(one.shape) for one in (*model.segments, *model.buffer_segments)}
         for of_rank in [] if party is None else allgather_json(party, (trained, frozen)):
-            trained, frozen = trained | of_rank[0], frozen | of_rank[1]
+            trained = trained | of_rank[0]
+            frozen = frozen | of_rank[1]
         in_order = {_plain(name): trained[name] for name in named_tensors(model.module) if name in trained}
         return cls(in_order, dict(sorted(frozen.items())), frozenset(frozen) & set(map(_plain, buffers)))
 
@@ -91,7 +93,8 @@ class ModelIdentity:
 
     def meta(self) -> dict[str, Any]:
         """Return the entry of a checkpoint's metadata."""
-        trained, buffers = list(self.trained.items()), sorted(self.buffers)
+        trained = list(self.trained.items())
+        buffers = sorted(self.buffers)
         return {_KEY: {"trained": trained, "frozen": self.frozen, "buffers": buffers}}
 
 
@@ -102,10 +105,13 @@ class StoredFrozen:
     """
 
     def __init__(self, root: Path, meta: Mapping[str, Any]) -> None:
-        store, files, round_ = CheckpointStore(root), sorted(root.glob("frozen-*.safetensors")), 0
+        store = CheckpointStore(root)
+        files = sorted(root.glob("frozen-*.safetensors"))
+        round_ = 0
         for round_ in reversed(store.rounds()):
             if (file := store.model_file(round_)) is not None:
-                files, meta = [*files, file], meta or read_manifest(file.parent).meta
+                files = [*files, file]
+                meta = meta or read_manifest(file.parent).meta
                 break
         # Up to format 6 there are no digests, and the model file says which values the run had.
         self._digests = _stored_identity(meta[_KEY], round_).frozen if _KEY in meta else None
@@ -118,7 +124,8 @@ class StoredFrozen:
 
     def replacement(self, name: str, key: str, present: Tensor, *, is_buffer: bool) -> Tensor | None:
         """Return the tensor ``name``, stored under ``key``, if it differs from the ``present`` one."""
-        stored, digest = self._tensors.get(_plain(key), []), partial(_digest, is_buffer=is_buffer)
+        stored = self._tensors.get(_plain(key), [])
+        digest = partial(_digest, is_buffer=is_buffer)
         if not (
             stored := [one for one in stored if (one.shape, one.dtype) == (present.shape, present.dtype)]
         ):
@@ -152,7 +159,8 @@ def require_same_model(
     problem = "; ".join(differences)
     if not (found := all_problems(declare(world, CHECKPOINTS), problem, "the model differs")):
         return
-    problem, advice = problem or found, ""
+    problem = problem or found
+    advice = ""
     if problem.startswith(_OTHER_VALUES):
         is_left_out = FROZEN in snapshot.meta and snapshot.meta[FROZEN]["file"] is None
         advice = (

@@ -30,7 +30,8 @@ def _quantize_rows(name: str, tensor: Tensor, first: int, last: int) -> dict[str
 def _read(name: str, tensor: Tensor, key: str, like: Tensor, start: int, stop: int) -> Tensor:
     """Return the elements ``start:stop`` of the output ``key``, whose rows are like the row ``like``."""
     width = like.numel()
-    first, last = start // width, -(-stop // width)
+    first = start // width
+    last = -(-stop // width)
     step = max(1, CHUNK * len(tensor) // tensor.numel())
     # Keeping each block's small result would fragment the heap until it is as large as the tensor.
     rows = like.new_empty((last - first, *like.shape[1:]))

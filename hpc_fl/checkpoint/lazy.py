@@ -117,7 +117,8 @@ def concatenated(
         parts = []
         while start < stop:
             index = bisect_right(offsets, start) - 1
-            end, shift = min(stop, offsets[index + 1]), ranges[index].start - offsets[index]
+            end = min(stop, offsets[index + 1])
+            shift = ranges[index].start - offsets[index]
             parts.append(read_range(ranges[index].tensor, start + shift, end + shift))
             start = end
         return _join(parts).to(result_type)

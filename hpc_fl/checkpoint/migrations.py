@@ -88,7 +88,8 @@ class From1(Migration):
         old_shape = snapshot.tensors["params"].shape
         if old_shape.numel() == n_parameters:
             return
-        local, constant = model.local_state(), model.frozen()
+        local = model.local_state()
+        constant = model.frozen()
         averaged = {segment.name for segment in model.buffer_segments}
         buffer_sizes = {
             name: buffer.numel()

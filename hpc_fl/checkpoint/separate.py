@@ -94,7 +94,8 @@ class SeparateStores:
     """
 
     def __init__(self, store: CheckpointStore, near: Transport) -> None:
-        self._store, self._near = store, declare(near, CHECKPOINTS)
+        self._store = store
+        self._near = declare(near, CHECKPOINTS)
 
     def neighbours(self, transport: Transport) -> list[int]:
         """Return the ranks of `transport` that share this rank's folder. Every rank must call this."""
@@ -130,7 +131,8 @@ class SeparateStores:
         rounds = on_every(transport, self._store.rounds)
         if not any(rounds):
             return None
-        common, problems = set.intersection(*map(set, rounds)), []
+        common = set.intersection(*map(set, rounds))
+        problems = []
         if not common:
             problems = [f"rank {rank} has rounds {found or 'none'}" for rank, found in enumerate(rounds)]
         for round in sorted(common, reverse=True):
@@ -151,7 +153,9 @@ class SeparateStores:
         self, transport: Transport, party_ids: Sequence[int], round: int, lazy: bool
     ) -> tuple[Snapshot | None, str]:
         """Return one round's snapshot, and a description of any site's problem with it ("" if none)."""
-        snapshot, checksum, problem = None, 0, ""
+        snapshot = None
+        checksum = 0
+        problem = ""
         try:
             snapshot = self._store.read(self._near, party_ids, round=round, lazy=lazy)
             checksum = 0 if snapshot is None else _checksum(snapshot.tensors)

@@ -102,7 +102,8 @@ class CheckpointStore:
     def __init__(self, root: Path, keep: int = 3, *, warn: Callable[[str], None] | None = None) -> None:
         if keep < 1:
             raise ConfigError(f"keep = {keep}: expected at least 1 checkpoint to keep")
-        self.root, self.keep = root.absolute(), keep
+        self.root = root.absolute()
+        self.keep = keep
         self._warn = warn or partial(warnings.warn, category=RuntimeWarning, stacklevel=2)
 
     def rounds(self) -> list[int]:
@@ -133,7 +134,8 @@ class CheckpointStore:
         Raises:
             CheckpointError: On every rank, if any fails. Earlier checkpoints stay intact.
         """
-        transport, present = declare(transport, CHECKPOINTS), {snapshot.round}
+        transport = declare(transport, CHECKPOINTS)
+        present = {snapshot.round}
 
         def begin() -> str:
             temporary = layout.begin(self.root, snapshot.round)
@@ -265,7 +267,8 @@ class CheckpointStore:
         """Load the first of `folders` that is intact on every rank."""
         refused: list[str] = []
         for folder in folders:
-            snapshot, problem = None, ""
+            snapshot = None
+            problem = ""
             try:
                 snapshot = load(folder)
             except (DamagedError, OSError) as error:

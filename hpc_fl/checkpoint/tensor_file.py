@@ -55,7 +55,8 @@ class _OpenFile:
 
     def verify(self, record: FileRecord) -> None:
         """Raise DamagedError unless the file has the size and the SHA-256 of ``record``."""
-        name, size = self._path.name, self._opened.st_size
+        name = self._path.name
+        size = self._opened.st_size
         if size != record.size:
             raise DamagedError(f"{name} has {size} bytes instead of {record.size}")
         self.file.seek(0)
@@ -82,10 +83,12 @@ class _OpenFile:
     def read(self, entry: _Entry, start: int, stop: int) -> Tensor:
         """Return the elements ``start:stop`` of a tensor, provided that the file is as it was when opened."""
         values = torch.empty(stop - start, dtype=entry.dtype, device="cpu")
-        rest, position = as_bytes(values).numpy().data, entry.offset + start * entry.dtype.itemsize
+        rest = as_bytes(values).numpy().data
+        position = entry.offset + start * entry.dtype.itemsize
         try:
             while rest and (count := os.preadv(self.file.fileno(), [rest], position)):
-                rest, position = rest[count:], position + count
+                rest = rest[count:]
+                position = position + count
             now = os.fstat(self.file.fileno())
         except OSError as error:
             raise DamagedError(f"{self._path} can no longer be read ({error.strerror})") from error

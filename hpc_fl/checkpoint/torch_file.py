@@ -20,7 +20,9 @@ from hpc_fl.checkpoint.lazy import byte_chunks
 _LOCAL_HEADER: Final = struct.Struct("<26xHH")
 _DIRECTORY_HEADER: Final = struct.Struct("<28xHHH12x")
 # The position of the checksum in each structure.
-_LOCAL_CRC, _DIRECTORY_CRC, _DESCRIPTOR_CRC = 14, 16, 4
+_LOCAL_CRC = 14
+_DIRECTORY_CRC = 16
+_DESCRIPTOR_CRC = 4
 _HAS_DESCRIPTOR: Final = 0x8
 
 
@@ -33,7 +35,8 @@ def write_torch_file(path: Path, tensors: Mapping[str, Tensor]) -> None:
         with torch.serialization.skip_data():
             torch.save(blanks, file)
         with ZipFile(file) as archive:
-            members, position = archive.infolist(), archive.start_dir
+            members = archive.infolist()
+            position = archive.start_dir
         for member in members:
             if (tensor := records.pop(member.filename.partition("/")[2], None)) is not None:
                 checksum = _fill(file, member, tensor)

@@ -169,12 +169,17 @@ class _Watch:
         workers: Supervisor,
         signals: Sequence[signal.Signals],
     ) -> None:
-        self._job, self._coordinator, self._workers, self._signals = job, coordinator, workers, signals
-        self._began, self._unreachable = time.monotonic(), 0
+        self._job = job
+        self._coordinator = coordinator
+        self._workers = workers
+        self._signals = signals
+        self._began = time.monotonic()
+        self._unreachable = 0
 
     def run(self) -> int:
         """Report exits and signals to the coordinator until the job is over, and return its exit code."""
-        coordinator, unreported = self._coordinator, dict[int, int]()
+        coordinator = self._coordinator
+        unreported = dict[int, int]()
         while (interrupted := self._interrupted()) is None:
             if self._job.script and not coordinator.contacted:
                 unreported.update(self._exits())
@@ -235,7 +240,8 @@ class _Watch:
 
     def _finish(self, code: int) -> int:
         """Wait for the workers that took part until the end. They still write results, and may fail at it."""
-        began, present = time.monotonic(), self._coordinator.present
+        began = time.monotonic()
+        present = self._coordinator.present
         self._workers.send(signal.SIGCONT)  # One may have been stopped too late to be noticed.
         while any(time.monotonic() - began < self._patience(slot, code) for slot in self._workers.running):
             if (interrupted := self._interrupted()) is not None:

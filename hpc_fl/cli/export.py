@@ -53,7 +53,8 @@ def export(
     )
     from hpc_fl.engine.rundir import RunDir
 
-    run, checkpoint = RunDir(run_dir), find_checkpoint(run_dir, round_)
+    run = RunDir(run_dir)
+    checkpoint = find_checkpoint(run_dir, round_)
     kind = kind or _FORMATS.get("" if output is None else output.suffix, "safetensors")
     lazy = kind != "csv"
     if kind not in _FORMATS.values():
@@ -61,7 +62,8 @@ def export(
     if small and not lazy:
         raise ConfigError("--small quantises weights, and --format csv writes coefficients; remove --small")
     if party is None:
-        found, name = read_model(checkpoint, lazy=lazy), checkpoint.name
+        found = read_model(checkpoint, lazy=lazy)
+        name = checkpoint.name
         if found == {}:
             raise ConfigError(
                 f"{run_dir}: no site has the whole model; use --party NAME for this site's layers"
@@ -71,7 +73,8 @@ def export(
         state = read_party(checkpoint, party, lazy=lazy)
         name = f"{checkpoint.name}-{party.replace('/', '-')}"
     if small:
-        state, name = quantize_lazily(state), f"{name}-small"
+        state = quantize_lazily(state)
+        name = f"{name}-small"
     output = output or run.output(f"{name}.{kind}")
     if kind == "csv":
         from hpc_fl.sites.export.coefficients import write_coefficients
@@ -147,8 +150,10 @@ def _rebuild_state_dict(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
             f"{run.path}: this older checkpoint has no state dict, and the run was given its own "
             f"{' and '.join(given)} from Python: resume it there with hpc_fl.train(..., resume=True)"
         )
-    config, transport = run.kept_config(), solo()
-    dataset, device = assemble.make_dataset(config), assemble.pick_device("cpu", 0)
+    config = run.kept_config()
+    transport = solo()
+    dataset = assemble.make_dataset(config)
+    device = assemble.pick_device("cpu", 0)
     model, _ = assemble.make_model(config, dataset, transport, device, None)
     round_ = int(checkpoint.name.removeprefix("round-"))
     snapshot = CheckpointStore(run.checkpoints).read(transport, range(config.parties), round=round_)

@@ -74,7 +74,8 @@ def lead(
     if run_dir is None and (earlier := unfinished_run(config)):
         command = shlex.join(["hpc-fl", *sys.argv[1:], "--resume", "--run-dir", str(earlier.path)])
         typer.echo(f"starting a new run, but {earlier.path} is unfinished. To resume that instead: {command}")
-    folder, signals = run_dir or new_folder(config).path, StopSignals()
+    folder = run_dir or new_folder(config).path
+    signals = StopSignals()
     fewest = max(2 if config.exchange.secure is None else _MIN_SECURE_SITES, sites_needed())
     hub = LeadHub(
         address,

@@ -104,7 +104,8 @@ def predict(
     size = None if parameters is None else int(parameters)
     read = ASSUMED if machine is None else Machine.load(machine)
     read = read.model_copy(update={"kernels": ASSUMED.kernels | read.kernels})  # Fill in missing codecs.
-    known, console = read.with_link(gbit, latency_us, step_seconds), wide_terminal()
+    known = read.with_link(gbit, latency_us, step_seconds)
+    console = wide_terminal()
     for part in answer(
         load(settings), known, ranks, nodes, parameters=size, simulated=simulate, plot=plot, buckets=buckets
     ):

@@ -68,11 +68,14 @@ def epsilon(
         rate, per_round = _dp_sgd_round(sampling or "shuffle", samples, batch_size, epochs or 1, steps)
         replaces = sampling != "poisson"
         # Replacing a sample moves the sum by twice the norm, which is as if the noise were halved.
-        sensitivity, count = 2 if replaces else 1, rounds * per_round
+        sensitivity = 2 if replaces else 1
+        count = rounds * per_round
         release = _release((noise or 1.0) / sensitivity, rate, fixed=False)
         relation = f"one sample {RELATIONS['replace_one' if replaces else 'add_or_remove']}"
     else:
-        sensitivity, count, release = 1, rounds, _release(noise or 1.0, _probability(sampling), fixed)
+        sensitivity = 1
+        count = rounds
+        release = _release(noise or 1.0, _probability(sampling), fixed)
         relation = f"one party {RELATIONS[release.relation]}"
     if wanted is not None:
         found = sensitivity * noise_for(release, wanted, count, delta)

@@ -85,7 +85,8 @@ def train_over(
         from hpc_fl.privacy.opened import RepeatedSumError
         from hpc_fl.sites.tls.transport import transport_of
 
-    result, needed = None, 0
+    result = None
+    needed = 0
     try:
         transport = transport_of(hub)
         result = train(

@@ -157,7 +157,8 @@ def plan(
     from hpc_fl.parallel import display
     from hpc_fl.parallel.split import host_memory_warning
 
-    memory, console = MemoryPlan(load(settings), ranks), terminal(highlight=False)
+    memory = MemoryPlan(load(settings), ranks)
+    console = terminal(highlight=False)
     if memory.fallback is not None:
         typer.echo(f"warning: {host_memory_warning(memory.fallback)}", err=True)
     console.print(memory.buffer_table())
@@ -171,12 +172,14 @@ def plan(
             raise
         typer.echo(f"warning: on this machine, {error}", err=True)
     if memory.is_split:
-        stages, options = memory.stages, memory.stages.options
+        stages = memory.stages
+        options = memory.stages.options
         if warning := unsharded_warning(stages):
             typer.echo(warning, err=True)
         typer.echo(f"\n{options.stages} stages, {options.microbatches} micro-batches, {options.schedule}\n")
         console.print(display.table(stages))
-        step, advice = display.planned(stages), display.advice(stages, memory.unsplit_seconds())
+        step = display.planned(stages)
+        advice = display.advice(stages, memory.unsplit_seconds())
         for line in ("", *display.layers(stages), "", *display.lines(step), "", advice):
             typer.echo(line)
 

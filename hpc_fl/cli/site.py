@@ -48,7 +48,8 @@ def site(
     # Whatever can fail without the lead fails before the other sites wait for this one.
     require_packages()
     settings = SiteSettings.parse(name or key.stem, data, own or [])
-    config, conditions = settings.start_config(), None if policy is None else load_policy(policy)
+    config = settings.start_config()
+    conditions = None if policy is None else load_policy(policy)
     if data is not None:
         matching_files(data, None)
         for conflict in forbidden_files({"data.train": data}, conditions.files if conditions else None):

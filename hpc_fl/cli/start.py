@@ -77,7 +77,8 @@ def train(
     Exit codes: 0 done, 1 failed, 2 invalid input (nothing was started), 75 stopped after a checkpoint, by a
     signal or for lack of workers (run again with --resume), 128 + N ended by signal N.
     """
-    layout, words = Layout(ranks, hosts, hostfile, spares, backend, export(exports or ())), settings or []
+    layout = Layout(ranks, hosts, hostfile, spares, backend, export(exports or ()))
+    words = settings or []
     if join is not None:
         others = {**layout.options, "--resume": resume, "--no-ulfm": no_ulfm, "--array": array}
         reject(others, "--join adds one worker to a running job; remove this option")
@@ -221,12 +222,16 @@ def _over_store(request: _Request, layout: Layout) -> int:
     from hpc_fl.cli.coordinate import StoreJob, run_job
     from hpc_fl.engine.rundir import resume_command, started_since
 
-    config, places = request.config, layout.places()
-    ranks, rules, interface = len(places) - layout.spares, config.elastic.rules(), config.comm.interface
+    config = request.config
+    places = layout.places()
+    ranks = len(places) - layout.spares
+    rules = config.elastic.rules()
+    interface = config.comm.interface
     job = StoreJob(request.program(), places, ranks, rules, interface, variables=layout.variables())
     if request.dry_run:
         return request.show(job.describe())
-    began, words = time.time(), [*layout.words(), *request.lasting_options()]
+    began = time.time()
+    words = [*layout.words(), *request.lasting_options()]
     code = run_job(job)
     if code not in (EXIT_OK, EXIT_CONFIG) and (folder := started_since(config, request.run_dir, began)):
         typer.echo(f"hpc-fl: to resume: {resume_command(folder, words)}", err=True)
@@ -238,7 +243,9 @@ def _under_mpirun(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
     from hpc_fl.comm.launch import mpirun
     from hpc_fl.engine.rundir import resume_command, resume_hint, started_since
 
-    config, elastic, options = request.config, request.config.elastic.enabled, layout.mpirun_hosts()
+    config = request.config
+    elastic = request.config.elastic.enabled
+    options = layout.mpirun_hosts()
     # cohort.first counts arrivals in an MPI window, which Open MPI warns may hang after a rank dies.
     supports_ulfm = config.comm.transport in runtime.FAULT_TOLERANT_TRANSPORTS and config.cohort.first is None
     ulfm = elastic or (None if supports_ulfm and not no_ulfm and not options else False)
@@ -248,7 +255,8 @@ def _under_mpirun(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
         command = mpirun.mpirun_command(layout.ranks, request.program(), ulfm=ulfm, options=options)
         return request.show(shlex.join(command))
     runtime.check_installed(config.comm.transport)
-    began, words = time.time(), [*layout.words(), *request.lasting_options()]
+    began = time.time()
+    words = [*layout.words(), *request.lasting_options()]
     code = mpirun.launch(layout.ranks, request.program(), ulfm=ulfm, options=options, survives=elastic)
     if code == EXIT_RESUME and (folder := started_since(config, request.run_dir, began)):
         typer.echo(f"hpc-fl: to resume: {resume_command(folder, words)}", err=True)

@@ -42,7 +42,8 @@ def load_runs(
     """Return each run's configuration by the name of its folder. Raises ConfigError for a bad one."""
     if resume and folder is None:
         raise ConfigError("--resume: give the sweep's folder with --run-dir")
-    runs, has_file = {}, split_settings(list(settings))[0] is not None
+    runs = {}
+    has_file = split_settings(list(settings))[0] is not None
     for task in sweep.tasks:
         stored = [str(folder / task.name / SETTINGS)] if folder and resume and not has_file else []
         if stored and not Path(stored[0]).exists():
@@ -94,8 +95,10 @@ def run_sweep(
                 run = waiting.popleft()
                 running[run] = _start(run, options, threads)
             time.sleep(0.05)
-            new, is_due = signals[forwarded:], time.monotonic() - shown > _PROGRESS_SECONDS
-            forwarded, shown = forwarded + len(new), time.monotonic() if is_due else shown
+            new = signals[forwarded:]
+            is_due = time.monotonic() - shown > _PROGRESS_SECONDS
+            forwarded = forwarded + len(new)
+            shown = time.monotonic() if is_due else shown
             for run, process in list(running.items()):
                 for signum in new:
                     process.send_signal(signum)
@@ -114,7 +117,8 @@ def run_sweep(
 
 def _submit(run: Path, config: Config) -> bool:
     """Write a run's settings, and return whether the run has work left."""
-    file, text = run / SETTINGS, dump_settings(config)
+    file = run / SETTINGS
+    text = dump_settings(config)
     try:
         run.mkdir(parents=True, exist_ok=True)
         if not file.exists() or file.read_text() != text:

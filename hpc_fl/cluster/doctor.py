@@ -96,7 +96,8 @@ def _mpirun() -> Iterator[Finding]:
 
 
 def _cores() -> Iterator[Finding]:
-    launch, cores = launched(), available_cores()
+    launch = launched()
+    cores = available_cores()
     started = (
         f"started by {launch.by} as rank {launch.rank} of {launch.size}" if launch else "not under a launcher"
     )
@@ -160,9 +161,11 @@ def _gpu_kernels() -> Iterator[Finding]:
     from hpc_fl.compression import OneBit, TopK
     from hpc_fl.compression.backends.cupy_launcher import INSTALL, why_no_cupy
 
-    topic, x = "GPU kernels", torch.arange(1000.0).sin()
+    topic = "GPU kernels"
+    x = torch.arange(1000.0).sin()
     for index, codec in product(range(torch.cuda.device_count()), (TopK(ratio=0.1), OneBit())):
-        case, expected = f"{codec.name} on cuda:{index}", torch.empty_like(x)
+        case = f"{codec.name} on cuda:{index}"
+        expected = torch.empty_like(x)
         codec.decode(codec.encode(x), expected)
         try:
             found = x.cuda(index)

@@ -100,7 +100,8 @@ def handshake(
     except TransportTimeout as error:
         raise name_absent_ranks(transport, error) from error
     records = struct.unpack("<" + "Qd" * transport.size, everyone.data)
-    digests, numbers = set(records[::2]), records[1::2]
+    digests = set(records[::2])
+    numbers = records[1::2]
     marks = frozenset(theirs % (1 << _MARK_BITS) for theirs in digests)
     if all(theirs >> _MARK_BITS == digest >> _MARK_BITS for theirs in digests):
         return Agreement(numbers, (note,) * transport.size, marks=marks)

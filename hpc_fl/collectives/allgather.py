@@ -46,7 +46,8 @@ class Allgather:
     name = "allgather"
 
     def __init__(self, transport: Transport, ledger: Ledger) -> None:
-        self._transport, self._ledger = transport, ledger
+        self._transport = transport
+        self._ledger = ledger
 
     def start(self, message: bytes | bytearray, payload_bytes: int) -> Gathering:
         """Start the allgather, blocking only to exchange the message lengths. Every rank must call this.
@@ -58,7 +59,8 @@ class Allgather:
         Returns:
             A handle whose ``messages`` are complete after ``wait()``.
         """
-        transport, mine = self._transport, np.frombuffer(message, np.uint8)
+        transport = self._transport
+        mine = np.frombuffer(message, np.uint8)
         lengths = np.zeros(transport.size, np.int64)
         transport.allgather(np.array([len(mine)], np.int64), lengths)
         messages = [np.empty(length, np.uint8) for length in lengths.tolist()]

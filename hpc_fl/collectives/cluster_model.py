@@ -120,7 +120,8 @@ def _pairs(world: ClusterModel) -> Link:
 
 def _mixed(world: ClusterModel, far: float) -> Link:
     """Return a rank's effective link when the fraction ``far`` of all bytes goes to other nodes."""
-    near, far = world.near or world.link, min(1.0, max(0.0, far))
+    near = world.near or world.link
+    far = min(1.0, max(0.0, far))
     seconds = far * world.per_node / world.link.bandwidth + (1 - far) / near.bandwidth
     latency = far * world.link.latency + (1 - far) * near.latency
     return Link(latency, 1 / seconds if seconds else math.inf)

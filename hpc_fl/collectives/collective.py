@@ -74,7 +74,8 @@ class Running(Generic[T]):
     """The handle of a collective that runs in a background thread."""
 
     def __init__(self, future: Future[T], what: str) -> None:
-        self._future, self._what = future, what
+        self._future = future
+        self._what = what
 
     def wait(self, timeout: float | None = None) -> T:
         """Block until the collective completes, and return its result or raise its exception.

@@ -165,7 +165,8 @@ class Compressed(Reduction):
 
     def deliver(self, buffer: Tensor) -> None:
         """Complete a ``deferred`` call on ``buffer``, unless it has been rolled back. Nothing is sent."""
-        writes, self._writes = self._writes, []
+        writes = self._writes
+        self._writes = []
         for write in writes:
             with on_device(buffer):
                 write()
@@ -260,14 +261,16 @@ class Compressed(Reduction):
         residual = copy(self._residual)
 
         def roll_back() -> None:
-            self._residual, self._writes = residual, []
+            self._residual = residual
+            self._writes = []
 
         return roll_back
 
     @contextmanager
     def rolled_back(self, roll_back: Callable[[], None]) -> Iterator[None]:
         """Give :meth:`state` the values of a :meth:`savepoint`, while the call after it is between phases."""
-        roll_forward, attributes = self.savepoint(), [(one, dict(vars(one))) for one in self._levels()]
+        roll_forward = self.savepoint()
+        attributes = [(one, dict(vars(one))) for one in self._levels()]
         roll_back()
         try:
             yield

@@ -87,7 +87,8 @@ class Summed(Compressed):
         reduced = super()._call(buffer, weight, number, note)
         # Only the first call decides, so calls of varying sizes waste one message at most.
         if self._may_shorten and 0 < len(buffer) <= SHORT and not any(reduced.notes):
-            ranks, signature = self._transport, self._signature_of(buffer)
+            ranks = self._transport
+            signature = self._signature_of(buffer)
             self._short = ShortMean(
                 ranks,
                 self.ledger,
@@ -102,7 +103,8 @@ class Summed(Compressed):
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         if self.codec.half_format and self.dense is None and self._plan(x, call).rows:
             return (yield from self._reduce_halves_in_rows(x, call))
-        rank, shared = self._transport.rank, self._shared_mean(x)
+        rank = self._transport.rank
+        shared = self._shared_mean(x)
         if shared is None:
             left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x))
         elif not (left_out := self._reduce_shared(shared, x, call)):
@@ -114,7 +116,8 @@ class Summed(Compressed):
         return plan_reduction(self.codec, x.numel(), Network.of(self._transport, call.placement), "halves")
 
     def _reduce_halves_in_rows(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
-        link, takes_part = RowLink(self._transport, self.ledger, call), call.weights[self._transport.rank] > 0
+        link = RowLink(self._transport, self.ledger, call)
+        takes_part = call.weights[self._transport.rank] > 0
         left_out = self._not_finite(not takes_part or all_finite(x)) if call.checks is None else ()
         if takes_part and call.checks is not None:
             call.checks.flags.append(not_finite(x))
@@ -179,7 +182,8 @@ class Linear(Summed):
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         rank = self._transport.rank
         takes_part = call.weights[rank] > 0
-        codec, payload = self.codec.at(call.number, 0), None
+        codec = self.codec.at(call.number, 0)
+        payload = None
         if takes_part:
             with suppress(NotFiniteError):
                 payload = self._encode(codec, x, Piece(0, x.numel()))

@@ -111,7 +111,8 @@ def choose_codec(world: ClusterModel, n: int, shapes: Shapes = (), *, per_step: 
 
 
 def _why(world: ClusterModel, best: Forecast, found: Sequence[Forecast]) -> str:
-    dense, speed = found[0], f"{_gbit(world.link.bandwidth)} Gbit/s"
+    dense = found[0]
+    speed = f"{_gbit(world.link.bandwidth)} Gbit/s"
     if world.ranks == 1:
         return "dense: one rank has nobody to send to"
     if best is not dense:

@@ -27,7 +27,9 @@ from hpc_fl.compression import Codec, LowRank, OneBit
 
 def dense_work(world: ClusterModel, n: int) -> Work:
     """Return the work of the fastest float32 allreduce: ring, recursive doubling or two-level."""
-    ranks, nodes, steps = world.ranks, world.nodes, _steps(world)
+    ranks = world.ranks
+    nodes = world.nodes
+    steps = _steps(world)
     add_seconds = world.kernels["identity"].decode * n
     algorithms = [
         Work(2 * (ranks - 1), dense_bytes(n, ranks), add_seconds * (1 - 1 / ranks), "ring"),
@@ -62,7 +64,8 @@ def _halves(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
 
 
 def _sharded(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
-    codec, n = plan.codec, plan.n
+    codec = plan.codec
+    n = plan.n
     width = max(8, -(-n // (8 * world.ranks)) * 8)
     owners = -(-n // width)  # fewer than ranks where n is small
     messages = owners - 1 + world.ranks - 1
@@ -79,10 +82,14 @@ def _sharded(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
 def _sparse(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
     """Return the work of the planned scheme, for uniformly random indices."""
     assert plan.sizes is not None
-    sizes, ranks, steps = plan.sizes, world.ranks, _steps(world)
-    n, k = sizes.n, sizes.k
+    sizes = plan.sizes
+    ranks = world.ranks
+    steps = _steps(world)
+    n = sizes.n
+    k = sizes.k
     alone = replace(sizes, per_node=1)  # The link of a rank that is alone on its node has all its bytes.
-    own, others = kernel.encode * n + _pass_seconds(world, n), ranks - 1
+    own = kernel.encode * n + _pass_seconds(world, n)
+    others = ranks - 1
     if plan.scheme == BOUNDED:
         return Work(1 + steps, alone.link_bytes(BOUNDED), own + (1 + KEPT) * kernel.decode * n)
 
@@ -109,20 +116,23 @@ def _sparse(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
 
 
 def _linear(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
-    codec, n = plan.codec, plan.n
+    codec = plan.codec
+    n = plan.n
     sums = dense_work(world, codec.nbytes(n) // 4)
     computing = sums.computing + (kernel.encode + kernel.decode) * n + _pass_seconds(world, n)
     return replace(sums, computing=computing)
 
 
 def _lowrank(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
-    codec, n = cast(LowRank, plan.codec), plan.n
+    codec = cast(LowRank, plan.codec)
+    n = plan.n
     computing = (kernel.encode + kernel.decode) * n
     return Work(4 * (world.ranks - 1), lowrank_bytes(codec, n, world.ranks), computing, "ring")
 
 
 def _allgather(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
-    codec, n = plan.codec, plan.n
+    codec = plan.codec
+    n = plan.n
     others = world.ranks - 1
     return Work(
         1, others * codec.nbytes(n), (kernel.encode + world.ranks * kernel.decode) * n, handled=others

@@ -60,7 +60,9 @@ class Node:
 
     def gather(self, array: Floats, slices: Sequence[slice]) -> None:
         """Reduce-scatter in place: sum each slice on its owner, and leave a rank's other slices unchanged."""
-        transport, mine, counts = self._transport, self._own(array, slices), self._counts(slices)
+        transport = self._transport
+        mine = self._own(array, slices)
+        counts = self._counts(slices)
         theirs = np.empty(transport.size * len(mine), np.float32)
         transport.alltoallv(array, counts, theirs, [len(mine)] * transport.size)
         for other in (r for r in range(transport.size) if r != transport.rank):
@@ -116,9 +118,11 @@ class SharedNode(Node):
 
         Return whether this rank's ``array`` is finite. ``sums`` may be its slice of ``array``.
         """
-        rank, width = self._transport.rank, self._halves[0].shape[1] // len(slices)
+        rank = self._transport.rank
+        width = self._halves[0].shape[1] // len(slices)
         others = [other for other in range(self._transport.size) if other != rank]
-        scale_add, finite = cpu().scale_add, 1
+        scale_add = cpu().scale_add
+        finite = 1
         streams_sums = len(others) == 1 and not np.may_share_memory(sums, array)
         for step, (pieces, streams) in enumerate(_with_faster_stores(_pieces(slices, width))):
             self._halves.reverse()
@@ -138,7 +142,8 @@ class SharedNode(Node):
         return bool(finite)
 
     def spread(self, array: Floats, slices: Sequence[slice]) -> None:
-        rank, scale_add = self._transport.rank, cpu().scale_add
+        rank = self._transport.rank
+        scale_add = cpu().scale_add
         for pieces, streams in _with_faster_stores(_pieces(slices, self._halves[0].shape[1])):
             self._halves.reverse()
             half = self._halves[0]
@@ -166,7 +171,8 @@ def _with_faster_stores(steps: Iterator[list[slice]]) -> Iterator[tuple[list[sli
     Cores that share a cache pass data fastest through it. Between chiplets or sockets, main memory is several
     times faster than moving lines from cache to cache. The first steps of a long buffer therefore try both.
     """
-    all_steps, seconds = list(steps), list[float]()
+    all_steps = list(steps)
+    seconds = list[float]()
     trial = _TRIAL_STEPS if len(all_steps) >= 4 * _TRIAL_STEPS else 0
     for number, step in enumerate(all_steps[: 2 * trial]):
         start = time.perf_counter()
@@ -199,14 +205,17 @@ class SharedBuffers:
     """
 
     def __init__(self, transport: Transport, rows: Floats) -> None:
-        self._transport, self._rows, self.mine = transport, rows, rows[transport.rank]
+        self._transport = transport
+        self._rows = rows
+        self.mine = rows[transport.rank]
 
     def allreduce(self, out: Floats) -> None:
         """Write the sum of all ranks' ``mine`` to the private array ``out`` (n,). Every rank must call this.
 
         The result is bitwise identical on all ranks. Part of ``mine`` is overwritten.
         """
-        rank, slices = self._transport.rank, cut(len(self.mine), self._transport.size)
+        rank = self._transport.rank
+        slices = cut(len(self.mine), self._transport.size)
         sums = self.mine[slices[rank]]
         self._transport.barrier()
         for other in (other for other in range(len(slices)) if other != rank):
@@ -240,7 +249,8 @@ def open_shared(transport: Transport, nbytes: int, folder: Path = _FOLDER) -> Fl
     """
     if gate_of(transport) is not None:
         return None
-    path, memory = b"", None
+    path = b""
+    memory = None
     with ExitStack() as stack:
         if transport.rank == 0:
             with suppress(OSError):
@@ -249,7 +259,8 @@ def open_shared(transport: Transport, nbytes: int, folder: Path = _FOLDER) -> Fl
                 file = stack.enter_context(NamedTemporaryFile(prefix="hpc_fl-", dir=folder))
                 # Without this, a full folder would end the process at a write.
                 os.posix_fallocate(file.fileno(), 0, nbytes)
-                path, memory = os.fsencode(file.name), mmap.mmap(file.fileno(), nbytes)
+                path = os.fsencode(file.name)
+                memory = mmap.mmap(file.fileno(), nbytes)
         path = broadcast_bytes(transport, path)
         if transport.rank != 0 and path:
             memory = _open(Path(os.fsdecode(path)), nbytes)

@@ -59,8 +59,10 @@ class LowRankMean(Summed):
         self.codec.check_size(x.numel())
         corrected = x if self._residual is None else self._residual.both()[1]
         work = self._workspace(x, corrected)
-        plan, sent = work.plan, work.spare(self._sent)
-        stripes, vectors = plan.views(x), [batch.view(x, plan.split) for _, batch in plan.vectors]
+        plan = work.plan
+        sent = work.spare(self._sent)
+        stripes = plan.views(x)
+        vectors = [batch.view(x, plan.split) for _, batch in plan.vectors]
         takes_part = call.weights[rank] > 0
         if takes_part:
             self._project(work, stripes, sent.left)
@@ -76,7 +78,8 @@ class LowRankMean(Summed):
             torch.mul(sent.right.flat, share, out=work.right_sum.flat)
             if self._residual is not None:
                 self._residual.commit()
-                self._sent, sent.pending = sent, True
+                self._sent = sent
+                sent.pending = True
         else:
             work.right_sum.flat.zero_()
         yield from self._add(work.right_sum.flat)
@@ -93,17 +96,20 @@ class LowRankMean(Summed):
         split = isinstance(x, MultiDeviceTensor) or isinstance(corrected, MultiDeviceTensor)
         if self._work is None or (self._work.plan.device, self._work.plan.split) != (device, split):
             self._settle()
-            start, work = self._warm_start(), Workspace(Plan(self.codec, device, split))
+            start = self._warm_start()
+            work = Workspace(Plan(self.codec, device, split))
             if start is None:
                 work.load_start(self.codec.start(as_array(x)), transposed=True)
             else:
                 work.load_start(start)
-            self._work, self._restored_start = work, None
+            self._work = work
+            self._restored_start = None
         return self._work
 
     def _project(self, work: Workspace, stripes: list[Tensor], left: LeftFactors) -> None:
         """Compute P = C Q for all matrices, and store C = buffer + residual as the next residual."""
-        plan, residual = work.plan, self._residual
+        plan = work.plan
+        residual = self._residual
         now, after = (stripes, stripes) if residual is None else map(plan.views, residual.both())
         for index, (_, stripe) in enumerate(plan.stripes):
             if residual is not None:
@@ -115,11 +121,14 @@ class LowRankMean(Summed):
 
     def _form(self, plan: Plan, index: int, held: Tensor, out: Tensor) -> Tensor:
         """Return a stripe's residual: ``held``, or decay * (held - pending product) written to ``out``."""
-        sent, (_, stripe) = self._sent, plan.stripes[index]
+        sent = self._sent
+        (_, stripe) = plan.stripes[index]
         if sent is None or not sent.pending:
             return held
-        base, target = stripe.matrices(held, plan.device), stripe.matrices(out, plan.device)
-        left, right = sent.left.transposed_by_stripe[index], sent.right.by_stripe[index]
+        base = stripe.matrices(held, plan.device)
+        target = stripe.matrices(out, plan.device)
+        left = sent.left.transposed_by_stripe[index]
+        right = sent.right.by_stripe[index]
         subtract_product(base, left, right, target, self.decay)
         return out
 
@@ -135,12 +144,16 @@ class LowRankMean(Summed):
 
     def savepoint(self) -> Callable[[], None]:
         roll_back_residual = super().savepoint()
-        work, sent, restored = self._work, self._sent, self._restored_start
+        work = self._work
+        sent = self._sent
+        restored = self._restored_start
         start = None if work is None else work.start.flat.clone()
 
         def roll_back() -> None:
             roll_back_residual()
-            self._work, self._sent, self._restored_start = work, sent, restored
+            self._work = work
+            self._sent = sent
+            self._restored_start = restored
             if work is not None and start is not None:
                 work.start.flat.copy_(start)
 
@@ -159,7 +172,8 @@ class LowRankMean(Summed):
         dropped with a warning.
         """
         super().restore(*states)
-        self._work, self._sent = None, None
+        self._work = None
+        self._sent = None
         found = [state[_FACTORS] for state in states if _FACTORS in state]
         if found and found[0].numel() != (expected := sum(_right(self.codec))):
             message = "lowrank: the stored factors have %d elements instead of %d, so they are reset"

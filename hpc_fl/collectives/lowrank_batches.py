@@ -48,7 +48,8 @@ class Batch:
             ([self.rows, self.columns], [self.columns, 1]) if self.columns else ([self.rows], [1])
         )
         if self.count > 1:
-            shape, strides = [self.count, *shape], [self.stride, *strides]
+            shape = [self.count, *shape]
+            strides = [self.stride, *strides]
         return flat.as_strided(shape, strides, flat.storage_offset() + self.start)
 
     def matrices(self, view: Tensor, device: torch.device) -> Matrix:
@@ -85,7 +86,8 @@ def batches_by_shape(blocks: Sequence[Block]) -> list[list[Batch]]:
     groups = []
     for (rows, columns), found in starts.items():
         periods = range(1, min(len(found), _MAX_PERIOD) + 1)
-        batches, index = [], 0
+        batches = []
+        index = 0
         for run in min((_progressions(found, period) for period in periods), key=len):
             batches.append(Batch(run.start, rows, columns, len(run), run.step, index))
             index += len(run)

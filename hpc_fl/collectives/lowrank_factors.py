@@ -35,14 +35,17 @@ class Plan:
     """
 
     def __init__(self, codec: LowRank, device: torch.device, split: bool) -> None:
-        self.device, self.split = device, split
+        self.device = device
+        self.split = split
         self.matrices: list[tuple[int, Batch]] = []
         self.vectors: list[tuple[int, Batch]] = []
         self.left_shapes: list[tuple[int, ...]] = []
         self.right_shapes: list[tuple[int, ...]] = []
         self.vector_shapes: list[tuple[int, ...]] = []
         for group in batches_by_shape(codec.blocks):
-            count, rows, columns = sum(batch.count for batch in group), group[0].rows, group[0].columns
+            count = sum(batch.count for batch in group)
+            rows = group[0].rows
+            columns = group[0].columns
             batches = [single for batch in group for single in batch.cut(1)] if split else group
             if columns:
                 self.matrices += [(len(self.left_shapes), batch) for batch in batches]
@@ -65,7 +68,8 @@ class LeftFactors:
 
     def __init__(self, plan: Plan) -> None:
         self.flat, stacks = _allocate(plan.left_shapes + plan.vector_shapes, plan.device)
-        self.by_shape, vectors = stacks[: len(plan.left_shapes)], stacks[len(plan.left_shapes) :]
+        self.by_shape = stacks[: len(plan.left_shapes)]
+        vectors = stacks[len(plan.left_shapes) :]
         self.by_batch = _select(plan.matrices, self.by_shape)
         self.by_stripe = [
             stripe.select(self.by_shape[at]).narrow(-1, stripe.first_row, stripe.rows)
@@ -98,7 +102,8 @@ class SentFactors:
     """
 
     def __init__(self, plan: Plan) -> None:
-        self.left, self.right = LeftFactors(plan), RightFactors(plan)
+        self.left = LeftFactors(plan)
+        self.right = RightFactors(plan)
         self.pending = False
 
 
@@ -112,7 +117,9 @@ class Workspace:
     """
 
     def __init__(self, plan: Plan) -> None:
-        self.plan, self.start, self.right_sum = plan, RightFactors(plan), RightFactors(plan)
+        self.plan = plan
+        self.start = RightFactors(plan)
+        self.right_sum = RightFactors(plan)
         self._starts = self.start.by_matrix()
         self._sent: list[SentFactors] = []
 
@@ -130,7 +137,8 @@ class Workspace:
 
     def load_start(self, flat: Tensor, *, transposed: bool = False) -> None:
         """Set the warm start from a result of :meth:`save_start`, or from ``transposed`` (q, r) factors."""
-        flat, done = flat.to(self.plan.device), 0
+        flat = flat.to(self.plan.device)
+        done = 0
         for start in self._starts:
             target = start.t() if transposed else start
             target.copy_(flat[done : done + start.numel()].view(target.shape))
@@ -140,7 +148,8 @@ class Workspace:
 def _allocate(shapes: list[tuple[int, ...]], device: torch.device) -> tuple[Tensor, list[Tensor]]:
     """Return one flat tensor, and consecutive views of it with the given shapes."""
     flat = torch.empty(sum(map(prod, shapes)), dtype=torch.float32, device=device)
-    views, done = [], 0
+    views = []
+    done = 0
     for shape in shapes:
         views.append(flat[done : done + prod(shape)].view(shape))
         done += prod(shape)

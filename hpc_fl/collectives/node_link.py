@@ -42,7 +42,8 @@ class NodeLink(Network):
         Top-k is taken to select independently on each rank. Selections that overlap more send less. The last
         three arguments are those of :class:`SparseSum`.
         """
-        ranks, width = self.ranks, -(-n // self.slices)
+        ranks = self.ranks
+        width = -(-n // self.slices)
         codec = codec_for(codec, 0, width, n)
         plan = plan_reduction(
             codec, width, self, collective, scheme=scheme, feedback=feedback, global_k=global_k
@@ -71,10 +72,8 @@ def warn_of_small_saving(reduction: Compressed, n: int, device: torch.device) ->
     codec, link = reduction.codec, NodeLink.of(reduction.transport, device)
     if reduction.transport.rank or link.per_node == link.ranks or not n or not has_known_saving(codec):
         return
-    inner, collective = (
-        reduction.between if isinstance(reduction, NodeSumCompression) else reduction,
-        codec.collectives[0],
-    )
+    inner = reduction.between if isinstance(reduction, NodeSumCompression) else reduction
+    collective = codec.collectives[0]
 
     def share_on(link: NodeLink) -> float:
         return link.share(codec, n, collective, getattr(inner, "scheme", AUTO), feedback=reduction.feedback)
@@ -86,7 +85,8 @@ def warn_of_small_saving(reduction: Compressed, n: int, device: torch.device) ->
     if collective not in NEED_WHOLE_BUFFERS and (better := share_on(in_two)) <= MOST_SHARE:
         remedy = "levels=2"
     else:
-        remedy, better = "a stronger codec such as 1-bit in two levels", in_two.share(OneBit(), n, "sharded")
+        remedy = "a stronger codec such as 1-bit in two levels"
+        better = in_two.share(OneBit(), n, "sharded")
     name = FOUR_BITS if is_four_bits(codec, per_step=True) else short_name(codec)
     warn_once(
         f"saving of {name} on {link}",

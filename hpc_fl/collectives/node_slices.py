@@ -45,15 +45,19 @@ class NodeSlices:
     """
 
     def __init__(self, inside: Transport, x: Tensor, width: int, scratch: Tensor | None = None) -> None:
-        self._inside, ranks, rank = inside, inside.size, inside.rank
+        self._inside = inside
+        ranks = inside.size
+        rank = inside.rank
         self._has_nccl = uses_nccl(inside)
         mine = x[rank * width : (rank + 1) * width]
         if not scratch_elements(len(x), ranks, width) and self._has_nccl:
             self._parts = [_Columns(x, mine, [], [])]
             return
-        count, step = len(x) // width, min(width, max(1, AT_ONCE // ranks))
+        count = len(x) // width
+        step = min(width, max(1, AT_ONCE // ranks))
         scratch = x.new_empty(ranks * step) if scratch is None else scratch
-        whole, rest = x[: count * width].view(count, width), x[count * width :]
+        whole = x[: count * width].view(count, width)
+        rest = x[count * width :]
         self._parts = []
         for start in range(0, width, step):
             columns = slice(start, min(start + step, width))

@@ -126,7 +126,8 @@ class NodeSumCompression(Compressed):
         return Piece(min(place * width, n), min((place + 1) * width, n))
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
-        rank, n = self._transport.rank, x.numel()
+        rank = self._transport.rank
+        n = x.numel()
         if self.feedback and self._n is not None:
             require_length(x, self._n)
         mine = self._slice(n, self.nodes.inside.rank)
@@ -140,7 +141,8 @@ class NodeSumCompression(Compressed):
         # A NaN that enters the node's sum spoils it, which only an optimistic caller can afford.
         left_out = () if call.checks else self._not_finite(call.weights[rank] == 0 or all_finite(x))
         factor, across = self._weighted(call, left_out)
-        checks, roll_back = call.checks or Checks(), self.savepoint()
+        checks = call.checks or Checks()
+        roll_back = self.savepoint()
         yield from self._exchange(scale_by_share(x, factor), replace(across, checks=checks))
         if factor > 0:
             self._elsewhere = None
@@ -155,14 +157,17 @@ class NodeSumCompression(Compressed):
 
         A node's sum is in the units of its heaviest rank's buffer, whether or not that rank is excluded.
         """
-        ranks, weights = self.nodes.ranks, np.array(call.weights_without(left_out))
-        units, own = np.array(call.weights)[ranks].max(1), float(weights[self._transport.rank])
+        ranks = self.nodes.ranks
+        weights = np.array(call.weights_without(left_out))
+        units = np.array(call.weights)[ranks].max(1)
+        own = float(weights[self._transport.rank])
         shares = np.where(weights[ranks].any(1), units, 0.0) / ((weights.sum() or 1.0) if call.mean else 1.0)
         factor = own / float(units[self.nodes.across.rank]) if own else 0.0
         return factor, replace(call, weights=tuple(shares.tolist()), mean=False)
 
     def _exchange(self, x: Tensor, call: CollectiveCall) -> Phases[None]:
-        inside, n = self.nodes.inside, x.numel()
+        inside = self.nodes.inside
+        n = x.numel()
         self._on_gpus = call.stays_on_gpus(self._transport)
         if self._on_gpus:
             # Only a stream waits for these fast collectives, so they get no phases of their own.
@@ -198,8 +203,10 @@ class NodeSumCompression(Compressed):
         return place_like(whole, like), float(shares[0])
 
     def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
-        n, inside = x.numel(), self.nodes.inside
-        mine, (factor, across) = self._slice(n, inside.rank), self._weighted(call, ())
+        n = x.numel()
+        inside = self.nodes.inside
+        mine = self._slice(n, inside.rank)
+        (factor, across) = self._weighted(call, ())
         if self._elsewhere is not None or factor != 1 or not len(mine):
             return None
         if (between := self.between.prepare(mine.of(x), across, workspace)) is None:
@@ -235,7 +242,8 @@ class NodeSumCompression(Compressed):
     def savepoint(self) -> Callable[[], None]:
         if self.between.disposable:
             return self.clear_residuals
-        roll_back_slice, elsewhere = self.between.savepoint(), self._elsewhere
+        roll_back_slice = self.between.savepoint()
+        elsewhere = self._elsewhere
 
         def roll_back() -> None:
             roll_back_slice()

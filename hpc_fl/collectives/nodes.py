@@ -35,9 +35,11 @@ class Nodes:
     """
 
     def __init__(self, transport: Transport, ranks: NDArray[np.int64]) -> None:
-        self._transport, self.ranks = transport.dup(), ranks
+        self._transport = transport.dup()
+        self.ranks = ranks
         ((node, place),) = np.argwhere(ranks == transport.rank).tolist()
-        self.inside, self.across = transport.split(node), transport.split(place, node)
+        self.inside = transport.split(node)
+        self.across = transport.split(place, node)
         self._memory: Node | None = None
 
     @property
@@ -49,7 +51,8 @@ class Nodes:
     def allgather(self, send: NDArray[np.uint8], recv: NDArray[np.uint8]) -> None:
         """Gather from all ranks, with each rank's bytes crossing to each other node only once."""
         nodes, places = self.ranks.shape
-        column, table = np.empty(nodes * len(send), np.uint8), np.empty((places, nodes, len(send)), np.uint8)
+        column = np.empty(nodes * len(send), np.uint8)
+        table = np.empty((places, nodes, len(send)), np.uint8)
         self.across.allgather(send, column)
         self.inside.allgather(column, table.reshape(-1))
         recv.reshape(nodes * places, -1)[self.ranks.T] = table

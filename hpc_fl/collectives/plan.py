@@ -130,7 +130,9 @@ def plan_reduction(
     """
     if prefers_two_levels(codec, levels) and allows_two_levels(network.ranks, network.per_node, collective):
         width = -(-n // network.per_node)
-        network, codec, n = network.in_two_levels(), codec_for(codec, 0, width, n), width
+        network = network.in_two_levels()
+        codec = codec_for(codec, 0, width, n)
+        n = width
     if collective != "sparse" or codec.selects_in_chunks:
         return Plan(network, codec, n, _sends_rows(codec, n, network, collective))
     assert isinstance(codec, Sparse)

@@ -80,7 +80,8 @@ def prepare_phases(
 
     # An ordinary call swaps its two buffers, but the addresses in a launch are fixed.
     changed = [(now[name], new[name]) for now, new in residuals for name in new if new[name] is not now[name]]
-    targets, sources = [now for now, _ in changed], [new for _, new in changed]
+    targets = [now for now, _ in changed]
+    sources = [new for _, new in changed]
     store: list[Launch] = [partial(torch._foreach_copy_, targets, sources)] if changed else []
     return Prepared(run, len(phases), [*store, *write] if deferred else store)
 
@@ -94,7 +95,8 @@ class Workspace:
     """
 
     def __init__(self, device: torch.device) -> None:
-        self.kernels, self.stream = KernelRecorder(device), torch.cuda.current_stream(device)
+        self.kernels = KernelRecorder(device)
+        self.stream = torch.cuda.current_stream(device)
         self._scratch = torch.empty(0, dtype=torch.float32, device=device)
 
     def scratch(self, n: int) -> Tensor:

@@ -72,7 +72,8 @@ def bandwidths(transport: Transport, times: int = _TIMES) -> list[float]:
 
 def _time_ring_step(transport: Transport, nbytes: int, times: int = 1) -> float:
     """Return the seconds in which all ranks send ``nbytes`` to the right and receive them from the left."""
-    rank, size = transport.rank, transport.size
+    rank = transport.rank
+    size = transport.size
     out, into = np.ones(nbytes, np.uint8), np.ones(nbytes, np.uint8)  # Zeros would be mapped lazily.
     transport.barrier()
     start = time.perf_counter()

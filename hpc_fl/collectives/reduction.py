@@ -174,7 +174,8 @@ def open_reduction(
     **options: Any,
 ) -> Compressed:
     """Create a reduction in two levels over ``nodes``, or in one without them. See :func:`reduction`."""
-    make, ledger = collective or reduction_class(codec), ledger or Ledger()
+    make = collective or reduction_class(codec)
+    ledger = ledger or Ledger()
     feedback = codec.needs_feedback if feedback is None else feedback
     if nodes is None:
         return make(transport, ledger, codec, feedback=feedback, mean=mean, **options)
@@ -303,7 +304,9 @@ class DenseFirst(Reduction):
     def __init__(self, dense: Compressed, compressed: Compressed, rounds: int) -> None:
         if rounds < 0:
             raise CodecError(f"warm-up: rounds = {rounds} given; 0 or more expected")
-        self._dense, self._compressed, self._rounds = dense, compressed, rounds
+        self._dense = dense
+        self._compressed = compressed
+        self._rounds = rounds
         self.name = compressed.name
 
     def at(self, number: int) -> Compressed:

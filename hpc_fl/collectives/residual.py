@@ -78,7 +78,10 @@ class Residual:
         self, decay: float = 1.0, *, in_place: bool = False, single: bool = False, apart: bool = False
     ) -> None:
         require_decay(decay)
-        self.decay, self.in_place, self.single, self.apart = decay, in_place, single, apart
+        self.decay = decay
+        self.in_place = in_place
+        self.single = single
+        self.apart = apart
         self._kept: dict[Piece, tuple[Encoder, Kept]] = {}
         """For each piece, the codec that encoded it and that codec's state apart from the residual."""
         self._new: dict[Piece, tuple[Encoder, Kept]] = {}
@@ -121,7 +124,9 @@ class Residual:
                 self._input = x
             else:
                 self._buffers = self._buffers[0], x
-        self._new, self._over, self._committed = {}, over, False
+        self._new = {}
+        self._over = over
+        self._committed = False
 
     def omit(self, piece: Piece) -> None:
         """Allocate no memory for a piece that is never encoded. This has no effect after the allocation."""
@@ -130,12 +135,14 @@ class Residual:
 
     def install(self, x: Tensor) -> None:
         """With ``apart``, make a restored residual the current one. Its omitted piece is added to ``x``."""
-        restored, omitted = self._restored, self._omitted
+        restored = self._restored
+        omitted = self._omitted
         if not self.apart or restored is None or self._buffers is not None:
             return
         for piece in filter(len, (Piece(0, omitted.start), Piece(omitted.stop, len(restored)))):
             self._stored(piece).of(self.both()[0]).copy_(piece.of(restored))
-        self._restored, self._installed = None, True
+        self._restored = None
+        self._installed = True
         if omitted.of(restored).any():  # It stays pending until the commit.
             self._restored = torch.zeros_like(restored)
             omitted.of(self._restored).copy_(omitted.of(restored))
@@ -176,7 +183,8 @@ class Residual:
     def _terms(self, x: Tensor, piece: Piece) -> tuple[Tensor, Kept | None, Tensor]:
         """Return a piece of ``x``, its error-feedback state if any, and the memory for its next residual."""
         now, after = self.both()
-        stored, part = self._stored(piece), piece.of(x)
+        stored = self._stored(piece)
+        part = piece.of(x)
         if self._over and self._restored is not None:
             part.add_(place_like(piece.of(self._restored), part))
         before = None if (others := self._state_of(piece)) is None else {RESIDUAL: stored.of(now), **others}
@@ -193,7 +201,8 @@ class Residual:
         This is a faster :meth:`inputs` for host memory, which neither validates nor adds a restored residual.
         The first two results are None before the piece's first commit.
         """
-        kept, places = self._state_of(piece), (self._stored(piece), self._next(piece))
+        kept = self._state_of(piece)
+        places = (self._stored(piece), self._next(piece))
         now, after = (one.numpy()[at.start : at.stop] for one, at in zip(self.both(), places, strict=True))
         return (None, None, after) if kept is None else (now, kept, after)
 
@@ -210,12 +219,14 @@ class Residual:
         A caller that bypasses :meth:`encode` writes the next residual itself, multiplied by ``decay``.
         """
         if self._buffers is None:
-            layout, omitted = self._layout, self._omitted
+            layout = self._layout
+            omitted = self._omitted
             assert layout is not None
             if len(omitted):
                 layout = layout[: omitted.start] + layout[omitted.stop :]
             first = _zeros(layout)
-            second, self._input = first if self.single else self._input, None
+            second = first if self.single else self._input
+            self._input = None
             self._buffers = first, _zeros(layout) if second is None else second
         return self._buffers
 
@@ -265,7 +276,9 @@ class Residual:
         if self._committed:
             for piece in self._new:
                 self._stored(piece).of(now).copy_(piece.of(x))
-            self._kept, self._restored, self._committed = self._new, None, False
+            self._kept = self._new
+            self._restored = None
+            self._committed = False
         self._buffers = now, now
 
     def scale(self, factor: float) -> None:
@@ -280,7 +293,8 @@ class Residual:
 
     def clear(self) -> None:
         """Set the residual to zero."""
-        self._kept, self._restored = {}, None
+        self._kept = {}
+        self._restored = None
         if self._buffers is not None:
             self._buffers[0].zero_()
 
@@ -306,8 +320,14 @@ class Residual:
 
     def restore(self, residuals: Sequence[Tensor]) -> None:
         """Replace the residual by the sum of ``residuals``, which may be on any devices."""
-        self._layout, self._buffers, self._kept, self._new = None, None, {}, {}
-        self._omitted, self._restored, self._input, self._installed = Piece(0, 0), None, None, False
+        self._layout = None
+        self._buffers = None
+        self._kept = {}
+        self._new = {}
+        self._omitted = Piece(0, 0)
+        self._restored = None
+        self._input = None
+        self._installed = False
         for residual in residuals:
             if self._restored is None:
                 self._restored = torch.empty(residual.shape, dtype=residual.dtype).copy_(residual)

@@ -24,8 +24,11 @@ class RoundedCoder(PieceCoder):
         terms = [(rank, one) for rank, one in sorted(found.items()) if one is not None and shares[rank] > 0]
         if not terms:
             return super().encode_sum(piece, found, shares)
-        local, share, parts = piece.shifted(-self.first), shares[self.transport.rank], []
-        own, sums = as_array(piece.of(self.x)), as_array(local.of(self.sums))
+        local = piece.shifted(-self.first)
+        share = shares[self.transport.rank]
+        parts = []
+        own = as_array(piece.of(self.x))
+        sums = as_array(local.of(self.sums))
         form = self.codec.at(self.job.call.number, 0).nearest
         for rank, payload in terms:
             with sent_by(rank):

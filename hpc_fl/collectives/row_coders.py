@@ -136,7 +136,9 @@ class SignRows(RowCoder):
         return blank_rows(rows, device, (len(self._starts), torch.float32), (self.width // 8, torch.uint8))
 
     def _encode(self, inputs: Inputs, parts: Sequence[Tensor]) -> Kept:
-        g, scales, before = inputs.g, parts[0].view(-1), inputs.kept.get(_SCALES)
+        g = inputs.g
+        scales = parts[0].view(-1)
+        before = inputs.kept.get(_SCALES)
         bits = parts[1].view(-1)[: -(-g.size // 8)]
         backend_of(g).add_sign(
             g, inputs.e, before, inputs.c, self._bounds(g), for_kernel(bits), for_kernel(scales)
@@ -149,7 +151,8 @@ class SignRows(RowCoder):
         return for_kernel(bits[:, : -(-len(terms.own) // 8)].contiguous()), for_kernel(scales * terms.shares)
 
     def _sum(self, terms: Terms, out: Tensor) -> None:
-        total, (bits, scales) = as_array(_write_own(terms, out)), self._others(terms)
+        total = as_array(_write_own(terms, out))
+        (bits, scales) = self._others(terms)
         unused = (for_kernel(torch.empty_like(as_tensor(one[0]))) for one in (bits, scales))
         backend_of(total).add_sign_sum(
             total, 1.0, bits, scales, None, None, total, self._bounds(total), *unused
@@ -162,8 +165,11 @@ class SignRows(RowCoder):
         if not (has_terms and beside_rows) or residual is None or residual.is_restored:
             super().encode_sum(terms, sums, residual, row)
             return
-        shard, own, scales = Piece(0, len(sums)), as_array(terms.own), row[0].view(-1)
-        inputs, bits = residual.inputs(sums, shard), row[1].view(-1)[: -(-len(sums) // 8)]
+        shard = Piece(0, len(sums))
+        own = as_array(terms.own)
+        scales = row[0].view(-1)
+        inputs = residual.inputs(sums, shard)
+        bits = row[1].view(-1)[: -(-len(sums) // 8)]
         feedback = inputs.e, inputs.kept.get(_SCALES), inputs.c
         outputs = self._bounds(own), for_kernel(bits), for_kernel(scales)
         backend_of(own).add_sign_sum(own, terms.share, *self._others(terms), *feedback, *outputs)
@@ -174,12 +180,14 @@ class SignRows(RowCoder):
 
     def _decoding(self, parts: Sequence[Tensor], x: Array) -> tuple[Array, Array, Array, Array]:
         """Return the arguments of the kernel that overwrites the whole buffer ``x``."""
-        scales, bits = parts[0][: -(-x.size // self.width)].view(-1), parts[1].view(-1)[: -(-x.size // 8)]
+        scales = parts[0][: -(-x.size // self.width)].view(-1)
+        bits = parts[1].view(-1)[: -(-x.size // 8)]
         return for_kernel(bits), self._bounds(x), for_kernel(scales), x
 
     def _encoding(self, x: Tensor, residual: FixedResidual, parts: Sequence[Tensor]) -> tuple[Array, ...]:
         """Return the last arguments of the kernels that encode, and add the new scales to ``residual``."""
-        (now, new), bits = residual, parts[1].view(-1)[: -(-len(x) // 8)]
+        (now, new) = residual
+        bits = parts[1].view(-1)[: -(-len(x) // 8)]
         new[_SCALES] = parts[0].view(-1)
         return now[RESIDUAL], now[_SCALES], new[RESIDUAL], self._bounds(as_array(x)), bits, new[_SCALES]
 
@@ -194,7 +202,8 @@ class SignRows(RowCoder):
         self, kernels: KernelRecorder, terms: Terms, residual: FixedResidual, row: Sequence[Tensor]
     ) -> list[Launch]:
         """Return :meth:`encode_sum` as launches, which overwrite the received scales."""
-        own, (scales, padded) = terms.own, terms.rows
+        own = terms.own
+        (scales, padded) = terms.rows
         (bits,), launches = _prepare_packing(padded[:, : -(-len(own) // 8)])
         launches.append(partial(scales.mul_, terms.shares))
         encoding = self._encoding(own, residual, row)
@@ -223,7 +232,8 @@ class RoundedRows(RowCoder):
 
     def __init__(self, form: Nearest, shards: ShardOwnership) -> None:
         super().__init__(shards)
-        (self._bits, self._adaptive, self._key), block = form, nearest_block(form.width)
+        (self._bits, self._adaptive, self._key) = form
+        block = nearest_block(form.width)
         self.width = -(-self.width // block) * block
 
     def blank(self, rows: int, device: torch.device) -> list[Tensor]:
@@ -243,12 +253,15 @@ class RoundedRows(RowCoder):
         return {}
 
     def _sum(self, terms: Terms, out: Tensor) -> None:
-        rows, shares = self._first(len(out), *terms.rows), for_kernel(terms.shares.view(-1))
-        own, total = as_array(terms.own) if terms.share > 0 else None, as_array(out)
+        rows = self._first(len(out), *terms.rows)
+        shares = for_kernel(terms.shares.view(-1))
+        own = as_array(terms.own) if terms.share > 0 else None
+        total = as_array(out)
         backend_of(total).sum_rounded(*rows, shares, self._bits, 1.0, own, terms.share, total, self._key)
 
     def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
-        x, joined = as_array(out), self._first(len(out), parts[0].view(1, -1), parts[1].view(1, -1))
+        x = as_array(out)
+        joined = self._first(len(out), parts[0].view(1, -1), parts[1].view(1, -1))
         backend_of(x).sum_rounded(*joined, None, self._bits, 1.0, None, 0.0, x, self._key)
 
     def prepare_encode(
@@ -263,10 +276,12 @@ class RoundedRows(RowCoder):
         self, kernels: KernelRecorder, terms: Terms, residual: FixedResidual, row: Sequence[Tensor]
     ) -> list[Launch]:
         """Return :meth:`encode_sum` as launches, which add the other ranks' terms to the own one in place."""
-        own, (scales, codes) = terms.own, terms.rows
+        own = terms.own
+        (scales, codes) = terms.rows
         blocks, code_bytes = nearest_sizes(len(own), self._bits)
         packed, launches = _prepare_packing(scales[:, :blocks], codes[:, :code_bytes])
-        rows, shares = self._first(len(own), *packed), terms.shares.view(-1)
+        rows = self._first(len(own), *packed)
+        shares = terms.shares.view(-1)
         launches += kernels.prepare("sum_rounded", *rows, shares, self._bits, 1.0, own, terms.share, own)
         return launches + self.prepare_encode(kernels, own, residual, row)
 
@@ -299,7 +314,9 @@ class ChunkRows(RowCoder):
         return torch.arange(0, len(unary) * step, step, dtype=torch.int32, device=unary.device)[:, None]
 
     def _encode(self, inputs: Inputs, parts: Sequence[Tensor]) -> Kept:
-        (scales, codes, unary), n, backend = parts, inputs.g.size, backend_of(inputs.g)
+        (scales, codes, unary) = parts
+        n = inputs.g.size
+        backend = backend_of(inputs.g)
         steps = unary.new_ones(len(unary), self._selected, dtype=torch.int32)
         lengths = code_bytes(n, *self._form), -(-n // self._form[0]), selected_count(n, *self._form[:2])
         written = zip((codes, scales, steps), lengths, strict=True)
@@ -318,20 +335,23 @@ class ChunkRows(RowCoder):
 
         The padding of a chunk has the value 0, and positions of less than ``keep`` past the chunk's end.
         """
-        (scales, codes, unary), backend = parts, backend_of(parts[0])
+        (scales, codes, unary) = parts
+        backend = backend_of(parts[0])
         ones = unary.new_empty(len(unary), self._selected, dtype=torch.int32)
         backend.decode_mask(for_kernel(unary.view(-1)), 8 * unary.numel(), for_kernel(ones.view(-1)))
         ones -= self._first_bits(unary)
         used = ones[:, -1:] + 1
         ones += used.cumsum(0, dtype=torch.int32) - used  # as if no row were padded
-        indices, values = torch.empty_like(ones), scales.new_empty(ones.shape)
+        indices = torch.empty_like(ones)
+        values = scales.new_empty(ones.shape)
         inputs = for_kernel(codes.view(-1)), for_kernel(scales.view(-1)), for_kernel(ones.view(-1))
         outputs = for_kernel(indices.view(-1)), for_kernel(values.view(-1))
         backend.decode_chunks(*inputs, len(unary) * self.width, *self._form, *outputs)
         return indices, values
 
     def _sum(self, terms: Terms, out: Tensor) -> None:
-        (indices, values), (size, keep, _) = self._entries(terms.rows), self._form
+        (indices, values) = self._entries(terms.rows)
+        (size, keep, _) = self._form
         # Each chunk gets room for its padding, so that a row's positions ascend, as the kernel requires.
         rows, slots = (torch.arange(one, dtype=torch.int32, device=out.device) for one in indices.shape)
         indices += slots // keep * keep - rows[:, None] * self.width

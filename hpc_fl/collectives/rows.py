@@ -65,8 +65,11 @@ class RowLink:
     """
 
     def __init__(self, transport: Transport, ledger: Ledger, call: CollectiveCall) -> None:
-        self.rank, self.size = transport.rank, transport.size
-        self._transport, self._ledger, self._call = transport, ledger, call
+        self.rank = transport.rank
+        self.size = transport.size
+        self._transport = transport
+        self._ledger = ledger
+        self._call = call
         self._direct = isinstance(transport, GroupTransport) or call.stays_on_gpus(transport)
         self.checks = call.checks or Checks()
 
@@ -98,13 +101,17 @@ class RowLink:
         return Rows([*received_parts, received.view(last_part.dtype)], others.failed)
 
     def _exchange_joined(self, kind: Kind, rows: Rows) -> Phases[Rows]:
-        columns, widths, parts, targets = [], [], [], []
+        columns = []
+        widths = []
+        parts = []
+        targets = []
         for part in rows.parts:
             columns.append(part.view(torch.uint8))
             widths.append(columns[-1].shape[1])
             parts.append(part.new_empty(self.size, part.shape[1]))
             targets.append(parts[-1].view(torch.uint8))
-        failed, sends_flags = rows.failed, self._call.checks is None
+        failed = rows.failed
+        sends_flags = self._call.checks is None
         if isinstance(self._transport, GroupTransport) and not sends_flags:
             # The parts are in flight together, which saves joining and separating them.
             requests = list(map(partial(self._transport.launch, kind), columns, targets))
@@ -153,7 +160,8 @@ class RowLink:
     def _through_host(self, kind: Kind, rows: Any) -> Phases[Any]:
         signed = np.concatenate([rows, _checksums(rows)], 1)
         received = (yield from self.move(kind, torch.from_numpy(signed))).numpy()
-        rows, checksums = received[:, :-_CHECKSUM_BYTES], received[:, -_CHECKSUM_BYTES:]
+        rows = received[:, :-_CHECKSUM_BYTES]
+        checksums = received[:, -_CHECKSUM_BYTES:]
         _require_checksums(rows, checksums)
         return rows
 
@@ -258,12 +266,14 @@ class Contributions:
             factors = np.array(shares, np.float64)
             senders = np.flatnonzero((factors > 0) & (np.arange(len(factors)) != skipped))
             if len(senders) and senders[0] < skipped < senders[-1]:
-                senders, factors[skipped] = np.union1d(senders, [skipped]), -0.0
+                senders = np.union1d(senders, [skipped])
+                factors[skipped] = -0.0
             chosen, weights = map(as_tensor, upload([senders, factors[senders].astype(np.float32)], first))
             start = int(senders[0]) if len(senders) else 0
             consecutive = not len(senders) or senders[-1] - start == len(senders) - 1
             self._chosen = slice(start, start + len(senders)) if consecutive else chosen
-            self._key, self._weights = key, weights[:, None]
+            self._key = key
+            self._weights = weights[:, None]
         if isinstance(self._chosen, slice):
             return [part[self._chosen] for part in rows.parts], self._weights
         return [part.index_select(0, self._chosen) for part in rows.parts], self._weights
@@ -300,7 +310,8 @@ def _row_starts(rows: int, entries: int, device: torch.device, _stream: int) -> 
 
 def sum_sparse_rows(indices: Tensor, values: Tensor, out: Tensor) -> None:
     """Overwrite ``out`` with the sum of sparse rows, added in order. Each row's int32 ``indices`` ascend."""
-    array, (rows, entries) = as_array(out), indices.shape
+    array = as_array(out)
+    (rows, entries) = indices.shape
     stream = torch.cuda.current_stream(indices.device).cuda_stream if indices.is_cuda else 0
     starts = _row_starts(rows, entries, indices.device, stream)
     joined = for_kernel(indices.view(-1)), for_kernel(values.view(-1))

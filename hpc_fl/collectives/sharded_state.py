@@ -81,7 +81,8 @@ class ShardedState(Compressed):
 
     def _allocate_sums(self, x: Tensor) -> Tensor:
         """Return the buffer for the sums of the own shard, on the devices of that shard of ``x``."""
-        shard, sums = self._shards.shard(self._transport.rank), self._sums
+        shard = self._shards.shard(self._transport.rank)
+        sums = self._sums
         if self.disposable:
             return shard.of(x)
         if isinstance(x, MultiDeviceTensor) or isinstance(sums, MultiDeviceTensor):
@@ -123,7 +124,8 @@ class ShardedState(Compressed):
 
         def roll_back() -> None:
             roll_back_residual()
-            self._server, self._sums = server, sums
+            self._server = server
+            self._sums = sums
 
         return roll_back
 
@@ -148,7 +150,8 @@ class ShardedState(Compressed):
 
     def _hand_over(self, kept: Tensor | None, *, to_servers: bool) -> Tensor | None:
         """Move the servers' residuals to the ranks that save them, or back. Every rank must call this."""
-        transport, first = self._transport, self._transport.size - self.servers
+        transport = self._transport
+        first = self._transport.size - self.servers
         serves = transport.rank >= first
         if not serves and transport.rank >= self.servers:
             return None
@@ -185,7 +188,8 @@ class ShardedState(Compressed):
 
     def matches_saved_shard(self, state: Mapping[str, Tensor]) -> bool:
         """Return whether ``state`` belongs to the shard whose residual this rank saves."""
-        owner, size = self._saved_owner, self._transport.size
+        owner = self._saved_owner
+        size = self._transport.size
         if owner >= size or SERVER not in state:
             return False
         shards = self._cut(state[RESIDUAL].numel())

@@ -34,7 +34,8 @@ class SignMessages:
         """Return the message and bounds for a piece. Each ``source`` of an own piece has its own message."""
         key = piece.start, piece.stop, source
         if key not in self._made:
-            n, bounds = len(piece), self._codec.bounds(len(piece))
+            n = len(piece)
+            bounds = self._codec.bounds(len(piece))
             parts = np.zeros(len(bounds) - 1, np.float32), np.zeros(-(-n // 8), np.uint8)
             self._made[key] = Frame.like(Payload(self._codec.id, n, parts, self._codec.layout(n))), bounds
         return self._made[key]
@@ -64,7 +65,8 @@ class SignCoder(PieceCoder):
         return self._compress(self.job.residual, piece, piece, ())
 
     def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
-        share, residual = shares[self.transport.rank], self.job.sums_residual
+        share = shares[self.transport.rank]
+        residual = self.job.sums_residual
         terms = [(rank, one) for rank, one in sorted(found.items()) if one is not None and shares[rank] > 0]
         # The fused kernel covers the usual case: a term of this rank's own, others to add to it, and a
         # residual in the form that the kernel itself has stored.
@@ -96,7 +98,8 @@ class SignCoder(PieceCoder):
     ) -> Payload | None:
         """Encode a piece into its message. ``terms`` makes it a sum, whose residual lies at ``stored``."""
         frame, bounds = self.messages.of(piece)
-        (scales, bits), g = frame.parts, self._array[piece.start : piece.stop]
+        (scales, bits) = frame.parts
+        g = self._array[piece.start : piece.stop]
         # A scale is the mean magnitude of its segment, and so is known only after the pass. The kernel
         # therefore stores the compensated values in c, and the next call reads them as e and forms
         #     residual = e - e_scales * sign(e)

@@ -126,7 +126,8 @@ def check_alltoall(send: Buffer, send_counts: Counts, recv: Buffer, recv_counts:
 def equal_parts(send: Buffer, recv: Buffer, size: int) -> list[int]:
     """Return the per-rank counts of an alltoall. Raises TransportError unless the buffers split evenly."""
     check_same_dtype(send, recv)
-    sent, received = elements(send), elements(recv)
+    sent = elements(send)
+    received = elements(recv)
     if sent != received or sent % size:
         raise TransportError(f"alltoall: {sent} and {received} elements are not {size} equal parts each")
     return [sent // size] * size

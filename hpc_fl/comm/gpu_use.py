@@ -23,7 +23,8 @@ def gpu_use(devices: Iterable[torch.device]) -> GpuUse:
     """Describe this rank, which computes on ``devices``."""
     uuids = {str(torch.cuda.get_device_properties(one).uuid) for one in devices if one.type == "cuda"}
     # Slurm may show a rank only some of the job's GPUs.
-    on_node, of_job = os.environ.get("SLURM_GPUS_ON_NODE", ""), os.environ.get("SLURM_JOB_GPUS", "")
+    on_node = os.environ.get("SLURM_GPUS_ON_NODE", "")
+    of_job = os.environ.get("SLURM_JOB_GPUS", "")
     counts = torch.cuda.device_count(), int(on_node) if on_node.isdecimal() else 0, len(of_job.split(","))
     host = os.environ.get("SLURMD_NODENAME") or socket.gethostname()
     return GpuUse(host=host, gpus=sorted(uuids), host_gpus=max(counts) if uuids else 0)
@@ -37,7 +38,8 @@ def shared_gpus(ranks: Sequence[GpuUse]) -> Iterator[tuple[str, bool]]:
             users[use["host"]].setdefault(uuid, []).append(rank)
     for host, by_gpu in users.items():
         for sharing in (one for one in by_gpu.values() if len(one) > 1):
-            text, there = f"{format_ranks(sharing)} share one GPU of {host}", ranks[sharing[0]]["host_gpus"]
+            text = f"{format_ranks(sharing)} share one GPU of {host}"
+            there = ranks[sharing[0]]["host_gpus"]
             if there > len(by_gpu):
                 advice = "Leave device at auto, and check CUDA_VISIBLE_DEVICES and Slurm's --gpu-bind."
                 yield f"{text}, and only {len(by_gpu)} of its {there} GPUs are used. {advice}", True

@@ -68,7 +68,8 @@ def guard(transport: "Transport", *, survives: bool = False) -> Iterator[None]:
     from hpc_fl.comm.gate import declare
     from hpc_fl.comm.gate.kinds.control import FAILURE
 
-    agreement, previous_hook = declare(transport, FAILURE).dup(), threading.excepthook
+    agreement = declare(transport, FAILURE).dup()
+    previous_hook = threading.excepthook
     if threading.current_thread() is threading.main_thread():  # in-process ranks share the hook
         threading.excepthook = lambda args: thread_failed(transport, args)
     try:

@@ -104,14 +104,17 @@ def _innermost_launch() -> tuple[Launch | None, str]:
     if marker and _belongs_to_ancestor(marker):
         for name in [name for name in os.environ if name.startswith(_CONNECTION_PREFIXES)]:
             del os.environ[name]
-        _Process.of_rank, mpi, marker = True, None, ""
+        _Process.of_rank = True
+        mpi = None
+        marker = ""
     for torch in filter(None, (_from_torch_variables(), _from_default_group())):
         if mpi is not None and not _is_inside(torch, mpi, marker):
             continue
         if torch.size > 1:
             return torch, ""
         if torch.by == TORCHRUN:
-            mpi, marker = None, ""
+            mpi = None
+            marker = ""
     return mpi, marker
 
 
@@ -176,7 +179,8 @@ def device_rank(local_rank: int) -> int:
     """
     if _Process.device_rank is not None:
         return _Process.device_rank
-    launch, given = launched(), os.environ.get("LOCAL_RANK", "")
+    launch = launched()
+    given = os.environ.get("LOCAL_RANK", "")
     is_set = TICKET_VARIABLE in os.environ or (launch is not None and launch.needs_torch)
     return int(given) if is_set and given.isdecimal() else local_rank
 
@@ -227,7 +231,8 @@ def _from_torch_variables() -> Launch | None:
     if is_inherited(_TORCH_RANK):
         _Process.of_rank = True
         return None
-    rank, size = os.environ["RANK"], os.environ["WORLD_SIZE"]
+    rank = os.environ["RANK"]
+    size = os.environ["WORLD_SIZE"]
     if not (rank.isdecimal() and size.isdecimal() and int(rank) < int(size)):
         raise ConfigError(
             f"RANK, WORLD_SIZE: got {rank!r}, {size!r}, expected integers with 0 <= RANK < WORLD_SIZE. "

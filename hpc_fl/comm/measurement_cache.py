@@ -44,7 +44,8 @@ class CachedMeasurement:
     """
 
     def __init__(self, transport: Transport, question: str, facts: Mapping[str, object]) -> None:
-        self._transport, self.path = transport, cache_path(question)
+        self._transport = transport
+        self.path = cache_path(question)
         self._name = hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:32]
         here = json.dumps(_read(self.path).get(self._name)).encode() if transport.rank == 0 else None
         self.known: Any = json.loads(broadcast_bytes(transport, here))

@@ -35,7 +35,8 @@ class HostMirror:
     """
 
     def __init__(self, tensor: Tensor, dtype: torch.dtype | None = None) -> None:
-        self._tensor, self._gpus = tensor, gpus_of(tensor)
+        self._tensor = tensor
+        self._gpus = gpus_of(tensor)
         self._events: list[torch.cuda.Event] = []
         self.host = torch.empty(
             tensor.shape, dtype=dtype or tensor.dtype, device="cpu", pin_memory=bool(self._gpus)

@@ -37,9 +37,13 @@ def why_no_gpu() -> str:
         torch.cuda.init()  # type: ignore[no-untyped-call]
     except RuntimeError as error:  # Only this message tells a missing driver from an old one.
         answer = " ".join(str(error).split()).partition(" Please ")[0].rstrip(".")
-    build, tool, flag = f"CUDA {torch.version.cuda}", "nvidia-smi", "--nv"
+    build = f"CUDA {torch.version.cuda}"
+    tool = "nvidia-smi"
+    flag = "--nv"
     if torch.version.hip:
-        build, tool, flag = f"ROCm {torch.version.hip}", "rocm-smi", "--rocm"
+        build = f"ROCm {torch.version.hip}"
+        tool = "rocm-smi"
+        flag = "--rocm"
     advice = f"Check that {tool} shows the GPUs there, and install a torch build that the driver supports."
     if "APPTAINER_CONTAINER" in os.environ or "SINGULARITY_CONTAINER" in os.environ:
         advice = f"Start the container with {flag}. {advice}"

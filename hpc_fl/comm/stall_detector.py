@@ -40,7 +40,8 @@ class StallDetector:
 
     def __init__(self, comm: MPI.Comm) -> None:
         self.transport = MpiTransport(comm)
-        self.process, self._parent = os.getpid(), os.getppid()
+        self.process = os.getpid()
+        self._parent = os.getppid()
         self.state = RankState()
         self.over = threading.Event()
         self._sent: list[MPI.Request] = []
@@ -78,7 +79,8 @@ class StallDetector:
         if self.transport.rank == 0:
             status = MPI.Status()
             while comm.Iprobe(status=status):
-                message, rank = bytearray(status.Get_count(MPI.BYTE)), status.Get_source()
+                message = bytearray(status.Get_count(MPI.BYTE))
+                rank = status.Get_source()
                 comm.Recv(message, rank)
                 self._reports.add(rank, json.loads(message))
             if deadlock := self._reports.check():

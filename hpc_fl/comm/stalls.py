@@ -72,7 +72,8 @@ class RankState:
         return changed
 
     def _longest_wait(self) -> Wait | None:
-        now, line = time.monotonic(), _script_line()
+        now = time.monotonic()
+        line = _script_line()
         waits = [
             Wait(call, line, calls.group, calls.collectives, calls.others)
             for calls in list(CALLS_BY_GROUP.values())

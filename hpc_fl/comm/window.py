@@ -61,7 +61,8 @@ class Window(ABC):
     """This rank's memory."""
 
     def __init__(self, rank: int, sizes: Sequence[int]) -> None:
-        self.rank, self.sizes = rank, tuple(sizes)
+        self.rank = rank
+        self.sizes = tuple(sizes)
         self._turn = Exclusive(f"rank {rank}: window")
         self._open = True
 
@@ -110,7 +111,8 @@ class Window(ABC):
             raise TransportError(f"window: rank {target} given, 0 to {len(self.sizes) - 1} expected")
         if not isinstance(values, np.ndarray) or values.dtype != np.float32 or not values.flags.c_contiguous:
             raise TransportError("window: a C-contiguous numpy array of float32 expected; convert the values")
-        end, size = offset + values.size, self.sizes[target]
+        end = offset + values.size
+        size = self.sizes[target]
         if offset < 0 or end > size:
             raise TransportError(f"window: elements {offset} to {end} of rank {target}, which has {size}")
         return values

@@ -44,7 +44,8 @@ class Chained(KernelCodec):
     def contraction(self, n: int) -> float | None:
         # The selection and quantisation errors are orthogonal, so they add: 1 - d1 + d1 (1 - d2).
         first, second = self.pair()
-        d1, d2 = first.contraction(n), second.contraction(first.most(n))
+        d1 = first.contraction(n)
+        d2 = second.contraction(first.most(n))
         return None if d1 is None or d2 is None else d1 * d2
 
     def _section_bytes(self, n: int) -> int:
@@ -58,7 +59,8 @@ class Chained(KernelCodec):
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         first, second = self.pair()
-        n, (indices, chosen, extra) = inputs.g.size, first.select(inputs)
+        n = inputs.g.size
+        (indices, chosen, extra) = first.select(inputs)
         values = second.encode(chosen)
         if inputs.c is not None:
             # The residual c is 0 at the selected elements. Add their quantisation error there.
@@ -118,7 +120,8 @@ class Chain(ChainSpec, Chained):
         return self.sparsifier, self.values
 
     def at(self, round_: int, party_id: int) -> Self:
-        sparsifier, values = self.sparsifier.at(round_, party_id), self.values.at(round_, party_id)
+        sparsifier = self.sparsifier.at(round_, party_id)
+        values = self.values.at(round_, party_id)
         return replace(self, sparsifier=sparsifier, values=values)
 
 

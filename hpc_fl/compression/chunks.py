@@ -57,11 +57,11 @@ class Chunks(ChunksSpec, KernelCodec):
         return -(-(selected_count(n, self.size, self.keep) + zeros) // 8)
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        backend, n, form = backend_of(inputs.g), inputs.g.size, (self.size, self.keep, self.bits)
-        codes, steps = (
-            backend.empty(code_bytes(n, *form), "uint8"),
-            backend.empty(selected_count(n, *form[:2]), "int32"),
-        )
+        backend = backend_of(inputs.g)
+        n = inputs.g.size
+        form = (self.size, self.keep, self.bits)
+        codes = backend.empty(code_bytes(n, *form), "uint8")
+        steps = backend.empty(selected_count(n, *form[:2]), "int32")
         scales = backend.empty(-(-n // self.size), "float32")
         backend.add_chunks(inputs.g, inputs.e, inputs.c, *form, codes, scales, steps)
         backend.check()
@@ -120,7 +120,8 @@ class Chunks(ChunksSpec, KernelCodec):
         # The decoded indices and values have eight times the payload's bytes, so a GPU decodes them itself.
         scales, codes, unary = move_all_like([scales, codes, unary], like)
         backend = backend_of(unary)
-        ones, indices = backend.empty(k, "int32"), backend.empty(k, "int32")
+        ones = backend.empty(k, "int32")
+        indices = backend.empty(k, "int32")
         values = backend.empty(k, "float32")
         backend.decode_mask(unary, 8 * unary.size, ones)
         if not is_uploaded:

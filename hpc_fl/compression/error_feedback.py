@@ -57,7 +57,10 @@ class ErrorFeedback:
                 f"error feedback: masking needs momentum above 0 and a codec that chooses elements; "
                 f"momentum = {momentum} and {short_name(codec)} given"
             )
-        self.codec, self._momentum, self._masking, self._decay = codec, momentum, masking, decay
+        self.codec = codec
+        self._momentum = momentum
+        self._masking = masking
+        self._decay = decay
         self._kept: dict[int, Kept] = {}
         self._spares: dict[Hashable, list[Tensor]] = {}
         self._replaced: tuple[int, Kept] | None = None
@@ -142,7 +145,8 @@ class ErrorFeedback:
 
         This object takes ownership of the tensors, and moves them to the device of a party's next update.
         """
-        self._kept, self._replaced = {party: dict(kept) for party, kept in states.items()}, None
+        self._kept = {party: dict(kept) for party, kept in states.items()}
+        self._replaced = None
 
     def _next_velocity(self, x: Tensor, velocity: Tensor | None) -> Tensor | None:
         """Return ``momentum * velocity + x`` in a separate buffer, or None if momentum is off."""

@@ -124,7 +124,8 @@ class Half(Codec):
             cpu().to_halves(x, 1.0, None, self.half_format == "bf16", narrow.view(np.uint16), None)
             return Payload(self.id, x.size, (narrow,))
         for piece, source in _pieces(x):
-            target, clamped = self.floats(narrow[piece]), source.clamp(-self.largest, self.largest)
+            target = self.floats(narrow[piece])
+            clamped = source.clamp(-self.largest, self.largest)
             # Round before a download, which then moves two bytes per element.
             target.copy_(clamped if target.device == source.device else clamped.to(target.dtype))
         return Payload(self.id, x.size, (narrow,))
@@ -133,7 +134,8 @@ class Half(Codec):
     def read(cls, payload: Payload, like: Array) -> Reading:
         require(not payload.meta, payload, "16-bit floats have no meta")
         (narrow,) = validated_parts(payload, validation_site(payload, like), (cls.part, payload.n))
-        bits, exponent = narrow.view("uint16"), np.uint16(cls.exponent)
+        bits = narrow.view("uint16")
+        exponent = np.uint16(cls.exponent)
         pieces = chunks(payload.n, CHUNK if isinstance(bits, np.ndarray) else _DEVICE_CHUNK)
         finite = not any((bits[piece] & exponent == exponent).any() for piece in pieces)
         require(finite, payload, "a value is not finite")

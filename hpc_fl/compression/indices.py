@@ -31,7 +31,9 @@ _STEPS: Final = (2**7, 2**14 - 2**7, 2**21 - 2**14, 2**28 - 2**21)
 
 def write_indices(indices: Array, n: int) -> tuple[int, Array]:
     """Encode ascending int32 ``indices`` below n, and return the smallest format's id and array."""
-    backend, k, mask_size = backend_of(indices), indices.size, -(-n // 8)
+    backend = backend_of(indices)
+    k = indices.size
+    mask_size = -(-n // 8)
     best = min(4 * k, mask_size)
     if k < best:
         # Reserve the worst case of 5 bytes per gap. Unused pages are never touched.
@@ -49,10 +51,12 @@ def write_indices(indices: Array, n: int) -> tuple[int, Array]:
 @lru_cache(1024)
 def max_index_bytes(k: int, n: int) -> int:
     """Return an upper bound on the bytes that :func:`write_indices` needs for k of n indices."""
-    rest, gaps = n - k, k
+    rest = n - k
+    gaps = k
     for step in _STEPS:
         longer = min(k, rest // step)
-        gaps, rest = gaps + longer, rest - longer * step
+        gaps = gaps + longer
+        rest = rest - longer * step
     return min(4 * k, -(-n // 8), gaps)
 
 
@@ -71,7 +75,8 @@ def read_indices(coding: int, part: Array, k: int, payload: Payload) -> Array:
     Raises:
         WireError: If :func:`write_indices` cannot have produced ``coding`` and ``part``.
     """
-    n, backend = payload.n, backend_of(part)
+    n = payload.n
+    backend = backend_of(part)
     require(k <= n, payload, f"{k} elements chosen of {n}")
     if coding == PLAIN:
         _require_part(part.dtype == np.int32 and part.size == k, part, payload, f"{k} int32 indices")
@@ -79,9 +84,11 @@ def read_indices(coding: int, part: Array, k: int, payload: Payload) -> Array:
         require(inside, payload, f"indices must ascend within 0..{n - 1}")
         return part
     if coding == MASK:
-        fits, expected = part.size == -(-n // 8), f"a mask of {n} bits"
+        fits = part.size == -(-n // 8)
+        expected = f"a mask of {n} bits"
     elif coding == GAPS:
-        fits, expected = k <= part.size <= 5 * k, f"{k} gaps"
+        fits = k <= part.size <= 5 * k
+        expected = f"{k} gaps"
     else:
         raise WireError(f"payload codes its indices by {coding}, known are {[PLAIN, MASK, GAPS]}")
     _require_part(part.dtype == np.uint8 and fits, part, payload, expected)

@@ -132,7 +132,8 @@ class LowRank(LowRankSpec, Codec):
     def _factorise(self, g: Array, factors: Tensor) -> Payload:
         """Return the payload of ``g``, starting from ``factors`` and overwriting them for the next round."""
         self.check_size(g.size)
-        flat, place = as_tensor(g), 0
+        flat = as_tensor(g)
+        place = 0
         sent = torch.empty(self.nbytes(g.size) // 4, dtype=torch.float32, device=factors.device)
         for block, piece in zip(self.blocks, _cut(sent, self.blocks, self.rank), strict=True):
             if not block.columns:

@@ -35,7 +35,8 @@ class Nearest(NamedTuple):
 
     def encode(self, codec_id: int, inputs: Inputs) -> Payload:
         """Return the payload of ``inputs``, and write their new residual."""
-        backend, n = backend_of(inputs.g), inputs.g.size
+        backend = backend_of(inputs.g)
+        n = inputs.g.size
         scales, codes = map(backend.empty, nearest_sizes(n, self.width), ("uint16", "uint8"))
         backend.add_rounded(inputs.g, inputs.e, inputs.c, self.width, codes, scales, self.adaptive, self.key)
         backend.check()

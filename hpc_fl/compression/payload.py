@@ -137,7 +137,8 @@ class Frame(Payload):
     def like(cls, payload: Payload) -> Self:
         """Return a frame that holds a copy of ``payload``."""
         wire = payload.tobytes()
-        memory, start = np.frombuffer(bytearray(wire + bytes(ENVELOPE)), np.uint8), len(wire) - payload.nbytes
+        memory = np.frombuffer(bytearray(wire + bytes(ENVELOPE)), np.uint8)
+        start = len(wire) - payload.nbytes
         head = wire[:_CHECKSUM_AT] + bytes(_CHECKSUM.size) + wire[_HEADER.size : start]
         parts = _parts(
             memory.data[: len(wire)], _HEADER.size + 8 * len(payload.meta), len(payload.parts), start

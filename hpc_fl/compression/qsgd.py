@@ -79,7 +79,8 @@ class QSGD(QsgdSpec, KernelCodec):
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         if self.rounds_to_nearest:
             return self.nearest.encode(self.id, inputs), {}
-        backend, n = backend_of(inputs.g), inputs.g.size
+        backend = backend_of(inputs.g)
+        n = inputs.g.size
         codes = backend.empty(-(-n // 8) * self.width, "uint8")
         scales = backend.empty(-(-n // self.block), "float32")
         key = rng.key(self.seed, _STREAM, self.party_id, self.round_)
@@ -98,7 +99,8 @@ class QSGD(QsgdSpec, KernelCodec):
         width, block = payload.meta
         require(width in _WIDTHS, payload, f"a width of {width} bits")
         require(0 < block < 2**31 and block % 8 == 0, payload, f"a block of {block} elements")
-        n, site = payload.n, validation_site(payload, like)
+        n = payload.n
+        site = validation_site(payload, like)
         scales, codes = validated_parts(
             payload, site, ("float32", -(-n // block)), ("uint8", -(-n // 8) * width)
         )

@@ -47,7 +47,8 @@ class RandomK(RandomKSpec, KernelCodec):
 
     def __post_init__(self) -> None:
         if not isinstance(self.unbiased, bool | np.bool_):  # Older callers pass seed before unbiased.
-            seed, unbiased = self.unbiased, bool(self.seed)
+            seed = self.unbiased
+            unbiased = bool(self.seed)
             object.__setattr__(self, "seed", seed)
             object.__setattr__(self, "unbiased", unbiased)
         super().__post_init__()
@@ -72,7 +73,8 @@ class RandomK(RandomKSpec, KernelCodec):
         return payload, {}
 
     def _payload(self, g: Array) -> Payload:
-        k, key = self.amount(g.size), rng.key(self.seed, _STREAM, self.round_)
+        k = self.amount(g.size)
+        key = rng.key(self.seed, _STREAM, self.round_)
         return Payload(self.id, g.size, (g[move_like(random_indices(key, g.size, k), g)],), (k, key))
 
     @classmethod
@@ -108,8 +110,10 @@ def random_indices(key: int, n: int, k: int) -> NDArray[np.int32]:
 
 def _permuted(x: rng.Words, half: int, keys: list[np.uint64]) -> rng.Words:
     """Apply a Feistel permutation to integers of ``2 * half`` bits."""
-    mask, shift = np.uint64((1 << half) - 1), np.uint64(half)
-    left, right = x >> shift, x & mask
+    mask = np.uint64((1 << half) - 1)
+    shift = np.uint64(half)
+    left = x >> shift
+    right = x & mask
     for key in keys:
         left, right = right, left ^ (rng.mix(right + key) & mask)
     return left << shift | right

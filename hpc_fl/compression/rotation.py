@@ -45,7 +45,8 @@ class Rotation:
 
     def rotated(self, x: Tensor) -> Tensor:
         """Return the rotation of ``x`` (n,) as a new tensor."""
-        out, array = torch.empty_like(x), as_array(x)
+        out = torch.empty_like(x)
+        array = as_array(x)
         backend_of(array).rotate_blocks(array, move_like(self.flips, array), 0, as_array(out))
         for end in self._ends:
             self._multiply(out[end], self._matrix)

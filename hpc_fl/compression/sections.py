@@ -75,7 +75,9 @@ class KernelCodec(Codec):
 
     def _encode_sections(self, inputs: Inputs) -> tuple[Payload, Kept]:
         """Encode each section. The error-feedback state is only the residual, which is never lazy."""
-        n, parts, meta = inputs.g.size, list[Array](), list[int]()
+        n = inputs.g.size
+        parts = list[Array]()
+        meta = list[int]()
         for section in sections_of(n):
             codec = codec_for(self, section.start, section.stop, n)
             e, c = (None if whole is None else whole[section] for whole in (inputs.e, inputs.c))
@@ -115,15 +117,19 @@ class KernelCodec(Codec):
 
 def _split(payload: Payload) -> list[tuple[slice, Payload]]:
     """Return the range and the payload of each section, or raise WireError if the meta do not list them."""
-    parts, meta, found = payload.parts, payload.meta, []
+    parts = payload.parts
+    meta = payload.meta
+    found = []
     require(payload.n <= len(meta) * signature.MAX_N, payload, "its meta list too few sections")
     for section in sections_of(payload.n):
         complete = len(meta) >= 2 and meta[0] <= len(parts) and meta[1] <= len(meta) - 2
         require(complete, payload, f"the section from element {section.start} is incomplete")
-        count, end = meta[0], 2 + meta[1]
+        count = meta[0]
+        end = 2 + meta[1]
         found.append(
             (section, Payload(payload.codec, section.stop - section.start, parts[:count], meta[2:end]))
         )
-        parts, meta = parts[count:], meta[end:]
+        parts = parts[count:]
+        meta = meta[end:]
     require(not parts and not meta, payload, "some parts or meta belong to no section")
     return found

@@ -56,9 +56,12 @@ class Signed(KernelCodec):
         return -(-n // 8) + 4 * segments_in(self.layout(n), n)
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        g, layout = inputs.g, self.layout(inputs.g.size)
-        backend, bounds = backend_of(g), move_like(self.bounds(g.size), g)
-        scales, bits = backend.empty(bounds.size - 1, "float32"), backend.empty(-(-g.size // 8), "uint8")
+        g = inputs.g
+        layout = self.layout(inputs.g.size)
+        backend = backend_of(g)
+        bounds = move_like(self.bounds(g.size), g)
+        scales = backend.empty(bounds.size - 1, "float32")
+        bits = backend.empty(-(-g.size // 8), "uint8")
         # The residual is c - s sign(c), but the scale s = mean |c| is known only after a pass over c. Forming
         # the residual now would take a second pass, so the next call subtracts s sign(c) while it reads c.
         before = inputs.kept.get("scales")
@@ -73,7 +76,8 @@ class Signed(KernelCodec):
 
     @classmethod
     def _read_section(cls, payload: Payload, like: Array) -> Reading:
-        n, layout = payload.n, payload.meta
+        n = payload.n
+        layout = payload.meta
         by_block = len(layout) == 1 and 0 < layout[0] < 2**63
         by_length = len(layout) > 1 and layout[0] == 0 and sum(layout[1:]) == n
         require(by_block or by_length, payload, f"the segments {layout[:8]} do not make up the buffer")
@@ -89,7 +93,8 @@ def form_sign_residual(kept: Kept, bounds: Array) -> None:
     """Materialise the lazy residual of :class:`Signed` in place, given the ``bounds`` of its segments."""
     if "scales" not in kept:
         return  # The residual is already materialised.
-    c, scales = as_array(kept["residual"]), as_array(kept["scales"])
+    c = as_array(kept["residual"])
+    scales = as_array(kept["scales"])
     backend_of(c).sign_residual(c, move_like(bounds, c), move_like(scales, c), c)
     # With scales of 0, the next call subtracts nothing more from the residual.
     kept["scales"].zero_()

@@ -102,17 +102,21 @@ class TopK(TopKSpec, Sparse):
         return payload
 
     def select(self, inputs: Inputs) -> tuple[Array, Array, Kept]:
-        g, hints = inputs.g, inputs.kept.get("hint")
-        backend, lengths = backend_of(g), lengths_of(self.segments, g.size)
+        g = inputs.g
+        hints = inputs.kept.get("hint")
+        backend = backend_of(g)
+        lengths = lengths_of(self.segments, g.size)
         taken = list(map(self.amount, lengths))
         # All segments write into one pair of arrays, so that the payload needs no concatenation.
-        indices, values = backend.empty(sum(taken), "int32"), backend.empty(sum(taken), "float32")
+        indices = backend.empty(sum(taken), "int32")
+        values = backend.empty(sum(taken), "float32")
         found = backend.empty(len(taken), "float32")
         if hints is not None and hints.size != found.size:
             raise CodecError(f"hint: {hints.size} segments kept, this codec has {found.size}")
         start = place = 0
         for s, (length, k) in enumerate(zip(lengths, taken, strict=True)):
-            part, slot = slice(start, start + length), slice(place, place + k)
+            part = slice(start, start + length)
+            slot = slice(place, place + k)
             second, rest = (None if whole is None else whole[part] for whole in (inputs.e, inputs.c))
             # The k-th magnitude changes little between calls. Starting from the last one, the kernel usually
             # collects few more than k candidates in the pass that adds the residual.
@@ -121,7 +125,8 @@ class TopK(TopKSpec, Sparse):
             # The kernel counts from the start of its segment.
             if start:
                 indices[slot] += start
-            start, place = start + length, place + k
+            start = start + length
+            place = place + k
         backend.check()
         return indices, values, {"hint": as_tensor(found)}
 
@@ -142,8 +147,10 @@ class Threshold(ThresholdSpec, Sparse):
 
     def select(self, inputs: Inputs) -> tuple[Array, Array, Kept]:
         # Reserve room for all n elements. Unused pages are never touched.
-        backend, n = backend_of(inputs.g), inputs.g.size
-        indices, values = backend.empty(n, "int32"), backend.empty(n, "float32")
+        backend = backend_of(inputs.g)
+        n = inputs.g.size
+        indices = backend.empty(n, "int32")
+        values = backend.empty(n, "float32")
         k = backend.add_threshold(inputs.g, inputs.e, inputs.c, self.eps, indices, values)
         # A view would keep both arrays of n elements alive.
         return indices[:k].copy(), values[:k].copy(), {}

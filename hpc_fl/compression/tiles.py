@@ -79,5 +79,6 @@ def addmm(base: Matrix, a: Tensor, b: Tensor, out: Matrix, *, beta: float = 1.0,
     assert isinstance(base, TiledMatrix)
     assert isinstance(out, TiledMatrix)
     for (rows, columns, tile), (_, _, target) in zip(base.tiles, out.tiles, strict=True):
-        left, right = a[rows].to(tile.device), b[:, columns].to(tile.device)
+        left = a[rows].to(tile.device)
+        right = b[:, columns].to(tile.device)
         torch.addmm(tile, left, right, beta=beta, alpha=alpha, out=target)

@@ -32,8 +32,10 @@ def _keys(section: type[BaseModel], prefix: str = "", needs: str = "") -> Iterat
     docs = "\n".join(one.__doc__ or "" for one in section.__mro__)
     for name, field in section.model_fields.items():
         line = re.search(rf"^ *{name}: .*", docs, re.MULTILINE)
-        terms, default = _TERM.findall(line[0] if line else ""), getattr(field.default, "name", "null")
-        path, members = prefix + name, {name_of(one): one for one in sections_in(field.annotation)}
+        terms = _TERM.findall(line[0] if line else "")
+        default = getattr(field.default, "name", "null")
+        path = prefix + name
+        members = {name_of(one): one for one in sections_in(field.annotation)}
         values = dict.fromkeys(terms + ["None"] * (field.default is None), default)
         for value, member in members.items():
             values |= dict.fromkeys([value, *_TERM.findall(member.__doc__ or "")], value)
@@ -46,7 +48,8 @@ def _keys(section: type[BaseModel], prefix: str = "", needs: str = "") -> Iterat
 
 def key_hint(root: type[BaseModel], path: str, known: Collection[str] = ()) -> str:
     """Return a hint with the keys that an unknown ``path`` may mean. Its section has the ``known`` ones."""
-    name, keys = path.rpartition(".")[2].casefold(), list(_keys(root))
+    name = path.rpartition(".")[2].casefold()
+    keys = list(_keys(root))
     words = {word for key in keys for word in key.words if not key.needs or word == name}
     # The last word of a name such as local_epochs says what it is.
     word = [*get_close_matches(name, {*words, *known}, 1, _ONE_TYPO), name.rpartition("_")[2]][0]

@@ -244,7 +244,8 @@ def _shortened(text: str) -> str:
 
 
 def _explain_one(item: Any, root: type[BaseModel]) -> str:
-    (path, section), kind = _locate_key(item["loc"], root), item["type"]
+    (path, section) = _locate_key(item["loc"], root)
+    kind = item["type"]
     if kind == "extra_forbidden":
         known = list(section.model_fields)
         hint = key_hint(root, path, known)
@@ -282,7 +283,8 @@ def _locate_key(loc: Sequence[str | int], root: type[BaseModel]) -> tuple[str, t
     holder = section = root
     for part in map(str, loc):
         if part in members:
-            section, members = members[part], {}
+            section = members[part]
+            members = {}
         elif not part.startswith(("literal[", "function-", "constrained-")):
             path.append(part)
             holder = section

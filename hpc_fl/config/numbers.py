@@ -31,7 +31,8 @@ class _Loader(yaml.SafeLoader):
 
     def __init__(self, text: str, repeated_key: Callable[[str], object]) -> None:
         super().__init__("")
-        self._events, self._repeated_key = deque(bounded_events(text)), repeated_key
+        self._events = deque(bounded_events(text))
+        self._repeated_key = repeated_key
 
     def check_event(self, *choices: Any) -> bool:
         return isinstance(self._events[0], choices)

@@ -83,7 +83,8 @@ def _apply(
     original: Mapping[str, Any], overrides: Sequence[Override], replaced: Collection[str] = ()
 ) -> tuple[Tree, list[str]]:
     """Return the new tree and its warnings. A bare name replaces a section that is among ``replaced``."""
-    tree, earlier = deepcopy(dict(original)), dict[str, Tree]()
+    tree = deepcopy(dict(original))
+    earlier = dict[str, Tree]()
     for key, value in overrides:
         is_bare = is_bare_name(key, value)
         before = leaves(tree) if is_bare or key.endswith(".name") else {}
@@ -93,7 +94,8 @@ def _apply(
             earlier.setdefault(f"{key}={value}", {}).update(
                 {k: v for k, v in before.items() if k not in after}
             )
-    final, warnings = leaves(tree), []
+    final = leaves(tree)
+    warnings = []
     for override, values in earlier.items():
         section = override.partition("=")[0].removesuffix(".name")
         dropped = [

@@ -51,7 +51,8 @@ def needs_consent(code: str) -> str:
 
 def why_parties_stay(config: RunSchema) -> str | None:
     """Return why the configuration keeps each party on its home rank, or None if parties may move."""
-    asked, exchange = config.comm.move_parties, config.exchange
+    asked = config.comm.move_parties
+    exchange = config.exchange
     options = [setting.option for setting in restricted_settings(config)]
     unlisted = [option for option in options if option not in MOVABLE | OWN_CODE]
     own_code = [option for option in options if option in OWN_CODE]

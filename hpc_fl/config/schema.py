@@ -239,7 +239,9 @@ class RunSchema(Section):
     @property
     def mode(self) -> Mode:
         """The mode in which the rounds are executed."""
-        virtual, pace, cohort = self.timing is not None, self.keeps_pace, self.cohort
+        virtual = self.timing is not None
+        pace = self.keeps_pace
+        cohort = self.cohort
         # The first match wins. A setting that would select a later mode is then an unsupported option.
         selected = {
             Mode.VERTICAL: self.partition.name == "vertical",
@@ -309,7 +311,8 @@ class RunSchema(Section):
     @property
     def estimates_mean(self) -> bool:
         """Whether several ranks score a compressed estimate of gossip's mean model between checkpoints."""
-        exchange, evaluate = self.exchange, self.evaluate
+        exchange = self.exchange
+        evaluate = self.evaluate
         asks_for_exact = any(one is not None for one in (self.stop, evaluate.monitor, evaluate.every))
         # A robust mean is not a sum, and sites send only the messages that they have reviewed. An elastic run
         # learns that it has to stop only after the round's record, which must then be exact.

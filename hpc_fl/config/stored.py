@@ -57,11 +57,13 @@ def upgrade_config(tree: Mapping[str, Any], source: object = "format", since: in
         return upgraded  # The caller validates the tree, and explains its errors.
     for key, value in _resets(config):
         section, *path = key.split(".")
-        holder, name = upgraded, section
+        holder = upgraded
+        name = section
         for part in path:
             if not isinstance(holder.get(name), dict):  # Expand a default, or a section given by its name.
                 holder[name] = {} if holder.get(name) is None else {"name": holder[name]}
-            holder, name = holder[name], part
+            holder = holder[name]
+            name = part
         holder[name] = value
         logger.warning(
             "%s: %s is read as %r, because the stored value does not work in this run",
@@ -139,7 +141,10 @@ def _name_gossip_method(tree: dict[str, Any]) -> None:
 
 def _resets(config: RunSchema) -> Iterator[tuple[str, object]]:
     """Yield the keys to change in a stored configuration, with their new values."""
-    exchange, rule, attack, mode = config.exchange, config.exchange.aggregator, config.attack, config.mode
+    exchange = config.exchange
+    rule = config.exchange.aggregator
+    attack = config.attack
+    mode = config.mode
     if compares_too_few_updates(config) or (config.cohort.name == "lazy" and isinstance(rule, Robust)):
         yield "exchange.aggregator", {"name": "mean"}
         yield "exchange.collective", "allgather"  # The rule implied it, and checkpoints hold its state.
@@ -165,7 +170,8 @@ def _resets(config: RunSchema) -> Iterator[tuple[str, object]]:
 
 
 def _cocoa_resets(config: RunSchema) -> Iterator[tuple[str, object]]:
-    cohort, secure = config.cohort, config.exchange.secure
+    cohort = config.cohort
+    secure = config.exchange.secure
     if cohort.reweights:
         yield "cohort", {"name": "all", "first": cohort.first, "within": cohort.within, "late": "drop"}
     elif cohort.late == "next":

@@ -33,7 +33,8 @@ def _section(kind: type[Any]) -> Any:
     keys: dict[str, Any] = {one.name: (types.get(one.type, one.type), one.default) for one in fields(kind)}
     keys = {"name": (Literal[kind.name], kind.name), **keys}
     section = create_model(kind.name, __base__=StrategySection, __doc__=kind.__doc__, **keys)
-    section.spec, section.made_by = kind, f"strategies.{kind.made_by}"
+    section.spec = kind
+    section.made_by = f"strategies.{kind.made_by}"
     return section
 
 

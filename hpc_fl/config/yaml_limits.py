@@ -49,7 +49,8 @@ def bounded_events(text: str) -> list[yaml.Event]:
 
 def check_tree(tree: object) -> None:
     """Raise YamlLimitError if nested lists and mappings, as JSON gives them, are too many or too deep."""
-    level, values = [tree], 0
+    level = [tree]
+    values = 0
     for _ in range(MAX_DEPTH + 1):
         if (values := values + len(level)) > MAX_VALUES:
             raise YamlLimitError(f"it has more than {MAX_VALUES:,} values")
@@ -70,7 +71,8 @@ def _checked(events: Iterable[yaml.Event]) -> Iterator[yaml.Event]:
     for event in events:
         depth = 0
         if isinstance(event, yaml.ScalarEvent):
-            values, characters = values + 1, characters + len(event.value)
+            values = values + 1
+            characters = characters + len(event.value)
             if event.anchor:
                 anchors[event.anchor] = _Extent(1, len(event.value))
         elif isinstance(event, yaml.CollectionStartEvent):
@@ -85,7 +87,9 @@ def _checked(events: Iterable[yaml.Event]) -> Iterator[yaml.Event]:
             extent = anchors.get(event.anchor, _Extent())  # The composer reports an unknown alias.
             if extent is None:
                 raise _over_limit(event, "an alias refers to a value that contains it")
-            values, characters, depth = values + extent.values, characters + extent.characters, extent.depth
+            values = values + extent.values
+            characters = characters + extent.characters
+            depth = extent.depth
         if depth and parents:
             parents[-1][1].depth = max(parents[-1][1].depth, depth)
         if len(parents) + depth > MAX_DEPTH:

@@ -33,7 +33,8 @@ TRAINING: Final = Training()
 
 def note_step(step: int, steps: int) -> None:
     """Note that the local step ``step`` of ``steps`` begins, counted from 0."""
-    TRAINING.step, TRAINING.steps = step + 1, steps
+    TRAINING.step = step + 1
+    TRAINING.steps = steps
 
 
 def _named(parties: Sequence[int]) -> str:
@@ -57,7 +58,8 @@ def training(parties: Sequence[int], round_: int) -> Iterator[None]:
     """Note that these parties train during the block, in a round that is counted from 0."""
     if ACTIVITY_FILE in os.environ:
         note_activity(f"while it trained {_named(parties)} in round {round_ + 1}")
-    TRAINING.parties, TRAINING.step = parties, 0
+    TRAINING.parties = parties
+    TRAINING.step = 0
     try:
         yield
     finally:

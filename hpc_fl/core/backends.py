@@ -13,7 +13,10 @@ class SharedSetting:
     """A context for overlapping threads: the first to enter applies a setting, and the last restores it."""
 
     def __init__(self, setting: Callable[[], AbstractContextManager[object]]) -> None:
-        self._setting, self._lock, self._users, self._applied = setting, Lock(), 0, ExitStack()
+        self._setting = setting
+        self._lock = Lock()
+        self._users = 0
+        self._applied = ExitStack()
 
     def __enter__(self) -> None:
         with self._lock:
@@ -39,7 +42,8 @@ def _full_precision() -> Iterator[None]:
         backends.cudnn.enabled = False
         if hasattr(backends, "fp32_precision"):  # since torch 2.9
             for matmul in (backends.cuda.matmul, backends.mkldnn.matmul):
-                before, matmul.fp32_precision = matmul.fp32_precision, "none"
+                before = matmul.fp32_precision
+                matmul.fp32_precision = "none"
                 is_inherited = matmul.fp32_precision == before
                 restore.callback(setattr, matmul, "fp32_precision", "none" if is_inherited else before)
                 matmul.fp32_precision = "ieee"

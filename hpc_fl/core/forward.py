@@ -74,7 +74,8 @@ def read_output(returned: object) -> Output:
     A mapping of nothing but scalar tensors, as torchvision's detectors return, holds the terms of the loss.
     """
     if isinstance(returned, Mapping):
-        logits, loss = returned.get("logits"), returned.get("loss")
+        logits = returned.get("logits")
+        loss = returned.get("loss")
         if (
             loss is None
             and returned
@@ -82,7 +83,8 @@ def read_output(returned: object) -> Output:
         ):
             loss = sum(returned.values())
     else:
-        logits, loss = getattr(returned, "logits", None), getattr(returned, "loss", None)
+        logits = getattr(returned, "logits", None)
+        loss = getattr(returned, "loss", None)
     if logits is None and loss is None:
         values = returned if isinstance(returned, tuple | list) else (returned,)
         tensors = [value for value in values if isinstance(value, Tensor)]

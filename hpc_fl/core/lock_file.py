@@ -54,7 +54,8 @@ def identity() -> Holder:
         namespace = str(Path("/proc/self/ns/pid").readlink())
     except OSError:  # No other process can then look this one up, so only renewals show that it is alive.
         namespace = token
-    place, job = f"{os.uname().nodename} {namespace}", os.environ.get("SLURM_JOB_ID")
+    place = f"{os.uname().nodename} {namespace}"
+    job = os.environ.get("SLURM_JOB_ID")
     began = time.strftime("%Y-%m-%d %H:%M:%S")
     return {"place": place, "pid": os.getpid(), "job": job, "since": began, "token": token}
 
@@ -96,7 +97,8 @@ def remove(path: Path, holder: Holder) -> None:
         claim.open("x").close()
     except FileExistsError:
         with suppress(FileNotFoundError):
-            before, end = claim.stat().st_ino, time.monotonic() + SILENCE
+            before = claim.stat().st_ino
+            end = time.monotonic() + SILENCE
             while claim.stat().st_ino == before and time.monotonic() < end:
                 time.sleep(_GLANCE)
             claim.unlink()  # whoever made it is gone
@@ -114,7 +116,9 @@ def wait_for_dead_holder(
     is_superseded: Callable[[Holder], bool] = lambda _: False,
 ) -> Holder | None:
     """Watch the lock, and return its holder once that is dead or superseded, or None once it is released."""
-    end, before, holder = time.monotonic() + SILENCE, None, Holder()
+    end = time.monotonic() + SILENCE
+    before = None
+    holder = Holder()
     while time.monotonic() < end:
         try:
             holder, renewed = read_holder(path)

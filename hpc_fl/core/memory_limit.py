@@ -21,7 +21,8 @@ def memory_limit() -> int:
 
     Memory that other processes occupy is not subtracted, so that their load does not decide what is rejected.
     """
-    machine, left = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), address_space_left()
+    machine = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    left = address_space_left()
     return min(machine, *_cgroup_limits(), machine if left is None else left)
 
 
@@ -35,7 +36,8 @@ def address_space_left() -> int | None:
 def _cgroup_limits() -> Iterator[int]:
     for line in _read(_PROC / "cgroup").splitlines():
         _, controllers, group = line.split(":", 2)
-        own, name = Path(group.lstrip("/")), "memory.limit_in_bytes" if controllers else "memory.max"
+        own = Path(group.lstrip("/"))
+        name = "memory.limit_in_bytes" if controllers else "memory.max"
         if not controllers or "memory" in controllers.split(","):
             limits = (_read(_CGROUPS / controllers / folder / name) for folder in (own, *own.parents))
             yield from (int(limit) for limit in limits if limit.isdigit())

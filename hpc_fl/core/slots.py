@@ -119,7 +119,9 @@ class ConstantBuffer:
     """
 
     def __init__(self, slot: Slot) -> None:
-        self.slot, self._tensor, self._version = slot, slot.tensor, _version(slot.tensor)
+        self.slot = slot
+        self._tensor = slot.tensor
+        self._version = _version(slot.tensor)
         self._digest = _digest(slot.tensor)
 
     def require_unchanged(self) -> None:
@@ -135,7 +137,8 @@ class ConstantBuffer:
                 "builds it. Otherwise give it a rule in training.buffers or FlatModel's rules: "
                 f"{{{self.slot.name}: mean}}, or local"
             )
-        self._tensor, self._version = tensor, version
+        self._tensor = tensor
+        self._version = version
 
 
 def _version(tensor: Tensor) -> int:

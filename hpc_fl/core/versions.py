@@ -43,7 +43,8 @@ def version_of(package: str) -> str | None:
 @cache
 def release() -> str:
     """Return hpc_fl's version with a checksum of its source, which is equal only for the same code."""
-    package, checksum = Path(__file__).parents[1], 0
+    package = Path(__file__).parents[1]
+    checksum = 0
     for name in sorted(path for path in package.rglob("*.py") if "_kernels" not in path.parts):
         checksum = crc32(name.read_bytes(), checksum)
     return f"{version_of('hpc_fl')}+{checksum:08x}"

@@ -70,7 +70,8 @@ def from_arrays(
     )
     groups = None if groups is None else _as_numpy(name, "groups", groups)
     groups_test = None if groups_test is None else _as_numpy(name, "groups_test", groups_test)
-    train, test = ArraySource(x, y, groups), ArraySource(x_test, y_test, groups_test)
+    train = ArraySource(x, y, groups)
+    test = ArraySource(x_test, y_test, groups_test)
     if y.dtype.kind != y_test.dtype.kind and "f" in y.dtype.kind + y_test.dtype.kind:
         raise DataError(f"{name}: y is {y.dtype} and y_test is {y_test.dtype}: give both the same dtype")
     if y.dtype.kind == "f":

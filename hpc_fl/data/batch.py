@@ -30,7 +30,8 @@ class HostCopy:
     """The host's copy of a GPU tensor's values, which ``read`` returns without waiting for the GPU."""
 
     def __init__(self, tensor: Tensor, read: Callable[[], Tensor]) -> None:
-        self._tensor, self.read = tensor, read
+        self._tensor = tensor
+        self.read = read
         self._version = None if tensor.is_inference() else tensor._version
 
     def matches(self, tensor: Tensor) -> bool:
@@ -107,7 +108,8 @@ class Batch:
 
     def map(self, change: Callable[[Tensor], Tensor], move: Callable[[Any], Any] = copy) -> Batch:
         """Apply ``change`` to every tensor of the batch, and ``move`` to every object with ``to``."""
-        inputs, targets = _map(change, self.inputs, move), _map(change, self.targets)
+        inputs = _map(change, self.inputs, move)
+        targets = _map(change, self.targets)
         return Batch(
             inputs, targets, self.size, self.target_key, self.flat_targets, had_float64=self.had_float64
         )
@@ -188,7 +190,8 @@ def as_batch(
 
 
 def _of_tensors(collated: Any, size: int, target_key: str | None) -> Batch:
-    inputs, targets = _as_tensors(collated), None
+    inputs = _as_tensors(collated)
+    targets = None
     if isinstance(inputs, tuple | list) and inputs:
         *arguments, targets = inputs if len(inputs) > 1 else (*inputs, None)
         alone = len(arguments) == 1 and isinstance(arguments[0], Tensor | dict)

@@ -59,7 +59,8 @@ def _detect_encoding(path: Path, start: bytes) -> tuple[str, bool]:
     if not marked and b"\0" in start:
         marked = "utf-16-le" if start[1:2] == b"\0" else "utf-16-be"
     encoding = marked or "utf-8"
-    decoder, quotes = getincrementaldecoder(encoding)(), False
+    decoder = getincrementaldecoder(encoding)()
+    quotes = False
     with path.open("rb") as file:
         block = b" "
         while block:

@@ -238,7 +238,8 @@ def check_columns(columns: Mapping[str, Sequence[str]]) -> None:
     first, wanted = next(iter(columns.items()), ("", ()))
     for name, found in columns.items():
         if [*map(normalise_name, found)] != [*map(normalise_name, wanted)]:
-            missing, more = (_names_not_in(wanted, found), _names_not_in(found, wanted))
+            missing = _names_not_in(wanted, found)
+            more = _names_not_in(found, wanted)
             what = " and ".join(
                 filter(None, (missing and f"lacks {missing}", more and f"has {more} besides"))
             )

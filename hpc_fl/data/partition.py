@@ -106,7 +106,8 @@ def dirichlet(
     dealt: list[list[Int64Array]] = [[] for _ in range(parties)]
     sizes = np.zeros(parties, np.int64)
     for label in np.unique(labels):
-        rows, counts = rng.permutation(np.flatnonzero(labels == label)), np.zeros(parties, np.int64)
+        rows = rng.permutation(np.flatnonzero(labels == label))
+        counts = np.zeros(parties, np.int64)
         has_room = sizes < (len(labels) / parties if balanced else np.inf)
         counts[has_room] = apportion(rng.dirichlet(np.full(has_room.sum(), alpha)), len(rows))
         sizes += counts

@@ -9,7 +9,8 @@ from hpc_fl.errors import DataError
 
 def matching_files(train: str, test: str | None) -> tuple[list[Path], list[Path]]:
     """Return the files that match each pattern. Raise DataError if none does, or a file matches both."""
-    own, shared = _glob("train", train), [] if test is None else _glob("test", test)
+    own = _glob("train", train)
+    shared = [] if test is None else _glob("test", test)
     if both := set(own) & set(shared):
         raise DataError(f"{min(both)} matches data.train and data.test: test on samples of their own")
     return own, shared

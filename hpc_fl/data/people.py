@@ -56,7 +56,8 @@ def people_per_value(values: Array, people: Int64Array | None) -> tuple[Array, I
     """Return the sorted distinct ``values``, and the number of people who have each in any of their rows."""
     if people is not None and len(values):
         order = np.lexsort((people, values))
-        values, people = values[order], people[order]
+        values = values[order]
+        people = people[order]
         values = values[np.append(True, (values[1:] != values[:-1]) | (people[1:] != people[:-1]))]
     return np.unique(values, return_counts=True)
 

@@ -39,7 +39,9 @@ def in_float64(source: _Source) -> _Source:
 def with_float64_inputs(made: _Data) -> _Data:
     """Apply :func:`in_float64` to all sources of a run's data. ``made`` is not changed."""
     if isinstance(made, Dataset):
-        train, test, party_test = in_float64(made.train), in_float64(made.test), in_float64(made.party_test)
+        train = in_float64(made.train)
+        test = in_float64(made.test)
+        party_test = in_float64(made.party_test)
         return replace(made, train=train, test=test, party_test=party_test)
     assert isinstance(made, LocalData)
     if (named := made.named) is not None:

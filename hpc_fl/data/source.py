@@ -407,7 +407,8 @@ def _joined_people(parts: Sequence[Source]) -> Int64Array | None:
     known = [getattr(part, "people", None) for part in parts]
     if all(people is None for people in known):
         return None
-    joined, start = np.iinfo(np.int64).min + np.arange(sum(map(len, parts))), 0
+    joined = np.iinfo(np.int64).min + np.arange(sum(map(len, parts)))
+    start = 0
     for part, people in zip(parts, known, strict=True):
         if people is not None:
             joined[start : start + len(part)] = people

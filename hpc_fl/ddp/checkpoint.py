@@ -175,7 +175,8 @@ class Checkpoint:
 
 def _faults(state: Mapping[str, Any]) -> Iterator[str]:
     """Yield the faults of a state dict that show without the model. Earlier releases saved no ``entries``."""
-    ranks, entries = state["ranks"], state.get("entries", {})
+    ranks = state["ranks"]
+    entries = state.get("entries", {})
     for name, valid, expected in (
         ("steps", is_count(state["steps"]), "a number from 0"),
         ("world_size", is_count(state["world_size"], 1, MOST_RANKS), f"a number from 1 to {MOST_RANKS}"),

@@ -75,7 +75,9 @@ class CompressedHook(Hook):
         compensates: bool = True,
     ) -> None:
         super().__init__(replica, transport)
-        self._codec, self._read_scale, self._compensates = codec, scale, compensates
+        self._codec = codec
+        self._read_scale = scale
+        self._compensates = compensates
         self._guard = BucketGuard("ddp.compress", "the default ratio")
         self._guard.restore(codec, {})
         self._reductions = StepReductions(
@@ -85,7 +87,8 @@ class CompressedHook(Hook):
             route=route,
             guard=self._guard,
         )
-        self._queue, self._pipeline = BucketQueue(self._send), Pipeline()
+        self._queue = BucketQueue(self._send)
+        self._pipeline = Pipeline()
         self._streams = SideStreams()
         self._pending: Checkpoint | None = None
         """A loaded checkpoint whose buckets do not exist yet."""
@@ -127,7 +130,8 @@ class CompressedHook(Hook):
 
     def use(self, method: Method, optimizers: Sequence[Optimizer]) -> None:
         """Use ``method`` from the next layout on, and correct the steps of ``optimizers`` for it."""
-        self._codec, self.method = method.codec, method
+        self._codec = method.codec
+        self.method = method
         self._discards.despite_updates = not method.corrects
         if self._corrections is not None:
             self._corrections.close()
@@ -152,7 +156,8 @@ class CompressedHook(Hook):
                 "host in each step. Run backward() outside the capture. In torchtitan, set "
                 "training.disable_cuda_graphs."
             )
-        self._joined, self._scales = self.replica.has_joined, dict[torch.device, float | Tensor]()
+        self._joined = self.replica.has_joined
+        self._scales = dict[torch.device, float | Tensor]()
         # In a majority vote, zeros would count as positive signs.
         abstains = not self.replica.counts_joined_ranks or self._codec.collectives[0] == "vote"
         self._weight = 0.0 if self._joined and abstains else 1.0
@@ -196,7 +201,8 @@ class CompressedHook(Hook):
 
     def _lay_out(self) -> None:
         """Create the buckets, as the loaded checkpoint has them if there is one (collective)."""
-        loaded, self._pending = self._pending, None
+        loaded = self._pending
+        self._pending = None
         resumed = "none" if loaded is None or not loaded.buckets else loaded.identity
         method = self.method and self.method.evenly_spaced()
         facts = {"ddp.compress step": self.steps, "loaded state": resumed, "method": method}
@@ -230,7 +236,8 @@ class CompressedHook(Hook):
     def _send(self, bucket: Bucket) -> BucketWait:
         if bucket.number == 0:
             self._reductions.begin(self._weight, self.steps, [one.number for one in self._discarded])
-        device, phases = bucket.flat.device, self._exchange(bucket)
+        device = bucket.flat.device
+        phases = self._exchange(bucket)
         if self._has_several_devices:
             phases = within(partial(self._streams.on, device), phases)
         with self._streams.after_current(device):
@@ -239,7 +246,8 @@ class CompressedHook(Hook):
 
     def _exchange(self, bucket: Bucket) -> Phases[None]:
         """Unscale a full bucket and reduce it. A staged bucket's result goes back to DDP's buffer at once."""
-        scale, staged = self._scale_of(bucket), self._memory.staged.get(bucket)
+        scale = self._scale_of(bucket)
+        staged = self._memory.staged.get(bucket)
         if staged is not None:
             assert len(self._pipeline) <= IN_FLIGHT
             bucket.flat.copy_(staged)
@@ -302,15 +310,14 @@ class CompressedHook(Hook):
         self._memory.end_step(is_first=is_first)
         self._queue.forget()
         self._used.clear()
-        self._received, self._saved = [], False
+        self._received = []
+        self._saved = False
 
     def _deliver(self, bucket: Bucket, kinds: Iterable[str]) -> None:
         """Write a bucket's scaled mean to DDP's buffers."""
-        scale, staged, borrows = (
-            self._scale_of(bucket),
-            self._memory.staged.get(bucket),
-            self._memory.borrows(bucket),
-        )
+        scale = self._scale_of(bucket)
+        staged = self._memory.staged.get(bucket)
+        borrows = self._memory.borrows(bucket)
         is_complete = (
             NONE not in bucket.kinds and len(self._used) == len(self.replica.names) and not bucket.carry
         )

@@ -67,7 +67,9 @@ class DiscardDetector:
     def begin(self) -> set[nn.Parameter]:
         """Start an exchange, and return the parameters whose gradients were discarded since the last one."""
         self.before_gradient()
-        discarded, self._discarded, self._exchanging = self._discarded, set(), True
+        discarded = self._discarded
+        self._discarded = set()
+        self._exchanging = True
         return discarded
 
     def end(self, exchanged: Iterable[nn.Parameter]) -> None:
@@ -87,7 +89,8 @@ class DiscardDetector:
 
     def forget(self) -> None:
         """Forget all earlier exchanges, because their residuals are being replaced."""
-        self._unapplied, self._discarded = {}, set()
+        self._unapplied = {}
+        self._discarded = set()
 
     def before_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
         """Note the optimiser of ``parameters``, and whether their gradients were cleared before its step."""

@@ -24,7 +24,8 @@ _SIGNATURES: Final = (("format", "buckets", "world_size"), ("mesh", "summary"))
 
 def states_being_loaded() -> list[Saved] | None:
     """Return the compression states under the key that ``dcp.load`` is loading, or None outside that call."""
-    loader, frame = sys.modules.get("torch.distributed.checkpoint.state_dict_loader"), inspect.currentframe()
+    loader = sys.modules.get("torch.distributed.checkpoint.state_dict_loader")
+    frame = inspect.currentframe()
     code = loader and inspect.unwrap(loader.load).__code__
     while frame is not None and frame.f_code is not code:
         frame = frame.f_back

@@ -114,7 +114,8 @@ def compress(
             )
     model = getattr(model, "_modules", {}).get("_forward_module", model)  # inside Fabric's wrapper
     ratio = _ratio(codec, optimizer, ratio)
-    route, compensates = Route(levels, scheme), delay_compensation is not False
+    route = Route(levels, scheme)
+    compensates = delay_compensation is not False
     create_hook = partial(_create_hook, codec, optimizer, ratio, loss_scale, route, compensates=compensates)
     if isinstance(model, nn.Module) and fsdp_units(model):
         shard = ShardedReplica(model, replicas)

@@ -53,12 +53,15 @@ def gather_bytes(transport: GroupTransport, own: bytes | memoryview, timeout: fl
     """Yield the other ranks' messages on rank 0, and nothing elsewhere. Every rank must iterate over this."""
     _wait_for_all(transport, timeout)
     handshake(transport, {"ddp.compress call": "state_dict(gather=True)"})
-    is_root, size = transport.rank == 0, transport.size
+    is_root = transport.rank == 0
+    size = transport.size
     message = np.frombuffer(b"" if is_root else own, np.uint8)
-    lengths, step = allgather_integers(transport, len(message))[:, 0], max(1, _AT_ONCE // size)
+    lengths = allgather_integers(transport, len(message))[:, 0]
+    step = max(1, _AT_ONCE // size)
     messages = [bytearray() for _ in range(size)]
     for start in range(0, lengths.max(), step):
-        piece, counts = message[start : start + step], np.clip(lengths - start, 0, step) * is_root
+        piece = message[start : start + step]
+        counts = np.clip(lengths - start, 0, step) * is_root
         received = np.empty(counts.sum(), np.uint8)
         transport.alltoallv(piece, [len(piece), *[0] * (size - 1)], received, counts.tolist())
         for whole, part in zip(messages, np.split(received, np.cumsum(counts)[:-1]), strict=True):

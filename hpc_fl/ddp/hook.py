@@ -69,7 +69,9 @@ class Hook(ABC):
     abandoned = False
 
     def __init__(self, replica: Replicated, transport: GroupTransport) -> None:
-        self.replica, self.transport, self.ledger = replica, transport, Ledger()
+        self.replica = replica
+        self.transport = transport
+        self.ledger = Ledger()
         self.steps = self._dense_bytes = self._missing = 0
         self._arrived: set[nn.Parameter] = set()
         """The first parameter of each bucket of the current step."""

@@ -64,7 +64,8 @@ class Corrections:
     def __init__(
         self, optimizers: Sequence[Optimizer], method: Method, parameters: Collection[nn.Parameter]
     ) -> None:
-        self.parameters, self._warned = parameters, False
+        self.parameters = parameters
+        self._warned = False
         self._hooks = {one: DelayCompensation.of(method, parameters) for one in optimizers}
         self._handles = [hook.attach(one) for one, hook in self._hooks.items()]
         observe_steps(self)
@@ -72,7 +73,8 @@ class Corrections:
     def exchanged(self, halvings: int) -> None:
         """Have the next step of each optimiser corrected, with so many halvings of the extrapolation."""
         for hook in self._hooks.values():
-            hook.due, hook.halvings = True, halvings
+            hook.due = True
+            hook.halvings = halvings
 
     def before_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
         """Do nothing, because a wrapper's step shows only afterwards which optimiser it has used."""
@@ -109,7 +111,9 @@ class CodecCorrections:
     def __init__(
         self, codec: Codec, parameters: Collection[nn.Parameter], *, is_allowed: bool = True
     ) -> None:
-        self._codec, self._parameters, self._is_allowed = codec, parameters, is_allowed
+        self._codec = codec
+        self._parameters = parameters
+        self._is_allowed = is_allowed
         self._hooks = WeakKeyDictionary[Optimizer, tuple[DelayCompensation, RemovableHandle]]()
         self.reset(CORRECTABLE)
 
@@ -118,13 +122,15 @@ class CodecCorrections:
         while self._hooks:
             _, (_, handle) = self._hooks.popitem()
             handle.remove()
-        self.status, self._has_exchanged = status if self._is_allowed else UNCORRECTED, False
+        self.status = status if self._is_allowed else UNCORRECTED
+        self._has_exchanged = False
 
     def exchanged(self, halvings: int) -> None:
         """Have the next step of each optimiser corrected, with so many halvings of the extrapolation."""
         self._has_exchanged = True
         for hook, _ in self._hooks.values():
-            hook.due, hook.halvings = True, halvings
+            hook.due = True
+            hook.halvings = halvings
 
     def follow(self, optimizer: Optimizer) -> None:
         """Hook an optimiser that is about to step, if it is new and needs the correction."""
@@ -139,4 +145,5 @@ class CodecCorrections:
         if inner not in self._hooks and not inner.defaults.get("capturable"):
             hook = DelayCompensation(SIGN_LOOKAHEAD, self._parameters)
             self._hooks[inner] = hook, hook.attach(inner)
-            self.status, hook.due = CORRECTED, True
+            self.status = CORRECTED
+            hook.due = True

@@ -34,7 +34,10 @@ class CompressionState:
     def __init__(
         self, hook: Hook, codec: Codec | None, *, optimizer: OptimizerLike = None, ratio: float | None = None
     ) -> None:
-        self._hook, self._codec, self._optimizer, self._ratio = hook, codec, optimizer, ratio
+        self._hook = hook
+        self._codec = codec
+        self._optimizer = optimizer
+        self._ratio = ratio
 
     @property
     def steps(self) -> int:
@@ -168,7 +171,8 @@ class CompressionState:
         method, optimizers = self._method_for(saved)
         codec = method.codec if method else self.codec
         parameters = {name: local_part(parameter) for parameter, name in hook.replica.names.items()}
-        job, feedback = replace(self._empty(), codec=repr(codec)), codec is not None and codec.needs_feedback
+        job = replace(self._empty(), codec=repr(codec))
+        feedback = codec is not None and codec.needs_feedback
         part = saved.part_for(hook.transport.rank, job, parameters, feedback=feedback)
         if method is not None and isinstance(hook, CompressedHook):
             hook.use(method, optimizers)
@@ -196,7 +200,8 @@ class CompressionState:
     def _empty(self) -> Checkpoint:
         hook = self._hook
         status = hook.codec_corrections.status if isinstance(hook, CompressedHook) else UNCORRECTED
-        shapes, method = hook.replica.shapes(), status if hook.method is None else hook.method.saved()
+        shapes = hook.replica.shapes()
+        method = status if hook.method is None else hook.method.saved()
         return Checkpoint(hook.steps, repr(self.codec), hook.transport.size, shapes, method=method)
 
     def close(self) -> None:

@@ -152,13 +152,15 @@ class StepReductions(BucketReductions):
             row = torch.cat([own, measured.view(torch.uint8)])
             rows = np.empty((len(table), len(row)), np.uint8)
             self._transport.allgather(row, rows)
-            records[:], table.view(np.uint8)[:] = rows[:, : len(record)].reshape(-1), rows[:, len(record) :]
+            records[:] = rows[:, : len(record)].reshape(-1)
+            table.view(np.uint8)[:] = rows[:, len(record) :]
 
         agreement = self._handshake(self._signature, self.overflowed, note, self._call.number, gather=gather)
         self._charge_headers(measured.nbytes)
         if len(table) == 1:
             table[0] = measured.tolist()
-        self.overflowed, self._own_norms = any(agreement.numbers) or bool(table[:, 0].any()), table[:, 1:]
+        self.overflowed = any(agreement.numbers) or bool(table[:, 0].any())
+        self._own_norms = table[:, 1:]
         if self.overflowed:
             self._undelivered.clear()
             if self._workspace is not None:
@@ -169,7 +171,8 @@ class StepReductions(BucketReductions):
         """Undo an overflowed step's effect on the residuals. Disposable ones are zeroed. Nothing is sent."""
         for roll_back in self._roll_backs:
             roll_back()
-        self._roll_backs, self._delivery = [], []
+        self._roll_backs = []
+        self._delivery = []
         for bucket in self._buckets if self.disposable else ():
             self.of(bucket).clear_residuals()
             bucket.carry = {}
@@ -181,7 +184,8 @@ class StepReductions(BucketReductions):
                 for launch in self._delivery:
                     launch()
             torch.cuda.current_stream(stream.device).wait_stream(stream)
-        self._roll_backs, self._delivery = [], []
+        self._roll_backs = []
+        self._delivery = []
         norms = [self._deliver(bucket) for bucket in self._buckets if bucket.number in self._undelivered]
         results = [pair[1].to(self._buckets[0].flat.device) for pair in norms if pair is not None]
         if (values := self._with_sketch(results, self._buckets)) is not None:
@@ -191,7 +195,8 @@ class StepReductions(BucketReductions):
 
     def settle(self) -> None:
         """Damp the last step's residuals before their next use, when the norms have reached the host."""
-        norms, self._result_norms = self._result_norms, None
+        norms = self._result_norms
+        self._result_norms = None
         if norms is None:
             return
         if norms.copied is not None and not norms.copied.query():  # type: ignore[no-untyped-call]
@@ -207,6 +212,7 @@ class StepReductions(BucketReductions):
 
     def close(self) -> None:
         self._result_norms = self._workspace = None
-        self._roll_backs, self._delivery = [], []
+        self._roll_backs = []
+        self._delivery = []
         self.unprepare()
         super().close()

@@ -171,7 +171,8 @@ def _assemble(
 ) -> Choice | None:
     """Find a source for each part of one commit. Return None if a needed part is missing."""
     first = copies[0][1]
-    workers, offers = first["workers"], [(rank, *part) for rank, one in copies for part in one["parts"]]
+    workers = first["workers"]
+    offers = [(rank, *part) for rank, one in copies for part in one["parts"]]
     sources = {of: rank for rank, of, _, _ in sorted(offers, key=lambda offer: (offer[-1], -offer[0]))}
     originals = {of for _, of, _, original in offers if original}
     if contents is None:
@@ -195,7 +196,8 @@ def buddies(hosts: Sequence[str], replicas: int) -> list[list[int]]:
     Each replica goes to a host that has no copy yet, if there is one. Among such ranks, it goes to the one
     with the fewest replicas, and then to the next in the ring.
     """
-    size, host_of = len(hosts), np.unique(list(hosts), return_inverse=True)[1]
+    size = len(hosts)
+    host_of = np.unique(list(hosts), return_inverse=True)[1]
     chosen: list[list[int]] = [[] for _ in hosts]
     load = np.zeros(size, np.int64)
     for _ in range(min(replicas, size - 1)):

@@ -105,7 +105,9 @@ class Failures:
 
     def progressed(self) -> None:
         """Note that a new round has been committed."""
-        self._full_since, self._losses, self._recurring = None, 0, set()
+        self._full_since = None
+        self._losses = 0
+        self._recurring = set()
 
     def settle(self, transport: Transport, generation: Generation) -> None:
         """Return if the generation may train. Every worker of it must call this first.
@@ -115,7 +117,8 @@ class Failures:
             RunEndedError: If the disk has stayed full.
             SystemExit: If a worker had an error, which has been printed. A single worker raises the error.
         """
-        error, mine = self._error, self._report(transport)
+        error = self._error
+        mine = self._report(transport)
         reports = [_Report(*one) for one in allgather_json(declare(transport, FAILURE), mine)]
         self._error = None
         failed = [rank for rank, report in enumerate(reports) if report.code]
@@ -143,7 +146,8 @@ class Failures:
         recurring = {kind for one in reports for kind in one.recurring}
         if any(one.kind in recurring or one.code == EXIT_CONFIG for one in reports):
             return []
-        veterans, spares = sum(one.tried for one in reports), min(one.spares for one in reports)
+        veterans = sum(one.tried for one in reports)
+        spares = min(one.spares for one in reports)
         entering = spares + len(reports) - veterans
         return suspects if self.membership.can_continue(veterans - len(suspects), veterans, entering) else []
 
@@ -160,7 +164,8 @@ class Failures:
         _part_from(transport, ranks, lambda: self.membership.drop_out(EXIT_FAILURE))
 
     def _report(self, transport: Transport) -> _Report:
-        error, full_for = self._error, -1.0
+        error = self._error
+        full_for = -1.0
         known = sorted(self._recurring), self.membership.spares
         if error is None:
             return _Report(self._generation, 0, full_for, self.tried, "", "", *known)

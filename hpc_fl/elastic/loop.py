@@ -82,7 +82,8 @@ class Attempt:
 
     def commit(self, snapshot: Snapshot, droppable: Callable[[str], bool] = lambda _: False) -> Verdict:
         """Make ``snapshot`` the state to recover from (collective); see :meth:`Replicas.commit`."""
-        membership, last = self.membership, max((one.round for one in self.replicas.held), default=None)
+        membership = self.membership
+        last = max((one.round for one in self.replicas.held), default=None)
         leaves = membership.leaving() is not None
         flags = membership.joining, membership.stop is not None, membership.store_lost, leaves
         table = self.replicas.commit(self.transport, snapshot, droppable, (*flags, membership.spares))
@@ -97,7 +98,9 @@ class Attempt:
             return Verdict(stop=STORE_LOST)
         if stop.any():
             return Verdict(stop=membership.stop or "a signal to the launcher")
-        staying, waiting, membership.handing_over = int((leaving == 0).sum()), int(spares.min()), False
+        staying = int((leaving == 0).sum())
+        waiting = int(spares.min())
+        membership.handing_over = False
         if leaving.any() and not membership.can_continue(staying, len(table), waiting):
             entering = min(waiting, len(table) - staying)
             if not membership.can_continue(staying + entering, len(table) + entering):
@@ -149,7 +152,9 @@ def run_elastic(
         RunEndedError: If the run cannot continue, or has ended without this worker's taking part.
         SystemExit: If ``attempt`` raised an error of its own on some worker; see :meth:`Failures.settle`.
     """
-    failures, results, before = Failures(membership), list[T](), None
+    failures = Failures(membership)
+    results = list[T]()
+    before = None
     while True:
         try:
             generation = membership.form()
@@ -159,7 +164,9 @@ def run_elastic(
             raise
         _report_losses(membership, before, generation)
         failures.regrouped(before, generation)
-        before, results, cleanup = generation, [], ExitStack()
+        before = generation
+        results = []
+        cleanup = ExitStack()
         try:
             transport = wrap(generation.transport)
             failures.settle(transport, generation)

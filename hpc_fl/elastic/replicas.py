@@ -80,8 +80,10 @@ class Replicas:
     def __init__(self, replicas: int = 1, *, private: bool = False) -> None:
         self.held: list[Commit] = []
         self.ledger = Ledger()
-        self.private, self._replicas = private, 0 if private else replicas
-        self._epoch, self._epoch_id = (0, 0), ""
+        self.private = private
+        self._replicas = 0 if private else replicas
+        self._epoch = (0, 0)
+        self._epoch_id = ""
         self._workers: Sequence[str] = ()
         self._targets: Sequence[int] = ()
         self._sources: Sequence[int] = ()
@@ -105,7 +107,8 @@ class Replicas:
         )
         if choice is None:
             return Found(None, {}, newest)
-        root, own = choice.holders[0], self._find(choice.id)
+        root = choice.holders[0]
+        own = self._find(choice.id)
         if own is not None:
             logger.debug("restoring round %d", choice.round, extra={"restoring": own})
         text = json.dumps(own.meta).encode() if own is not None and transport.rank == root else None
@@ -115,7 +118,9 @@ class Replicas:
 
     def _begin(self, transport: Transport, generation: Generation, name: str) -> None:
         session = self._epoch[1] + 1 if self._epoch[0] == generation.number else 0
-        self._epoch, self._epoch_id, self._last = (generation.number, session), name, None
+        self._epoch = (generation.number, session)
+        self._epoch_id = name
+        self._last = None
         self._workers = generation.workers[: transport.size]
         plan = buddies(generation.hosts[: transport.size], self._replicas)
         self._targets = plan[transport.rank]
@@ -153,7 +158,8 @@ class Replicas:
         return Snapshot(choice.round, shared, parties, found.meta, party_ids)
 
     def _fetch_shared(self, transport: Transport, choice: Choice, own: Commit | None) -> dict[str, Tensor]:
-        holders, lacking = choice.holders, sorted(set(range(transport.size)).difference(choice.holders))
+        holders = choice.holders
+        lacking = sorted(set(range(transport.size)).difference(choice.holders))
         source_of = {rank: holders[at % len(holders)] for at, rank in enumerate(lacking)}
         if own is None:
             source = source_of[transport.rank]
@@ -166,8 +172,10 @@ class Replicas:
         self, transport: Transport, choice: Choice, own: Commit | None, party_ids: Sequence[int]
     ) -> dict[str, Tensor]:
         """Send each party's state from the rank that has it to the rank that hosts it now."""
-        rank, hosted = transport.rank, allgather_json(transport, [int(party) for party in party_ids])
-        senders, outgoing = sorted(set(choice.sources.values())), {}
+        rank = transport.rank
+        hosted = allgather_json(transport, [int(party) for party in party_ids])
+        senders = sorted(set(choice.sources.values()))
+        outgoing = {}
         if own is not None and rank in senders:
             parts = [own.parts[of].tensors for of, source in choice.sources.items() if source == rank]
             outgoing = {dest: TensorMessage(_of_parties(parts, ids)) for dest, ids in enumerate(hosted)}
@@ -209,19 +217,23 @@ class Replicas:
         # Under data.local, the other sites need not know what state this one has.
         parts[rank] = Part(own, Content.NOTHING if self.private else content, original=True)
         shared = {name: _on_host(tensor) for name, tensor in snapshot.tensors.items()}
-        meta, order = json.loads(json.dumps(snapshot.meta)), (*self._epoch, snapshot.round)
+        meta = json.loads(json.dumps(snapshot.meta))
+        order = (*self._epoch, snapshot.round)
         commit = Commit(f"{self._epoch_id}-{snapshot.round}", order, self._workers, meta, shared, parts)
         try:
             table = allgather_integers(transport, parts[rank].content, *flags)
         except Exception:
-            commit.shared, parts[rank].tensors = _cloned(shared), _cloned(own)
+            commit.shared = _cloned(shared)
+            parts[rank].tensors = _cloned(own)
             self.held.append(commit)
             raise
         self.ledger.add(REPLICATION, table[0].nbytes * (transport.size - 1))
-        commit.contents, self.held = table[:, 0].tolist(), []
+        commit.contents = table[:, 0].tolist()
+        self.held = []
         commit.shared = _overwrite({} if last is None else last.shared, shared)
         parts[rank].tensors = _overwrite(before, own)
-        self._last, self.held = commit, [commit]
+        self._last = commit
+        self.held = [commit]
         return table[:, 1:]
 
     def _replicate(self, transport: Transport, changes: TensorMessage) -> dict[int, Part]:

@@ -87,7 +87,8 @@ def read_checkpoint(root: Path, round_: int, warn: Callable[[str], None]) -> lis
     except (DamagedError, OSError) as error:
         warn(f"warning: {folder} cannot be read and is skipped ({error})")
         return []
-    (id_, workers, contents), ranks = snapshot.meta[COMMIT], snapshot.meta[FOLDER_RANKS]
+    (id_, workers, contents) = snapshot.meta[COMMIT]
+    ranks = snapshot.meta[FOLDER_RANKS]
     states = snapshot.parties.items()
     tensors = {f"{party}/{name}": one for party, state in states for name, one in state.items()}
     parts = {rank: Part(tensors if rank == ranks[0] else {}, contents[rank], original=True) for rank in ranks}

@@ -61,7 +61,8 @@ def _encode(message: TensorMessage) -> list[NDArray[Any]]:
 def _receive(transport: Transport, source: int) -> TensorMessage:
     lengths = np.empty(2, np.int64)
     transport.recv(lengths, source, _TAG, "no")
-    head, at = np.empty(lengths[1], np.uint8), int(lengths[0])
+    head = np.empty(lengths[1], np.uint8)
+    at = int(lengths[0])
     transport.recv(head, source, _TAG, "no")
     try:
         note, entries = json.loads(head[:at].tobytes())

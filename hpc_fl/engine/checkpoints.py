@@ -46,10 +46,13 @@ class RoundCheckpoints:
         monitor: Monitor | None,
         clock: RoundClock | None = None,
     ) -> None:
-        self._settings, self._spans = context.config.checkpoint, context.spans
+        self._settings = context.config.checkpoint
+        self._spans = context.spans
         self._clock = clock or RoundClock(context.world, self._settings.seconds)
-        self._checkpointer, self._callbacks = checkpointer, callbacks
-        self._records, self._recorder = records, recorder
+        self._checkpointer = checkpointer
+        self._callbacks = callbacks
+        self._records = records
+        self._recorder = recorder
         self._default_monitor = Monitor.built_in(context.default_score)
         self._monitor = monitor or self._default_monitor
         self._best: float | None = None
@@ -67,8 +70,10 @@ class RoundCheckpoints:
     def save_start(self, rounds_done: int, *, continues: bool) -> str | None:
         """Write the checkpoint that a restored state still lacks, if any. Return a callback's stop reason."""
         self._first_round = rounds_done
-        unsaved, self._unsaved = self._unsaved, None
-        due, best = unsaved is not None, bool(unsaved)
+        unsaved = self._unsaved
+        self._unsaved = None
+        due = unsaved is not None
+        best = bool(unsaved)
         return self._save(rounds_done, None, due=due, best=best, continues=continues, is_start=True)
 
     def save_round(
@@ -166,7 +171,8 @@ class RoundCheckpoints:
             CheckpointError: If the checkpoint is damaged, or belongs to parties with other names.
         """
         self._callbacks.restore_meta(snapshot.meta)
-        best, elapsed = snapshot.meta.get("best"), snapshot.meta.get("elapsed")
+        best = snapshot.meta.get("best")
+        elapsed = snapshot.meta.get("elapsed")
         if not isinstance(best, float | None) or not isinstance(elapsed, float):
             raise CheckpointError(
                 f"the checkpoint of round {snapshot.round} is damaged: it has best={best!r} and "

@@ -85,8 +85,11 @@ class Meetings:
         timeout: float | None,
         clock: RoundClock | None = None,
     ) -> None:
-        self._transport, self._signals, self._timeout = declare(transport, CLOCK_WISHES), signals, timeout
-        self._changed, self._wake = threading.Condition(), threading.Event()
+        self._transport = declare(transport, CLOCK_WISHES)
+        self._signals = signals
+        self._timeout = timeout
+        self._changed = threading.Condition()
+        self._wake = threading.Event()
         self._undecided = self._furthest = self._slowest = rounds_done + 1
         """The first round after which this rank can still meet, and the latest and earliest of all ranks."""
         self._clock, self._horizon = clock or RoundClock(transport, None), self._undecided + 1
@@ -187,7 +190,8 @@ class Meetings:
             polls, *mine, -horizon
         )
         with self._changed:
-            self._slowest, self._horizon = -minus_slowest, -minus_horizon
+            self._slowest = -minus_slowest
+            self._horizon = -minus_horizon
             self._changed.notify_all()
         if is_called:
             with self._changed:

@@ -98,11 +98,15 @@ class RoundRecords:
         further_kinds: tuple[str, ...] = (),
         simulate: Callable[[ExchangeResult], int] | None = None,
     ) -> None:
-        self._kinds, self._simulate = KINDS + further_kinds, simulate
+        self._kinds = KINDS + further_kinds
+        self._simulate = simulate
         self._transport = declare(transport, ROUND_COSTS)
-        self._ledger, self._spans, self._counts = ledger, spans, counts
+        self._ledger = ledger
+        self._spans = spans
+        self._counts = counts
         self._peers = peers or transport.size
-        self._servers, self._worked = servers, time.process_time()
+        self._servers = servers
+        self._worked = time.process_time()
         self._bits = None if tokens_per_byte is None else tokens_per_byte / log(2)
         self._row_bytes = 8 * (len(PHASES) + len(self._kinds) + len(COUNTS) + _SIZES + 1)
         self._began = self._round_began = time.perf_counter()
@@ -114,7 +118,10 @@ class RoundRecords:
         """Seconds in which parties of this rank have trained, in this session."""
         self._cost = np.zeros(2)
         self._used = {"control"}
-        self._updates, self._plain, self._exchanged, self._dense = 0, 0, 0, 0
+        self._updates = 0
+        self._plain = 0
+        self._exchanged = 0
+        self._dense = 0
 
     def begin(self, elapsed: float) -> None:
         """Start the timers. ``elapsed`` is the number of seconds that the run took before it was resumed."""
@@ -142,7 +149,8 @@ class RoundRecords:
 
     def measure(self) -> Measurement:
         """End this rank's measurement of a round, and begin that of the next. This does not communicate."""
-        seconds, sent = self._spans.take(), self._ledger.take()
+        seconds = self._spans.take()
+        sent = self._ledger.take()
         if unknown := sent.keys() - set(self._kinds):
             raise ValueError(
                 f"bytes of kinds {sorted(unknown)} would be missing from the record: add them to KINDS"
@@ -151,7 +159,8 @@ class RoundRecords:
         self.of_round = sent
         self.trained += seconds["train"]
         counted = self._counts.take()
-        worked, self._worked = self._worked, time.process_time()
+        worked = self._worked
+        self._worked = time.process_time()
         values = [
             *[seconds[phase] for phase in PHASES],
             *[sent.get(kind, 0) for kind in self._kinds],
@@ -161,7 +170,8 @@ class RoundRecords:
             # Charged to the round after: this round's sum is already in the message.
             self._ledger.add("control", self._row_bytes if self._transport.rank else 0)
         now = time.perf_counter()
-        wall, self._round_began = now - self._round_began, now
+        wall = now - self._round_began
+        self._round_began = now
         return Measurement(values, sent, self._worked - worked, wall, self.elapsed, time.time())
 
     def gather(
@@ -209,12 +219,16 @@ class RoundRecords:
         # The table has few numbers, for which lists are faster than NumPy's reductions.
         seconds: list[list[float]] = table.T[: len(PHASES)].tolist()
         whole: list[list[int]] = table.T[len(PHASES) : -1].astype(np.int64).tolist()  # by kind and rank
-        communicate, sums = seconds[PHASES.index("communicate")], list(map(sum, whole))
-        sent, totals, exchanging = whole[: len(self._kinds)], sums[: len(self._kinds)], min(communicate)
+        communicate = seconds[PHASES.index("communicate")]
+        sums = list(map(sum, whole))
+        sent = whole[: len(self._kinds)]
+        totals = sums[: len(self._kinds)]
+        exchanging = min(communicate)
         counted = dict(zip(COUNTS, sums[len(self._kinds) : -_SIZES], strict=True))
         self._used.update(compress(self._kinds + COUNTS, sums))
         payload, plain, dense = sums[-_SIZES:]
-        payload, plain = payload // self._peers, plain // self._peers
+        payload = payload // self._peers
+        plain = plain // self._peers
         self._updates += payload
         self._plain += plain
         self._exchanged += sum(totals[:_EXCHANGED])

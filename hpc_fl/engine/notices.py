@@ -62,7 +62,8 @@ def round_notices(
 
 def logit_warnings(transport: Transport, scores: Scores, *, is_local: bool) -> Iterator[str]:
     """Warn if a binary task on logits predicts no 0, and no output lies outside [0, 1] (collective)."""
-    accuracy, f1 = scores.accuracy, scores.f1
+    accuracy = scores.accuracy
+    f1 = scores.f1
     # This equality holds exactly if there is no true negative.
     if accuracy and f1 and accuracy < 1 and isclose(f1, 2 * accuracy / (1 + accuracy)):
         # Under data.local, a site keeps the range of its outputs to itself.
@@ -103,7 +104,8 @@ def _disagreement(record: Mapping[str, Any]) -> str:
     if "model_loss" not in record:  # They are not scored.
         return f"their distance from the mean model is {record['consensus_distance']:.3g}"
     key, gap = ("accuracy", _ACCURACY_GAP) if "accuracy" in record else ("loss", _LOSS_GAP * record["loss"])
-    own, mean = record[f"model_{key}"]["mean"], record[key]
+    own = record[f"model_{key}"]["mean"]
+    mean = record[key]
     about = "about " if "estimated" in record else ""
     text = f"their {key} is {own:.4f}, and the mean model's {about}{mean:.4f}"
     return text if abs(own - mean) > abs(gap) else ""
@@ -114,7 +116,8 @@ class ReplicationWatch:
 
     def __init__(self, elastic: Elastic | None = None, *, regrouped: bool = False) -> None:
         self._rounds = self._replicated = self._exchanged = 0
-        self._has_warned, elastic = regrouped, elastic or Elastic()
+        self._has_warned = regrouped
+        elastic = elastic or Elastic()
         self._advice = "lower elastic.replicas, or " * (elastic.replicas > 1)
         self._advice += "set elastic.residuals=drop, or " * (elastic.residuals != "drop")
 
@@ -167,7 +170,9 @@ class EvaluationWatch:
     """Says once what to set if evaluation takes longer than training."""
 
     def __init__(self, config: Config) -> None:
-        self._last_round, self._rounds, self._evaluations = config.rounds, 0, 0
+        self._last_round = config.rounds
+        self._rounds = 0
+        self._evaluations = 0
         self._training = self._evaluating = 0.0
         self._has_warned = False
 
@@ -179,7 +184,8 @@ class EvaluationWatch:
         if self._has_warned or "loss" not in record or record["round"] == self._last_round:
             return
         self._evaluations += 1
-        each, round_ = self._evaluating / self._evaluations, self._training / self._rounds
+        each = self._evaluating / self._evaluations
+        round_ = self._training / self._rounds
         if round_ and each >= _SLOW_EVALUATION and self._evaluating > max(self._training, _SLOW_EVALUATIONS):
             self._has_warned = True
             yield Notice(

@@ -74,8 +74,11 @@ class RoundClock:
         interval: float | Literal["auto"] | None,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._transport, self._interval, self._now = declare(transport, CLOCK_WISHES), interval, now
-        self._limit, self._saved_at = TimeLimit(), now()
+        self._transport = declare(transport, CLOCK_WISHES)
+        self._interval = interval
+        self._now = now
+        self._limit = TimeLimit()
+        self._saved_at = now()
         phases: tuple[Phase, ...] = "train", "evaluate", "checkpoint"
         self._seconds = {phase: deque([0.0], maxlen=_REMEMBERED) for phase in phases}
         self._trains_since = inf

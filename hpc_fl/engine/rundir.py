@@ -154,7 +154,8 @@ class RunDir:
         """
         try:
             facts = json.loads(self.versions.read_text())
-            given, resumed = facts[GIVEN], facts.get("resumed", [])
+            given = facts[GIVEN]
+            resumed = facts.get("resumed", [])
             if not isinstance(resumed, list) or not set(given) <= {"model", "data"}:
                 raise ValueError(f"{GIVEN} is {given!r}, resumed is {resumed!r}")
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
@@ -237,12 +238,14 @@ def new_folder(config: Config) -> RunDir:
         HpcFlError: If the folder cannot be created.
     """
     stem = config.runs / f"{config.name}-{time.strftime('%Y%m%d-%H%M%S')}"
-    candidate, number = stem, 2
+    candidate = stem
+    number = 2
     while True:
         try:
             candidate.mkdir(parents=True)
         except FileExistsError:
-            candidate, number = stem.with_name(f"{stem.name}-{number}"), number + 1
+            candidate = stem.with_name(f"{stem.name}-{number}")
+            number = number + 1
         except OSError as error:
             raise _unwritable(candidate, error) from error
         else:
@@ -303,7 +306,8 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
             "resume it by calling hpc_fl.train(..., run_dir=..., resume=True) with the same objects"
         )
     config = as_begun(folder, config)
-    stored, requested = folder.kept_config().model_dump(mode="json"), config.model_dump(mode="json")
+    stored = folder.kept_config().model_dump(mode="json")
+    requested = config.model_dump(mode="json")
     for path, legacy_value in LEGACY_NULL_VALUES.items():
         was, new = (reduce(getitem, path[:-1], tree) for tree in (stored, requested))
         if new.get(path[-1], legacy_value) in (None, []) and was.get(path[-1]) == legacy_value:
@@ -344,7 +348,8 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
 
 def _chosen_division(config: Config, stored: dict[str, Any], *, predates_account: bool) -> dict[str, Any]:
     """Return the ``stored`` partition and number of parties, where ``config`` leaves them to the run."""
-    unset, was = unset_division(config), stored["partition"]["name"]
+    unset = unset_division(config)
+    was = stored["partition"]["name"]
     if was == "natural" and "partition" in unset:  # The sites of a dictionary became the parties.
         return {key: stored[key] for key in unset}
     # Older releases defaulted to dirichlet under DP-SGD too.

@@ -92,7 +92,8 @@ class Activations:
         if self.codec is None:
             exchange(self.transport, [], list(zip(found, ranks, strict=True)), shorter="no")
         else:
-            size, codec = like.numel(), self.codec
+            size = like.numel()
+            codec = self.codec
             room = room_for(codec, size)
             coming = [PendingPayload.expect(self.transport, rank, size, room) for rank in ranks]
             for flat, arrival in zip(found, coming, strict=True):

@@ -61,5 +61,6 @@ class DeliveryTracker:
 
     def take(self, counted: Collection[int]) -> dict[int, Delivery]:
         """Return the deliveries of the hosted parties among ``counted``, and forget all."""
-        deliveries, self.deliveries = self.deliveries, {}
+        deliveries = self.deliveries
+        self.deliveries = {}
         return {party: deliveries[party] for party in counted if party in deliveries} if deliveries else {}

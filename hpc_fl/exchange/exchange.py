@@ -296,8 +296,10 @@ class Exchange(ABC):
         """Complete the applied rows by the transforms of the aggregate and by what residuals will deliver."""
         for name, aggregate in untransformed.items():
             self._tracker.adjust(name, result.counted, result.buffers[name] - aggregate)
-        deliveries, feedback = self._tracker.take(result.counted), self._feedback_state()
-        before, self._state_before = self._state_before, {}
+        deliveries = self._tracker.take(result.counted)
+        feedback = self._feedback_state()
+        before = self._state_before
+        self._state_before = {}
         for party, delivery in deliveries.items():
             for name, residual in self._residuals(feedback.get(party, {})).items():
                 applied = delivery.applied[name]

@@ -66,7 +66,10 @@ class MeanEstimate:
     """
 
     def __init__(self, transport: Transport, ledger: Ledger, *, compressed: int, exact: slice) -> None:
-        self._transport, self._ledger, self._compressed, self._exact = transport, ledger, compressed, exact
+        self._transport = transport
+        self._ledger = ledger
+        self._compressed = compressed
+        self._exact = exact
         bounds = np.arange(transport.size + 1) * -(-compressed // ROTATED_BLOCK) // transport.size
         self._counts: list[int] = (np.diff(bounds) * _WIDTH).tolist()
         self._updates = 0
@@ -90,7 +93,9 @@ class MeanEstimate:
         Returns:
             False on every rank if a term has diverged. Call :meth:`restart` then.
         """
-        transport, n, own = self._transport, self._compressed, self._counts[self._transport.rank]
+        transport = self._transport
+        n = self._compressed
+        own = self._counts[self._transport.rank]
         self._updates += 1
         received_sum, sent_sum = self._shard
 
@@ -132,9 +137,11 @@ class MeanEstimate:
 
 def _encode(x: Tensor, flips: Array, sent: Tensor) -> Message:
     """Encode ``x - sent`` in the basis that ``flips`` selects, and add what the message holds to ``sent``."""
-    array, blocks = as_array(x), -(-len(x) // ROTATED_BLOCK)
+    array = as_array(x)
+    blocks = -(-len(x) // ROTATED_BLOCK)
     backend = backend_of(array)
-    scales, bits = backend.empty(blocks, "uint16"), backend.empty(blocks * SIGN_BYTES, "uint8")
+    scales = backend.empty(blocks, "uint16")
+    bits = backend.empty(blocks * SIGN_BYTES, "uint8")
     backend.encode_rotated(array, move_all_like([flips], array)[0], as_array(sent), bits, scales)
     scales, bits = download([scales.view("uint8"), bits])
     return np.hstack([scales.reshape(blocks, 2), bits.reshape(blocks, SIGN_BYTES)])
@@ -142,7 +149,8 @@ def _encode(x: Tensor, flips: Array, sent: Tensor) -> Message:
 
 def _add(messages: Message, flips: Array, out: Tensor) -> None:
     """Add the sum of some results (m, M, _WIDTH) of :func:`_encode` to ``out``."""
-    array, (count, blocks, _) = as_array(out), messages.shape
+    array = as_array(out)
+    (count, blocks, _) = messages.shape
     bits = np.ascontiguousarray(messages[..., 2:]).reshape(count, blocks * SIGN_BYTES)
     backend_of(array).add_rotated(*[*move_all_like([bits, _scales(messages), flips], array), array])
 
@@ -162,7 +170,8 @@ def _sketches(rows: Tensor, generator: np.random.Generator) -> Tensor:
         torch.from_numpy(1 - 2 * generator.integers(2, size=size).astype(np.float32))
         for size in (width, ROTATED_BLOCK)
     )
-    lines, start = torch.zeros(len(rows), ROTATED_BLOCK, dtype=torch.float64), 0
+    lines = torch.zeros(len(rows), ROTATED_BLOCK, dtype=torch.float64)
+    start = 0
     for part in parts_of(rows):
         lines += _line_sums(part, start, of_columns.to(part.device))
         start += part.shape[1]
@@ -171,7 +180,8 @@ def _sketches(rows: Tensor, generator: np.random.Generator) -> Tensor:
 
 def _line_sums(part: Tensor, start: int, signs: Tensor) -> Tensor:
     """Return each line's signed sum (B, 256) over ``part``, the rows' elements from ``start`` on."""
-    width, sums = len(signs), part.new_zeros(len(part), ROTATED_BLOCK + 1)
+    width = len(signs)
+    sums = part.new_zeros(len(part), ROTATED_BLOCK + 1)
     line, column = divmod(start, width)
     head = min(part.shape[1], width - column)
     whole, tail = divmod(part.shape[1] - head, width)

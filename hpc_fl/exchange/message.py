@@ -65,7 +65,8 @@ class Outgoing:
 
     def pack(self, stop: bool) -> bytes:
         """Return the message as bytes. ``stop`` says whether this rank asks all ranks to stop."""
-        ids, left_out = np.array(self._ids, np.int64), np.array(self.left_out, np.int64)
+        ids = np.array(self._ids, np.int64)
+        left_out = np.array(self.left_out, np.int64)
         parts = ids, left_out, np.array(self._numbers, np.float32)
         head = Payload(_HEAD, len(ids), parts, (self.round_, self.buffers, stop)).tobytes()
         return b"".join((head, bytes(-len(head) % 8), self._body))
@@ -123,7 +124,8 @@ class Incoming:
 def _split_first_payload(data: memoryview) -> tuple[Payload, memoryview]:
     """Split off the first payload, and return it with the bytes that follow its padding."""
     end = size_at_head(data)
-    payload, start = Payload.frombytes(data[:end]), end + -end % 8
+    payload = Payload.frombytes(data[:end])
+    start = end + -end % 8
     if data[end:start] != bytes(start - end):
         raise WireError("zeros up to a multiple of 8 bytes expected behind the payload")
     return payload, data[start:]

@@ -43,7 +43,9 @@ class MixingProbe:
     """
 
     def __init__(self, transport: Transport, ledger: Ledger, placement: Placement) -> None:
-        self._transport, self._ledger, self._sent = declare(transport, SCORE_SUMS), ledger, Ledger()
+        self._transport = declare(transport, SCORE_SUMS)
+        self._ledger = ledger
+        self._sent = Ledger()
         self._mixer = DenseMixer(transport, self._sent, placement)
         self._before: Tensor | None = None
 
@@ -59,7 +61,8 @@ class MixingProbe:
         """Return this rank's terms for :meth:`shares` from the mixed ``rows``, if the round is measured."""
         if self._before is None:
             return None
-        prescribed, actual = self._before.clone(), _sketch(rows).sub_(self._before).double()
+        prescribed = self._before.clone()
+        actual = _sketch(rows).sub_(self._before).double()
         self._mixer.mix(prescribed, matrix, round_)
         prescribed = prescribed.sub_(self._before).double()
         terms = actual * prescribed, prescribed.square(), (_ROUNDING * self._before.double()).square()

@@ -83,8 +83,12 @@ class OscillationGuard:
         growth: float = _GROWTH,
         filling: float = 1.0,
     ) -> None:
-        self._on_detection, self.growth, self.is_bounded = on_detection, growth, False
-        self._sparse, self._filling, self.waiting = sparse, filling, 0.0
+        self._on_detection = on_detection
+        self.growth = growth
+        self.is_bounded = False
+        self._sparse = sparse
+        self._filling = filling
+        self.waiting = 0.0
         self.restore({})
 
     @property
@@ -95,7 +99,8 @@ class OscillationGuard:
     def observe(self, aggregate: Tensor, local_lr: float = 0.0) -> None:
         """Count a round's aggregate. ``local_lr`` is the learning rate with which its length scales."""
         if local_lr > self._local_lr:  # A warm-up lets the updates grow for a good reason.
-            self._waited, self._calmest = 0, 0.0
+            self._waited = 0
+            self._calmest = 0.0
         self._local_lr = local_lr
         length, sketch = _measure(aggregate)
         self._rounds, self._waited = self._rounds + 1, self._waited + 1
@@ -144,9 +149,12 @@ class OscillationGuard:
     def restore(self, state: State) -> None:
         """Load a result of :meth:`state`. Without one, the guard starts again."""
         stored = _upgraded(state[_STATE].tolist() if _STATE in state else [0.0] * _FORMAT_7_NUMBERS)
-        self._rounds, self.alarms, self.damping = int(stored[0]), int(stored[1]), stored[8]
+        self._rounds = int(stored[0])
+        self.alarms = int(stored[1])
+        self.damping = stored[8]
         self._average, self._calmest, self._harmless, self._path = stored[2:6]
-        self._waited, self._local_lr = int(stored[7]), stored[9]
+        self._waited = int(stored[7])
+        self._local_lr = stored[9]
         self._sums = np.reshape(stored[_NUMBERS:], (3, _SKETCH))
 
 
@@ -164,7 +172,9 @@ def _upgraded(stored: list[float]) -> list[float]:
 
 def _measure(aggregate: Tensor) -> tuple[float, np.typing.NDArray[np.float64]]:
     """Return the aggregate's length, and a short linear image of the aggregate that is about as long."""
-    width, offset, totals = 2 * _SKETCH, 0, []
+    width = 2 * _SKETCH
+    offset = 0
+    totals = []
     for part in parts_of(aggregate):
         total = torch.zeros(1 + width, dtype=torch.float64, device=part.device)
         for chunk in torch.split(part.detach().reshape(-1), _CHUNK if part.is_cuda else _CPU_CHUNK):

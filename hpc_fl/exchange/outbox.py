@@ -40,7 +40,8 @@ class Outbox:
     """
 
     def __init__(self, buffers: Mapping[str, Tensor], *, negative_zeros: bool = False) -> None:
-        self.buffers, self._negative_zeros = buffers, negative_zeros
+        self.buffers = buffers
+        self._negative_zeros = negative_zeros
         self.open(1.0, clear=False)
 
     def open(self, total: float, *, clear: bool = True) -> None:
@@ -68,8 +69,10 @@ class Outbox:
         """Add parties to the sum, and return the ids of those excluded for a non-finite update or loss."""
         if self._stale and len(updates.party_ids) == 1 and updates.buffers.keys() == self.buffers.keys():
             return self._begin_with(updates)
-        entering, left_out = list(updates.party_ids), []
-        weights, losses = updates.weights, updates.losses.cpu()
+        entering = list(updates.party_ids)
+        left_out = []
+        weights = updates.weights
+        losses = updates.losses.cpu()
         parts = {
             name: parts_of(place_like(rows, self.buffers[name])) for name, rows in updates.buffers.items()
         }
@@ -79,7 +82,8 @@ class Outbox:
             left_out = [p for p, ok in zip(entering, finite.tolist(), strict=True) if not ok]
             entering = [p for p, ok in zip(entering, finite.tolist(), strict=True) if ok]
             parts = {name: [part[finite] for part in of] for name, of in parts.items()}
-            weights, losses = weights[finite.numpy()], losses[finite]
+            weights = weights[finite.numpy()]
+            losses = losses[finite]
         if not entering:
             return left_out
         self.clear_if_stale()
@@ -99,7 +103,8 @@ class Outbox:
 
         The buffers then stay stale, so the party can be checked in the pass that writes it.
         """
-        losses, share = updates.losses.cpu(), (updates.weights / np.float32(self.total)).item()
+        losses = updates.losses.cpu()
+        share = (updates.weights / np.float32(self.total)).item()
         finite = math.isfinite(losses.item()) and all(
             self._write_scaled(row, share, total)
             for name, buffer in self.buffers.items()

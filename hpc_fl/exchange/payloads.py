@@ -94,7 +94,8 @@ class PayloadExchange(Exchange):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._buffers = {name: layout.zeros() for name, layout in self.layouts.items()}
-        self._gathering, self._context = Gathering((), ()), Round()
+        self._gathering = Gathering((), ())
+        self._context = Round()
         self._spreads = {name: OutlierScale() for name in self.tracked}
         self._open(0, 1.0)
 
@@ -144,7 +145,8 @@ class PayloadExchange(Exchange):
     def _pack(self) -> tuple[bytes | bytearray, int]:
         """Return this rank's message, and the number of its bytes that are payloads."""
         self._outgoing.left_out = self.left_out
-        message, nbytes = self._outgoing.pack(self._asks_stop), self._outgoing.payload_bytes
+        message = self._outgoing.pack(self._asks_stop)
+        nbytes = self._outgoing.payload_bytes
         self._open(self._round, 1.0)  # This frees the payloads while the message is in flight.
         return message, nbytes
 

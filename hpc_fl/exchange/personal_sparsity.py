@@ -33,7 +33,8 @@ class PersonalSparsifier(Plain):
 
     def bind(self, params: Tensor, parties: PartyStates) -> bool:
         """Store the global model and the parties' state. Return whether the models are personalised."""
-        self.agreed, self.parties = params, parties
+        self.agreed = params
+        self.parties = parties
         return type(self) is PersonalSparsifier
 
     def start(self, parties: Sequence[int]) -> list[Tensor]:
@@ -44,13 +45,15 @@ class PersonalSparsifier(Plain):
             if own := self.parties.get(party):
                 n = len(own["taken"])
                 agreed = self.agreed[:n]
-                taken, model = place_like(own["taken"], agreed), place_like(own["model"][:n], agreed)
+                taken = place_like(own["taken"], agreed)
+                model = place_like(own["model"][:n], agreed)
                 torch.where(taken > 0, agreed, model, out=found[-1][:n])
         return found
 
     def encode(self, party_id: int, round_: int, x: Tensor) -> Payload:
         codec = self.codec.at(round_, party_id)
-        payload, taken = codec.encode(x), torch.zeros_like(x, dtype=torch.uint8)
+        payload = codec.encode(x)
+        taken = torch.zeros_like(x, dtype=torch.uint8)
         with on_device(array := as_array(x)):
             set_elements(taken, codec.read(payload, array).indices, 1)
         model = self.agreed.clone()

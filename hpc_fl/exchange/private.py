@@ -83,7 +83,8 @@ class NoisySumExchange(SumExchange):
 
     def _event(self, round_: Round | None, known: float) -> Event:
         """Describe a round in which one rank knows up to the fraction ``known`` of the noise's variance."""
-        noise, hidden = self._noise, 1 - self._variance * known
+        noise = self._noise
+        hidden = 1 - self._variance * known
         if noise.where == "central" or hidden < 1e-9:
             return noise.event(round_)
         return noise.event(round_, noise.multiplier * sqrt(hidden))
@@ -94,7 +95,8 @@ class NoisySumExchange(SumExchange):
 
     def _open(self, round_: int, total: float) -> None:
         self._allocate(round_)
-        noise, cohort = self._noise, len(self._cohort)
+        noise = self._noise
+        cohort = len(self._cohort)
         if noise.sampling is not None and noise.sampling.rate is not None:
             # The grid shows in the model, so it must not depend on the secret size of the cohort.
             most = min(noise.sampling.parties, self.expected + _TAIL * sqrt(self.expected) + 2 * _TAIL)
@@ -108,7 +110,9 @@ class NoisySumExchange(SumExchange):
         self._mechanism = noise.mechanism(self._event(self._context, known), min_step)
         votes = [] if self._adaptive is None else [torch.zeros((), dtype=torch.float32)]
         self._sum = self._mechanism.sum_like([*self._buffers.values(), *votes])
-        self._contributors, self._loss, self._in_shares = 0, 0.0, False
+        self._contributors = 0
+        self._loss = 0.0
+        self._in_shares = False
         self._counted: list[int] = []
         for name in self._sparse:
             self._choose_indices(round_, name, self.sum_integers)
@@ -151,7 +155,8 @@ class NoisySumExchange(SumExchange):
         else:
             self._replay()
             return
-        sums, votes = self._sum.shaped(mechanism.to_float(integers)), 0.0
+        sums = self._sum.shaped(mechanism.to_float(integers))
+        votes = 0.0
         del self._sum
         if self._adaptive is not None:
             self._adaptive.receive(votes := sums.pop().item() / self._vote_weight)
@@ -264,7 +269,8 @@ class LocalNoiseExchange(Exchange):
     def _open(self, round_: int, total: float) -> None:
         if self.transport.rank == 0:
             self._noise.record.add(self._event)
-        self._contributors, self.inner.left_out = 0, []
+        self._contributors = 0
+        self.inner.left_out = []
         self.inner._asks_stop = self._asks_stop
         self.inner._open(round_, total)
 
@@ -274,7 +280,8 @@ class LocalNoiseExchange(Exchange):
         return self.inner._choose(updates)
 
     def _add(self, updates: Updates) -> None:
-        ids, valid = np.array(updates.party_ids), updates.weights > 0
+        ids = np.array(updates.party_ids)
+        valid = updates.weights > 0
         failed = valid & np.isin(ids, self._noise.non_finite)
         self.left_out += ids[failed].tolist()
         valid &= ~failed
@@ -289,7 +296,8 @@ class LocalNoiseExchange(Exchange):
         return self.inner._start()
 
     def _result(self) -> ExchangeResult:
-        result, mine = self.inner._result(), np.array([self._contributors, 0, 0], np.float64)
+        result = self.inner._result()
+        mine = np.array([self._contributors, 0, 0], np.float64)
         totals = gather_round_totals(self.transport, self.ledger, mine, len(self.left_out))
         failed = gather_party_ids(self.transport, self.left_out) if totals.left_out else ()
         contributors = round(totals.sums[:, 0].sum()) if result.weight > 0 else 0

@@ -114,7 +114,8 @@ class SumExchange(Exchange):
         self._buffers = {name: layout.zeros() for name, layout in layouts.items()}
 
     def _choose_indices(self, round_: int, name: str, sum_up: Callable[[Tensor], None]) -> None:
-        elements, mine = self.elements[name], self._cohort_by_rank[self.transport.rank]
+        elements = self.elements[name]
+        mine = self._cohort_by_rank[self.transport.rank]
 
         def sum_norms(norms: Tensor) -> None:  # Without a sum, the indices are random.
             parties = elements.with_residuals(mine)
@@ -128,7 +129,8 @@ class SumExchange(Exchange):
         If the round was opened before with other members, the buffers get its kept result instead.
         """
         shapes = {f"buffer {name}": (len(buffer),) for name, buffer in self._buffers.items()}
-        optional, once = self.secret_cohorts or self.may_skip, self.secret_cohorts
+        optional = self.secret_cohorts or self.may_skip
+        once = self.secret_cohorts
         self._claim = claim = self.opened.claim(UPDATES_SUM, parties, shapes, optional=optional, once=once)
         for one in sums:
             one.before_opening = claim.record
@@ -289,7 +291,8 @@ class SecureExchange(SumExchange):
 
     def _sum(self, name: str, buffer: Tensor, weight: float) -> None:
         """Sum one buffer. The rounding error of a tracked one is charged to this rank's ``weight``."""
-        host, secure = buffer.cpu(), self.sums[name]
+        host = buffer.cpu()
+        secure = self.sums[name]
         tracks = name in self.tracked and weight > 0
         secure.rounding_error = error = np.zeros(len(host), np.float32) if tracks else None
         secure.allreduce(host)
@@ -301,7 +304,8 @@ class SecureExchange(SumExchange):
             self._tracker.adjust(name, self._outbox.parties, lost, -self._weight / weight)
 
     def _result(self) -> ExchangeResult:
-        facts, counted = self._facts, self._weight > 0
+        facts = self._facts
+        counted = self._weight > 0
         result = ProtectedResult(
             form=self.exact.form,
             buffers=self._dense_buffers(counted),

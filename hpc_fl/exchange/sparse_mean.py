@@ -33,9 +33,11 @@ class _Sums(NamedTuple):
         return _Sums(indices, self.values[inside], self.weights[inside])
 
     def plus(self, other: _Sums) -> _Sums:
-        backend, room = backend_of(self.values), self.indices.size + other.indices.size
+        backend = backend_of(self.values)
+        room = self.indices.size + other.indices.size
         indices = backend.empty(room, "int32")
-        values, weights = backend.empty(room, "float32"), backend.empty(room, "float32")
+        values = backend.empty(room, "float32")
+        weights = backend.empty(room, "float32")
         backend.merge_add(self.indices, self.values, other.indices, other.values, indices, values)
         k = backend.merge_add(self.indices, self.weights, other.indices, other.weights, indices, weights)
         return _Sums(indices[:k], values[:k], weights[:k])
@@ -55,7 +57,8 @@ class SparseMeanExchange(PayloadExchange):
     def _combine(
         self, received: Sequence[tuple[int, Contribution]], weight: float
     ) -> tuple[Mapping[str, Tensor], Mapping[str, Tensor]]:
-        values, indices = {}, {}
+        values = {}
+        indices = {}
         for place, (name, buffer) in enumerate(self._buffers.items()):
             with on_device(as_array(buffer)):
                 found = self._mean(received, place, name)
@@ -66,7 +69,8 @@ class SparseMeanExchange(PayloadExchange):
         self, received: Sequence[tuple[int, Contribution]], place: int, name: str
     ) -> tuple[Array, Array]:
         """Return the indices and the values of the mean of every party's ``place``-th payload."""
-        buffer, sent = self._buffers[name], []
+        buffer = self._buffers[name]
+        sent = []
         for rank, one in received:
             codec = self.encoders[name].codec.at(self._round, one.party_id)
             with payload_of(rank, one.party_id):

@@ -73,9 +73,11 @@ def models_sent(placement: Placement, edges: Integers) -> Integers:
 
 def _blocks(loads: Integers, machine: Integers) -> Placement:
     """Cut the parties into a run for each rank, of about equal load. A machine's runs are adjacent."""
-    parties, ranks = len(loads), len(machine)
+    parties = len(loads)
+    ranks = len(machine)
     if parties <= ranks:  # The same ranks stay idle as without blocks.
-        machine, cuts = machine[:parties], list(range(parties + 1))
+        machine = machine[:parties]
+        cuts = list(range(parties + 1))
     else:
         middles = np.cumsum(loads) - loads / 2
         cuts = [0]

@@ -127,7 +127,8 @@ class ChocoMixer(EncodedMixer):
         return self.codec
 
     def _encode(self, codec: Codec, node: int, x: Tensor, round_: int) -> Payload:
-        kept, spare = self._kept[node], self._difference
+        kept = self._kept[node]
+        spare = self._difference
         # q_i = Q(x_i - h_i). What Q drops stays in that difference, so no residual is needed.
         return detached(codec.encode_sum(x, kept.minus_h, spare, kept.hints), spare)
 
@@ -209,14 +210,16 @@ class ChocoMixer(EncodedMixer):
                     self._kept[node].energy = saved[_ENERGY].to("cpu", copy=True)
 
     def reset(self) -> None:
-        self._kept, self._matrix = {}, None
+        self._kept = {}
+        self._matrix = None
 
 
 class _PullAccumulator:
     """Accumulates decoded payloads into ``pull`` (z_i / 2), several per pass over cache-sized pieces."""
 
     def __init__(self, pull: Array) -> None:
-        self._pull, self._on_host = pull, isinstance(pull, np.ndarray)
+        self._pull = pull
+        self._on_host = isinstance(pull, np.ndarray)
         self._waiting: list[tuple[float, AddPart]] = []
 
     def take(self, weight: float, reading: Reading) -> None:

@@ -41,7 +41,8 @@ class ClippedMixer(DirectMixer):
         readings = [
             p if p is None else self.codec.read(p, as_array(x)) for p, x in zip(own, rows, strict=True)
         ]
-        sent, step = torch.zeros_like(rows), self.step or 1.0
+        sent = torch.zeros_like(rows)
+        step = self.step or 1.0
         for reading, row in zip(readings, sent, strict=True):
             if reading is not None:
                 reading.into(as_array(row))

@@ -122,9 +122,15 @@ class _Mixing:
         finite: list[bool],
         memory: Floats,
     ) -> None:
-        self._transport, self._routes, self._rows, self._outgoing = transport, routes, rows, outgoing
-        (b, n), width = rows.shape, memory.shape[1]
-        self._slots, self._mixed, self._product = memory[: -b - 1], memory[-b - 1 : -1], memory[-1]
+        self._transport = transport
+        self._routes = routes
+        self._rows = rows
+        self._outgoing = outgoing
+        (b, n) = rows.shape
+        width = memory.shape[1]
+        self._slots = memory[: -b - 1]
+        self._mixed = memory[-b - 1 : -1]
+        self._product = memory[-1]
         self._columns = cut(n, -(-n // width))
         self._finite_rows = np.flatnonzero(finite)
         hosted = routes.among_hosted(finite)
@@ -134,7 +140,8 @@ class _Mixing:
         self._sources = hosted.sources
         self._receives: deque[tuple[Floats, Request]] = deque()
         self._sends: deque[list[Request]] = deque()
-        self._posted, self._kernels = 0, cpu()
+        self._posted = 0
+        self._kernels = cpu()
         alone = len(rows) == len(routes.received) == len(self._finite_rows) == 1
         self._mix = self._mix_one if alone else self._mix_several
 
@@ -178,14 +185,16 @@ class _Mixing:
         wait_all(request)
         wait_all(*self._sends[0])
         self._sends.popleft()
-        row, weight = self._rows[0, column], self._routes.received[0].targets[0][1]
+        row = self._rows[0, column]
+        weight = self._routes.received[0].targets[0][1]
         self._scale_add(row if np.isnan(slot[0]) else slot, weight, None, slot)
         self._scale_add(row, self._routes.own[0], slot, row)
         self._receives.popleft()
         self._post_receive()
 
     def _mix_several(self, column: slice) -> None:
-        block, mixed = self._rows[:, column], self._mixed[:, : length(column)]
+        block = self._rows[:, column]
+        mixed = self._mixed[:, : length(column)]
         self._mix_inside(block, mixed)
         for source in self._routes.received:
             slot, request = self._receives[0]

@@ -132,9 +132,11 @@ class _PersistentGossip:
             "empty",
         )
         self._ready, self._transfer, self._mix = kernel.ready, self._exchange.run, kernel.mix
-        self.matrix, self.nbytes = routes.matrix, row.nbytes * routes.leaving
+        self.matrix = routes.matrix
+        self.nbytes = row.nbytes * routes.leaving
         # The row's memory is held here, so no other tensor can be allocated at its address.
-        self._address, self._elements = row.ctypes.data, row.size
+        self._address = row.ctypes.data
+        self._elements = row.size
 
     def holds(self, rows: Tensor) -> bool:
         """Return whether ``rows`` is the memory for which the exchange was prepared."""

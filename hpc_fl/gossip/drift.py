@@ -44,7 +44,10 @@ class DriftWatch:
     """Calls ``warn`` once if a party's pull has outgrown both its first updates and its initial model."""
 
     def __init__(self, warn: Callable[[str], None] = warn_of_drift) -> None:
-        self._warn, self._excessive, self._explained, self._update = warn, 0.0, 0.0, 0.0
+        self._warn = warn
+        self._excessive = 0.0
+        self._explained = 0.0
+        self._update = 0.0
         self._rounds = self._peak_rate = self._baseline = self._initial = 0.0
         self._before: tuple[list[Tensor], list[Tensor]] | None = None
         self._sizes: Tensor | None = None
@@ -68,7 +71,8 @@ class DriftWatch:
         """Measure the mixed ``model``. It is checked a round later, so no GPU is waited for."""
         if self._before is None:
             return
-        (starts, updates), self._before = self._before, None
+        (starts, updates) = self._before
+        self._before = None
         squares = []
         for start, update, mixed in zip(starts, updates, _sample(model), strict=True):
             pull = mixed.sub_(start).sub_(update)
@@ -85,7 +89,8 @@ class DriftWatch:
             return
         if self._downloaded is not None and not self._downloaded.query():  # type: ignore[no-untyped-call]
             self._downloaded.synchronize()
-        (size, update, pull), self._sizes = self._sizes.nan_to_num(0.0, 0.0).tolist(), None
+        (size, update, pull) = self._sizes.nan_to_num(0.0, 0.0).tolist()
+        self._sizes = None
         self._initial = self._initial or max(size, _LEAST_SIZE)
         rate = self._peak_rate or 1.0  # Some optimisers have no learning rate.
         limit = max(_GROWTH * self._baseline * rate, _OF_INITIAL * self._initial, _OF_CURRENT * size)
@@ -123,5 +128,6 @@ class DriftWatch:
 
 def _sample(vector: Tensor) -> list[Tensor]:
     """Copy evenly spaced elements on each device. An odd stride seldom divides the width of a layer."""
-    parts, stride = parts_of(vector.detach()), len(vector) // _SAMPLE | 1
+    parts = parts_of(vector.detach())
+    stride = len(vector) // _SAMPLE | 1
     return [part[::stride].clone() for part in parts]

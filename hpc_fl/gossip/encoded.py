@@ -73,7 +73,8 @@ class EncodedMixer(Mixer):
         if isinstance(step, float | int) and not 0 < step <= 1:
             raise CodecError(f"{self.name} gossip: step = {step} given; above 0 and at most 1 expected")
         super().__init__(transport, ledger, placement)
-        self.codec, self.step = codec, None if step == "codec" else step
+        self.codec = codec
+        self.step = None if step == "codec" else step
         self.period = 1
         """The number of rounds from one call to the next."""
 
@@ -158,7 +159,8 @@ class EncodedMixer(Mixer):
         whenever the matrix is column-stochastic. Receivers substitute their own C_i for a non-finite
         neighbour.
         """
-        arrays, step = [as_array(row) for row in rows], self.step or 0.0
+        arrays = [as_array(row) for row in rows]
+        step = self.step or 0.0
         read = [p if p is None else self.codec.read(p, x) for p, x in zip(own, arrays, strict=True)]
 
         def take(reading: Reading | None, receivers: Receivers) -> None:
@@ -225,7 +227,10 @@ class IncomingPayloads:
         rows: Tensor,
         columns: Sequence[slice] | None = None,
     ) -> None:
-        self._transport, self.codec, self._rows, self._sources = transport, codec, rows, len(routes.received)
+        self._transport = transport
+        self.codec = codec
+        self._rows = rows
+        self._sources = len(routes.received)
         columns = columns or [slice(0, rows.shape[1])]
         self._expected = deque(product(columns, routes.received))
         self._posted: deque[tuple[slice, Received, PendingPayload]] = deque()

@@ -57,7 +57,8 @@ def mixing(
         mixer.mix(rows, Schedule(ring(world.size)).matrix(0), round_=0)
         ```
     """
-    ledger, codec = ledger or Ledger(), codec or Identity()
+    ledger = ledger or Ledger()
+    codec = codec or Identity()
     method = method or next(iter(codec.mixed_by), None)
     if method is None:
         raise CodecError(f"gossip: {codec.name} cannot be mixed; use topk, onebit, bf16 or another")

@@ -134,7 +134,8 @@ class LookaheadMixer(EncodedMixer):
         super().__init__(transport, ledger, placement, codec, step if isinstance(step, float | int) else 1.0)
         self._kept: dict[int, _NodeState] = {}
         self._matrix: MixingMatrix | None = None
-        self._introduces, self._damping = False, damping
+        self._introduces = False
+        self._damping = damping
         self._rotates = rotates
         self._rotation: Rotation | None = None
         self._fuses_selections = False
@@ -167,7 +168,8 @@ class LookaheadMixer(EncodedMixer):
 
     def _mix_fused(self, rows: Tensor, arrays: Sequence[Array], routes: Routes) -> bool:
         """Take 1-bit's fused passes. Return False, with nothing changed or sent, if a row is not finite."""
-        backend, table = backend_of(arrays[0]), SignTable(arrays[0], len(rows), len(routes.received))
+        backend = backend_of(arrays[0])
+        table = SignTable(arrays[0], len(rows), len(routes.received))
         states = [[*map(as_array, vars(self._kept[node]).values())] for node in self._nodes]
         for row, (x, (public, _, _, residual)) in enumerate(zip(arrays, states, strict=True)):
             backend.encode_difference(
@@ -327,7 +329,8 @@ class LookaheadMixer(EncodedMixer):
                 self._kept[node] = _NodeState(*(saved[name].clone() for name in STATE_NAMES))
 
     def reset(self) -> None:
-        self._kept, self._matrix = {}, None
+        self._kept = {}
+        self._matrix = None
 
 
 def _terms(routes: Routes, node: int, places: Mapping[int, int]) -> tuple[Array, Array]:

@@ -49,7 +49,8 @@ class Mixer(ABC):
         check_placement(placement, transport.size)
         self._routes = PerMatrix(lambda matrix: Routes.of(matrix, placement, transport.rank))
         self._nodes = tuple(placement[transport.rank])
-        self._transport, self._ledger = transport.dup(), ledger
+        self._transport = transport.dup()
+        self._ledger = ledger
         self._lane = CollectiveQueue(f"{self.name} gossip")
         self._agreed: Mapping[str, object] | None = None
 
@@ -130,7 +131,8 @@ class Mixer(ABC):
         mismatch, or if only some of the ranks that host nodes start with public copies.
         """
         if self._agreed is None:
-            call, mark = {"collective": f"{self.name} gossip", **facts}, 1 + has_copies if self._nodes else 0
+            call = {"collective": f"{self.name} gossip", **facts}
+            mark = 1 + has_copies if self._nodes else 0
             if handshake(self._transport, call, mark=mark).marks >= {1, 2}:
                 raise TransportError(
                     f"{self.name} gossip: only some ranks have public copies. Load a state on every rank or "

@@ -53,8 +53,10 @@ class NeighborAllreduce:
 
     def __init__(self, comm: Ranks, codec: Codec | None = None, *, ledger: Ledger | None = None) -> None:
         self._transport = _duplicate(comm)
-        self._codec, self._ledger = codec, ledger or Ledger()
-        self._columns, self._calls = SegmentMixer(self._transport, 1), count()
+        self._codec = codec
+        self._ledger = ledger or Ledger()
+        self._columns = SegmentMixer(self._transport, 1)
+        self._calls = count()
         self._lane = CollectiveQueue("neighbor allreduce")
 
     def allreduce(
@@ -115,7 +117,8 @@ class NeighborAllreduce:
         self, buffer: Any, self_weight: float | None, sources: Mapping[int, float], targets: Destinations
     ) -> tuple[Routes, tuple[float, ...]]:
         """Validate a call. Return its routes and the factor of each scaled copy that is sent."""
-        rank, size = self._transport.rank, self._transport.size
+        rank = self._transport.rank
+        size = self._transport.size
         scales = dict(targets) if isinstance(targets, Mapping) else dict.fromkeys(targets, 1.0)
         check_neighbours("src_weights", sources, rank, size)
         check_neighbours("dst_weights", scales, rank, size)
@@ -166,7 +169,9 @@ class NeighborAllreduce:
         whole = torch.as_tensor(buffer).detach()
         row = (whole.cpu() if isinstance(whole, MultiDeviceTensor) else whole).view(-1)
         self._compare_lengths(routes, row.numel(), row.element_size())
-        number, rank, finite = next(self._calls), self._transport.rank, all_finite(row)
+        number = next(self._calls)
+        rank = self._transport.rank
+        finite = all_finite(row)
         sends: list[Request] = []
         with on_device(as_array(row)), keep_alive_on_error(sends):
             arrivals = IncomingPayloads(self._transport, codec, routes, row[None])
@@ -277,7 +282,8 @@ def neighbor_allgather(
     shape = (len(sources), *buffer.shape)
     found = buffer.new_empty(shape) if isinstance(buffer, Tensor) else np.empty(shape, buffer.dtype)
     handshake(transport, {"collective": "neighbor allgather", "shape": shape[1:], "dtype": buffer.dtype})
-    sends, receives = [(buffer, target) for target in targets], list(zip(found, sources, strict=True))
+    sends = [(buffer, target) for target in targets]
+    receives = list(zip(found, sources, strict=True))
     with keep_alive_on_error(buffer, found):
         exchange(transport, sends, receives, TAG, "no")
     if ledger is not None:

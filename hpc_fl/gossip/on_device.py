@@ -46,7 +46,8 @@ class DeviceMixer:
         """
         if not rows.numel():
             return
-        n, width = rows.shape[1], max(1, self._segment // rows.element_size())
+        n = rows.shape[1]
+        width = max(1, self._segment // rows.element_size())
         for column in cut(n, -(-n // width)):
             block = rows[:, column]
             whole = gather(block, max(parts_of(block), key=Tensor.numel).device)

@@ -111,7 +111,9 @@ class PairwiseAverager:
             raise unusable_buffer_error(
                 buffer, "pairwise averaging takes a tensor (n,) of float32; use x.float().view(-1)"
             )
-        self._transport, self._ledger, self._timeout = transport.dup(), ledger, timeout
+        self._transport = transport.dup()
+        self._ledger = ledger
+        self._timeout = timeout
         others = [rank for rank in range(transport.size) if rank != transport.rank]
         self.neighbours = tuple(others if neighbours is None else neighbours)
         handshake(self._transport, {"collective": self.name, "shape": tuple(buffer.shape)})
@@ -123,7 +125,8 @@ class PairwiseAverager:
                     "other way round; give an undirected graph"
                 )
         self._scratch = np.empty(buffer.numel() + 1, np.float32)
-        self._stream, self._drawn = key(seed, transport.rank), 0
+        self._stream = key(seed, transport.rank)
+        self._drawn = 0
         self._lane = CollectiveQueue(self.name)
         self._service = AveragingService(self._transport, ledger, buffer, self.neighbours, timeout)
         self._open = True
@@ -277,7 +280,9 @@ class PairwiseMixer(Mixer):
                 )
         super().__init__(transport, ledger, placement)
         self._host = {nodes[0]: rank for rank, nodes in enumerate(placement)}
-        self._seed, self._timeout, self._waits = seed, timeout, waits
+        self._seed = seed
+        self._timeout = timeout
+        self._waits = waits
         self._seen = torch.empty(0, dtype=torch.float32)
         """The averager's buffer as it was when it last equalled the row."""
         self._averager: PairwiseAverager | None = None

@@ -67,12 +67,16 @@ class AveragingService:
     def __init__(
         self, transport: Transport, ledger: Ledger, buffer: Tensor, peers: Sequence[int], limit: float | None
     ) -> None:
-        self._transport, self._ledger, self._buffer, self._limit = transport, ledger, buffer.detach(), limit
+        self._transport = transport
+        self._ledger = ledger
+        self._buffer = buffer.detach()
+        self._limit = limit
         self.lock = Exclusive(f"rank {transport.rank}: buffer of the pairwise averaging")
         self._gpus = {part.device for part in parts_of(buffer) if part.is_cuda}
         self.own: OwnRequest | None = None
         self.answered = self.crossed = 0
-        self._asked, self._served = dict.fromkeys(peers, 0), dict.fromkeys(peers, 0)
+        self._asked = dict.fromkeys(peers, 0)
+        self._served = dict.fromkeys(peers, 0)
         self._peers = peers
         self._headers = {peer: np.zeros(1, np.uint8) for peer in peers}
         self._requests: dict[int, Request] = {peer: self._listen(peer) for peer in peers}

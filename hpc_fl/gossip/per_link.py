@@ -56,7 +56,8 @@ class PerLinkMixer(Mixer):
         excluded = link.mix(rows, routes.matrix, round_)
         for other in self._links.values():  # One check of all ranks serves every link.
             other._agreed = other._agreed or link._agreed
-        self.step, self.payload_bytes = link.step, link.payload_bytes
+        self.step = link.step
+        self.payload_bytes = link.payload_bytes
         return excluded
 
     def agree(self, values: Tensor) -> None:

@@ -65,7 +65,8 @@ def tables_of(selections: Selections, n: int, rotation: Rotation | None) -> list
 def _decoded_tail(indices: Array, values: Array, n: int, rotation: Rotation) -> tuple[Array, Array]:
     """Return all indices of the rotation's tail, counted from its start, and their values rotated back."""
     length = n - rotation.tail
-    at, sent = as_tensor(indices)[-length:].long() - rotation.tail, as_tensor(values)[-length:]
+    at = as_tensor(indices)[-length:].long() - rotation.tail
+    sent = as_tensor(values)[-length:]
     # A spare element takes the values before the tail, so that the host need not wait to count them.
     padded = sent.new_zeros(length + 1).index_add_(0, torch.where(at < 0, length, at), sent)
     rotation.undo(decoded := as_array(padded[:length]), rotation.tail)

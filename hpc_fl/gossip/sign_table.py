@@ -36,9 +36,12 @@ class SignTable:
     """
 
     def __init__(self, like: Array, hosted: int, received: int) -> None:
-        self._like, self._hosted = like, hosted
-        backend, count = backend_of(like), hosted + received
-        nbytes, blocks = -(-like.size // 8), -(-like.size // SIGN_BLOCK)
+        self._like = like
+        self._hosted = hosted
+        backend = backend_of(like)
+        count = hosted + received
+        nbytes = -(-like.size // 8)
+        blocks = -(-like.size // SIGN_BLOCK)
         self.bits = backend.empty(count * nbytes, "uint8").reshape(count, nbytes)
         self.scales = backend.empty(count * blocks, "float32").reshape(count, blocks)
         self.squares = backend.empty(hosted * blocks, "float32").reshape(hosted, blocks)
@@ -50,7 +53,8 @@ class SignTable:
             of_scales = np.einsum("ij,ij->i", scales, scales, dtype=np.float64)
             sums = np.stack([of_scales, scales[:, -1], self.squares.sum(1, dtype=np.float64)], 1).tolist()
         else:
-            wide, squares = as_tensor(scales).double(), as_tensor(self.squares).double()
+            wide = as_tensor(scales).double()
+            squares = as_tensor(self.squares).double()
             sums = torch.stack([wide.square().sum(1), wide[:, -1], squares.sum(1)], 1).tolist()
         # A block of b elements with the mean magnitude s keeps the energy b s^2. The last one may be short.
         absent = -self._like.size % SIGN_BLOCK

@@ -265,7 +265,8 @@ def choose(run: GossipRun, method: str = "auto", step: Step = None) -> Choice:
             the first rule that applies, or with a ``step`` the codec's own default.
         step: The consensus step size. Under a rule, it applies only to the models.
     """
-    codec, period = run.codec, run.schedule.period
+    codec = run.codec
+    period = run.schedule.period
     name = next(iter(codec.mixed_by), None) if method == "auto" else method
     if method == "auto" and name == ChocoMixer.name and step is None and period and run.n:
         name = next(key for key, rule in RULES.items() if rule.applies(run))
@@ -276,7 +277,8 @@ def choose(run: GossipRun, method: str = "auto", step: Step = None) -> Choice:
             dampings = (one.damping(run) for one in RULES.values() if one.damping and one.applies(earlier))
             mixers = replace(mixers, damping=next(dampings))
         return Choice(mixers, mixers)
-    rule, choco = RULES[name], TrainingMixers(codec, ChocoMixer.name, period)
+    rule = RULES[name]
+    choco = TrainingMixers(codec, ChocoMixer.name, period)
     models = replace(choco, step=step or (rule.step(run) if rule.step else None))
     if rule.damping is not None:
         rotates = rotation_helps(codec, run.n)
@@ -290,10 +292,13 @@ def warnings_of(run: GossipRun, choice: Choice, *, measures_mixing: bool = False
 
     ``measures_mixing`` says that the caller warns by itself once the models do hardly mix.
     """
-    mixers, schedule, strategy = choice.models, run.schedule, run.strategy
+    mixers = choice.models
+    schedule = run.schedule
+    strategy = run.strategy
     if schedule.size == 1 or run.n <= 1:
         return
-    name, looks_ahead = type(strategy).__name__, mixers.method == LookaheadMixer.name
+    name = type(strategy).__name__
+    looks_ahead = mixers.method == LookaheadMixer.name
     least_margin = _LEAST_REPEATING_MARGIN if strategy.repeats_mixing else _LEAST_MARGIN
     amplifies_waves = strategy.follows_mixing or strategy.tracks_gradients
     momentum = getattr(strategy, "momentum", 0.0) if strategy.repeats_mixing else 0.0

@@ -31,7 +31,9 @@ class _Slots:
 
     def __init__(self, transport: Transport, ledger: Ledger, n: int, slots: int) -> None:
         require_windows(transport, f"One-sided gossip ({type(self).__name__})")
-        self._transport, self._ledger, self._n = transport.dup(), ledger, n
+        self._transport = transport.dup()
+        self._ledger = ledger
+        self._n = n
         handshake(self._transport, {"collective": self.name, "elements": n})
         self._window = self._transport.window(slots * (n + 1))
         self._message: Floats = np.zeros(n + 1, np.float32)

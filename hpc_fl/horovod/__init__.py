@@ -80,7 +80,8 @@ from hpc_fl.horovod.world import (
     stop_timeline,
 )
 
-NoneCompressor, FP16Compressor = Compressor, HalfCompressor
+NoneCompressor = Compressor
+FP16Compressor = HalfCompressor
 # Horovod divides its names among submodules. Each of them has all names here.
 compression = functions = mpi_ops = sys.modules[__name__]
 sys.modules.update({f"{__name__}.{name}": mpi_ops for name in ("compression", "functions", "mpi_ops")})

@@ -66,8 +66,11 @@ def allreduce_into(
     engine: Engine, sources: Sequence[Tensor], targets: Sequence[Tensor], options: ReduceOptions
 ) -> None:
     """Reduce ``sources``, which have one dtype, over all ranks into ``targets``. The two may be identical."""
-    dtype, op, ranks = sources[0].dtype, options.op, engine.transport.size
-    before, after = options.before, options.after / ranks if op is Average else options.after
+    dtype = sources[0].dtype
+    op = options.op
+    ranks = engine.transport.size
+    before = options.before
+    after = options.after / ranks if op is Average else options.after
     if dtype.is_floating_point and op in (Sum, Average):
         before, after = options.factor(ranks), 1.0  # one pass in place of two
     if len(sources) == 1 and dtype not in WIDER:
@@ -102,15 +105,19 @@ def adasum(transport: Transport, tensor: Tensor) -> None:
     sum of orthogonal vectors and the mean of parallel ones. Maleki et al.: Scaling Distributed Training with
     Adaptive Summation, MLSys 2021.
     """
-    theirs, distance = torch.empty_like(tensor), 1
+    theirs = torch.empty_like(tensor)
+    distance = 1
     while distance < transport.size:
         partner = transport.rank ^ distance
         incoming = transport.irecv(theirs, partner, shorter="no")
         transport.send(tensor, partner)
         incoming.wait()
         low, high = (tensor, theirs) if transport.rank < partner else (theirs, tensor)
-        a, b = low.double().reshape(-1), high.double().reshape(-1)
-        dot, a_squared, b_squared = float(a @ b), float(a @ a), float(b @ b)
+        a = low.double().reshape(-1)
+        b = high.double().reshape(-1)
+        dot = float(a @ b)
+        a_squared = float(a @ a)
+        b_squared = float(b @ b)
         share_a = 1 - dot / (2 * a_squared) if a_squared else 1.0
         share_b = 1 - dot / (2 * b_squared) if b_squared else 1.0
         tensor.copy_((share_a * a + share_b * b).view(tensor.shape))

@@ -99,7 +99,8 @@ class Decoder:
     """
 
     def __init__(self, own: Mapping[str, object], receive: Callable[[Tensor], object]) -> None:
-        self._own, self._receive = own, receive
+        self._own = own
+        self._receive = receive
 
     def decode(self, tree: Any) -> Any:
         """Return the value of a tree. Raises WireError for a node of an unknown kind."""

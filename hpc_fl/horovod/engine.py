@@ -74,7 +74,9 @@ class Engine:
         """The number of threads that wait for a request to complete."""
         self._executor_lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._state, self._closed, self._refusal = 0, False, _SHUT_DOWN
+        self._state = 0
+        self._closed = False
+        self._refusal = _SHUT_DOWN
         self._limit, self._timed_out = stall_limit() or inf, False
         """The seconds that a request may wait for other ranks, and whether a vote is in flight after them."""
         self.lost = False
@@ -181,7 +183,8 @@ class Engine:
         head = queue[0] if queue else None
         word = self._state if head is None else head.digest
         vote = self._vote
-        vote[0], vote[1] = word, ~word
+        vote[0] = word
+        vote[1] = ~word
         try:
             self._reduce_votes(polling=polling)
             if vote[0] != ~vote[1]:
@@ -243,7 +246,8 @@ class Engine:
     def _shut_down(self, reason: str) -> None:
         """Fail the pending requests and all later ones, which could be matched with the wrong partners."""
         with self._changed:
-            self._closed, self._refusal = True, reason
+            self._closed = True
+            self._refusal = reason
             self._changed.notify_all()
         self._fail_all(HorovodInternalError(reason))
 
@@ -257,7 +261,8 @@ class Engine:
 
     def _match_queues(self) -> None:
         """Exchange the queues, and execute their common requests in the first active rank's order."""
-        queue, now = list(self._pending.values()), time.perf_counter()
+        queue = list(self._pending.values())
+        now = time.perf_counter()
         described = {one.name: (one.facts, one.own) for one in queue}
         waiting = [Waiting(one.name, one.sequence, now - one.began > self._limit) for one in queue]
         everyone = allgather_json(self.transport, [self._state, described, waiting])
@@ -330,7 +335,8 @@ class Engine:
     def abandon(self, refusal: str = _SHUT_DOWN) -> None:
         """Stop the background thread without waiting for other ranks. Later requests get ``refusal``."""
         with self._changed:
-            self._closed, self._refusal = True, refusal
+            self._closed = True
+            self._refusal = refusal
             self._changed.notify_all()
         if self._thread is not None:
             self._thread.join()

@@ -86,7 +86,9 @@ class RevocableReductions:
         method: Method | None,
         route: Route,
     ) -> None:
-        self._transport, self._mean, self.method = transport, mean, method
+        self._transport = transport
+        self._mean = mean
+        self.method = method
         self._reductions = BucketReductions(transport, codec, mean=mean, method=method, route=route)
         self._watch = UseWatch("DistributedOptimizer", DROPS_EXCHANGE)
         self.outcome = Outcome.APPLIED
@@ -118,7 +120,8 @@ class RevocableReductions:
 
     def begin(self) -> Outcome:
         """Start an exchange, and return the previous one's outcome for :meth:`conclude`."""
-        previous, self.outcome = self.outcome, Outcome.PENDING
+        previous = self.outcome
+        self.outcome = Outcome.PENDING
         if previous is not Outcome.PENDING:
             self._carries = {bucket: dict(bucket.carry) for bucket in self._buckets}
         return previous
@@ -137,7 +140,8 @@ class RevocableReductions:
             self._before_step, self._first_round = {}, self._round
         else:
             self._copy_state_before_step()
-        self._roll_backs, self._reductions.overflowed = {}, False
+        self._roll_backs = {}
+        self._reductions.overflowed = False
         self._reductions.begin(weight, self._round)
         self._round += 1
 
@@ -146,7 +150,8 @@ class RevocableReductions:
             roll_back()
         for bucket, state in self._before_step.items():
             self._reductions.of(bucket).restore(state)
-        self._round, self._reductions.guard.sketch = self._first_round, None
+        self._round = self._first_round
+        self._reductions.guard.sketch = None
 
     def _copy_state_before_step(self) -> None:
         if not self._before_step and not self._reductions.disposable:
@@ -189,8 +194,11 @@ class RevocableReductions:
     def _reset(self, buckets: Sequence[Bucket]) -> None:
         self._reductions.method = self.method
         self._reductions.lay_out(buckets)
-        self._buckets, self.outcome = buckets, Outcome.APPLIED
-        self._carries, self._roll_backs, self._before_step = {}, {}, {}
+        self._buckets = buckets
+        self.outcome = Outcome.APPLIED
+        self._carries = {}
+        self._roll_backs = {}
+        self._before_step = {}
 
     def save(
         self, job: Mapping[str, object], parameters: Sequence[nn.Parameter], *, sees_steps: bool

@@ -68,7 +68,8 @@ def grouped_allgather(
     engine, lengths = engine_of(process_set), list[list[int]]()
 
     def gradient(grads: Sequence[Tensor]) -> list[Tensor]:
-        means, rank = grouped_allreduce(grads, op=Average, process_set=process_set), engine.transport.rank
+        means = grouped_allreduce(grads, op=Average, process_set=process_set)
+        rank = engine.transport.rank
         return [mean.narrow(0, sum(n[:rank]), n[rank]) for mean, n in zip(means, lengths, strict=True)]
 
     return differentiable(

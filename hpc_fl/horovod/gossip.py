@@ -60,7 +60,8 @@ def _require_float32(parameters: Sequence[Tensor]) -> None:
 
 def _gather(engine: Engine, numbers: Iterable[int], *facts: tuple[str, object]) -> list[set[str]]:
     """Check that the ranks have equal ``facts``, and return their values of each number (collective)."""
-    name, mine = engine.named("gossip", None), " ".join(map(str, numbers))
+    name = engine.named("gossip", None)
+    mine = " ".join(map(str, numbers))
     request = CollectiveRequest(name, (("operation", "gossip"), *facts), lambda: None, own=mine)
     engine.run(request)
     return [set(values) for values in zip(*(theirs.split() for theirs in request.everyone), strict=True)]
@@ -108,14 +109,17 @@ class ParameterMixer:
                 "compression: with a topology, compensated() needs 1 bit per element or more, but its ratio "
                 "allows only chunks. Use ratio=0.04 or more."
             )
-        self.parameters, self.members = tuple(one for one in parameters if one.requires_grad), members
+        self.parameters = tuple(one for one in parameters if one.requires_grad)
+        self.members = members
         _require_float32(self.parameters)
-        self._topology, self._compression = topology, compression
+        self._topology = topology
+        self._compression = compression
         self._stepped = dict.fromkeys(parameters, False)
         """For each parameter so far, in one order on all ranks: whether this rank has trained it."""
         self._engine: Engine | None = None
         self._neighbourhood: Neighbourhood | None = None
-        self._held, self._in_step = ExitStack(), False
+        self._held = ExitStack()
+        self._in_step = False
 
     def __getstate__(self) -> dict[str, Any]:
         """Copy everything but the connection to the neighbours."""
@@ -161,7 +165,9 @@ class ParameterMixer:
         """Return the current engine, and forget the neighbours if the ranks have changed."""
         engine = engine_of(self.members)
         if engine is not self._engine:
-            self._engine, self._neighbourhood, self._in_step = engine, None, False
+            self._engine = engine
+            self._neighbourhood = None
+            self._in_step = False
             self._held = engine.held.enter_context(ExitStack())
         return engine
 
@@ -174,7 +180,8 @@ class ParameterMixer:
             raise
 
     def _disconnect(self) -> None:
-        self._neighbourhood, self._in_step = None, False
+        self._neighbourhood = None
+        self._in_step = False
         self._held.close()
 
     def _stepped_anywhere(self, engine: Engine, *facts: tuple[str, object]) -> set[Tensor]:
@@ -203,10 +210,8 @@ class ParameterMixer:
         # A codec sends differences from values that all neighbours know, so the ranks start again from one.
         self._average(unequal)
         transport, self.parameters = engine.transport, tuple(trainable)
-        topology, mixed = (
-            TOPOLOGIES[self._topology](transport.size),
-            self.method.codec if self.method else None,
-        )
+        topology = TOPOLOGIES[self._topology](transport.size)
+        mixed = self.method.codec if self.method else None
 
         def connect() -> None:
             codec = self._codec(transport)
@@ -299,7 +304,8 @@ class WithNeighbours(Optimizer):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step on this rank's gradients, then average with the neighbours. Every rank must call this."""
-        neighbours, step = self._neighbours, super().step
+        neighbours = self._neighbours
+        step = super().step
         with self._explaining():
             neighbours.begin(parameters_of(self), has_state=keeps_state(self))
             if neighbours.method is not None:

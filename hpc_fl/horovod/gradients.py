@@ -77,8 +77,10 @@ class GradientReducer:
         sparse_as_dense: bool = False,
         overlap: bool = True,
     ) -> None:
-        self._options, self._groups = options, groups
-        self._overlap, self._sparse_as_dense = overlap, sparse_as_dense
+        self._options = options
+        self._groups = groups
+        self._overlap = overlap
+        self._sparse_as_dense = sparse_as_dense
         self._streams = SideStreams()
         self._use(compression)
         self.weight: float | None = None
@@ -143,7 +145,9 @@ class GradientReducer:
 
     def _attach(self, engine: Engine) -> None:
         """Reset the layout and codec state, and register with ``engine`` under a new optimiser id."""
-        self._engine, self._number, self._layouts = engine, next(engine.optimizers), 0
+        self._engine = engine
+        self._number = next(engine.optimizers)
+        self._layouts = 0
         self._common: dict[int, SharedBuffers] = {}
         route = self._compression.route if isinstance(self._compression, Encoding) else Route()
         self._reductions = RevocableReductions(
@@ -192,10 +196,12 @@ class GradientReducer:
 
         ``stepping`` says that the caller is the optimiser's step, and not the script.
         """
-        buckets, op = self.buckets, self._options.op
+        buckets = self.buckets
+        op = self._options.op
         self._follow_engine()
         self.follow()
-        was_exchanged, edited = buckets.exchanged, buckets.edited
+        was_exchanged = buckets.exchanged
+        edited = buckets.edited
         if was_exchanged:
             self._agree_on_layout()
             if edited and not any(is_nonzero(one.grad) for one in buckets.parameters):
@@ -251,7 +257,9 @@ class GradientReducer:
 
     def _start_sparse(self) -> list[Callable[[], Tensor]]:
         """Start the allreduces of the sparse gradients, and return functions that wait for each."""
-        options, waits, share = self._options, [], 1.0
+        options = self._options
+        waits = []
+        share = 1.0
         if self._sparse and self.weight is not None:
             total = np.array([self.weight], np.float64)
             self._run_collectively("weights", partial(self._engine.transport.allreduce, total))
@@ -320,10 +328,12 @@ class GradientReducer:
         is_sparse = (p.grad is not None and p.grad.is_sparse for p in parameters)
         flags = np.array([not self._corrected, *is_sparse], np.uint8)
         self._engine.transport.allreduce(flags, "max")
-        self._corrected, sparse = not flags[0], flags[1:]
+        self._corrected = not flags[0]
+        sparse = flags[1:]
         self._guard.is_wanted &= self._corrected or self._method is not None
         unbucketed = () if self._sparse_as_dense else np.flatnonzero(sparse).tolist()
-        self._sparse, self._laid_out = [parameters[number] for number in unbucketed], True
+        self._sparse = [parameters[number] for number in unbucketed]
+        self._laid_out = True
         self._order = [parameters[number] for number in order if number not in unbucketed]
         if (loaded := self._reductions.loaded) is not None:
             saved = [one for bucket in loaded[0].layout(loaded[1]) for one in bucket]
@@ -348,7 +358,8 @@ class GradientReducer:
 
     def _make_buckets(self, parameters: Sequence[nn.Parameter]) -> list[Bucket]:
         """Group parameters into buckets by size, or by the user's ``groups``."""
-        dtype, options = torch.float32 if self._encoded else None, self._options
+        dtype = torch.float32 if self._encoded else None
+        options = self._options
         factor = options.factor(self._engine.transport.size) if self._is_plain_sum else 1.0
         if isinstance(self._groups, Sequence):
             return pack_buckets(grouped(parameters, self._groups), 0, dtype, factor)
@@ -398,15 +409,15 @@ class GradientReducer:
         return self._submit(bucket, facts, partial(self._reduce_bucket, bucket, self.weight, previous))
 
     def _submit(self, bucket: Bucket, facts: Facts, carry: Callable[[], None]) -> BucketWait:
-        engine, name = self._engine, f"gradients {self._name}, bucket {bucket.number}"
-        request, wait = (
-            CollectiveRequest(name, facts, carry, own=bucket.kinds, sequence=self._sequence),
-            engine.run,
-        )
+        engine = self._engine
+        name = f"gradients {self._name}, bucket {bucket.number}"
+        request = CollectiveRequest(name, facts, carry, own=bucket.kinds, sequence=self._sequence)
+        wait = engine.run
         if engine.transport.concurrent:
             # On the stream of the backward pass, the remaining layers would wait for this collective.
             with self._streams.after_current(bucket.flat.device):
-                request, wait = engine.start(request), engine.wait
+                request = engine.start(request)
+                wait = engine.wait
 
         def kinds() -> Sequence[str]:
             try:
@@ -442,7 +453,8 @@ class GradientReducer:
     def _contribute_zeros(self, facts: Sequence[Sequence[Any]]) -> None:
         """Take part in the other ranks' reduction of a bucket with zeros, after this rank has joined."""
         (_, number), _, (_, weighted) = facts[1:4]
-        bucket, weight = self.buckets.laid_out[number], 0.0 if weighted else None
+        bucket = self.buckets.laid_out[number]
+        weight = 0.0 if weighted else None
         if self._is_per_tensor:
             self._reduce_tensors([zeros.to(bucket.flat.device) for zeros in zeros_for(facts)], weight)
         else:

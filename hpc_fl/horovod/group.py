@@ -20,7 +20,8 @@ class FixedMembership(Membership):
 
     def __init__(self, transport: Transport) -> None:
         super().__init__("", Rules())
-        self._transport, self._number = transport, 0
+        self._transport = transport
+        self._number = 0
 
     def form(self) -> Generation:
         self._transport.barrier()  # If a rank has died after all, this error ends the recovery.
@@ -53,7 +54,9 @@ class ScriptMembership(Membership):
 
     def __init__(self, store: StoreMembership, at_exit: Callable[[], None]) -> None:
         super().__init__(store.run_id, store.rules)
-        self.store, self._at_exit, store.idle = store, at_exit, True
+        self.store = store
+        self._at_exit = at_exit
+        store.idle = True
         self.calls = 0
         self.starting: Transport | None = None
         self.interrupted = self.closed = self._at_end = self._reusable = False
@@ -62,14 +65,18 @@ class ScriptMembership(Membership):
     def begin_call(self) -> None:
         """Note that the script calls an elastic function, which begins in the current generation."""
         self.calls += 1
-        self._reusable, self._at_end, self.interrupted, self.store.idle = True, False, False, False
+        self._reusable = True
+        self._at_end = False
+        self.interrupted = False
+        self.store.idle = False
 
     def is_current(self, transport: Transport) -> bool:
         """Return whether ``transport`` is that of the last generation."""
         return self._generation is not None and self._generation.transport is transport
 
     def form(self) -> Generation:
-        reusable, self._reusable = self._reusable, False
+        reusable = self._reusable
+        self._reusable = False
         if reusable and self._generation is not None and not self.broken:
             return self._generation
         while True:

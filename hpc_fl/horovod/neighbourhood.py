@@ -97,8 +97,11 @@ class Neighbourhood:
         gradient_codec: Codec | None,
         has_state: bool = True,
     ) -> None:
-        self._parameters, self._block, self._steps = parameters, 0, 0
-        self._votes, self._vote = np.zeros(2, np.int64), list[Request]()
+        self._parameters = parameters
+        self._block = 0
+        self._steps = 0
+        self._votes = np.zeros(2, np.int64)
+        self._vote = list[Request]()
         self._watch = UseWatch("DistributedOptimizer", DROPS_RANK)
         self._empty = not any(one.numel() for one in parameters)
         with ExitStack() as held:

@@ -104,7 +104,8 @@ class _Unpickler(pickle.Unpickler):
 
     def __init__(self, data: bytes, own: Mapping[str, object]) -> None:
         file = io.BytesIO(data)
-        self._own, self._senders_gpu = own, pickle.load(file)
+        self._own = own
+        self._senders_gpu = pickle.load(file)
         super().__init__(file)
 
     def find_class(self, module: str, name: str) -> Any:

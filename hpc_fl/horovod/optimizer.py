@@ -157,7 +157,8 @@ class _Distributed(Optimizer):
 
         The call does not communicate. Each rank has its own residuals, about 4 bytes per parameter.
         """
-        job, compression = self._job(), self._wrapper_args[0]
+        job = self._job()
+        compression = self._wrapper_args[0]
         if isinstance(compression, Compensated):
             job[METHOD] = compression.method.saved()
         elif isinstance(compression, Encoding) and compression.corrected:
@@ -174,11 +175,13 @@ class _Distributed(Optimizer):
             CheckpointError: If the state is of another rank, number of ranks, compression or model, or has
                 a missing, misshapen or non-finite entry. Nothing is changed then.
         """
-        compression, job = self._wrapper_args[0], self._job()
+        compression = self._wrapper_args[0]
+        job = self._job()
         described = saved_compression(state)
         if isinstance(compression, Compensated) and described.startswith(Compensated.__name__):
             method = saved_compression(state, METHOD) or described
-            compression, job[COMPRESSION] = self._resumed(compression, method), described
+            compression = self._resumed(compression, method)
+            job[COMPRESSION] = described
         elif isinstance(compression, Encoding):
             was_corrected = compression.compensates and saved_compression(state, METHOD) == CORRECTED
             compression = replace(compression, corrected=was_corrected and is_supported(self._given))
@@ -436,7 +439,8 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         hvd.broadcast_parameters(model.state_dict(), root_rank=0)
         ```
     """
-    parameters, groups = trainable_parameters(optimizer), num_groups or None if groups is None else groups
+    parameters = trainable_parameters(optimizer)
+    groups = num_groups or None if groups is None else groups
     _check_names(optimizer, named_parameters)
     _check_groups(groups)
     _check_options(Op(op), compression, gradient_predivide_factor, backward_passes_per_step)

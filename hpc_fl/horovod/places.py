@@ -30,13 +30,15 @@ def local_size() -> int:
 
 def cross_rank() -> int:
     """Return this process's index among the ranks that have the same local rank."""
-    numbers, rank = world().places[:, 0], world().transport.rank
+    numbers = world().places[:, 0]
+    rank = world().transport.rank
     return int((numbers[:rank] == numbers[rank]).sum())
 
 
 def cross_size() -> int:
     """Return the number of machines that have a process with this local rank."""
-    numbers, rank = world().places[:, 0], world().transport.rank
+    numbers = world().places[:, 0]
+    rank = world().transport.rank
     return int((numbers == numbers[rank]).sum())
 
 

@@ -51,16 +51,20 @@ class ElasticCall(Generic[T]):
     """
 
     def __init__(self, state: Any, function: Callable[[], T]) -> None:
-        self._state, self._function, self._group = state, function, world().group
+        self._state = state
+        self._function = function
+        self._group = world().group
         self._thread_hook = threading.excepthook
         self._commits = self._repeats = 0
         self._verdict = Verdict()
         self._error: Exception | None = None
-        self._is_first, self._has_state = True, False
+        self._is_first = True
+        self._has_state = False
 
     def run(self) -> T:
         """Return the function's result. See :func:`hpc_fl.horovod.elastic.run` for the exceptions."""
-        group, outer = self._group, world().call
+        group = self._group
+        outer = world().call
         self._ask_state("save")
         try:
             return run_elastic(self._membership(), self._attempt, Replicas(private=True))
@@ -90,7 +94,8 @@ class ElasticCall(Generic[T]):
         raise error
 
     def _membership(self) -> Membership:
-        transport, group = world().transport, self._group
+        transport = world().transport
+        group = self._group
         if group is None:
             survives = runtime.ulfm() or runtime.is_torch(transport)
             return UlfmMembership(transport) if survives else FixedMembership(transport)
@@ -110,7 +115,8 @@ class ElasticCall(Generic[T]):
 
     def _attempt(self, attempt: Attempt) -> T:
         threading.excepthook = self._thread_hook  # A failure in one of the script's threads is no fault.
-        self._turn, self._verdict = attempt, Verdict()
+        self._turn = attempt
+        self._verdict = Verdict()
         attempt.cleanup.callback(lambda: world().abandon(free=self._group is not None))
         if self._group is not None:
             self._check_ranks(attempt, self._group)
@@ -153,7 +159,9 @@ class ElasticCall(Generic[T]):
 
     def _resume(self, attempt: Attempt) -> None:
         """Give every rank the state of the newest commit, or at the start that of rank 0."""
-        transport, is_first, self._is_first = attempt.transport, self._is_first, False
+        transport = attempt.transport
+        is_first = self._is_first
+        self._is_first = False
         choice = attempt.replicas.locate(transport, attempt.generation).choice
         if not is_first or transport is not world().transport:
             source = 0 if choice is None else choice.holders[0]
@@ -171,14 +179,16 @@ class ElasticCall(Generic[T]):
         world().call = self
         self._state.sync()
         self._commits = 0 if choice is None else choice.round
-        self._verdict, self._has_state = self._record(), True
+        self._verdict = self._record()
+        self._has_state = True
 
     def _restart(self, transport: Transport) -> None:
         restart(transport)
         self._ask_state("_reconnect")
 
     def _report(self, transport: Transport) -> None:
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         if error is not None and transport.rank == 0:
             text = f"{error}; continuing from the last commit with {transport.size} ranks"
             print_and_log(__name__, logging.WARNING, text)
@@ -215,7 +225,8 @@ class ElasticCall(Generic[T]):
     def commit(self) -> None:
         """Commit the state that has just been saved. Raises HostsUpdatedInterrupt if newcomers wait."""
         self._commits += 1
-        self._verdict, self._repeats = self._record(), 0
+        self._verdict = self._record()
+        self._repeats = 0
         self._obey()
 
     def wants_commit(self) -> bool:

@@ -44,7 +44,8 @@ def _allreduce(
     """Build an allreduce request that writes into ``targets``, which may be ``sources``."""
     if not sources:
         raise ValueError("grouped_allreduce: give at least one tensor")
-    engine, op = engine_of(options.members), options.op
+    engine = engine_of(options.members)
+    op = options.op
     for tensor in sources:
         sendable(tensor)
         if op is Average and tensor.dtype is torch.bool:

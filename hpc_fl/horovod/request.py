@@ -63,7 +63,8 @@ class CollectiveRequest:
         """Block until the request is complete and return its result. Later calls return None."""
         if self.waiting is None:
             return None
-        waiting, self.waiting = self.waiting, None
+        waiting = self.waiting
+        self.waiting = None
         return waiting(self)
 
     def alone(self) -> Self:

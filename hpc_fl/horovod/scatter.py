@@ -28,7 +28,8 @@ def _reducescatter(tensors: Sequence[Tensor], name: str | None, options: ReduceO
     def part(tensor: Tensor) -> Tensor:
         given = scaled(tensor.detach().to(WIDER.get(tensor.dtype, tensor.dtype), copy=True), options.before)
         parts = torch.tensor_split(given, transport.size)  # the first ranks get the remainder
-        counts, mine = [part.numel() for part in parts], parts[transport.rank]
+        counts = [part.numel() for part in parts]
+        mine = parts[transport.rank]
         arrived = given.new_empty((transport.size, *mine.shape))
         transport.alltoallv(given, counts, arrived, [mine.numel()] * transport.size)
         total = arrived.sum(0, dtype=given.dtype)

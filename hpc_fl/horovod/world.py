@@ -393,12 +393,14 @@ def stop_timeline() -> None:
 
 def _write_timeline(here: HorovodWorld) -> None:
     """Stop all engines' traces and, on rank 0, write them to the timeline file."""
-    path, here.timeline = here.timeline, None
+    path = here.timeline
+    here.timeline = None
     if path is None:
         return
     whole = Trace(here.transport.rank)
     for engine in here.engines.values():
-        trace, engine.trace = engine.trace, None
+        trace = engine.trace
+        engine.trace = None
         if trace is not None:
             whole.extend(trace)
     if here.transport.rank == 0:

@@ -84,7 +84,8 @@ class AcceleratorCompression(TrainingCompression):
 
     def __init__(self, accelerator: Any, codec: CodecLike, **options: Any) -> None:
         super().__init__(codec, **options)
-        self._accelerator, self._is_preparing = accelerator, False
+        self._accelerator = accelerator
+        self._is_preparing = False
         self._prepared: list[_Prepared] = []
         self.parameters: set[nn.Parameter] = set()
         extensions: dict[str, Callable[..., Any]] = {
@@ -154,7 +155,8 @@ class AcceleratorCompression(TrainingCompression):
     def _free_memory(self, free_memory: Callable[..., Any], *objects: Any) -> Any:
         """Forget the models as the accelerator does. A wrapper that the script keeps goes on compressing."""
         self._use([])
-        self._prepared, self.parameters = [], set()
+        self._prepared = []
+        self.parameters = set()
         return free_memory(*objects)
 
     def _log(self, log: Callable[..., None], values: dict[str, Any], *args: Any, **kwargs: Any) -> None:

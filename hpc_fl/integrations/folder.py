@@ -49,7 +49,8 @@ def load_folder(folder: Path, models: Sequence[CompressedModel]) -> list[int]:
         CheckpointError: If a file is damaged, or is of another model.
     """
     for number, model in enumerate(models):
-        files, sharded = _rank_files(folder, number), _sharded(folder, number)
+        files = _rank_files(folder, number)
+        sharded = _sharded(folder, number)
         if model.state.sharded:
             model.restart()
             if sharded.is_dir():

@@ -68,7 +68,8 @@ class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[mis
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Forget the last ``fit()`` when another begins."""
-        self._is_due, self._loaded = stage == "fit", None
+        self._is_due = stage == "fit"
+        self._loaded = None
         if self._is_due:
             self._release()
             self._count_from()
@@ -129,7 +130,8 @@ class Compression(TrainingCompression, _LIGHTNING.Callback):  # type: ignore[mis
         self._is_due = False
         self._follow(trainer.strategy.model, trainer.optimizers, trainer.world_size)
         if self._loaded is not None:
-            saved, self._loaded = self._loaded, None
+            saved = self._loaded
+            self._loaded = None
             counts = saved.pop(_COUNTS, (0, 0))
             for model in self._models:
                 fits = bool(saved) and ("mesh" in saved) == model.state.sharded

@@ -119,7 +119,8 @@ class Federated(_DDP):  # type: ignore[misc]
 
     def process_dataloader(self, dataloader: Any) -> Any:
         """Divide the parties' own validation and test sets inside each party (collective)."""
-        trainer, sampler = self.lightning_module.trainer, getattr(dataloader, "sampler", None)
+        trainer = self.lightning_module.trainer
+        sampler = getattr(dataloader, "sampler", None)
         if (trainer.evaluating or trainer.sanity_checking) and isinstance(sampler, DistributedSampler):
             limit = trainer.limit_test_batches if trainer.testing else trainer.limit_val_batches
             self._divide_own_set(dataloader, sampler, limit if isinstance(limit, int) else None)
@@ -131,7 +132,9 @@ class Federated(_DDP):  # type: ignore[misc]
         Rows are repeated only for a module's own collectives, to keep the ranks as even as Lightning's own
         division makes them.
         """
-        inside, rows, before = self._ddp_kwargs["process_group"], len(sampler.dataset), dict(vars(sampler))
+        inside = self._ddp_kwargs["process_group"]
+        rows = len(sampler.dataset)
+        before = dict(vars(sampler))
         differ, ranks = self.training.differ, inside.size()
 
         def evenness() -> Evenness:
@@ -149,7 +152,9 @@ class Federated(_DDP):  # type: ignore[misc]
         totals = [] if needed and has_group else [exact]
         needed = min(needed, evenness())
         for total in (*totals, per_rank * ranks, common * ranks):
-            sampler.num_replicas, sampler.rank, sampler.total_size = ranks, inside.rank(), total
+            sampler.num_replicas = ranks
+            sampler.rank = inside.rank()
+            sampler.total_size = total
             sampler.num_samples = len(range(inside.rank(), total, ranks))
             if evenness() >= needed:
                 break
@@ -259,7 +264,8 @@ class _Rounds(_LIGHTNING.Callback):  # type: ignore[misc,name-defined]
             )
         schedulers = (config.scheduler for config in trainer.lr_scheduler_configs)
         own = [*trainer.optimizers, *schedulers, trainer.precision_plugin]
-        dataset, self._step = getattr(trainer.train_dataloader, "dataset", None), trainer.global_step
+        dataset = getattr(trainer.train_dataloader, "dataset", None)
+        self._step = trainer.global_step
         strategy.has_ended = False
         strategy.training.begin(strategy.model, dataset, own, strategy.loaded, self._step)
 

@@ -47,7 +47,9 @@ class CompressedModel:
 
     def __init__(self, wrapper: nn.Module, optimizers: Sequence[Optimizer], options: Options) -> None:
         # A DDP module that the framework has dropped must die, or its reducer stays on the parameters.
-        self._wrapper, self._options, self._optimizers = weakref.ref(wrapper), options, list(optimizers)
+        self._wrapper = weakref.ref(wrapper)
+        self._options = options
+        self._optimizers = list(optimizers)
         replicas = options.replicas() if callable(options.replicas) else options.replicas
         self.state = compress(wrapper, optimizer=self._to_correct(), **vars(options) | {"replicas": replicas})
         self._initial = self.state.state_dict()

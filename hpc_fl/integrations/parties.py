@@ -54,8 +54,11 @@ class PartyTraining:
             raise ConfigError(f"method: got {method!r}, expected FedAvg or DiLoCo of hpc_fl.optimizers")
         if every is not None and (not isinstance(every, int) or every < 1):
             raise ConfigError(f"every: got {every!r}, expected a number of steps from 1")
-        self.method, self.every, self.has_own_data = method, every, method is FedAvg
-        self._ranks_per_party, self._options = ranks_per_party, options
+        self.method = method
+        self.every = every
+        self.has_own_data = method is FedAvg
+        self._ranks_per_party = ranks_per_party
+        self._options = options
         self.outer: FedAvg | DiLoCo | None = None
         self._mesh: DeviceMesh | None = None
         self._is_merged = False
@@ -100,7 +103,8 @@ class PartyTraining:
     def after_step(self, *, ends_epoch: bool) -> None:
         """Count a step of the optimiser, and end a round if one is due."""
         self._steps += 1
-        self._is_merged, self._unmerged = False, None
+        self._is_merged = False
+        self._unmerged = None
         self._trained.update(name for name, one in self._model.named_parameters() if one.requires_grad)
         if isinstance(self.outer, DiLoCo):
             self.outer.step()
@@ -126,8 +130,10 @@ class PartyTraining:
 
     def close(self) -> None:
         """Free the latest training's resources (collective)."""
-        outer, self.outer = self.outer, None
-        self._is_merged, self._unmerged = False, None
+        outer = self.outer
+        self.outer = None
+        self._is_merged = False
+        self._unmerged = None
         if outer is not None:
             outer.close()
 
@@ -160,14 +166,16 @@ class PartyTraining:
     def _check_layout(self, folder: Path, step: int) -> None:
         """Raise CheckpointError on all ranks if other parties have saved ``folder`` (collective)."""
         assert self._mesh is not None
-        rank, world = dist.get_rank(), dist.get_world_size()
+        rank = dist.get_rank()
+        world = dist.get_world_size()
         parties, size = self._mesh.shape
         # The last rank adds the files of any further ranks. Each rank may see only its node's files.
         own = [_saved_as_leader(folder, rank, step)]
         while rank == world - 1 and own[-1] is not None:
             own.append(_saved_as_leader(folder, rank + len(own), step))
         found = [leads for part in of_all_ranks(own) for leads in part]
-        ranks, leaders = len(found) - found.count(None), found.count(True)
+        ranks = len(found) - found.count(None)
+        leaders = found.count(True)
         is_damaged = not leaders or ranks % leaders or None in found[:ranks]  # The load reports that.
         if is_damaged or (leaders, ranks) == (parties, world):
             return
@@ -199,7 +207,8 @@ class PartyTraining:
         try:
             files = (folder / f"rank_{rank}.pt" for rank in dict.fromkeys((dist.get_rank(), self._leader())))
             loaded = [torch.load(file, "cpu", weights_only=True) for file in files]
-            mine, leaders = loaded[0], loaded[-1]
+            mine = loaded[0]
+            leaders = loaded[-1]
             if mine["step"] != step or "own" not in leaders:
                 fault = "it is of another step or of other parties"
         except Exception as error:  # torch.load raises whatever its unpickler meets.
@@ -222,7 +231,8 @@ class PartyTraining:
         """Apply the files of this rank and of its party's first rank, and return the state of ``outer``."""
         assert self._mesh is not None
         tensors = dict(self._model.named_parameters()) | dict(self._model.named_buffers())
-        values, outer = leaders["trained"] | mine["buffers"], mine["outer"]
+        values = leaders["trained"] | mine["buffers"]
+        outer = mine["outer"]
         if values.keys() - tensors.keys():
             # Under srun, earlier releases had no DDP wrapper, and each rank saved as the first of its party.
             names = {_WRAPPERS.sub("", name): name for name in tensors}

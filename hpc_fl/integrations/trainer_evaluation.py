@@ -40,7 +40,9 @@ class PartyEvaluation:
     """
 
     def __init__(self, trainer: Any, training: PartyTraining, inside: dist.ProcessGroup) -> None:
-        self._trainer, self._differ, self._inside = trainer, training.differ, inside
+        self._trainer = trainer
+        self._differ = training.differ
+        self._inside = inside
         self._digests: dict[str, tuple[Any, bytes]] = {}
         """The latest data set of each metric prefix, and its hash."""
         self._lacks_set = False
@@ -60,7 +62,8 @@ class PartyEvaluation:
         everyone = of_all_ranks(list(own))
         if all(suffixes == list(own) for suffixes in everyone):
             return evaluate(*args, **kwargs)
-        metrics, prefix = {}, options.pop("metric_key_prefix", "eval")
+        metrics = {}
+        prefix = options.pop("metric_key_prefix", "eval")
         for suffix in dict.fromkeys(chain(*everyone)):
             with replaced(self, "_lacks_set", suffix not in own):
                 dataset = own.get(suffix, next(iter(own.values())))
@@ -71,7 +74,8 @@ class PartyEvaluation:
         self, loop: Callable[..., Any], dataloader: Any, description: str, *args: Any, **kwargs: Any
     ) -> Any:
         trainer = self._trainer
-        name, as_objects = kwargs.get("metric_key_prefix", ""), trainer.args.eval_use_gather_object
+        name = kwargs.get("metric_key_prefix", "")
+        as_objects = trainer.args.eval_use_gather_object
         is_own = self._differ(self._lacks_set) or self._is_own(dataloader, name)
         if as_objects and not is_own:
             return loop(dataloader, description, *args, **kwargs)
@@ -100,10 +104,8 @@ class PartyEvaluation:
         if isinstance(dataset, Iterator):
             return True  # Hashing would use it up.
         # Trainer copies a Hugging Face data set for each evaluation, but the copies have one fingerprint.
-        source, (known, digest) = (
-            getattr(dataset, "_fingerprint", dataset),
-            self._digests.get(name, ("", b"")),
-        )
+        source = getattr(dataset, "_fingerprint", dataset)
+        (known, digest) = self._digests.get(name, ("", b""))
         is_known = source is known or (isinstance(source, str) and source == str(known))
         if self._differ(is_known) or not is_known:
             digest = party_digest(self._batches(loader, self._inside), self._inside)
@@ -113,7 +115,8 @@ class PartyEvaluation:
     def _batches(self, prepared: Any, group: dist.ProcessGroup | None) -> Iterable[Any]:
         """Return this rank's batches, without the repeated rows by which Accelerate would bias the loss."""
         loader = getattr(prepared, UNDIVIDED, None)
-        rank, ranks = dist.get_rank(group), dist.get_world_size(group)
+        rank = dist.get_rank(group)
+        ranks = dist.get_world_size(group)
         if loader is None:
             return chain(prepared)
         if isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
@@ -159,8 +162,11 @@ class _Lockstep:
     def __init__(
         self, trainer: Any, loader: Any, batches: Iterable[Any], receivers: dist.ProcessGroup | None
     ) -> None:
-        self._trainer, self._accelerator, self._loader = trainer, trainer.accelerator, loader
-        self._batches, self._receivers = batches, receivers
+        self._trainer = trainer
+        self._accelerator = trainer.accelerator
+        self._loader = loader
+        self._batches = batches
+        self._receivers = receivers
         self._rows: int | None = None
         """The rows of this step that count. None means all."""
         self.end_of_dataloader = False

@@ -18,7 +18,8 @@ def _connect_like_torchrun(ranks: int, *, on_cpu: bool) -> None:
     """Start torch.distributed, and set the environment variables that Accelerate reads (collective)."""
     if not dist.is_initialized():
         party_mesh(ranks, device="cpu" if on_cpu else None)
-    rank, hosts = dist.get_rank(), of_all_ranks(os.environ.get("SLURMD_NODENAME") or socket.gethostname())
+    rank = dist.get_rank()
+    hosts = of_all_ranks(os.environ.get("SLURMD_NODENAME") or socket.gethostname())
     variables = {"RANK": rank, "WORLD_SIZE": len(hosts), "MASTER_ADDR": hosts[0]}
     variables |= {"LOCAL_RANK": hosts[:rank].count(hosts[rank]), "LOCAL_WORLD_SIZE": hosts.count(hosts[rank])}
     for name, value in variables.items():
@@ -47,7 +48,8 @@ def connect_before_arguments(arguments_class: Any) -> None:
 
 def span_all_ranks(trainer: Any) -> None:
     """Repeat the device set-up of a trainer that has taken its rank for the whole job (collective)."""
-    args, launch = trainer.args, sized_launch()
+    args = trainer.args
+    launch = sized_launch()
     if launch is None or launch.size == 1 or args.world_size > 1:
         return
     args.use_cpu = args.device.type == "cpu"  # Accelerate connects CPUs only on request.

@@ -23,7 +23,8 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
     """Confines one trainer's DDP and data to a party, and passes its events on to ``training``."""
 
     def __init__(self, trainer: Any, training: PartyTraining) -> None:
-        self._trainer, self._training = trainer, training
+        self._trainer = trainer
+        self._training = training
         self._checkpoint: str | None = None
         self._inside = inside = training.connect(trainer.args.device)
         self._averages_tokens = False
@@ -57,7 +58,8 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
                 "federate cannot divide this data set inside a party. Use one with a length and the usual "
                 "sampler, without dispatch_batches, or use FedAvg in your own loop."
             )
-        shard.num_processes, shard.process_index = self._inside.size(), self._inside.rank()
+        shard.num_processes = self._inside.size()
+        shard.process_index = self._inside.rank()
         loader.rng_types = None  # All ranks would meet at the start of each epoch. The seed does the same.
         return loader
 
@@ -95,7 +97,8 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
 
     def _save_checkpoint(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Merge the models if a callback stops the training. A best checkpoint keeps what was scored."""
-        state, control = self._trainer.state, self._trainer.control
+        state = self._trainer.state
+        control = self._trainer.control
         is_best = self._trainer.args.load_best_model_at_end and state.best_global_step == state.global_step
         # The checkpoint after a SIGTERM comes without should_save, and has no time for a round.
         if control.should_training_stop and control.should_save and not is_best:
@@ -116,7 +119,8 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
 
     def _is_scheduled_save(self) -> bool:
         """Return whether all ranks are sure to save now. A signal or a callback may reach only some."""
-        state, strategy = self._trainer.state, self._trainer.args.save_strategy
+        state = self._trainer.state
+        strategy = self._trainer.args.save_strategy
         by_steps = strategy == "steps" and state.save_steps and state.global_step % state.save_steps == 0
         by_epoch = strategy == "epoch" and float(state.epoch).is_integer()
         return bool(self._trainer.control.should_save and (by_steps or by_epoch))
@@ -128,7 +132,8 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
 
     def on_train_begin(self, args: Any, state: Any, control: Any, train_dataloader: Any, **_: Any) -> None:
         """Start the rounds, from the checkpoint if there is one."""
-        trainer, training = self._trainer, self._training
+        trainer = self._trainer
+        training = self._training
         batches = len(train_dataloader) if _TRANSFORMERS.trainer_utils.has_length(train_dataloader) else None
         by_epoch = "epoch" in (args.eval_strategy, args.save_strategy, args.logging_strategy)
         follows_epochs = by_epoch or (training.has_own_data and training.every is None)
@@ -137,7 +142,8 @@ class PartyCallback(_TRANSFORMERS.TrainerCallback):  # type: ignore[misc,name-de
                 "The parties' epochs differ in length, but Trainer needs all ranks at the same step. Set "
                 'max_steps, pass every= to federate, and evaluate, log and save by "steps".'
             )
-        checkpoint, self._checkpoint = self._checkpoint, None
+        checkpoint = self._checkpoint
+        self._checkpoint = None
         folder = Path(checkpoint, _PARTIES) if checkpoint and state.global_step else None
         own = filter(None, (trainer.optimizer, trainer.lr_scheduler, trainer.accelerator.scaler))
         training.begin(trainer.model_wrapped, trainer.train_dataset, list(own), folder, state.global_step)

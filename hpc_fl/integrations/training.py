@@ -83,7 +83,8 @@ class TrainingCompression:
 
     def _use(self, models: Iterable[CompressedModel]) -> None:
         """Count and check ``models`` from now on, instead of the earlier ones."""
-        counts, self._models = self._counts(), list(models)
+        counts = self._counts()
+        self._models = list(models)
         self._count_from(counts)
 
     def _release(self) -> None:

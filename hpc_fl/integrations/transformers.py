@@ -140,7 +140,8 @@ class CompressionCallback(TrainingCompression, _TRANSFORMERS.TrainerCallback):  
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Start from the checkpoint or from zero. ``auto_find_batch_size`` calls this for each attempt."""
-        checkpoint, self._checkpoint = self._checkpoint, None
+        checkpoint = self._checkpoint
+        self._checkpoint = None
         self.on_step_begin(args, state, control)
         if checkpoint is not None and state.global_step:
             self._count_from(load_folder(Path(checkpoint), self._models))

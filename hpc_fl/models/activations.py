@@ -32,8 +32,10 @@ class _Allocations(TorchDispatchMode):
 
     def __init__(self, stages: Mapping[DeferredStorage, int]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.timeline, self._live = [(0, 0, 0)], Counter[int]()
-        self._stages, self._stage = stages, 0
+        self.timeline = [(0, 0, 0)]
+        self._live = Counter[int]()
+        self._stages = stages
+        self._stage = 0
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -77,7 +79,8 @@ def step_memory(
     """
     two, three = (np.array(_timeline(module, loss, count, accumulates))[:, 1] for count in (2, 3))
     if two.shape != three.shape:  # The operations depend on the data, so only the peaks are comparable.
-        two, three = two.max(keepdims=True), three.max(keepdims=True)
+        two = two.max(keepdims=True)
+        three = three.max(keepdims=True)
     return int((two + (batch_size - 2) * (three - two).clip(min=0)).max())
 
 

@@ -117,7 +117,8 @@ def trial_forward(
         ModelError: If the forward pass fails (the message names the layer), or returns neither logits nor
             a loss.
     """
-    training, x = module.training, pytree.tree_map_only(Tensor, _not_all_zero, x)
+    training = module.training
+    x = pytree.tree_map_only(Tensor, _not_all_zero, x)
     gpus = list({leaf.device for leaf in pytree.tree_leaves(x) if isinstance(leaf, Tensor) and leaf.is_cuda})
     with torch.random.fork_rng(devices=gpus):
         if any(is_lazy(tensor) for tensor in (*module.parameters(), *module.buffers())):

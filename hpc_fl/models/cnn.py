@@ -132,13 +132,12 @@ def lenet(
     """
     check_image("lenet", input_shape)
     check_widths("channels, kernel", (*channels, kernel))
-    (inputs, height, width), layers = input_shape, list[nn.Module]()
+    (inputs, height, width) = input_shape
+    layers = list[nn.Module]()
     for outputs in channels:
         # Pooling commutes with the ReLU, which then has a quarter of the work.
         layers += [nn.Conv2d(inputs, outputs, kernel, padding=padding), nn.MaxPool2d(2), nn.ReLU()]
-        inputs, height, width = (
-            outputs,
-            _pooled(height, 1, kernel, padding),
-            _pooled(width, 1, kernel, padding),
-        )
+        inputs = outputs
+        height = _pooled(height, 1, kernel, padding)
+        width = _pooled(width, 1, kernel, padding)
     return nn.Sequential(_ChannelsLast(), *layers, mlp((inputs, height, width), classes, hidden=hidden))

@@ -46,7 +46,8 @@ def changed_in_trial(module: nn.Module, forward: Callable[[nn.Module], object]) 
     is also empty if ``forward`` counts in a Python attribute, since the writes may depend on that count.
     :class:`FrozenWatch` covers these modules.
     """
-    frozen, parameters = frozen_parameters(module), list(module.parameters())
+    frozen = frozen_parameters(module)
+    parameters = list(module.parameters())
     if not frozen or any(type(one) is not nn.Parameter for one in parameters):  # deferred or quantised
         return frozenset()
     trained = sum(one.nbytes for one in parameters if one.requires_grad)
@@ -95,7 +96,8 @@ def overwritten_before_use(
         has_nan = any(one.isnan().any() for one in results if isinstance(one, Tensor))
         return not model.share.together(torch.tensor([int(has_nan)]))
 
-    values, modes = [one.data for one in parameters], {layer: layer.training for layer in module.modules()}
+    values = [one.data for one in parameters]
+    modes = {layer: layer.training for layer in module.modules()}
     with preserved_buffers(module):
         try:
             forgotten = all(forgets(training=training) for training in (True, True, False))
@@ -126,7 +128,8 @@ class FrozenWatch:
     """
 
     def __init__(self, model: FlatModel, report: Callable[[list[str]], None]) -> None:
-        self._model, self._report = model, report
+        self._model = model
+        self._report = report
         self._names = [name for name in frozen_parameters(model.module) if name not in model.changing_frozen]
         slots = (Slot(model.module, name) for name in self._names)
         self._slots = [slot for slot in slots if not slot.tensor.is_meta and slot.tensor.numel()]
@@ -149,7 +152,8 @@ class FrozenWatch:
             changed = self._model.share.together(torch.tensor([int(name in names) for name in self._names]))
             names = list(compress(self._names, changed.tolist()))
         if names:
-            self._names, self._slots = [], []
+            self._names = []
+            self._slots = []
             self._report(names)
 
     def _samples(self, round_: int) -> list[list[Tensor]]:

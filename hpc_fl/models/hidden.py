@@ -30,7 +30,8 @@ def hidden_matrices(
         targets: The targets of the batch, for a module that takes them.
         call: How the module takes the batch.
     """
-    training, parameters = module.training, dict(module.named_parameters())
+    training = module.training
+    parameters = dict(module.named_parameters())
     # Unfreeze everything for this pass, so that a frozen output layer also appears in the autograd graph.
     frozen = [p for p in parameters.values() if p.is_floating_point() and not p.requires_grad]
     with torch.enable_grad():
@@ -54,7 +55,9 @@ def hidden_matrices(
 
 def _last_factors(outputs: Tensor) -> set[int]:
     """Return the ids of the parameters in the last matrix product on each path to ``outputs``."""
-    found, seen, pending = set[int](), set[object](), [outputs.grad_fn]
+    found = set[int]()
+    seen = set[object]()
+    pending = [outputs.grad_fn]
     while pending:
         node = pending.pop()
         if node is None or node in seen:

@@ -98,7 +98,8 @@ class ObjectState:
         if (undo := _value_restorer(one)) is not None:
             self._undo.append(undo)
             return ()
-        attributes, kind = getattr(one, "__dict__", None), type(one)
+        attributes = getattr(one, "__dict__", None)
+        kind = type(one)
         if not isinstance(one, nn.Module) and (
             kind.__module__.startswith("torch._")  # such as the caches of torch.compile
             or any(isinstance(value, _RESOURCES) for value in (one, *(attributes or {}).values()))

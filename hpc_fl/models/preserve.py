@@ -35,7 +35,8 @@ def preserved_buffers(module: nn.Module) -> Iterator[set[str]]:
     for name, found in list(module.named_buffers()):
         if name not in buffers:
             continue
-        buffer, saved = buffers[name], before[name]
+        buffer = buffers[name]
+        saved = before[name]
         modified = not _equal(buffer, saved)
         if modified or (found is not buffer and not _equal(found, saved)):
             changed.add(name)
@@ -91,7 +92,8 @@ class ModuleState:
     """A record of a module's tensors and attributes, with a copy of their values in host memory."""
 
     def __init__(self, module: nn.Module) -> None:
-        self._module, self._tensors = module, state_tensors(module)
+        self._module = module
+        self._tensors = state_tensors(module)
         self._layers: list[tuple[dict[str, Any], dict[str, Any]]] = []
         self._shape_only: set[int] = set()
         for layer in module.modules():

@@ -42,7 +42,8 @@ class Towers(nn.Module):
     def __init__(self, columns: Sequence[Columns], towers: Iterable[nn.Module], top: nn.Module) -> None:
         super().__init__()
         self.columns = columns
-        self.towers, self.top = nn.ModuleList(towers), top
+        self.towers = nn.ModuleList(towers)
+        self.top = top
         if len(self.towers) != len(columns):
             raise ModelError(f"{len(self.towers)} towers for {len(columns)} parties: expected one for each")
         parts = [set(part.parameters()) for part in (*self.towers, top)]
@@ -52,7 +53,8 @@ class Towers(nn.Module):
             )
 
     def forward(self, x: Tensor) -> Tensor:
-        x, pairs = x.flatten(1), zip(self.towers, self.columns, strict=True)
+        x = x.flatten(1)
+        pairs = zip(self.towers, self.columns, strict=True)
         outputs: Tensor = self.top(torch.stack([tower(x[:, columns]) for tower, columns in pairs]).sum(0))
         return outputs
 

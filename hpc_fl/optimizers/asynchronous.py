@@ -44,7 +44,8 @@ class AsynchronousOptimizer(LocalOptimizer):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        topology, model = self.topology, self.model
+        topology = self.topology
+        model = self.model
         schedule = Schedule(topology)
         if topology.size != self._transport.size or schedule.directed or not schedule.static:
             raise ConfigError(

@@ -68,7 +68,9 @@ class DecentralisedOptimizer(LocalOptimizer):
         super().__post_init__()
         if self.strategy is None:  # None was the default of the first release
             self.strategy = DPSGD()
-        topology, model, ledger = self.topology, self.model, self.ledger
+        topology = self.topology
+        model = self.model
+        ledger = self.ledger
         if topology.size != self._transport.size or self.every < 1:
             raise ConfigError(
                 f"{type(self).__name__}: a topology of {topology.size} nodes and every = {self.every} given; "
@@ -118,7 +120,8 @@ class DecentralisedOptimizer(LocalOptimizer):
         """
         self.model.require_none_unfrozen()
         self._neighbours.begin(local_momentum=self._momentum_lasts)  # A scheduler may have set a momentum.
-        model, gradient = self.model, self._own_gradient()
+        model = self.model
+        gradient = self._own_gradient()
         finite = all_finite(as_array(gradient))
         if finite:
             self._neighbours.correct(model.params, gradient)
@@ -146,12 +149,14 @@ class DecentralisedOptimizer(LocalOptimizer):
         Raises:
             CheckpointError: If an entry is missing, misshapen or not finite. Nothing is changed then.
         """
-        neighbours, counts = self._neighbours, torch.empty(3, dtype=torch.float64)
+        neighbours = self._neighbours
+        counts = torch.empty(3, dtype=torch.float64)
         require_intact(type(self).__name__, self._faults(state))
         neighbours.wait()
         self._fill({_COUNTS: counts, **neighbours.tensors()}, state)
         steps, neighbours.rate, sound = counts.tolist()
-        self.steps, neighbours.sound = int(steps), bool(sound)
+        self.steps = int(steps)
+        neighbours.sound = bool(sound)
         neighbours.restore(state, self.every)
 
     def _faults(self, state: Mapping[str, Tensor]) -> Iterator[str]:

@@ -70,7 +70,8 @@ def _unwrapped(optimizer: object) -> object:
 
 def is_supported(optimizer: object) -> bool:
     """Return whether this is torch's SGD, Adam or AdamW, possibly inside a framework's wrapper."""
-    inner, known = _unwrapped(optimizer), [inspect.unwrap(kind.step) for kind in (SGD, Adam, AdamW)]
+    inner = _unwrapped(optimizer)
+    known = [inspect.unwrap(kind.step) for kind in (SGD, Adam, AdamW)]
     return isinstance(inner, Optimizer) and inspect.unwrap(type(inner).step) in known
 
 
@@ -116,8 +117,11 @@ class DelayCompensation:
     def __init__(
         self, lookahead: float, parameters: Container[Tensor] | None = None, *, nesterov: bool = True
     ) -> None:
-        self._extrapolation, self._parameters, self._nesterov = lookahead, parameters, nesterov
-        self.due, self.halvings = False, 0
+        self._extrapolation = lookahead
+        self._parameters = parameters
+        self._nesterov = nesterov
+        self.due = False
+        self.halvings = 0
         self._counted: dict[int, tuple[list[Tensor], list[float]]] = {}
         """For each parameter group, Adam's step counters and their values when the host last read them."""
 
@@ -137,7 +141,8 @@ class DelayCompensation:
     @torch.no_grad()
     def __call__(self, optimizer: Optimizer, *_: object) -> None:
         """Correct the step that ``optimizer`` has just taken."""
-        due, self.due = self.due, False
+        due = self.due
+        self.due = False
         # A GradScaler calls a fused optimiser also after an overflow, and the optimiser skips the step.
         found_inf = getattr(optimizer, "found_inf", False)
         is_on_gpu = isinstance(found_inf, Tensor) and not found_inf.is_cpu
@@ -186,7 +191,8 @@ class DelayCompensation:
 
 def _correct_adam(group: Mapping[str, Any], states: States, share: float, skipped: Tensor | None) -> None:
     """Correct parameters that have the same step count, device and dtype."""
-    lr, (beta1, beta2) = float(group["lr"]), map(float, group["betas"])
+    lr = float(group["lr"])
+    (beta1, beta2) = map(float, group["betas"])
     coupled_decay = 0.0 if group["decoupled_weight_decay"] else group["weight_decay"]
     counter = states[0][1]["step"]
     step: Any = counter.item() if counter.is_cpu else counter.to(states[0][0].device)
@@ -202,7 +208,8 @@ def _correct_adam(group: Mapping[str, Any], states: States, share: float, skippe
         if roots[0].dtype == torch.float16:  # The stored squares may have underflowed, and so would eps.
             roots = tuple(root.float().clamp_(min=_LEAST_FP16_ROOT) for root in roots)
         if counter.is_cpu:
-            ahead, rate = torch._foreach_sub(seen, momenta, alpha=1 / debias), lr * share * root_debias
+            ahead = torch._foreach_sub(seen, momenta, alpha=1 / debias)
+            rate = lr * share * root_debias
             torch._foreach_add_(roots, group["eps"] * root_debias)
         else:
             ahead, rate = torch._foreach_div(momenta, debias), -lr * share  # Both are negated.
@@ -214,7 +221,8 @@ def _correct_adam(group: Mapping[str, Any], states: States, share: float, skippe
 
 def _correct_sgd(group: Mapping[str, Any], states: States, share: float, skipped: Tensor | None) -> None:
     # SGD's buffer is a sum of gradients, not their mean.
-    lr, gain = float(group["lr"]), (1 - group["dampening"]) / (1 - group["momentum"])
+    lr = float(group["lr"])
+    gain = (1 - group["dampening"]) / (1 - group["momentum"])
     for weights, gradients, momenta in _batches(states, "momentum_buffer"):
         seen = _gradients_seen(weights, gradients, group["weight_decay"], maximize=group["maximize"])
         behind = torch._foreach_sub(momenta, seen, alpha=gain)
@@ -238,13 +246,15 @@ def _gradients_seen(weights: _Tensors, gradients: _Tensors, decay: float, *, max
 def _batches(states: States, *names: str) -> Iterator[tuple[_Tensors, ...]]:
     """Yield the weights, gradients and named states of as many parameters as one GPU launch should take."""
     rows: list[_Tensors] = []
-    elements, most = 0, _SLICE.get(states[0][0].device.type, _SLICE["cuda"])
+    elements = 0
+    most = _SLICE.get(states[0][0].device.type, _SLICE["cuda"])
     for parameter, state in states:
         for row in _slices(most, parameter, *map(state.__getitem__, names)):
             size = row[0].numel()
             if rows and elements + size > most:
                 yield tuple(zip(*rows, strict=True))
-                rows, elements = [], 0
+                rows = []
+                elements = 0
             rows.append(row)
             elements += size
     yield tuple(zip(*rows, strict=True))

@@ -32,7 +32,8 @@ def fsdp_units(module: nn.Module) -> list[FSDPModule]:
         ModelError: If the module uses FSDP1, whose flat parameters do not say which shard they are.
     """
     package = sys.modules.get("torch.distributed.fsdp")
-    fsdp1, fsdp2 = getattr(package, "FullyShardedDataParallel", ()), getattr(package, "FSDPModule", ())
+    fsdp1 = getattr(package, "FullyShardedDataParallel", ())
+    fsdp2 = getattr(package, "FSDPModule", ())
     if any(isinstance(layer, fsdp1) for layer in module.modules()):
         raise ModelError("FullyShardedDataParallel (FSDP1) is not supported. Use fully_shard (FSDP2).")
     return [cast("FSDPModule", layer) for layer in module.modules() if isinstance(layer, fsdp2)]

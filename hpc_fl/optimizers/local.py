@@ -39,7 +39,9 @@ class PerStep(FixedOptions):
                 f"{type(self).__name__}: {few(names)} is complex. Keep the real and imaginary parts instead "
                 "(torch.view_as_real), or use hpc_fl.train."
             )
-        self.model, self._transforms, self._rank = model, transforms or Transforms(), rank
+        self.model = model
+        self._transforms = transforms or Transforms()
+        self._rank = rank
         self.steps = 0
         self._watch = UseWatch(type(self).__name__, DROPS_RANK)
         warn_of_lost_layout(model, rank)

@@ -22,7 +22,8 @@ class _ScaledPass:
     """A backward pass of a scaled loss. The autograd engine owns it as a callback, until the pass ends."""
 
     def __init__(self, scaler: GradScaler) -> None:
-        self.scaler, self.task = scaler, torch._C._current_graph_task_id()
+        self.scaler = scaler
+        self.task = torch._C._current_graph_task_id()
 
     def __call__(self) -> None:
         pass

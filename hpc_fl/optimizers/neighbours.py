@@ -77,7 +77,8 @@ class NeighbourGossip:
         self._rank = transport.rank
         self._rows = allocate_mixed_buffers(self.strategy, params, 1)
         self._statistics = params.new_empty(0) if statistics is None else statistics.clone()
-        self._transport, self._ledger = transport, ledger
+        self._transport = transport
+        self._ledger = ledger
         codec = codec or Identity()
         plain = TrainingMixers(codec, period=1 if schedule.static else None, step=step)
         self._plain = Choice(plain, plain)
@@ -154,9 +155,11 @@ class NeighbourGossip:
         whether ``params`` were finite.
         """
         own = self._own
-        update, valid = torch.sub(params, own.model), self.sound
+        update = torch.sub(params, own.model)
+        valid = self.sound
         if not (finite := all_finite(as_array(update))):
-            update, valid = update.zero_(), False
+            update = update.zero_()
+            valid = False
         mass = self.strategy.mass(own)
         self._drift.before_mixing(own.model, update, self.rate)
         self.strategy.before_mixing(own, LocalWorkResult(update, self.rate, valid))
@@ -169,7 +172,8 @@ class NeighbourGossip:
         params.copy_(own.model)
         if statistics is not None and len(statistics):
             self._mix_statistics(statistics, mass, number)
-        self.rate, self.sound = 0.0, False
+        self.rate = 0.0
+        self.sound = False
         self._start(number + 1)
         return finite
 

@@ -91,7 +91,8 @@ def per_parameter_faults(state: State, parameters: Sequence[Tensor], prefix: str
 def bucket_faults(state: State, layout: Sequence[Sequence[Tensor]], prefix: str = "") -> Iterator[str]:
     """Check one rank's reductions and carry-overs, named by the numbers of the buckets of ``layout``."""
     for number, parameters in enumerate(layout):
-        own, where = substate(state, str(number)), f"{prefix}{number}."
+        own = substate(state, str(number))
+        where = f"{prefix}{number}."
         yield from reduction_faults(own, sum(parameter.numel() for parameter in parameters), where)
         yield from per_parameter_faults(substate(own, _CARRY), parameters, f"{where}{_CARRY}.")
     yield from guard_faults(substate(state, GUARD), f"{prefix}{GUARD}.")

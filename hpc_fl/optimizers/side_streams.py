@@ -12,7 +12,8 @@ class _Switch(AbstractContextManager[None]):
     """Makes ``stream`` current in place of ``current``, with a fraction of the calls of torch's context."""
 
     def __init__(self, stream: torch.cuda.Stream, current: torch.cuda.Stream) -> None:
-        self._stream, self._current = stream, current
+        self._stream = stream
+        self._current = current
 
     def __enter__(self) -> None:
         torch.cuda.set_stream(self._stream)
@@ -44,7 +45,8 @@ class SideStreams:
         """Make the side stream wait for what is queued on ``device`` now, and return :meth:`on`."""
         if device.type != "cuda":
             return _ON_HOST
-        stream, current = self._of(device), torch.cuda.current_stream(device.index)
+        stream = self._of(device)
+        current = torch.cuda.current_stream(device.index)
         stream.wait_event(current.record_event(self._events[device]))
         return _Switch(stream, current) if torch.cuda.current_device() == device.index else self.on(device)
 

@@ -44,7 +44,8 @@ def can_diverge(optimizer: Optimizer) -> bool:
 
 def sketch_of(gradients: Iterable[Tensor]) -> Tensor:
     """Return a short linear image of flat gradients that is about as long. The host does not wait."""
-    width, rows = 2 * _SKETCH, []
+    width = 2 * _SKETCH
+    rows = []
     for part in (part for gradient in gradients for part in parts_of(gradient)):
         whole = len(part) - len(part) % width
         rows += [part[:whole].view(-1, width).sum(0), part[whole:]]
@@ -95,7 +96,8 @@ class StepGuard:
         usual = USUAL_RATIO if getattr(selection, "selects", False) else _SIGN_RATIO
         ratio = (selection.ratio if isinstance(selection, SparsitySpec) else None) or usual
         oscillation.waiting = codec.size / codec.keep if isinstance(codec, ChunksSpec) else 1 / ratio
-        self._oscillation, self._may_overshoot = oscillation, reversals
+        self._oscillation = oscillation
+        self._may_overshoot = reversals
         self.restore({})
 
     @property
@@ -138,5 +140,7 @@ class StepGuard:
             .cpu()
             .double()
         )
-        self._overshoots, self._streak, self._longest = int(own[0]), int(own[1]), float(own[4])
+        self._overshoots = int(own[0])
+        self._streak = int(own[1])
+        self._longest = float(own[4])
         self._last = own[_COUNTERS:].clone()

@@ -110,7 +110,8 @@ class SynchronousOptimizer(LocalOptimizer):
             self.optimizer.step()
             return
         compensation = DelayCompensation(self._extrapolation)
-        compensation.due, compensation.halvings = True, halvings
+        compensation.due = True
+        compensation.halvings = halvings
         with compensation.attach(require_supported(self.optimizer)):
             self.optimizer.step()
 

@@ -31,7 +31,8 @@ class UseWatch:
     """
 
     def __init__(self, interface: str, effect: str) -> None:
-        self._interface, self._effect = interface, effect
+        self._interface = interface
+        self._effect = effect
         self._dropped: deque[bool] = deque(maxlen=_WINDOW)
         self._warned: set[str] = set()
         self._earlier_scaled_losses = scaled_losses()

@@ -43,7 +43,8 @@ def _may_return_its_argument(node: fx.Node) -> bool:
 
 def reached_by_gradients(operations: Sequence[fx.Node], trained: Collection[fx.Node]) -> set[fx.Node]:
     """Return the ``trained`` inputs, and the results of ``operations`` whose gradients reach them."""
-    found, size = set(trained), 0
+    found = set(trained)
+    size = 0
     passing = [node for node in operations if _passes_gradients(node)]
     while size < len(found):
         size = len(found)
@@ -55,7 +56,8 @@ def reached_by_gradients(operations: Sequence[fx.Node], trained: Collection[fx.N
 
 
 def _passes_gradients(node: fx.Node) -> bool:
-    name, value = _name(node), node.meta.get("val")
+    name = _name(node)
+    value = node.meta.get("val")
     if isinstance(value, Tensor) and not (value.is_floating_point() or value.is_complex()):
         return False
     if name == "wrap_with_set_grad_enabled":

@@ -60,10 +60,12 @@ def balance(
     while high - low > _TOLERANCE * high:
         middle = (low + high) / 2
         low, high = (low, middle) if greedy_ends(middle)[-1] == n else (middle, high)
-    max_ends, slowest = greedy_ends(high), high * (1 + _TOLERANCE)
+    max_ends = greedy_ends(high)
+    slowest = high * (1 + _TOLERANCE)
     ends = [n]
     for stage in range(stages - 1, 0, -1):
-        end, sums = ends[0], memory_sums[stage]
+        end = ends[0]
+        sums = memory_sums[stage]
         earliest = max(
             bisect_left(times, times[end] - slowest * speeds[stage]),
             bisect_left(sums, sums[end] - limits[stage]),
@@ -77,7 +79,8 @@ def balance(
 
 def relaxed_limits(memory: Sequence[Sequence[float]], limits: Sequence[float]) -> list[float]:
     """Raise ``limits`` in steps of 2% until the layers fit with no stage empty; see :func:`balance`."""
-    held, layers = [_prefix_sums(row) for row in memory], len(memory[0])
+    held = [_prefix_sums(row) for row in memory]
+    layers = len(memory[0])
     relaxed = [max(1.0, limit) for limit in limits]
     while layers >= len(limits):
         ends = [0]
@@ -94,7 +97,8 @@ def _prefix_sums(values: Iterable[float]) -> list[float]:
 
 
 def _does_not_fit_message(memory: Sequence[Sequence[float]], limits: Sequence[float]) -> str:
-    needed, available = sum(memory[0]) / 1e6, sum(limits) / 1e6
+    needed = sum(memory[0]) / 1e6
+    available = sum(limits) / 1e6
     largest = max(max(row) for row in memory) / 1e6
     return (
         f"the model does not fit: its layers need {needed:.0f} MB in all and {largest:.0f} MB for the "

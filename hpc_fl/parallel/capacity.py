@@ -171,7 +171,8 @@ def _control_groups(swap: int) -> Iterator[Pool]:
                 memory = _headroom(folder, "max", "current")
                 free = memory + min(swap, _headroom(folder, "swap.max", "swap.current"))
             if free < inf:
-                stat, prefix = read_counters(folder / "memory.stat"), "total_" if controllers else ""
+                stat = read_counters(folder / "memory.stat")
+                prefix = "total_" if controllers else ""
                 free += sum(
                     stat.get(prefix + k, 0) for k in ("active_file", "inactive_file", "slab_reclaimable")
                 )

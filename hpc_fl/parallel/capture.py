@@ -190,7 +190,8 @@ def capture(
     Raises:
         ModelError: If both torch.export and torch.fx fail. The message quotes both errors.
     """
-    leaves, named = pytree.tree_leaves(example), leaf_dims(example, batch_dim)
+    leaves = pytree.tree_leaves(example)
+    named = leaf_dims(example, batch_dim)
     lengths = tuple(0 if dim is None else leaf.shape[dim] for leaf, dim in zip(leaves, named, strict=True))
     dims = tuple(dim or 0 for dim in named)
     device = next((leaf.device for leaf in leaves if isinstance(leaf, Tensor)), torch.device("cpu"))
@@ -301,9 +302,11 @@ def _trace_with_export(
         )  # torch 2.6 has another default
     if program.graph_signature.buffers_to_mutate:
         raise ModelError("the module mutates buffers in a way that cannot be split into stages")
-    nodes, names = list(program.graph.nodes), _first_names(module)
+    nodes = list(program.graph.nodes)
+    names = _first_names(module)
     placeholders = dict(zip((node.name for node in nodes), nodes, strict=True))
-    inputs, tensors = [], dict[fx.Node, str | Tensor]()
+    inputs = []
+    tensors = dict[fx.Node, str | Tensor]()
     for spec in program.graph_signature.input_specs:
         node = placeholders[spec.arg.name]
         if spec.kind == InputKind.USER_INPUT:
@@ -406,7 +409,8 @@ def _trace_with_fx(module: nn.Module, example: Arguments, dims: Sequence[int]) -
         python.begin()
         graph = _InliningTracer().trace(module)
         python.end()
-    nodes, names = list(graph.nodes), _first_names(module)
+    nodes = list(graph.nodes)
+    names = _first_names(module)
     held = [node for node in nodes if node.op == "get_attr"]
     return Capture(
         tuple(node for node in nodes if node.op in ("call_function", "call_method")),

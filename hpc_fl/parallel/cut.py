@@ -151,7 +151,8 @@ def layers_at_cuts(capture: Capture, cuts: Sequence[str]) -> list[Layer]:
     Raises:
         ModelError: If a submodule does not start after the previous cut, or modifies its input in place.
     """
-    barred, ends = barred_places(capture), [0]
+    barred = barred_places(capture)
+    ends = [0]
     paths = [capture.path(node) + "." for node in capture.operations]
     for name in cuts:
         place = next((at for at, path in enumerate(paths) if path.startswith(f"{uncompiled_name(name)}.")), 0)
@@ -173,7 +174,8 @@ def compile_stages(
 ) -> list[StageGraph]:
     """Compile one :class:`StageGraph` per stage; ``ends`` has the index after each stage's last layer."""
     returned = {node for node in pytree.tree_leaves(capture.outputs) if isinstance(node, fx.Node)}
-    parts, begin = [], 0
+    parts = []
+    begin = 0
     for first, last in pairwise([0, *ends]):
         end = layers[last - 1].end if last else 0
         names = dict.fromkeys(layers[at].name or "(top)" for at in (first, last - 1) if last > first)
@@ -192,7 +194,8 @@ def _compile_part(
     takes = [node for node in used if node not in capture.tensors]
     tensors = [node for node in used if node in capture.tensors]
     gives = [node for node in nodes if node in returned or node.users.keys() - nodes.keys()]
-    graph, replacements = fx.Graph(), rewrites(list(nodes))
+    graph = fx.Graph()
+    replacements = rewrites(list(nodes))
     context = graph.placeholder("context")
     copies = {node: graph.placeholder(node.name) for node in (*takes, *tensors)}
     mutated = {value for node in nodes for value in mutated_values(node)}

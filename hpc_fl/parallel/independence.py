@@ -86,7 +86,8 @@ def _outputs_agree(
             values = forward(arguments)
         return {name: values[name].cpu() for name in capture.returned if _is_real(values[name])}
 
-    trained, tolerance = capture.differentiable(module), _tolerance(capture, module)
+    trained = capture.differentiable(module)
+    tolerance = _tolerance(capture, module)
     with torch.random.fork_rng(devices=[capture.device] if capture.device.type == "cuda" else []):
         whole, *parts = map(run, (both, first, second))
         for name, expected in whole.items():
@@ -105,7 +106,8 @@ def _is_real(value: Any) -> bool:
 
 def _two_different(capture: Capture, batches: Sequence[Arguments]) -> tuple[Arguments, Arguments]:
     """Return two micro-batches. Equal samples, as in an example of zeros, would hide an interaction."""
-    first, second = batches[0], batches[min(1, len(batches) - 1)]
+    first = batches[0]
+    second = batches[min(1, len(batches) - 1)]
     leaves, spec = pytree.tree_flatten(second)
     dims = {place: dim for place, dim in enumerate(capture.input_dims) if dim is not None}
     originals = pytree.tree_leaves(first)
@@ -126,7 +128,8 @@ def _two_different(capture: Capture, batches: Sequence[Arguments]) -> tuple[Argu
 
 def _awakened(module: nn.Module) -> dict[str, Tensor]:
     """Return random values for the parameters that start at zero, whose branches would show nothing yet."""
-    generator, values = torch.Generator().manual_seed(0), {}
+    generator = torch.Generator().manual_seed(0)
+    values = {}
     for name, one in module.named_parameters():
         if one.requires_grad and one.numel() and not materialize(one).any():
             # With strides of 1, a matrix has full rank but takes only the memory of a row and a column.
@@ -143,7 +146,9 @@ class _FixedStatistics(TorchFunctionMode):
 
     def __init__(self, statistics: list[_Statistics], frozen: Iterable[Tensor]) -> None:
         super().__init__()
-        self._statistics, self._calls, self._frozen = statistics, 0, set(map(id, frozen))
+        self._statistics = statistics
+        self._calls = 0
+        self._frozen = set(map(id, frozen))
 
     def __torch_function__(
         self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
@@ -154,7 +159,8 @@ class _FixedStatistics(TorchFunctionMode):
             return args[0]
         if func not in _BATCH_NORMS:
             return func(*args, **(kwargs or {}))
-        x, self._calls = args[0], self._calls + 1
+        x = args[0]
+        self._calls = self._calls + 1
         if self._calls > len(self._statistics):
             # One scale for all channels, because a channel with little variance would amplify rounding.
             mean = x.mean([0, *range(2, x.dim())], keepdim=True)
@@ -181,7 +187,8 @@ def _distance(expected: Tensor, found: Tensor) -> float:
     if expected.shape != found.shape:
         return torch.inf
     finite = expected.isfinite() & found.isfinite()
-    expected, found = expected[finite].float(), found[finite].float()
+    expected = expected[finite].float()
+    found = found[finite].float()
     sizes = expected.abs().maximum(found.abs())
     if not sizes.any():
         return 0.0

@@ -44,7 +44,8 @@ class _AsyncCopy:
     """An asynchronous copy between GPUs on side streams, so that both GPUs can compute meanwhile."""
 
     def __init__(self, value: Tensor, device: torch.device) -> None:
-        source_stream, target_stream = _copy_streams(value.device)[0], _copy_streams(device)[1]
+        source_stream = _copy_streams(value.device)[0]
+        target_stream = _copy_streams(device)[1]
         source_stream.wait_stream(torch.cuda.current_stream(value.device))
         with torch.cuda.stream(source_stream), torch.cuda.stream(target_stream):
             self._moved = value.to(device, non_blocking=True)
@@ -116,7 +117,8 @@ class RankLinks(Links):
         streams: Sequence[tuple[str, int, int]],
     ) -> None:
         super().__init__(devices)
-        self._transport, self._rank_of = transport, rank_of
+        self._transport = transport
+        self._rank_of = rank_of
         self._tags = {stream: OWNERSHIP_TAG + 1 + 2 * number for number, stream in enumerate(streams)}
         self._nccl = uses_nccl(transport)
         self._sent: list[tuple[Request, Buffer]] = []
@@ -134,7 +136,8 @@ class RankLinks(Links):
         source = self._rank_of[key.source]
         if source == self._transport.rank:
             return super().take(key)
-        tag, device = self._tag(key), self._devices[key.to]
+        tag = self._tag(key)
+        device = self._devices[key.to]
         return receive_value(
             lambda buffer: self._transport.recv(buffer, source, tag, "no"), device, on_gpu=self._nccl
         )

@@ -184,7 +184,8 @@ def _placeholder_result(
     corner: Tensor = func(*corners, **keywords)
     if name not in REDUCTIONS:
         return corner.expand(np.broadcast_shapes(*(one.shape for one in operands)))
-    dims, keeps = dims_of(first.dim(), args, kwargs), corner.dim() == first.dim()
+    dims = dims_of(first.dim(), args, kwargs)
+    keeps = corner.dim() == first.dim()
     return corner.expand(
         [1 if dim in dims else size for dim, size in enumerate(first.shape) if keeps or dim not in dims]
     )

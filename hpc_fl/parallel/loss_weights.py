@@ -39,7 +39,10 @@ class _LossProbe:
     def __init__(
         self, loss: Loss, outputs: Any, samples: int, dims: Sequence[int | None], scale: float
     ) -> None:
-        self._loss, self._samples, self._dims, self._scale = loss, samples, dims, scale
+        self._loss = loss
+        self._samples = samples
+        self._dims = dims
+        self._scale = scale
         self._leaves, self._spec = pytree.tree_flatten(outputs)
 
     def output_gradients(self, samples: Sequence[int], targets: Any) -> Tensor:
@@ -82,9 +85,12 @@ class BatchLoss:
         output_dims: Sequence[int | None],
         target_dims: Sequence[int],
     ) -> None:
-        self._loss, self._all_targets, self._sizes = loss, targets, sizes
+        self._loss = loss
+        self._all_targets = targets
+        self._sizes = sizes
         self._targets = divide(targets, target_dims, sizes)
-        self._output_dims, self._target_dims = output_dims, target_dims
+        self._output_dims = output_dims
+        self._target_dims = target_dims
         self._terms: list[Term] = []
         self._sample_shapes: list[list[float]] = []
         self._weights: list[float] = []
@@ -93,7 +99,9 @@ class BatchLoss:
 
     def __call__(self, outputs: Any, number: int) -> Tensor:
         """Return the weighted loss of micro-batch ``number``, to be differentiated before the next call."""
-        size, targets, leaves = self._sizes[number], self._targets[number], pytree.tree_leaves(outputs)
+        size = self._sizes[number]
+        targets = self._targets[number]
+        leaves = pytree.tree_leaves(outputs)
         if not self._weights and not self._terms:
             with EAGER:  # A compiled loss would be compiled again for each extra call.
                 self._weigh(outputs, size)
@@ -116,7 +124,8 @@ class BatchLoss:
 
     def check(self) -> bool:
         """Return whether the micro-batches so far got the whole batch's gradient, and free their outputs."""
-        parts, self._unchecked = self._unchecked, {}
+        parts = self._unchecked
+        self._unchecked = {}
         if self._exact and len(parts) > 1:
             is_sum = set(self._weights) == {1.0}
             share = 1.0 if is_sum else sum(self._weights[number] for number in parts)
@@ -194,18 +203,14 @@ class BatchLoss:
         r = [int(norms.argmax())] * 2  # Twice, because squeeze() would remove the dimension of one sample.
         dims = pytree.tree_unflatten(self._target_dims, pytree.tree_structure(targets))
         reference_target = pytree.tree_map(lambda leaf, dim: _rows(leaf, dim, size, r), targets, dims)
-        reference_gradient, counts, sums = (
-            outputs.output_gradients(r, reference_target),
-            list[float](),
-            set[int](),
-        )
+        reference_gradient = outputs.output_gradients(r, reference_target)
+        counts = list[float]()
+        sums = set[int]()
         for targets, size in zip(self._targets, self._sizes, strict=True):
             both = joined([reference_target, targets], self._target_dims)
             joint = outputs.output_gradients([*r, *range(size)], both)
-            a, b = (
-                _factor(joint[:2], reference_gradient),
-                _factor(joint[2:], outputs.output_gradients(range(size), targets)),
-            )
+            a = _factor(joint[:2], reference_gradient)
+            b = _factor(joint[2:], outputs.output_gradients(range(size), targets))
             if not a or b is None:
                 return None
             counts.append(b / a if b else round(1 / a - 1, 5))  # no gradient, but perhaps a loss

@@ -79,11 +79,10 @@ class Footprint:
             backward: The peak bytes of activations and gradients in a training step.
             evaluation: The peak bytes of activations in an evaluation.
         """
-        copy, largest = sum(one.master for one in tensors), max((one.master for one in tensors), default=0)
-        gradients, temporaries = (
-            sum(one.gradient for one in tensors),
-            self.step * copy + self.scratch * largest,
-        )
+        copy = sum(one.master for one in tensors)
+        largest = max((one.master for one in tensors), default=0)
+        gradients = sum(one.gradient for one in tensors)
+        temporaries = self.step * copy + self.scratch * largest
         stepping = max(gradients, temporaries) if self.gathers else gradients + temporaries
         training = self.training * copy + max(backward, stepping)
         return round(

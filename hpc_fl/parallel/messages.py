@@ -41,7 +41,8 @@ def receive_value(receive: Callable[[Buffer], None], device: torch.device, *, on
     kind, number, dimensions = header[:3].tolist()
     if kind != _TENSOR:
         return None if kind == _NONE else number
-    shape, to_gpu = header[3 : 3 + dimensions].tolist(), device.type == "cuda"
+    shape = header[3 : 3 + dimensions].tolist()
+    to_gpu = device.type == "cuda"
     place = device if on_gpu else "cpu"
     body = torch.empty(shape, dtype=DTYPES[number], device=place, pin_memory=to_gpu and not on_gpu)
     if body.numel():

@@ -86,7 +86,8 @@ def with_room_for_batchnorm(
     """
     if not _batch_norms(module):
         return plan
-    dims, usual = plan.capture.input_dims, plan.options.microbatches
+    dims = plan.capture.input_dims
+    usual = plan.options.microbatches
     samples = _samples(example, dims)
     needed = _samples_for_batchnorm(module, plan.capture.divide(example, usual)[1][0], dims)
     wanted = usual if needed == 1 else min(usual, max(1, samples // needed))
@@ -177,7 +178,8 @@ def idle_notice(module: nn.Module, samples: int, microbatches: int, stages: int,
     if (idle := idle_share(samples, microbatches, stages, devices)) <= _MOST_IDLE:
         return None
     needed = -(-3 * (devices - 1) * devices // stages)  # Three times the wait is 75% of the step.
-    has_norms, count = bool(_batch_norms(module)), min(microbatches, samples)
+    has_norms = bool(_batch_norms(module))
+    count = min(microbatches, samples)
     least = needed * (max(_BATCHNORM_SAMPLES, min(_BATCHNORM_VALUES, samples // count)) if has_norms else 1)
     remedy = (
         f"a batch of {least} samples in {needed} micro-batches" if samples < least else "more micro-batches"

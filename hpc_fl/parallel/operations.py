@@ -37,7 +37,10 @@ class PassContext:
         devices: Sequence[torch.device] = (),
         placed: bool = False,
     ) -> None:
-        self.seed, self.statistics, self.devices, self.placed = seed, statistics, devices, placed
+        self.seed = seed
+        self.statistics = statistics
+        self.devices = devices
+        self.placed = placed
         self.deferred: list[Callable[[], None]] = []
         self.skipped: set[int] = set()
 
@@ -89,13 +92,17 @@ class _Linear(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, context: PassContext, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-        ctx.context, ctx.weight, ctx.bias = context, weight, bias
+        ctx.context = context
+        ctx.weight = weight
+        ctx.bias = bias
         ctx.save_for_backward(x)
         return functional.linear(x, weight, bias)
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        (x,), weight, bias = ctx.saved_tensors, ctx.weight, ctx.bias
+        (x,) = ctx.saved_tensors
+        weight = ctx.weight
+        bias = ctx.bias
         rows, x = grad.flatten(0, -2), x.to(grad.dtype)  # Under autocast, the output has another dtype.
 
         def add_weight_gradients() -> None:
@@ -119,13 +126,19 @@ class _Convolution(torch.autograd.Function):
         bias: Tensor | None,
         conv_args: Sequence[Any],
     ) -> Tensor:
-        ctx.context, ctx.weight, ctx.bias, ctx.conv_args = context, weight, bias, conv_args
+        ctx.context = context
+        ctx.weight = weight
+        ctx.bias = bias
+        ctx.conv_args = conv_args
         ctx.save_for_backward(x)
         return torch.convolution(x, weight, bias, *conv_args)
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        (x,), weight, bias, conv_args = ctx.saved_tensors, ctx.weight, ctx.bias, ctx.conv_args
+        (x,) = ctx.saved_tensors
+        weight = ctx.weight
+        bias = ctx.bias
+        conv_args = ctx.conv_args
         sizes, x = None if bias is None else bias.shape, x.to(grad.dtype)
 
         def gradients(*wanted: bool) -> Any:

@@ -37,7 +37,9 @@ class TensorOwnership:
         party: Transport | None,
         tag: int,
     ) -> None:
-        self._module, self._party, self._tag = module, party, tag
+        self._module = module
+        self._party = party
+        self._tag = tag
         users = {
             name: list(dict.fromkeys(rank for rank, names in stages if name in names))
             for name in named_tensors(module)
@@ -49,7 +51,8 @@ class TensorOwnership:
         """The ranks that have the current value of each tensor."""
         self.owners = {name: ranks[0] for name, ranks in users.items()}
         self._tied = {name: users[name] for name, _ in module.named_parameters() if len(users[name]) > 1}
-        parameters, weights = dict(module.named_parameters()), named_weights(module)
+        parameters = dict(module.named_parameters())
+        weights = named_weights(module)
         self.exclusive = frozenset(name for name in weights if name in parameters or len(users[name]) == 1)
         """The tensors that a placed module has only on the ranks that use them; all ranks keep the others."""
 
@@ -78,7 +81,8 @@ class TensorOwnership:
             if spare and not counts[rank]:
                 name = min(spare, key=lambda name: (self._tensor(name).numel(), name))
                 users = self._tied.get(name, [self.owners[name]])
-                self._tied[name], self.owners[name] = [rank, *(one for one in users if one != rank)], rank
+                self._tied[name] = [rank, *(one for one in users if one != rank)]
+                self.owners[name] = rank
                 lent.add(name)
         return frozenset(lent)
 

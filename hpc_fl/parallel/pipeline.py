@@ -74,8 +74,13 @@ class Pipeline:
         ownership: TensorOwnership | None = None,
         checksum: int = 0,
     ) -> None:
-        self.stages, self.workers, self._returned, self._party = stages, workers, returned, party
-        self._schedule, self._checkpointing, self._checksum = schedule, checkpointing, checksum
+        self.stages = stages
+        self.workers = workers
+        self._returned = returned
+        self._party = party
+        self._schedule = schedule
+        self._checkpointing = checkpointing
+        self._checksum = checksum
         self._producer = {name: number for number, stage in enumerate(stages) for name in stage.part.gives}
         takes = [*(stage.part.takes for stage in stages), returned]
         self._consumers = {
@@ -87,8 +92,10 @@ class Pipeline:
                 f"MPI_THREAD_MULTIPLE, but {party.name} was initialised without it. Use one device per rank."
             )
         ranks, own_rank = (1, 0) if party is None else (party.size, party.rank)
-        self._devices, devices_per_rank = ranks * len(workers.devices), len(workers.devices)
-        self.rank, self._first_device = own_rank, own_rank * devices_per_rank
+        self._devices = ranks * len(workers.devices)
+        devices_per_rank = len(workers.devices)
+        self.rank = own_rank
+        self._first_device = own_rank * devices_per_rank
         # The stages are dealt to the party's devices in turn, so with more stages than devices, each device
         # has several that are not adjacent. The interleaved schedule relies on that.
         rank_of = [number % self._devices // devices_per_rank for number in range(len(stages))]
@@ -243,7 +250,8 @@ class Pipeline:
 
     def _forward(self, task: Task, step: _Step, values: list[Any]) -> None:
         _, number, microbatch = task
-        stage, last = self.stages[number], microbatch == len(step.batches) - 1
+        stage = self.stages[number]
+        last = microbatch == len(step.batches) - 1
         keep = not recomputes_activations(self._checkpointing, last)
         # The seed depends only on the step and the micro-batch, so a recomputation draws the same dropout.
         outputs = stage.forward(microbatch, values, key(step.seed, microbatch), keep=keep)

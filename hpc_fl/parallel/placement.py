@@ -29,13 +29,15 @@ def place_tensors(
     exclusive = pipeline.ownership.exclusive
     replaced: dict[str, Tensor] = {}
     for name, value in values:
-        stage, tensor = stage_of.get(name, pipeline.here[0]), Slot(module, name).tensor
+        stage = stage_of.get(name, pipeline.here[0])
+        tensor = Slot(module, name).tensor
         if name in exclusive and name not in stage_of and pipeline.owner[name] != pipeline.rank:
             replaced[name] = torch.empty(value.shape, dtype=value.dtype, device="meta")
         elif name in sharded:
             replaced[name] = split_rows(materialize(value), stage.devices)
         else:
-            tensor.grad, tensor.data = None, materialize(value).to(stage.device)
+            tensor.grad = None
+            tensor.data = materialize(value).to(stage.device)
     replace_tensors(module, replaced)
     for stage in pipeline.here:
         stage.placed = len(set(stage.devices)) == len(stage.devices)

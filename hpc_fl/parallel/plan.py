@@ -117,7 +117,8 @@ class Plan:
         If the backward pass is split into input and weight gradients, each takes half of its time.
         """
         layers = self.stages[task.stage]
-        forward, backward = sum(cost.forward for cost in layers), sum(cost.backward for cost in layers)
+        forward = sum(cost.forward for cost in layers)
+        backward = sum(cost.backward for cost in layers)
         last = task.microbatch == self.options.microbatches - 1
         recomputes = recomputes_activations(self.options.checkpointing, last) and task.kind in (
             TaskKind.BACKWARD,
@@ -145,7 +146,9 @@ class Plan:
 
     def alternative_step_seconds(self) -> Mapping[str, float]:
         """Return the expected step time with equally many layers per stage, and with random cuts."""
-        layers, stages, random = len(self.costs), self.options.stages, Random(0)
+        layers = len(self.costs)
+        stages = self.options.stages
+        random = Random(0)
         equal = tuple(round(layers * stage / stages) for stage in range(1, stages + 1))
         anywhere = [
             (*sorted(random.sample(range(1, layers), stages - 1)), layers) for _ in range(_RANDOM_PARTITIONS)
@@ -170,7 +173,8 @@ class Plan:
             evaluation: The bytes of activations in each stage during an evaluation.
         """
         peaks = {key: self._peak(places, evaluation) for key, places in self._places().items()}
-        first, planning = self.groups[0][0], self._planning()
+        first = self.groups[0][0]
+        planning = self._planning()
         return {key: max(peak, planning * (key[1] == first)) for key, peak in peaks.items()}
 
     def _planning(self) -> int:
@@ -211,7 +215,8 @@ class Plan:
     def _tensors(self, places: Sequence[_Place]) -> tuple[list[TensorSize], list[TensorSize]]:
         """Return the tensors that ``places`` store, and their copies of tied weights of earlier stages."""
         used = self.tensors
-        stored, tied = list[TensorSize](), list[TensorSize]()
+        stored = list[TensorSize]()
+        tied = list[TensorSize]()
         for stage, shard, shards in places:
             for name in used[stage]:
                 earlier = any(name in names for names in used[:stage])
@@ -248,7 +253,8 @@ class Plan:
         frees = options.checkpointing == "never" and options.schedule != "zero_bubble"
         if not frees or _in_flight(options, place.stage) < options.microbatches:
             return 0
-        seen, gradients = set[str](), []
+        seen = set[str]()
+        gradients = []
         for cost in reversed(costs):
             sizes = (self.sizes[name].on_shard(place.shard, place.shards) for name in cost.tensors - seen)
             gradients.append(sum(size.gradient for size in sizes))

@@ -88,7 +88,8 @@ def make_plan(
             require_independent_samples(traced, module, batches)
         costs = _costs_by_device(traced, layers, module, microbatch, workers)
     sizes = tensor_sizes(module, shardable(traced, module, workers.shards) if workers.sharded else ())
-    places, ranks = len(options.devices), len(options.devices) // len(workers.groups)
+    places = len(options.devices)
+    ranks = len(options.devices) // len(workers.groups)
     available = free or free_per_group(module, workers, solo()) * ranks
     room = [
         available[s % places] / len(range(s % places, options.stages, places)) for s in range(options.stages)
@@ -118,10 +119,12 @@ def _balanced(plan: Plan, speeds: Sequence[float]) -> Plan:
     The search adds up bytes by layer, which misses copies of tied weights and temporaries. If these make a
     stage too large, they are taken from its room and the search is repeated.
     """
-    options, stages = plan.options, range(plan.options.stages)
+    options = plan.options
+    stages = range(plan.options.stages)
     stored = _stored_bytes(plan.costs, plan.sizes, options.footprint)
     memory = [np.add(stored, activation_bytes(options, stage, plan.costs)).tolist() for stage in stages]
-    work, limits = list(map(BALANCES[options.balance], plan.costs)), list(plan.room)
+    work = list(map(BALANCES[options.balance], plan.costs))
+    limits = list(plan.room)
     tried: list[tuple[float, Plan]] = []
     for _ in range(_ATTEMPTS):
         ends = balance(
@@ -148,7 +151,9 @@ def free_per_group(module: nn.Module, workers: Workers, world: Transport) -> lis
 
 def _stored_bytes(costs: Sequence[Cost], sizes: Mapping[str, TensorSize], footprint: Footprint) -> list[int]:
     """Return each layer's peak bytes for the tensors that no earlier layer uses."""
-    seen, stored, additive = set[str](), [], replace(footprint, scratch=0)
+    seen = set[str]()
+    stored = []
+    additive = replace(footprint, scratch=0)
     for cost in costs:
         stored.append(additive.peak([sizes[name] for name in cost.tensors - seen], 0))
         seen |= cost.tensors

@@ -79,7 +79,8 @@ def measure_layers(
     Only one layer's weights are loaded at a time. Layers of the same structure get the median of their times,
     so that timing noise does not split a stack of equal blocks unevenly.
     """
-    needed, tensors = capture.differentiable(module), named_tensors(module)
+    needed = capture.differentiable(module)
+    tensors = named_tensors(module)
     weights = named_weights(module)  # with large buffers, which is how quantised weights are stored
     by_rows = shardable(capture, module, len(devices)) if len(devices) > 1 else frozenset()
     parts = compile_stages(
@@ -89,7 +90,8 @@ def measure_layers(
         lambda nodes: {**seeded(nodes), **(sharded(nodes) if by_rows else {})},
     )
     last_use = {name: number for number, part in enumerate(parts) for name in part.takes}
-    values, seen = dict(capture.named(example)), set[str]()
+    values = dict(capture.named(example))
+    seen = set[str]()
     similar: dict[Hashable, list[Cost]] = {}
     costs: list[tuple[Cost, list[Cost]]] = []
     for number, (layer, part) in enumerate(zip(layers, parts, strict=True)):

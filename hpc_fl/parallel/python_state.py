@@ -48,7 +48,8 @@ class PythonState:
     """
 
     def __init__(self, module: nn.Module) -> None:
-        self._module, self._recording = module, False
+        self._module = module
+        self._recording = False
         self._getters: dict[str, Callable[[], Any]] = {}
         self._when_read: Snapshot = {}
         self._written: set[str] = set()
@@ -81,7 +82,8 @@ class PythonState:
     @contextmanager
     def counting_new_generators(self) -> Iterator[None]:
         """Let :meth:`generators` show that the operating system has seeded one, as for ``default_rng()``."""
-        entropy, seed = vars(random)["_urandom"], random.Random.seed
+        entropy = vars(random)["_urandom"]
+        seed = random.Random.seed
 
         def counted_entropy(size: int) -> Any:
             self._new_generators += 1
@@ -122,7 +124,9 @@ class PythonState:
         """
         # By dictionary, because a tracer may stand in for a layer with a proxy that shares it.
         layers = {id(vars(one)): (path or "model", one) for path, one in self._module.named_modules()}
-        thread, get, assign = get_ident(), object.__getattribute__, nn.Module.__setattr__
+        thread = get_ident()
+        get = object.__getattribute__
+        assign = nn.Module.__setattr__
 
         def find(layer: nn.Module, name: str) -> tuple[str, nn.Module] | None:
             if not self._recording or name in _BOOKKEEPING or name.startswith("__") or get_ident() != thread:
@@ -153,11 +157,13 @@ class PythonState:
     def _watch(self, label: str, get: Callable[[], Any], *, installed: bool = False) -> None:
         if label not in self._getters:
             self._installed.update([label] * installed)
-            self._getters[label], self._when_read[label] = get, comparable(get())
+            self._getters[label] = get
+            self._when_read[label] = comparable(get())
             self._watch_variables(get())
 
     def _watch_attribute(self, path: str, layer: nn.Module, name: str) -> None:
-        label, attributes = f"{path}.{name}", vars(layer)
+        label = f"{path}.{name}"
+        attributes = vars(layer)
         self.stored.discard(label)
         registered = any(name in attributes[one] for one in ("_parameters", "_buffers", "_modules"))
         if not registered and label not in self._written:
@@ -176,7 +182,8 @@ class PythonState:
         is_foreign = _is_installed(code.co_filename) and not self._is_own(function.__globals__)
         if is_foreign or function.__globals__.get("__package__") == __package__:
             return
-        names, scopes = _names_in(code), [function.__globals__]
+        names = _names_in(code)
+        scopes = [function.__globals__]
         imported = (scopes[0].get(name) for name in names)
         scopes += [vars(one) for one in imported if isinstance(one, ModuleType) and self._is_own(vars(one))]
         for scope in scopes:
@@ -194,7 +201,8 @@ class PythonState:
 
     def _is_own(self, scope: dict[str, Any]) -> bool:
         """Return whether these are the variables of a local file, or of a package that defines a layer."""
-        file, package = scope.get("__file__"), str(scope.get("__name__")).partition(".")[0]
+        file = scope.get("__file__")
+        package = str(scope.get("__name__")).partition(".")[0]
         return file is not None and (package in self._packages or not _is_installed(file))
 
 

@@ -58,7 +58,8 @@ def _with_own_seed(target: Callable[..., Any] | str) -> Callable[..., Any]:
     """Wrap a function, or the method of its first argument that has the name ``target``."""
 
     def draw(context: PassContext, number: int, /, *args: Any, **kwargs: Any) -> Any:
-        seed, device = context.seed_of(number), context.devices[0]
+        seed = context.seed_of(number)
+        device = context.devices[0]
         # A GPU's fused dropout, attention and recurrent kernels take no generator.
         with _default_seeded(device, seed) if device.type == "cuda" else nullcontext(), _HostDraws(seed):
             if isinstance(target, str):

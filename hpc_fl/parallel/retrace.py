@@ -24,7 +24,8 @@ def outdated(trace: Capture, arguments: Arguments) -> list[str]:
     Raises:
         ModelError: If the arguments have other tensors than those of the example.
     """
-    leaves, found = pytree.tree_leaves(arguments), differences(trace.snapshot, trace.python.snapshot())
+    leaves = pytree.tree_leaves(arguments)
+    found = differences(trace.snapshot, trace.python.snapshot())
     if [isinstance(leaf, Tensor) for leaf in leaves] != [one is None for one in trace.constants]:
         raise ModelError(
             "the batch has other arguments than the example with which the model was split: pass tensors in "
@@ -120,7 +121,8 @@ def layers_of_stages(trace: Capture, tensors: Sequence[Collection[str]]) -> list
         max((first_stage.get(name, 0) for name in trace.weights_of(node)), default=0)
         for node in trace.operations
     ]
-    barred, ends = barred_places(trace), [0]
+    barred = barred_places(trace)
+    ends = [0]
     for stage in range(1, len(tensors)):
         place = next((at for at, needed in enumerate(needs) if needed >= stage), len(needs))
         while barred[place]:

@@ -17,7 +17,8 @@ def disable_metadata_checks(root: fx.GraphModule) -> None:
         if isinstance(module, fx.GraphModule):
             for node in module.graph.nodes:
                 if str(node.target) == "aten._assert_tensor_metadata.default":
-                    node.args, node.kwargs = node.args[:1], {}
+                    node.args = node.args[:1]
+                    node.kwargs = {}
             module.recompile()
 
 

@@ -88,7 +88,8 @@ def find_batched_inputs(
     sizes = list(map(batch_symbols, inputs, dims))
     batch = next(filter(None, (*map(batch_symbols, outputs), *sizes)), frozenset())
     if batch:
-        batched, unsure = [bool(size & batch) for size in sizes], [bool(size - batch) for size in sizes]
+        batched = [bool(size & batch) for size in sizes]
+        unsure = [bool(size - batch) for size in sizes]
     else:  # a torch.fx trace has no symbolic sizes
         first = next(place for place, length in enumerate(lengths) if length)
         batched = [place == first for place in range(len(lengths))]

@@ -110,7 +110,8 @@ def make_schedule(name: str, stages: int, devices: int, microbatches: int) -> Sc
         raise ConfigError(
             f"parallel.stages: got {stages}, which {devices} devices cannot share evenly: use a multiple"
         )
-    rule, stages_per_device = SCHEDULES[name], stages // devices
+    rule = SCHEDULES[name]
+    stages_per_device = stages // devices
     ahead = [rule.ahead(device, devices, stages_per_device) for device in range(devices)]
     return _Simulation(stages, microbatches, ahead, split=rule.split).lists()
 
@@ -123,7 +124,9 @@ class _Simulation:
     """
 
     def __init__(self, stages: int, microbatches: int, ahead: list[int], *, split: bool) -> None:
-        self._stages, self._microbatches, self._max_in_flight = stages, microbatches, ahead
+        self._stages = stages
+        self._microbatches = microbatches
+        self._max_in_flight = ahead
         self._kinds = (
             (TaskKind.FORWARD, TaskKind.INPUTS, TaskKind.WEIGHTS)
             if split
@@ -134,7 +137,8 @@ class _Simulation:
 
     def lists(self) -> Schedule:
         """Run the simulation, and return the tasks of each device in the order in which they started."""
-        devices, now = len(self._max_in_flight), 0
+        devices = len(self._max_in_flight)
+        now = 0
         lists: list[list[Task]] = [[] for _ in range(devices)]
         free = [0] * devices
         # Each pair of a kind and a stage runs once for each micro-batch, in ascending order.
@@ -171,7 +175,8 @@ class _Simulation:
 
     def _preference(self, task: Task) -> tuple[int, ...]:
         """Return a sort key: by kind, then by group of D micro-batches, then by stage in pass order."""
-        chunk, group = task.stage // len(self._max_in_flight), task.microbatch // len(self._max_in_flight)
+        chunk = task.stage // len(self._max_in_flight)
+        group = task.microbatch // len(self._max_in_flight)
         # Taking D micro-batches through one stage before the next keeps the other devices supplied. Gradients
         # flow the other way, so backward passes prefer the later stage.
         return task.kind, group, chunk if task.kind == TaskKind.FORWARD else -chunk, task.microbatch
@@ -196,7 +201,8 @@ def timeline(schedule: Schedule, seconds: Callable[[Task], float]) -> Timeline:
         TaskKind.BACKWARD if any(task.kind == TaskKind.BACKWARD for task in schedule[0]) else TaskKind.INPUTS
     )
     when: dict[Task, tuple[float, float]] = {}
-    left, free = [list(reversed(tasks)) for tasks in schedule], [0.0] * len(schedule)
+    left = [list(reversed(tasks)) for tasks in schedule]
+    free = [0.0] * len(schedule)
     while any(left):
         before = len(when)
         for device, tasks in enumerate(left):

@@ -24,7 +24,8 @@ def traced_shapes_hold(trace: Capture, values: Sequence[Any]) -> bool:
     The batch dimension is not checked: micro-batches of any size take the path of the example.
     """
     sizes: dict[Any, int] = {}
-    environment, valid = None, True
+    environment = None
+    valid = True
     for node, value, dim in zip(trace.inputs, values, trace.dims, strict=True):
         traced = node.meta.get("val")
         if not isinstance(value, Tensor) or not isinstance(traced, Tensor):

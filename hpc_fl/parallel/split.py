@@ -62,8 +62,12 @@ class Split:
     def __init__(
         self, module: nn.Module, plan: Plan, workers: Workers, party: Transport | None = None
     ) -> None:
-        self.module, self.plan, self.party = module, plan, party
-        self._workers, self._placed, self._by_rows = workers, False, frozenset[str]()
+        self.module = module
+        self.plan = plan
+        self.party = party
+        self._workers = workers
+        self._placed = False
+        self._by_rows = frozenset[str]()
         self.pipeline = self._compile(plan.capture, [cost.layer for cost in plan.costs], plan.ends)
         self._first = self.pipeline
         self._traces = [(plan.capture, self.pipeline)]  # the most recently used comes first
@@ -73,7 +77,9 @@ class Split:
         self, trace: Capture, layers: Sequence[Layer], ends: Sequence[int], first: Pipeline | None = None
     ) -> Pipeline:
         """Return the pipeline of a trace. A later one leaves each tensor where the ``first`` has it."""
-        module, workers, options = self.module, self._workers, self.plan.options
+        module = self.module
+        workers = self._workers
+        options = self.plan.options
         replacements: dict[Any, Callable[..., Any]] = {
             **(DEFERRED_WEIGHT_GRADIENTS if options.schedule == "zero_bubble" else {}),
             **(DEFERRED_BATCHNORM if options.deferred_batchnorm else {}),
@@ -107,7 +113,8 @@ class Split:
 
     def _select_trace(self, batches: Sequence[Arguments]) -> Capture:
         """Return a trace that holds for the module as it is now, and make its pipeline the current one."""
-        traces, arguments = self._traces, batches[0]
+        traces = self._traces
+        arguments = batches[0]
         found = next((one for one in traces if not outdated(one[0], arguments)), None)
         if found is None:
             self._retraced += 1
@@ -152,7 +159,8 @@ class Split:
         Args:
             values: The name and initial value of every parameter and buffer; by default the module's own.
         """
-        workers, self.pipeline = self._workers, self._first
+        workers = self._workers
+        self.pipeline = self._first
         self._traces = [(self.plan.capture, self._first)]
         if workers.sharded:
             self._by_rows = shardable(self.plan.capture, self.module, workers.shards)

@@ -49,8 +49,11 @@ class Stage:
         devices: Sequence[torch.device],
         shared: frozenset[str],
     ) -> None:
-        self.part, self.device, self.devices = part.on(devices[0]), devices[0], devices
-        self.tensor, self.shared = tensor, shared
+        self.part = part.on(devices[0])
+        self.device = devices[0]
+        self.devices = devices
+        self.tensor = tensor
+        self.shared = shared
         self.placed = False
         """Whether the weights are stored on the stage's devices."""
         self._passes: dict[int, _Pass] = {}
@@ -125,13 +128,16 @@ class Stage:
             tensors_out, grad_outputs = zip(*pairs, strict=True)
             torch.autograd.backward(tensors_out, grad_outputs)
         input_gradients = [value.grad if isinstance(value, Tensor) else None for value in saved.inputs]
-        saved.inputs, saved.outputs, saved.buffers = (), (), {}
+        saved.inputs = ()
+        saved.outputs = ()
+        saved.buffers = {}
         return input_gradients
 
     def _recompute(self, saved: _Pass) -> Values:
         """Repeat the forward pass with the random numbers and buffers that it had, and update no buffer."""
         tensors = [saved.buffers.get(place, tensor) for place, tensor in enumerate(self._tensors)]
-        first, saved.context = saved.context, PassContext(saved.context.seed, None, self.devices, self.placed)
+        first = saved.context
+        saved.context = PassContext(saved.context.seed, None, self.devices, self.placed)
         saved.context.skipped = first.skipped
         recomputed: Values = self.part.run(saved.context, *map(_alias, saved.inputs), *tensors)
         return recomputed

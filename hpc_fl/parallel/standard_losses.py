@@ -74,7 +74,8 @@ class StandardLoss:
 
     def __init__(self, trace: LossTrace, dims: Sequence[int | None], samples: int) -> None:
         self.terms: list[Term] = []
-        self._trace, self._samples = trace, samples
+        self._trace = trace
+        self._samples = samples
         self._axes = {Ref(index): _Axis(dim) for index, dim in enumerate(dims) if dim is not None}
         self._sums: set[Ref] = set()  # the linear combinations of terms
         unbatched = {Ref(index) for index, dim in enumerate(dims) if dim is None}
@@ -121,7 +122,8 @@ class StandardLoss:
 
     def _follow(self, call: Operation, used: Sequence[Ref]) -> _Axis | Term:
         """Return where the call's result has its samples, or the term that the call computes."""
-        name, result = call.name, self._shape(call.result)
+        name = call.name
+        result = self._shape(call.result)
         if name in LOSSES:
             require(call.keywords.get("size_average") is None and call.keywords.get("reduce") is None)
             return self._class_loss(call) if name in CLASS_LOSSES else self._pointwise_loss(call, used)
@@ -134,7 +136,8 @@ class StandardLoss:
 
     def _moved(self, call: Operation, axis: _Axis, shape: Sequence[int]) -> _Axis:
         """Return the axis after a call on one tensor of this ``shape``, which must keep the samples apart."""
-        name, result = call.name, self._shape(call.result)
+        name = call.name
+        result = self._shape(call.result)
         if name in RESHAPES:
             require(prod(shape) == prod(result))  # unlike view(dtype)
             return _reshaped(prod(shape[: axis.dim]) * axis.repeats, self._samples, result)
@@ -170,18 +173,22 @@ class StandardLoss:
         return found
 
     def _pointwise_loss(self, call: Operation, used: Sequence[Ref]) -> _Axis | Term:
-        given, shape = call.keywords, self._shape(call.keywords["input"])
+        given = call.keywords
+        shape = self._shape(call.keywords["input"])
         require(shape == self._shape(given["target"]))
         # With weights, these two divide by the sum of the weights.
         require(call.name not in ("l1_loss", "mse_loss") or given.get("weight") is None)
-        axis, reduction = self._broadcast(used, shape), given["reduction"]
+        axis = self._broadcast(used, shape)
+        reduction = given["reduction"]
         is_mean = axis.dim == 0 if reduction == "batchmean" else reduction != "sum"
         return axis if reduction == "none" else Term(call.name, is_mean)
 
     def _class_loss(self, call: Operation) -> _Axis | Term:
-        given, tensors = call.keywords, self._trace.tensors
+        given = call.keywords
+        tensors = self._trace.tensors
         require({key for key, one in given.items() if one in self._axes} == {"input", "target"})
-        scores, target = self._axes[given["input"]], tensors[given["target"].index]
+        scores = self._axes[given["input"]]
+        target = tensors[given["target"].index]
         axis = scores._replace(dim=max(0, scores.dim - 1))  # The classes are in dimension 1.
         require(scores.dim != 1 and len(self._shape(given["input"])) > 1)
         require(self._axes[given["target"]] == (scores if target.is_floating_point() else axis))
@@ -235,7 +242,9 @@ class TermShares(TorchFunctionMode):
 
     def __init__(self, terms: Sequence[Term], share: float) -> None:
         super().__init__()
-        self._terms, self._share, self._called = terms, share, list[str]()
+        self._terms = terms
+        self._share = share
+        self._called = list[str]()
 
     @property
     def as_traced(self) -> bool:
@@ -245,7 +254,8 @@ class TermShares(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: object, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        name, kwargs = func.__name__, kwargs or {}
+        name = func.__name__
+        kwargs = kwargs or {}
         if name not in LOSSES and name not in REDUCTIONS:
             return func(*args, **kwargs)
         term = self._terms[len(self._called) % len(self._terms)]

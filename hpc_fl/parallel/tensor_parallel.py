@@ -53,7 +53,8 @@ def sharded(operations: Sequence[fx.Node]) -> Mapping[Any, Callable[..., Any]]:
     sharded_nodes = {
         node for node in operations if node.target in ELEMENTWISE or node.target == aten.linear.default
     }
-    here, before = frozenset(operations), None
+    here = frozenset(operations)
+    before = None
     while before != len(sharded_nodes):
         before = len(sharded_nodes)
         for node in operations:

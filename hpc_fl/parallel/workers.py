@@ -67,8 +67,10 @@ class Workers:
     @cached_property
     def _cores(self) -> list[set[int]]:
         """The cores of each device's thread. Threads share a core if there are too few."""
-        cores, on_cpu = sorted(os.sched_getaffinity(0)), [d.type == "cpu" for d in self.devices]
-        share, found = max(1, len(cores) // max(1, sum(on_cpu))), []
+        cores = sorted(os.sched_getaffinity(0))
+        on_cpu = [d.type == "cpu" for d in self.devices]
+        share = max(1, len(cores) // max(1, sum(on_cpu)))
+        found = []
         for number, device in enumerate(self.devices):
             first = sum(on_cpu[:number]) * share % len(cores)
             found.append(set(cores[first : first + share]) if device.type == "cpu" else set(cores))

@@ -38,7 +38,8 @@ class Account:
     def carry_state(self, names: Iterable[str]) -> bool:
         """Note state that parties carry, and return whether that has changed the charge for earlier calls."""
         self.party_state = sorted({*self.party_state, *names})
-        before, self.calls = self.calls, self.as_charged(self.calls)
+        before = self.calls
+        self.calls = self.as_charged(self.calls)
         return self.calls != before
 
     def as_charged(self, calls: Calls) -> Calls:
@@ -67,7 +68,8 @@ class Account:
         for (group, event), count in self.calls.items():
             key = named.get(group, group)
             calls[ids.get(key, key), event] += count
-        self.calls, self.names = calls, list(names)
+        self.calls = calls
+        self.names = list(names)
 
     def to_json(self) -> dict[str, Any]:
         """Return the account as JSON values."""
@@ -76,7 +78,8 @@ class Account:
     @classmethod
     def from_json(cls, tree: Mapping[str, Any]) -> Account:
         """Rebuild an account from :meth:`to_json`. Other input raises KeyError, TypeError or ValueError."""
-        calls, names = decode_calls(tree["calls"]), list(tree.get("names", ()))
+        calls = decode_calls(tree["calls"])
+        names = list(tree.get("names", ()))
         state = list(tree.get("party_state", ()))
         return cls(calls, int(tree["releases"]), list(tree["unbounded"]), int(tree["version"]), names, state)
 

@@ -70,7 +70,8 @@ class AdaptiveClip:
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:
         """Clip each party's rows in place and collect its vote."""
         norms = clip_rows(list(rows.values()), self.norm).cpu()
-        finite, clipped = norms.isfinite(), norms > self.norm
+        finite = norms.isfinite()
+        clipped = norms > self.norm
         self.votes = (0.5 - clipped.float()) * finite
         self.counts.add("clipped", int((clipped & finite).sum()))
         self._sum += self.votes.sum().item()
@@ -94,7 +95,9 @@ class AdaptiveClip:
 
     def discard(self) -> None:
         """Forget the votes of a round that did not count."""
-        self._sum, self._voters, self._noisy_sum = 0.0, 0, None
+        self._sum = 0.0
+        self._voters = 0
+        self._noisy_sum = None
 
     def state(self) -> Tensor:
         """Return the current norm for a checkpoint, unrounded so that a resumed run is bitwise identical."""

@@ -48,7 +48,8 @@ class ShuffleSampler:
     """
 
     def __init__(self, plan: BatchPlan, uses: SampleUses) -> None:
-        self._plan, self._uses = plan, uses
+        self._plan = plan
+        self._uses = uses
 
     def draw(self, step: int) -> PrivateBatch:
         rows = self._plan.rows[step, 0, : self._plan.sizes[step, 0]]
@@ -69,7 +70,9 @@ class PoissonSampler:
     def __init__(self, samples: int, expected: int) -> None:
         from hpc_fl.privacy.gaussian import Uniform  # needs the privacy extra
 
-        self._samples, self._expected, self._uniform = samples, expected, Uniform()
+        self._samples = samples
+        self._expected = expected
+        self._uniform = Uniform()
         self._included = np.empty(0, np.int64)
         """Positions in an endless row of independent trials. Each batch consumes ``samples`` trials."""
 
@@ -79,7 +82,8 @@ class PoissonSampler:
         while not len(self._included) or self._included[-1] < self._samples:
             self._extend()
         size = self._included.searchsorted(self._samples)
-        rows, self._included = self._included[:size], self._included[size:] - self._samples
+        rows = self._included[:size]
+        self._included = self._included[size:] - self._samples
         return PrivateBatch(torch.from_numpy(rows), self._expected, 1)
 
     def _extend(self) -> None:

@@ -135,7 +135,8 @@ class PrivateBackward:
         micro_batch: int | None = None,
         guard: ModelGuard | None = None,
     ) -> None:
-        self._model, self._micro_batch = model, micro_batch
+        self._model = model
+        self._micro_batch = micro_batch
         self._sizes = [parameter.numel() for parameter in model.parameters]
         self._gradients = PerSampleGradients(model, loss)
         event = Event("sample", multiplier, "replace_one")
@@ -147,7 +148,8 @@ class PrivateBackward:
     def of_party(self, party: int, event: Event) -> Self:
         """Return a backward pass whose calls are recorded as ``event`` for the samples of ``party``."""
         bound = copy(self)
-        bound._group, bound._mechanism = party, replace(self._mechanism, event=event)
+        bound._group = party
+        bound._mechanism = replace(self._mechanism, event=event)
         return bound
 
     def on_batch(self, x: Tensor, y: Tensor, batch: PrivateBatch) -> Tensor:
@@ -210,9 +212,11 @@ class PrivateBackward:
 
     def _clipped_sum(self, chunks: Iterable[Chunk]) -> tuple[ClippedSum, float]:
         """Return the sum of the clipped gradients, and that of the finite losses."""
-        total, loss = self._mechanism.sum_like([self._model.params]), 0.0
+        total = self._mechanism.sum_like([self._model.params])
+        loss = 0.0
         for grads, losses in chunks:
-            norms, chunk_loss = total.add([grads]), losses.sum().item()
+            norms = total.add([grads])
+            chunk_loss = losses.sum().item()
             if not isfinite(chunk_loss + norms.sum().item()):
                 self._warn_of_non_finite_sample()
                 chunk_loss = losses.double().nan_to_num(0.0, 0.0, 0.0).sum().item()
@@ -294,7 +298,8 @@ class PrivateExecutor(LoopExecutor):
         self._private = PrivateBackward(
             model, work.loss, settings.norm, settings.multiplier, record, micro_batch, guard
         )
-        self._settings, self._record = settings, record
+        self._settings = settings
+        self._record = record
         self._unfinished: dict[int, SampleUses] = {}
         """The counts of parties whose round is trained in parts."""
 
@@ -308,7 +313,8 @@ class PrivateExecutor(LoopExecutor):
         seed_generators(secrets.randbits(64), self._model.devices)
         samples = feed.store.samples(party_id)
         event, sampler = self._settings.event(self._work, samples), self._sampler(party_id, samples, plan)
-        backward, limit = self._private.of_party(party_id, event), gradients_per_step(self._work)
+        backward = self._private.of_party(party_id, event)
+        limit = gradients_per_step(self._work)
         if self._batched:
             on_batch = partial(backward.on_demand, feed.store, party_id)
         else:
@@ -358,8 +364,11 @@ class _IntegratedLoss:
     """
 
     def __init__(self, model: FlatModel, backward: Callable[[], Tensor], limit: int) -> None:
-        self._model, self._backward, self._limit = model, backward, limit
-        self._gradient, self.evaluations = model.collect_grads().clone(), 1
+        self._model = model
+        self._backward = backward
+        self._limit = limit
+        self._gradient = model.collect_grads().clone()
+        self.evaluations = 1
         self.first = torch.zeros((), dtype=torch.float64, device=model.device)
         self._best = self.first, model.params.clone(), self._gradient
         self._restore_grads()

@@ -19,7 +19,9 @@ from hpc_fl.errors import PrivacyError
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
 from hpc_fl.privacy.fixed_point import FixedPoint, exponents_of
 
-_REQUEST, _LENGTH, _MESSAGE = 4720, 4721, 4722
+_REQUEST = 4720
+_LENGTH = 4721
+_MESSAGE = 4722
 _PULL, _PUSH, _END = range(3)
 _POLL_SECONDS: Final = 1e-4
 
@@ -61,10 +63,14 @@ class EncryptedModel:
         scheme: str = "paillier",
         ledger: Ledger | None = None,
     ) -> None:
-        self._transport, self._server, self._n = transport, server, len(initial)
-        self._ledger, self._bound = ledger or Ledger(), bound
+        self._transport = transport
+        self._server = server
+        self._n = len(initial)
+        self._ledger = ledger or Ledger()
+        self._bound = bound
         self._scheme = EncryptedSum(transport, self._ledger, adder=server, scheme=scheme).scheme
-        self._most, self._terms = most, 1
+        self._most = most
+        self._terms = 1
         self._integers = FixedPoint(32, most + 1)
         self._exponents = exponents_of(np.full(self._n, bound, np.float32))
         self._model = self._encrypted(initial) if transport.rank == server else b""

@@ -56,7 +56,8 @@ class EncryptedSum(SecureSum):
         return 1
 
     def _share_key(self, kind: type[HomomorphicScheme]) -> HomomorphicScheme:
-        transport, rank = self._keys, self._keys.rank
+        transport = self._keys
+        rank = self._keys.rank
         maker = next(one for one in range(transport.size) if one != self._adder)
         if rank == maker:
             made = kind.make()
@@ -91,7 +92,8 @@ class EncryptedSum(SecureSum):
         self, array: Floats, integers: FixedPoint, exponents: NDArray[np.int8], deviation: float
     ) -> None:
         """Sum under encryption, after each rank has added its share of the noise on the grid."""
-        transport, here = self._transport, self._transport.rank in self.present
+        transport = self._transport
+        here = self._transport.rank in self.present
         if here and deviation:
             words = integers.encode(array, exponents, 0, self._random)
             add_noise(words, deviation)
@@ -114,14 +116,16 @@ class EncryptedSum(SecureSum):
 
         The sum is a function of exact integers, so it shows nothing of a ciphertext's noise or of the key.
         """
-        transport, first = declare(self._transport, OPENED_SUMS), min(self.present)
+        transport = declare(self._transport, OPENED_SUMS)
+        first = min(self.present)
         transport.broadcast(array, first)
         if transport.rank == first:
             self._ledger.add("broadcast", array.nbytes * (transport.size - 1))
 
     def _add_ciphertexts(self, message: bytes) -> bytes:
         """Send a ciphertext to the adder, and return the encrypted sum that it broadcasts (collective)."""
-        transport, total = protected(self._transport, "encrypted"), b""
+        transport = protected(self._transport, "encrypted")
+        total = b""
         self.before_opening()
         if transport.rank == self._adder:
             for other in sorted(self.present):

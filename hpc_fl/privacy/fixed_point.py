@@ -118,7 +118,8 @@ class FixedPoint:
             out: The whole buffer, of which the values of these words are written. It may share memory with
                 ``words`` if a word holds one value.
         """
-        offset, width = ranks * self.largest % 2**32, 32 if self.each == 1 else self.width
+        offset = ranks * self.largest % 2**32
+        width = 32 if self.each == 1 else self.width
         for shift, part in self.fields(len(out), first, len(words)):
             values = out[part]
             grid = part.start, exponents[blocks_of(part.start, len(values))], self._inverse_scales

@@ -29,7 +29,8 @@ class Uniform:
     """
 
     def __init__(self, key: bytes | None = None) -> None:
-        self._stream, self._next = KeyStream(key or secrets.token_bytes(32)), 0
+        self._stream = KeyStream(key or secrets.token_bytes(32))
+        self._next = 0
 
     def __call__(self, count: int) -> NDArray[np.float64]:
         """Return the next ``count`` numbers."""
@@ -55,7 +56,9 @@ def _unit_interval(words: NDArray[np.uint64]) -> NDArray[np.float64]:
 
 def discrete_gaussian(deviation: float, count: int) -> NDArray[np.int64]:
     """Return ``count`` integers x with probabilities proportional to exp(-x^2 / (2 deviation^2))."""
-    found, filled, uniform = np.empty(count, np.int64), 0, Uniform()
+    found = np.empty(count, np.int64)
+    filled = 0
+    uniform = Uniform()
     scale = floor(deviation) + 1.0
     while filled < count:
         size = min(_CHUNK, int((count - filled) / _ACCEPTED) + 16)

@@ -78,7 +78,8 @@ class Paillier(HomomorphicScheme):
     usual_bits: ClassVar[int] = 2048
 
     def __init__(self, n: int, p: int = 0) -> None:
-        self._n, self._p = gmpy2.mpz(n), gmpy2.mpz(p)
+        self._n = gmpy2.mpz(n)
+        self._p = gmpy2.mpz(p)
         self._square = self._n * self._n
         self._each = (self._n.bit_length() - 1) // (8 * _WORD)
         """The number of 32-bit words in a plaintext, which stays below n."""
@@ -92,7 +93,8 @@ class Paillier(HomomorphicScheme):
 
     def halves(self) -> tuple[bytes, bytes]:
         size = self._bytes // 2
-        n, p = int(self._n).to_bytes(size), int(self._p).to_bytes(size)
+        n = int(self._n).to_bytes(size)
+        p = int(self._p).to_bytes(size)
         return n + bytes(size), n + p
 
     @classmethod

@@ -53,7 +53,8 @@ class LayerCall:
             rows: The samples whose gradients are wanted.
             out: Given a parameter, returns the tensor (samples, elements) that its gradients are written to.
         """
-        inputs, output_grad = self.inputs[rows], output_grad[rows]
+        inputs = self.inputs[rows]
+        output_grad = output_grad[rows]
         if inputs.ndim > 2:  # Both become matrices whose shared dimension is the position.
             output_grad = output_grad.flatten(2) if self.convolution else output_grad.flatten(1, -2).mT
         if self.weight.requires_grad and inputs.ndim == 2:
@@ -135,7 +136,8 @@ class _Checker(TorchFunctionMode):
     def __torch_function__(
         self, func: _Function, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        handler, result = _HANDLERS.get(func), None
+        handler = _HANDLERS.get(func)
+        result = None
         # Gradients are disabled inside a custom autograd function, whose backward pass could mix samples.
         if handler is not None and args and id(args[0]) in self.batches and torch.is_grad_enabled():
             result = handler(self, func, *args, **(kwargs or {}))

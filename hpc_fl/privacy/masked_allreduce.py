@@ -40,14 +40,17 @@ class MaskedAllreduce:
     """
 
     def __init__(self, transport: Transport, ledger: Ledger | None = None) -> None:
-        self._transport, self._ledger, self._calls = transport, ledger or Ledger(), 0
+        self._transport = transport
+        self._ledger = ledger or Ledger()
+        self._calls = 0
         self._keys: dict[int, bytes] = {}
         self._values = protected(transport, "masked")
         self._scales = protected(declare(transport, SUM_SCALES), "masked")
 
     def _agree_on_keys(self) -> dict[int, bytes]:
         """Return the key that this rank shares with each other rank (collective)."""
-        transport, private = self._transport, X25519PrivateKey.generate()
+        transport = self._transport
+        private = X25519PrivateKey.generate()
         public = np.frombuffer(private.public_key().public_bytes_raw(), np.uint8)
         publics = np.empty((transport.size, len(public)), np.uint8)
         declare(transport, SUM_KEYS).allgather(public, publics)
@@ -79,7 +82,8 @@ class MaskedAllreduce:
     def _search(self, levels: NDArray[np.uint8]) -> NDArray[np.uint8]:
         """Find the maximum from its highest bits to its lowest, several bits at a time for few levels."""
         width = next((bits for bits in (4, 2) if len(levels) << bits <= _FEW_WORDS), 1)
-        digits, found = np.arange(1, 1 << width, dtype=np.uint8)[:, None], np.zeros_like(levels)
+        digits = np.arange(1, 1 << width, dtype=np.uint8)[:, None]
+        found = np.zeros_like(levels)
         for shift in range(_LEVEL_BITS - width, -1, -width):
             reached = self._any(levels >= found + (digits << shift))
             found += (reached * digits).max(0) << shift

@@ -41,7 +41,8 @@ class KeyStream:
     """A stream of pseudorandom 32-bit words with random access, from AES-256 in counter mode."""
 
     def __init__(self, key: bytes) -> None:
-        self._encryptor, self._next = Cipher(AES(key), CTR(bytes(_BLOCK))).encryptor(), 0
+        self._encryptor = Cipher(AES(key), CTR(bytes(_BLOCK))).encryptor()
+        self._next = 0
 
     def words(self, first: int, count: int) -> Words:
         """Return ``count`` words from position ``first``."""
@@ -80,7 +81,8 @@ class Masks:
 
     def apply(self, words: Words, first: int) -> None:
         """Apply the streams from position ``first`` to ``words``, in place and modulo 2^32."""
-        add_masks, scratch = cpu().add_masks, self._scratch.data.cast("B")
+        add_masks = cpu().add_masks
+        scratch = self._scratch.data.cast("B")
         for start in range(0, len(words), _AT_ONCE):
             part = words[start : start + _AT_ONCE]
             size = part.nbytes

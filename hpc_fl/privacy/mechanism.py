@@ -148,7 +148,8 @@ class ClippedSum:
     """
 
     def __init__(self, mechanism: GaussianMechanism, like: Sequence[Tensor]) -> None:
-        self.mechanism, self._like = mechanism, like
+        self.mechanism = mechanism
+        self._like = like
         self.integers = [
             [torch.zeros(part.numel(), dtype=torch.int64, device=part.device) for part in parts_of(tensor)]
             for tensor in like
@@ -169,7 +170,8 @@ class ClippedSum:
         norms = row_norms(rows, wide)
         if not len(norms):
             return norms
-        scales, largest = self.mechanism.scales(norms), norms.max().item()
+        scales = self.mechanism.scales(norms)
+        largest = norms.max().item()
         # The factor of a very long row would lose its precision in float32.
         wide = wide or not largest < 1e20
         scales = scales[:, None] if wide else scales.float()[:, None]

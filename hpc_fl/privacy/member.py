@@ -51,8 +51,11 @@ class Member:
     """
 
     def __init__(self, place: int, threshold: int, channel: X25519PrivateKey) -> None:
-        self.place, self._threshold, self._channel = place, threshold, channel
-        self._key, self._seed = X25519PrivateKey.generate(), secrets.token_bytes(32)
+        self.place = place
+        self._threshold = threshold
+        self._channel = channel
+        self._key = X25519PrivateKey.generate()
+        self._seed = secrets.token_bytes(32)
         self._publics: Mapping[int, PublicKeys] = {}
         self._held: dict[int, tuple[int, int]] = {}
         self._present: Set[int] | None = None
@@ -69,7 +72,8 @@ class Member:
             raise PrivacyError(
                 f"secure sum: {len(publics)} members sent keys, but {self._threshold} are needed"
             )
-        self._publics, places = publics, sorted(publics)
+        self._publics = publics
+        places = sorted(publics)
         secret = self._key.private_bytes_raw()
         shares = zip(*(split(one, self._threshold, len(places)) for one in (self._seed, secret)), strict=True)
         sealed = {}
@@ -131,11 +135,10 @@ def unmasking_streams(
     """
     if len(opened) < threshold:
         raise PrivacyError(f"secure sum: {len(opened)} members helped to open it; {threshold} are needed")
-    holders, numbers = sorted(opened)[:threshold], {place: i for i, place in enumerate(sorted(publics))}
-    weights, found = (
-        lagrange_coefficients([numbers[holder] for holder in holders]),
-        list[tuple[KeyStream, bool]](),
-    )
+    holders = sorted(opened)[:threshold]
+    numbers = {place: i for i, place in enumerate(sorted(publics))}
+    weights = lagrange_coefficients([numbers[holder] for holder in holders])
+    found = list[tuple[KeyStream, bool]]()
     for place in opened[holders[0]]:
         secret = join({holder: opened[holder][place] for holder in holders}, weights)
         if place in present:

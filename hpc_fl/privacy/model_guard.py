@@ -41,7 +41,9 @@ class ModelGuard:
         on_leak: OnLeak = "raise",
         constants: dict[str, Digest] | None = None,
     ) -> None:
-        self._model, self._record, self._on_leak = model, record, on_leak
+        self._model = model
+        self._record = record
+        self._on_leak = on_leak
         # A model with averaged or local buffers is rejected where the noise is built.
         self._updated = {one.name for one in (*model.segments, *model.buffer_segments)} | {
             *model.local_state()

@@ -105,7 +105,9 @@ class OpenedSums:
         *,
         gives_up: bool = False,
     ) -> None:
-        self.names, self.min_sites, self.round = names, min_sites, 0
+        self.names = names
+        self.min_sites = min_sites
+        self.round = 0
         self._gives_up = gives_up
         self._repeated: set[SumKey] = set()
         self._link: tuple[Transport, OpenedLog] | None = None
@@ -144,8 +146,10 @@ class OpenedSums:
         """
         if self._link is None:
             return Claim()
-        (transport, log), key = self._link, (self.round if round_ is None else round_, purpose)
-        mine, recorded = [self.names[party] for party in parties], log.members(key)
+        (transport, log) = self._link
+        key = (self.round if round_ is None else round_, purpose)
+        mine = [self.names[party] for party in parties]
+        recorded = log.members(key)
         ranks = allgather_json(transport, [mine, recorded])
         members = sorted(name for names, _ in ranks for name in names)
         sites = sum(bool(names) for names, _ in ranks)

@@ -71,7 +71,8 @@ class OpenedLog:
     """
 
     def __init__(self, run_folder: Path, rank: int, run_id: bytes) -> None:
-        self._folder, self._rank = run_folder.absolute() / "opened", rank
+        self._folder = run_folder.absolute() / "opened"
+        self._rank = rank
         copy = cache_path(f"opened/{sha256(run_id).hexdigest()[:32]}")
         self._copy = copy and copy.with_suffix(".jsonl")
         self._members: dict[SumKey, list[str]] = {}
@@ -150,13 +151,15 @@ class OpenedLog:
         if not self._appended:
             sync_folder(self._folder)
             sync_folder(self._folder.parent)
-        self._members[key], self._appended = list(members), True
+        self._members[key] = list(members)
+        self._appended = True
         self._in_folder.add(key)
         self._write_copy(entry)
 
     def keep(self, key: SumKey, part: int, arrays: Arrays) -> None:
         """Store one part of a sum's result with a checksum."""
-        data, path = save(dict(arrays)), self._folder / f"{key[0]}-{key[1]}-{part}.sum"
+        data = save(dict(arrays))
+        path = self._folder / f"{key[0]}-{key[1]}-{part}.sum"
         temporary = path.with_suffix(f".{self._rank}.tmp")
         with temporary.open("wb") as file:
             file.writelines((sha256(data).digest(), data))

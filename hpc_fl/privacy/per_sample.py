@@ -67,7 +67,8 @@ class PerSampleGradients:
                 f"training.dp: training changes the model's buffer {changing[0]}, which would carry "
                 "information about the samples without noise. Replace BatchNorm with GroupNorm or LayerNorm."
             )
-        self._model, self._loss = model, loss
+        self._model = model
+        self._loss = loss
         self._chunk = samples_at_once(model.trainable)
         # A custom loss could mix samples, and is therefore given one at a time.
         built_in = loss in LOSSES.values() or type(loss) is BalancedCrossEntropy
@@ -123,7 +124,8 @@ class PerSampleGradients:
             return None
 
     def _layer_by_layer(self, outputs: Tensor, calls: list[LayerCall], y: Tensor) -> Iterator[Chunk]:
-        losses, parameters = self._loss.per_sample(outputs, y), self._model.parameters
+        losses = self._loss.per_sample(outputs, y)
+        parameters = self._model.parameters
         output_grads: Sequence[Tensor] = ()
         if losses.requires_grad:
             layer_outputs = [call.outputs for call in calls]
@@ -131,7 +133,9 @@ class PerSampleGradients:
         else:  # The outputs depend on no trained parameter.
             calls = []
         size = max(8, _CACHED_ELEMENTS // self._model.trainable) if outputs.is_cpu else self._chunk
-        size, losses, samples = min(size, self._chunk), losses.detach(), len(y)
+        size = min(size, self._chunk)
+        losses = losses.detach()
+        samples = len(y)
         for start in range(0, samples, size):
             rows = slice(start, min(start + size, samples))
             yield gather_gradients(calls, output_grads, rows, parameters), losses[rows]
@@ -159,7 +163,8 @@ class PerSampleGradients:
         return torch.cat([grads[name].reshape(len(x), -1).float() for name in values], 1), losses.detach()
 
     def _loss_alone(self, sample: Batch) -> Tensor:
-        model, targets = self._model, sample.targets
+        model = self._model
+        targets = sample.targets
         if model.call.plain and targets is not None and sample.rows == 1:
             return self._loss.per_sample(logits_of(model.run(sample.inputs, None)).float(), targets).sum()
         if not loss_weight(model.call, self._loss, sample):
@@ -167,7 +172,8 @@ class PerSampleGradients:
         return mean_loss(model.call, self._loss, model.run(sample.inputs, targets), targets)
 
     def _one_by_one(self, samples: Sequence[Batch]) -> Chunk:
-        model, parameters = self._model, self._model.parameters
+        model = self._model
+        parameters = self._model.parameters
         rows = torch.zeros(len(samples), model.trainable, dtype=torch.float32, device=model.device)
         columns = [segment.of(rows) for segment in model.segments]
         losses = torch.zeros(len(samples), dtype=torch.float32, device=model.device)

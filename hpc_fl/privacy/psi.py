@@ -75,7 +75,9 @@ class _Ring:
     """The ranks other than the label owner, each of which blinds points and passes them to the next."""
 
     def __init__(self, transport: Transport, key: X25519PrivateKey, ranks: Sequence[int]) -> None:
-        self._transport, self._key, self._ranks = transport, key, ranks
+        self._transport = transport
+        self._key = key
+        self._ranks = ranks
         self.place = ranks.index(transport.rank)
 
     def round(self, points: Points, sizes: Sequence[int]) -> Points:
@@ -104,7 +106,8 @@ def _compare_points(
     ends = np.cumsum(parts)[:-1].tolist()
     sent = [transport.isend(part, rank) for part, rank in zip(np.split(own, ends), others, strict=True)]
     after = [*range(1, len(others)), 0]  # A rank ends with the points of the next one.
-    theirs, back = dict[int, Any](), dict[int, Any]()
+    theirs = dict[int, Any]()
+    back = dict[int, Any]()
     for rank, place in zip(others, after, strict=True):
         theirs[place] = _comparable(_blind(key, _received(transport, rank, sizes[place])))
     for rank, place in zip(others, after, strict=True):
@@ -124,7 +127,9 @@ def _hashed(one: str) -> bytes:
 
 def _blind(key: X25519PrivateKey, points: Points) -> Points:
     """Multiply points by a secret scalar. Any 32 bytes lie on the curve or on its equally secure twist."""
-    text, read, multiply = points.tobytes(), X25519PublicKey.from_public_bytes, key.exchange
+    text = points.tobytes()
+    read = X25519PublicKey.from_public_bytes
+    multiply = key.exchange
     found = b"".join([multiply(read(text[start : start + _POINT])) for start in range(0, len(text), _POINT)])
     return np.frombuffer(found, np.uint8).reshape(-1, _POINT)
 

@@ -125,7 +125,8 @@ class PrivacyRecord:
         """
         with self.lock:
             if self._forecasts.get((source, group)) != calls:
-                self._forecasts[source, group], self._next_round = dict(calls), None
+                self._forecasts[source, group] = dict(calls)
+                self._next_round = None
 
     def no_bound(self, reason: str) -> None:
         """Declare that no epsilon holds for this run. ``reason`` is a clause that can follow "because"."""
@@ -174,5 +175,6 @@ class SampleUses:
         """
         samples, times = np.unique(np.asarray(indices, np.int64), return_counts=True)
         self._uses[samples] += times**2
-        before, self._most = self._most, int(self._uses[samples].max(initial=self._most))
+        before = self._most
+        self._most = int(self._uses[samples].max(initial=self._most))
         return self._most - before

@@ -74,8 +74,11 @@ class SecureSum(Algorithm):
         self, transport: Transport, ledger: Ledger, *, threshold: float = 0.6, bits: int = 32, seed: int = 0
     ) -> None:
         super().__init__(transport, ledger)
-        self._threshold, self._bits, self._seed = threshold, bits, seed
-        self._keys, self._scales = declare(transport, SUM_KEYS), MaskedAllreduce(transport, ledger)
+        self._threshold = threshold
+        self._bits = bits
+        self._seed = seed
+        self._keys = declare(transport, SUM_KEYS)
+        self._scales = MaskedAllreduce(transport, ledger)
         self._channel = X25519PrivateKey.generate()
         self._channels = self._allgather_bytes(self._channel.public_key().public_bytes_raw())
         self._ring = _MaskedRing(protected(transport, "masked"), ledger, ahead=_AHEAD)
@@ -117,11 +120,13 @@ class SecureSum(Algorithm):
 
     def _sum(self, array: Floats) -> None:
         """Agree on a fixed-point grid and sum ``array`` in place, with the noise set by :meth:`noisy`."""
-        transport, (deviation, bound) = self._transport, self._noise
+        transport = self._transport
+        (deviation, bound) = self._noise
         self._noise = _NO_NOISE
         if transport.size == 1 and not deviation:
             return
-        integers, here = FixedPoint(self._bits, transport.size), transport.rank in self.present
+        integers = FixedPoint(self._bits, transport.size)
+        here = transport.rank in self.present
         if bound:
             exponents = uniform_exponents(bound, len(array))
             deviation *= integers.unit(bound)
@@ -150,13 +155,15 @@ class SecureSum(Algorithm):
         in_place, count = integers.each == 1, integers.words(len(array))
         # The packed words are reused, because new memory costs page faults. A call that fails does not hand
         # them back, because its messages may still be in flight.
-        packed, self._packed = self._packed, np.empty(0, np.uint32)
+        packed = self._packed
+        self._packed = np.empty(0, np.uint32)
         if not in_place and len(packed) < count:
             packed = np.empty(count, np.uint32)
         words = array.view(np.uint32) if in_place else packed[:count]
 
         def encode(part: slice) -> None:
-            mine, error = words[part], self.rounding_error
+            mine = words[part]
+            error = self.rounding_error
             integers.encode(array, exponents, part.start, self._random, mine)
             if error is not None and not in_place:
                 integers.decode(mine, exponents, part.start, 1, error)
@@ -192,7 +199,8 @@ class SecureSum(Algorithm):
 
     def _share_secrets(self) -> tuple[dict[int, PublicKeys], Member | None]:
         """Exchange keys and secret shares. Return the members' public keys, and this rank if it is one."""
-        rank, size = self._transport.rank, self._transport.size
+        rank = self._transport.rank
+        size = self._transport.size
         member = Member(rank, self.needed, self._channel) if rank in self._members else None
         masks = self._allgather_bytes(bytes(_KEY) if member is None else member.public.mask)
         publics = {place: PublicKeys(self._channels[place], masks[place]) for place in self._members}
@@ -268,7 +276,8 @@ class _MaskedRing(Ring):
         """Reduce-scatter ``words``. ``fill`` writes each part of them just before it is first needed."""
         steps = self._plan(len(words))
         plan = _WindowedPlan(len(words), steps.ranks, steps.rank, steps.segments, self._ahead)
-        self._before, self._hop = fill, plan.hop
+        self._before = fill
+        self._hop = plan.hop
         self._run_items(words, plan, range(plan.added))
         return plan
 
@@ -280,7 +289,8 @@ class _MaskedRing(Ring):
         finish: Callable[[slice], None],
     ) -> None:
         """Allgather the sums. ``clear`` unmasks a part first, and ``finish`` gets each completed part."""
-        self._before, self._finish = clear, finish
+        self._before = clear
+        self._finish = finish
         self._run_items(words, plan, range(plan.added, plan.items))
 
     def _source(self, array: NDArray[Any], plan: RingPlan, item: int) -> NDArray[Any]:

@@ -44,7 +44,8 @@ def lagrange_coefficients(places: Sequence[int]) -> list[int]:
     """Return the Lagrange coefficients that interpolate the secret from the shares with these indices."""
     found = []
     for place in places:
-        numerator, denominator = 1, 1
+        numerator = 1
+        denominator = 1
         for other in places:
             if other != place:
                 numerator = numerator * (other + 1) % PRIME

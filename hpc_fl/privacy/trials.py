@@ -43,9 +43,11 @@ def private_trials(module: nn.Module, batch: Batch) -> Iterator[TrialFindings]:
     Yields:
         The findings, which are filled in when the block ends.
     """
-    findings, initial = TrialFindings(), ModuleState(module)
+    findings = TrialFindings()
+    initial = ModuleState(module)
     _rehearse(module, batch)
-    public, assigned = initial.changed(), initial.assigned_attributes()
+    public = initial.changed()
+    assigned = initial.assigned_attributes()
     initial.restore_values()
     del initial  # Only one copy of the model is held at a time.
     prepared = ModuleState(module)
@@ -69,7 +71,8 @@ def unguarded_trials(module: nn.Module, batch: Batch) -> Iterator[TrialFindings]
 
     A tensor is leaking if made-up samples would have left it with another value.
     """
-    findings, initial = TrialFindings(), ModuleState(module)
+    findings = TrialFindings()
+    initial = ModuleState(module)
     _rehearse(module, batch)
     public = initial.changed()
     initial.restore()

@@ -44,7 +44,8 @@ class D2(D2Spec, Decentralised):
         own.kept[_BEFORE].copy_(own.model)
 
     def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
-        model, before = own.model, own.kept[_BEFORE]
+        model = own.model
+        before = own.kept[_BEFORE]
         correction = model - before
         torch.add(model, local.update, out=before).add_(correction)
         model.copy_(_clear_low_bits(before))

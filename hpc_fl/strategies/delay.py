@@ -126,7 +126,8 @@ class FeedbackDelay:
         """Yield a warning for the kinds of run that lose over 3 points in ``hpc-fl bench compression``."""
         if not self.is_long:
             return
-        codec, local = getattr(self.codec, "name", ""), "Adam" if local_is_adaptive else "SGD"
+        codec = getattr(self.codec, "name", "")
+        local = "Adam" if local_is_adaptive else "SGD"
         lacks_step_ahead = (strategy, local) == _NEEDS_STEP_AHEAD and not starts_ahead
         if lacks_step_ahead and getattr(self.codec, "rotates_by_round", False):
             yield (

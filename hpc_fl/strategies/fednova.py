@@ -36,7 +36,9 @@ class FedNova(FedNovaSpec, FedAvgM):
         return {"update": trained.update.div_(trained.update.new_tensor(steps).unsqueeze(1))}
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
-        weights, steps, counted = self.round.weights, self.round.steps, self.round.counted
+        weights = self.round.weights
+        steps = self.round.steps
+        counted = self.round.counted
         if self.round.robust:
             typical = median(steps[party] for party in counted)
         else:

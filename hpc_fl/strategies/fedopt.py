@@ -31,7 +31,8 @@ class _Adaptive(AdaptiveSpec, Strategy):
         }
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
-        m, v = state["m"], state["v"]
+        m = state["m"]
+        v = state["v"]
         m.lerp_(update, 1 - self.beta1)
         share = newest_share(self.round.lookahead, self.beta1)
         direction = m.lerp(update, share) if share else m

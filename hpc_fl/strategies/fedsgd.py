@@ -37,7 +37,8 @@ class FedSGD(FedSgdSpec, Strategy):
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         if self.weight_decay:
             update.add_(params, alpha=-self.weight_decay)
-        lr, lookahead = self.round.scheduled(self.lr), self.round.lookahead
+        lr = self.round.scheduled(self.lr)
+        lookahead = self.round.lookahead
         if self.momentum:
             momentum_step(params, update, state["momentum"], lr=lr, beta=self.momentum, lookahead=lookahead)
         else:

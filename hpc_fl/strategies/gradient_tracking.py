@@ -37,7 +37,8 @@ class GradientTracking(GradientTrackingSpec, Decentralised):
     """
 
     host_state: ClassVar[tuple[str, ...]] = (_STEPS,)
-    needs_exact_mean, tracks_gradients = False, True
+    needs_exact_mean = False
+    tracks_gradients = True
 
     def travels(self, n: int) -> Mapping[str, int]:
         return {_TRACKER: n}

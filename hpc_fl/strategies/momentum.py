@@ -72,6 +72,7 @@ def stable_lookahead(lr: float, beta: float, *, nesterov: bool = False) -> float
     if not beta or lr <= 0:
         return 0.0
     # An update that alternates in sign makes a step of lr ((1 - share) / (1 + beta) + share / (1 - beta)).
-    of_momentum, of_newest = 1 / (1 + beta), 1 / (1 - beta)
+    of_momentum = 1 / (1 + beta)
+    of_newest = 1 / (1 - beta)
     share = (_MOST_GAIN / lr - of_momentum) / (of_newest - of_momentum)
     return max(0.0, share / (1 - beta) - nesterov)

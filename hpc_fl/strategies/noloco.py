@@ -34,7 +34,9 @@ class NoLoCo(NoLoCoSpec, Decentralised):
         pull: The strength of the pull towards the neighbours' mean.
     """
 
-    needs_exact_mean, follows_mixing, repeats_mixing = False, True, True
+    needs_exact_mean = False
+    follows_mixing = True
+    repeats_mixing = True
 
     def travels(self, n: int) -> Mapping[str, int]:
         return {_UPDATE: n}
@@ -48,7 +50,8 @@ class NoLoCo(NoLoCoSpec, Decentralised):
         own.mixed[_UPDATE].copy_(local.update)
 
     def after_mixing(self, own: Own, mixed: Tensor, rate: float) -> None:
-        before, momentum = own.kept[_BEFORE], own.kept[_MOMENTUM]
+        before = own.kept[_BEFORE]
+        momentum = own.kept[_MOMENTUM]
         momentum.mul_(self.momentum).add_(own.mixed[_UPDATE], alpha=self.lr)
         momentum.add_(mixed, alpha=self.pull).sub_(before, alpha=self.pull)
         torch.add(before, momentum, out=mixed)

@@ -34,7 +34,8 @@ class QuasiGlobal(QuasiGlobalSpec, Decentralised):
         decay: The decay mu of the momentum buffer per round. The paper sets it equal to beta.
     """
 
-    needs_exact_mean, follows_mixing = False, True
+    needs_exact_mean = False
+    follows_mixing = True
 
     def init(self, own: Own) -> None:
         own.kept[_MOMENTUM] = torch.zeros_like(own.model)

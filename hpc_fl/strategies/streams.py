@@ -35,7 +35,8 @@ def split_into_fragments(segments: Sequence[Segment], fragments: int) -> list[Se
         raise ConfigError(
             f"fragments: got {fragments}, and the model has {len(segments)} parameters; expected at most that"
         )
-    ends, places = [segment.stop for segment in segments], [0]
+    ends = [segment.stop for segment in segments]
+    places = [0]
     for number in range(1, fragments):
         free = range(
             places[-1] + 1, len(ends) - (fragments - number) + 1
@@ -80,7 +81,9 @@ class Fragment:
 
     def arrived(self, mixed: ExchangeResult) -> None:
         """Store the result of a finished exchange."""
-        self.update, self.weight, self.under_way = mixed.buffers["update"], mixed.weight, None
+        self.update = mixed.buffers["update"]
+        self.weight = mixed.weight
+        self.under_way = None
         self.indices = mixed.indices.get("update")
 
     def expand_update(self, out: Tensor) -> Tensor:
@@ -150,7 +153,8 @@ class Streams:
 
         ``round_`` and ``total`` are passed to :class:`Exchange`.
         """
-        delay, taken = self.strategy.delay, False
+        delay = self.strategy.delay
+        taken = False
         for fragment in self._due_to_send(steps):
             self._send(fragment, parties, round_, total, wait=not delay)
             fragment.due = steps + delay
@@ -177,7 +181,8 @@ class Streams:
     def _send(
         self, fragment: Fragment, parties: Mapping[int, PartyModel], round_: int, total: float, *, wait: bool
     ) -> None:
-        updates, exchange = self._updates(fragment, parties), fragment.exchange
+        updates = self._updates(fragment, parties)
+        exchange = fragment.exchange
         self.serve(exchange)
         if wait:
             fragment.arrived(exchange(updates, round_, total=total))
@@ -261,7 +266,10 @@ class Streams:
             fragment.update = layout_of(self.agreed)[fragment.place].distribute(
                 shared["update"][fragment.place]
             )
-            fragment.due, fragment.weight, fragment.under_way, fragment.indices = int(due), weight, None, None
+            fragment.due = int(due)
+            fragment.weight = weight
+            fragment.under_way = None
+            fragment.indices = None
 
     def state(self) -> tuple[dict[str, Tensor], PartyStates]:
         """Return :meth:`shared_state` and the per-party state of each fragment's exchange."""

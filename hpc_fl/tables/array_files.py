@@ -65,7 +65,8 @@ def npz(path: str | Path, *, classes: int | None = None) -> Dataset:
     path = Path(path)
     found = _read_arrays(path, _NEEDED, _NPZ, optional=("groups", "groups_test"))
     x, y, x_test, y_test = (found[name] for name in _NEEDED)
-    groups, of_test = found.get("groups"), found.get("groups_test")
+    groups = found.get("groups")
+    of_test = found.get("groups_test")
     return from_arrays(path.stem, x, y, x_test, y_test, groups=groups, classes=classes, groups_test=of_test)
 
 

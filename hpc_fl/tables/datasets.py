@@ -110,7 +110,8 @@ def files(
         exclude=exclude, missing=missing, categorical=categorical, positive=positive, columns=columns
     )
     rules = replace(rules, blank_merged_cells=began is not None and began.blank_merged_cells)
-    features, recipe = _without_subject(features, targets, subject), None
+    features = _without_subject(features, targets, subject)
+    recipe = None
     if ranges or categories:
         if id is not None or classes is not None:
             raise DataError(

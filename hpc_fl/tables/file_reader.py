@@ -51,7 +51,8 @@ class FileReader:
 
     def declared(self, recipe: Preprocessor) -> LocalData:
         """Read the tables by a declared preprocessing."""
-        sources, screened = {}, {}
+        sources = {}
+        screened = {}
         for path in self.files.paths:
             sources[path], ids = read_declared(path, recipe, self.decimal, self.files.subject)
             if ids is not None:
@@ -64,7 +65,8 @@ class FileReader:
 
     def unprepared(self) -> RawSiteTables:
         """Read the tables into typed columns, for a preprocessing that all sites fit together."""
-        files, recipe = self.files, None if self.began is None else as_preprocessor(self.began.recipe)
+        files = self.files
+        recipe = None if self.began is None else as_preprocessor(self.began.recipe)
         tables = {path: self._open(path, recipe) for path in files.paths}
         kept = {column_key(one.name) for one in recipe.features} if recipe else None
         screening = Screening(self.features, self.rules.categorical, kept=kept)
@@ -118,7 +120,8 @@ class FileReader:
 
     def _open(self, path: Path, recipe: Preprocessor | None) -> RawTable:
         """Read a table, with the types of columns that a stored preprocessing expects."""
-        subject, legacy = self.files.subject, self.files.legacy
+        subject = self.files.subject
+        legacy = self.files.legacy
         table = self.rules.open(
             path, self.targets, self.features, self.decimal, id_column=subject, legacy=legacy
         )
@@ -126,7 +129,8 @@ class FileReader:
         return recipe.as_fitted(table) if recipe else table
 
     def _read_numeric(self, path: Path) -> Table:
-        subject, legacy = self.files.subject, self.files.legacy
+        subject = self.files.subject
+        legacy = self.files.legacy
         if path.suffix.lower() != ".npz":
             return self.rules.read_numeric(
                 path, self.targets[0], self.features, self.decimal, id_column=subject, legacy=legacy

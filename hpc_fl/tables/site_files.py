@@ -79,7 +79,8 @@ class SiteFiles:
         """Split each party's samples, and join the shared test samples."""
 
         def part(path: Path, rows: Int64Array) -> Source:
-            source, people = sources[path], screened[path].people
+            source = sources[path]
+            people = screened[path].people
             if people is None and len(rows) == len(source):
                 return source
             return ArraySource(*source.rows(rows), people=None if people is None else people[rows])

@@ -120,7 +120,8 @@ class VerticalTable:
             DataError: If the file cannot be read, or an id occurs in several rows.
         """
         table, labels, subjects = _read_columns(path, id_, target, subject, features, decimal, rules, legacy)
-        notes, absent = [*table.remarks], table.target.gaps
+        notes = [*table.remarks]
+        absent = table.target.gaps
         if without := int(absent.sum()):
             notes.append(f"{without} rows without an id are left out")
         if labels is not None and subjects is not None and (without := int((subjects.gaps & ~absent).sum())):
@@ -175,15 +176,14 @@ class VerticalTable:
         The preprocessing is fitted to the training rows, unless a stored ``recipe`` is given.
         """
         unprepared = self._unprepared(rows, sides, recipe)
-        table, warnings = unprepared.tables[self.name], list[str]()
+        table = unprepared.tables[self.name]
+        warnings = list[str]()
         if recipe is None:
             data, recipe = unprepared.alone(complete=True)
         else:
             recipe = recipe.for_site(unprepared.rules)
-            data, warnings = (
-                unprepared.prepared(recipe),
-                [f"{line} ({self.name})" for line in recipe.strange(table)],
-            )
+            data = unprepared.prepared(recipe)
+            warnings = [f"{line} ({self.name})" for line in recipe.strange(table)]
         parts = [np.flatnonzero(sides == side) for side in (TRAINED, HELD_OUT, ASKED)]
         x = recipe.x(table)
         y = [recipe.y(table.target.rows(part)) for part in parts[:ASKED]]

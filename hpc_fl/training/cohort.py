@@ -67,7 +67,9 @@ class RandomCohort(Cohort):
             raise ConfigError(
                 f"cohort.size: got {size}, but only {eligible} of {parties} parties can be drawn"
             )
-        self._parties, self._size, self._seed = parties, size, seed
+        self._parties = parties
+        self._size = size
+        self._seed = seed
         self._rates = None if weights is None else weights / weights.sum()
         self._factors = _inverse_inclusion(weights, size) if unbiased and weights is not None else None
         # A few rounds are drawn at once: with few parties it takes as long as one.
@@ -84,10 +86,12 @@ class RandomCohort(Cohort):
 
     def _draw_by_rejection(self, stream: int) -> tuple[int, ...]:
         """Return the first ``size`` distinct party ids of a random stream, sorted."""
-        places, draws = np.arange(0), 2 * self._size
+        places = np.arange(0)
+        draws = 2 * self._size
         while len(places) < self._size:
             numbers = below(self._parties, stream, np.arange(1), draws)[0]
-            places, draws = np.unique(numbers, return_index=True)[1], 2 * draws
+            places = np.unique(numbers, return_index=True)[1]
+            draws = 2 * draws
         return tuple(np.sort(numbers[np.sort(places)[: self._size]]).tolist())
 
     def _draw_block(self, first: int) -> list[tuple[int, ...]]:
@@ -132,7 +136,9 @@ class Poisson(Cohort):
     """Poisson sampling: each party takes part independently with probability ``rate``."""
 
     def __init__(self, parties: int, rate: float, seed: int) -> None:
-        self._parties, self._rate, self._seed = parties, rate, seed
+        self._parties = parties
+        self._rate = rate
+        self._seed = seed
 
     def __call__(self, round_: int) -> tuple[int, ...]:
         stream = np.array([key(self._seed, Stream.COHORT, round_)], np.uint64)
@@ -152,8 +158,10 @@ class Clustered(Cohort):
 
     def __init__(self, size: int, seed: int, sizes: NDArray[np.int64]) -> None:
         self._order = np.argsort(-sizes, kind="stable")
-        self._ends, self._total = size * np.cumsum(sizes[self._order]), int(sizes.sum())
-        self._size, self._seed = size, seed
+        self._ends = size * np.cumsum(sizes[self._order])
+        self._total = int(sizes.sum())
+        self._size = size
+        self._seed = seed
         self.draws = lru_cache(4)(self._draws)
 
     def _draws(self, round_: int) -> dict[int, int]:

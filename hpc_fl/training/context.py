@@ -22,7 +22,8 @@ class ByParty(Mapping[int, float]):
     """A lazy mapping from ``parties`` to the numbers that ``find`` computes on first use."""
 
     def __init__(self, parties: Sequence[int], find: Callable[[], Sequence[float]]) -> None:
-        self._parties, self._find = parties, find
+        self._parties = parties
+        self._find = find
         self._numbers: dict[int, float] | None = None
 
     def __getitem__(self, party: int) -> float:

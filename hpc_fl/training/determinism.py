@@ -80,7 +80,8 @@ def deterministic_cudnn(devices: Iterable[torch.device], *, enabled: bool = True
     cudnn = torch.backends.cudnn
     with _CUDNN_LOCK:
         _CUDNN_SETTINGS.append((cudnn.deterministic, cudnn.benchmark))
-        cudnn.deterministic, cudnn.benchmark = enabled, not enabled
+        cudnn.deterministic = enabled
+        cudnn.benchmark = not enabled
     try:
         yield
     finally:

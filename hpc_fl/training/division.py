@@ -22,7 +22,8 @@ def round_costs(steps: LocalSteps, counts: Int64Array, parties: Sequence[int]) -
 
     A CPU's time follows the samples and a GPU's the steps, so both count: a step adds half a mean batch.
     """
-    taken, per_epoch = steps.total(counts, parties), steps.per_epoch(counts)
+    taken = steps.total(counts, parties)
+    per_epoch = steps.per_epoch(counts)
     used = counts if steps.batch_size is None else np.minimum(counts, per_epoch * steps.batch_size)
     samples = used * taken // np.maximum(per_epoch, 1)
     costs: Int64Array = 2 * samples + taken * (samples.sum() // max(1, int(taken.sum())))
@@ -50,7 +51,8 @@ def divide(costs: Int64Array, ranks: int) -> Int64Array:
         given, received = divmod(int(gains.argmax()), len(costs))
         if gains[given, received] <= 0:
             break
-        rank_of[own[given]], rank_of[received] = rank_of[received], busiest
+        rank_of[own[given]] = rank_of[received]
+        rank_of[received] = busiest
     return rank_of
 
 
@@ -81,10 +83,12 @@ class Division:
 
     def turns(self, parties: Sequence[int]) -> Iterator[Sequence[int]]:
         """Yield ``parties`` in order, in groups whose samples are read together."""
-        start, samples = 0, 0
+        start = 0
+        samples = 0
         for stop, count in enumerate(self.sizes[list(parties)].tolist()):
             if samples and samples + count > self.samples_at_once:
                 yield parties[start:stop]
-                start, samples = stop, 0
+                start = stop
+                samples = 0
             samples += count
         yield parties[start:]

@@ -150,7 +150,8 @@ class LocalBuffers:
         """Save the module's local state as the party's. Return False if a finite tensor became non-finite."""
         if not self._initial:
             return True
-        before, now = self._kept.get(party_id, self._initial), self._model.local_state()
+        before = self._kept.get(party_id, self._initial)
+        now = self._model.local_state()
         self._kept[party_id] = now
         valid = [
             (tensor.isfinite().all() | ~before[name].isfinite().all()).to(self._model.device)
@@ -272,8 +273,11 @@ class OnDemandSamples:
     """
 
     def __init__(self, store: PartyStore, loss: Loss, batch_size: int | None) -> None:
-        self._store, self._loss, self._batch_size = store, loss, batch_size
-        self._counts, self._counted = store.counts, dict[int, float]()
+        self._store = store
+        self._loss = loss
+        self._batch_size = batch_size
+        self._counts = store.counts
+        self._counted = dict[int, float]()
         example = None if store.collated else store.example(1)
         self._may_ignore = example is not None and self._shares(example) is not None
         self._at_once = (
@@ -286,7 +290,8 @@ class OnDemandSamples:
         if not self._may_ignore:
             return store.extents([party])[1]
         if store.counts is not self._counts:  # The samples have been replaced.
-            self._counts, self._counted = store.counts, {}
+            self._counts = store.counts
+            self._counted = {}
         if party not in self._counted:
             size = self._at_once if store.repeats(party) else self._batch_size or store.samples(party)
             batches = store.scan([party], max(1, size))

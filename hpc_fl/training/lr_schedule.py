@@ -42,7 +42,9 @@ class ScheduleTable:
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, name: str, options: Mapping[str, Any]) -> None:
-        self._optimizer, self._name, self._values = optimizer, name, list[Scheduled]()
+        self._optimizer = optimizer
+        self._name = name
+        self._values = list[Scheduled]()
         self._scheduler: torch.optim.lr_scheduler.LRScheduler
         try:
             if name == warmup_cosine.__name__:

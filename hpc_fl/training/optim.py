@@ -111,7 +111,8 @@ class Combined(torch.optim.Optimizer):
             loss = None if closure is None else closure()
         groups = iter(self.param_groups)  # load_state_dict() replaces the groups and the state
         for one in self._optimizers:
-            one.param_groups, one.state = [next(groups) for _ in one.param_groups], self.state
+            one.param_groups = [next(groups) for _ in one.param_groups]
+            one.state = self.state
             one.step()
         return loss
 
@@ -275,7 +276,8 @@ class OptimizerSpec:
         """Give this round's ``stepper`` the scheduled learning rate and momentum of a local step."""
         self.set_momentum(stepper, round_, step)
         if self.schedule is not None:
-            groups, lr = _groups_of(stepper), self.learning_rate(round_, step)
+            groups = _groups_of(stepper)
+            lr = self.learning_rate(round_, step)
             rates = [lr * group["rate_factor"] for group in groups] if self.groups else self._group_rates(lr)
             for group, rate in zip(groups, rates, strict=True):
                 group["lr"] = rate
@@ -339,9 +341,11 @@ def _distances(steps: int, momenta: tuple[float, ...], dampening: float, nestero
 
     ``momenta`` holds the momentum of each step, and the last one holds for all further steps.
     """
-    distances, velocity = [0.0], None
+    distances = [0.0]
+    velocity = None
     for step in range(steps):
-        length, momentum = 1.0, momenta[min(step, len(momenta) - 1)]
+        length = 1.0
+        momentum = momenta[min(step, len(momenta) - 1)]
         if momentum:  # Torch does not dampen the first gradient.
             velocity = 1.0 if velocity is None else velocity * momentum + 1 - dampening
             length = 1 + momentum * velocity if nesterov else velocity

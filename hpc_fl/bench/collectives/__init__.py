@@ -37,7 +37,9 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         say("subjects: has no effect here. Choose what is measured with schemes= and peers=.")
     opts = BenchmarkOptions("collectives", {key: one for key, one in options.items() if key != "subjects"})
     # All options are read before anything is measured.
-    hosts, in_lab, locally = opts.number("hosts", 2), _lab_series(opts), _local_series(opts)
+    hosts = opts.number("hosts", 2)
+    in_lab = _lab_series(opts)
+    locally = _local_series(opts)
     if opts["where"] == "processor":
         n = opts.number("n", 8) if opts["n"] else processor_time.N
         rank_counts = opts.numbers("p", 2) if "p" in opts.given else processor_time.RANKS
@@ -60,7 +62,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
 def _places(opts: BenchmarkOptions) -> list[Place]:
     """Return where to measure. Raises :class:`ConfigError` if ``where=lab`` but no cluster can be created."""
-    where, local = opts["where"], Place("local", None)
+    where = opts["where"]
+    local = Place("local", None)
     if where not in ("lab", "local", "both"):
         raise ConfigError(f"where: got {where!r}, expected lab, local, both or processor")
     if where == "local":
@@ -90,7 +93,8 @@ def _small(opts: BenchmarkOptions) -> Series:
 
 
 def _lab_series(opts: BenchmarkOptions) -> dict[str, Series]:
-    sizes, runs = opts.numbers("n", 8) or (_LAB_N,), opts.number("runs", 0)
+    sizes = opts.numbers("n", 8) or (_LAB_N,)
+    runs = opts.number("runs", 0)
     series_by_name = {f"lab: {n} elements": _series(opts, n, wire=True) for n in sizes} | {
         "lab: 4 KB": _small(opts)
     }
@@ -116,7 +120,8 @@ def _measure_in_lab(series_by_name: dict[str, Series], hosts: int, rate: str) ->
 
 def _local_series(opts: BenchmarkOptions) -> dict[str, tuple[int, Series]]:
     """Return the shared-memory jobs by title, each as (ranks, series)."""
-    n, ranks = opts.numbers("n", 8), opts.number("ranks", 2)
+    n = opts.numbers("n", 8)
+    ranks = opts.number("ranks", 2)
     few = _series(opts, min([MEDIUM, *n]))
     jobs = [(ranks, _series(opts, size)) for size in n or (_LOCAL_N,)]
     jobs += [(ranks, _small(opts)), *((count, few) for count in opts.numbers("p", 2))]

@@ -182,7 +182,8 @@ def _sendrecv(transport: Transport, *_: object) -> Iterator[Call]:
     """Open ``MPI.Sendrecv`` between pairs of ranks, as a lower bound. Needs an even number of ranks."""
     from mpi4py import MPI as mpi  # noqa: N811
 
-    comm, peer = mpi.COMM_WORLD.Dup(), transport.rank ^ 1
+    comm = mpi.COMM_WORLD.Dup()
+    peer = transport.rank ^ 1
     known: dict[int, tuple[object, object]] = {}
 
     def swap(buffer: Tensor) -> None:

@@ -38,7 +38,8 @@ def print_table(records: Sequence[Record]) -> None:
 
 def _cells(records: Sequence[Record]) -> list[str]:
     """Return the table row of one scheme, size and rank count, from its records against each baseline."""
-    one, ratios = records[0], {record.yardstick: record.ratio for record in records}
+    one = records[0]
+    ratios = {record.yardstick: record.ratio for record in records}
     pays = "" if one.break_even is None else "any speed" if one.break_even >= ANY else f"{one.break_even:.3g}"
     return [
         one.case,

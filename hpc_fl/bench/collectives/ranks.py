@@ -159,7 +159,8 @@ class _CallTimer:
     """Times calls on one buffer, which it refills before each call."""
 
     def __init__(self, transport: Transport, series: Series) -> None:
-        self._transport, self._series = transport, series
+        self._transport = transport
+        self._series = series
         self._source = torch.randn(series.n, generator=torch.Generator().manual_seed(_SEED + transport.rank))
         self._buffer = torch.empty(series.n)
         self._turn = 0
@@ -167,7 +168,8 @@ class _CallTimer:
     def call(self, subject: _Subject, *, record: bool = True) -> None:
         """Time one sample of ``subject``, and store it if ``record`` is set. Every rank must call this."""
         self._refill()
-        wire, sent = self._wire(), subject.ledger.total
+        wire = self._wire()
+        sent = subject.ledger.total
         self._transport.barrier()
         start = time.perf_counter()
         for _ in range(self._series.repeats):

@@ -53,7 +53,8 @@ def records_of(
                 records += _Scheme(place, results, timing, cases[name], f"{name}, {where}").records(peers)
             elif timing.ended is not None:
                 # The stress test for hangs. If one run hangs, none counts as finished.
-                wanted, fields = float(name.split()[-2]), {"n": n, "ranks": ranks, "threads": timing.threads}
+                wanted = float(name.split()[-2])
+                fields = {"n": n, "ranks": ranks, "threads": timing.threads}
                 title = f"{name}, {where}: ended"
                 records.append(Record.at_least(title, float(timing.ended), wanted, "runs", **fields))
     return records
@@ -70,7 +71,8 @@ class _Scheme:
     title: str
 
     def records(self, peers: Sequence[str]) -> Iterator[Record]:
-        timing, fields = self.timing, self._fields
+        timing = self.timing
+        fields = self._fields
         if self._limit is not None:
             yield self._compare(LIMIT, self._limit)
         for peer in peers:

@@ -105,7 +105,9 @@ def _hook(group: Any, shapes: Sequence[tuple[int, ...]], batched: bool) -> Calla
 
 def _seconds(call: Callable[[Tensor], object], shapes: Sequence[tuple[int, ...]]) -> float:
     """Return the shortest time of a few calls. The first call also allocates the hook's state."""
-    buffer, generator, times = torch.empty(sum(map(prod, shapes))), torch.Generator().manual_seed(0), []
+    buffer = torch.empty(sum(map(prod, shapes)))
+    generator = torch.Generator().manual_seed(0)
+    times = []
     for _ in range(1 + _TRIALS):
         buffer.uniform_(-1, 1, generator=generator)
         start = time.perf_counter()
@@ -118,10 +120,12 @@ def _private_group(transport: Transport) -> Any:
     """Return a gloo group that ``torch.distributed`` does not register. Its store listens on one address."""
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     address = os.environ.get("MASTER_ADDR", "127.0.0.1")
-    port, listener = np.zeros(1, np.int64), None
+    port = np.zeros(1, np.int64)
+    listener = None
     if transport.rank == 0:
         server = socket.create_server((address, 0))
-        port[0], listener = server.getsockname()[1], server.detach()
+        port[0] = server.getsockname()[1]
+        listener = server.detach()
     transport.broadcast(port)
     store = TCPStore(
         address, int(port[0]), transport.size, transport.rank == 0, _TIMEOUT, master_listen_fd=listener

@@ -81,9 +81,11 @@ def _print(model: str, transport_name: str, world: ClusterModel, choice: CodecCh
         f"{8 * link.bandwidth / 1e9:.3g} Gbit/s each way",
         soft_wrap=True,
     )
-    dense, rows = choice.forecasts[0], []
+    dense = choice.forecasts[0]
+    rows = []
     for one in choice.forecasts:
-        kernel, options = world.kernels[one.candidate.codec], one.candidate.options
+        kernel = world.kernels[one.candidate.codec]
+        options = one.candidate.options
         row = {
             "codec": " ".join([one.candidate.codec, *(f"{key}={value}" for key, value in options.items())]),
             "collective": one.candidate.collective,

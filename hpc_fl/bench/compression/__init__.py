@@ -98,7 +98,9 @@ def process_pool(opts: BenchmarkOptions) -> Iterator[ProcessPoolExecutor]:
 
 def compare(case: Case, found: Sequence[float], dense: Sequence[float], alarms: int = 0) -> Record:
     """Compare a case's scores with the dense ones of the same seeds. The guard acted in ``alarms`` runs."""
-    task, title, warns = TASKS[case.task], _title(case), case.warns()
+    task = TASKS[case.task]
+    title = _title(case)
+    warns = case.warns()
     is_main = case.codec in _MAIN_MARGINS and case.strategy in _MAIN_STRATEGIES
     notes = ", warns" * warns + f", the guard acts in {alarms}" * bool(alarms)
     if task.by_accuracy:
@@ -123,7 +125,8 @@ def compare_with_unrotated(case: Case, found: Sequence[float], unrotated: Sequen
     """Compare 1-bit's scores with those of plain blocks. They may be worse by two standard errors."""
     by_accuracy = TASKS[case.task].by_accuracy
     losses = np.subtract(unrotated, found) if by_accuracy else np.subtract(found, unrotated)
-    allowed, unit = float(np.nan_to_num(2 * standard_error(losses))), "%" if by_accuracy else "loss"
+    allowed = float(np.nan_to_num(2 * standard_error(losses)))
+    unit = "%" if by_accuracy else "loss"
     more = {"holds": bool(losses.mean() <= allowed), "unit": unit, "ranks": case.ranks}
     return Record.of(_title(case), fmean(found), "unrotated", fmean(unrotated), None, **more)
 

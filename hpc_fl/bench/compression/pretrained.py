@@ -21,8 +21,11 @@ _CLASSES: Final = 10
 _RESNET: Final = "timm/resnet18.a1_in1k"
 _MINILM: Final = "sentence-transformers/all-MiniLM-L6-v2"
 _PACKAGES: Final = "asyncio email logging unittest multiprocessing http xml importlib urllib concurrent"
-_PIXEL_MEAN, _PIXEL_STD = 0.29, 0.35
-_SENTENCES_PER_CLASS, _TEST_SENTENCES, _TOKENS = 450, 1000, 16
+_PIXEL_MEAN = 0.29
+_PIXEL_STD = 0.35
+_SENTENCES_PER_CLASS = 450
+_TEST_SENTENCES = 1000
+_TOKENS = 16
 
 
 def _library(name: str) -> ModuleType:
@@ -38,8 +41,10 @@ class _Residual(nn.Module):
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__()
         stride = 1 if inputs == outputs else 2
-        self.conv1, self.bn1 = nn.Conv2d(inputs, outputs, 3, stride, 1, bias=False), nn.BatchNorm2d(outputs)
-        self.conv2, self.bn2 = nn.Conv2d(outputs, outputs, 3, 1, 1, bias=False), nn.BatchNorm2d(outputs)
+        self.conv1 = nn.Conv2d(inputs, outputs, 3, stride, 1, bias=False)
+        self.bn1 = nn.BatchNorm2d(outputs)
+        self.conv2 = nn.Conv2d(outputs, outputs, 3, 1, 1, bias=False)
+        self.bn2 = nn.BatchNorm2d(outputs)
         shortcut = nn.Conv2d(inputs, outputs, 1, stride, bias=False), nn.BatchNorm2d(outputs)
         self.downsample = nn.Sequential(*shortcut if stride > 1 else ())
 
@@ -53,7 +58,8 @@ class ResNet18(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.conv1, self.bn1 = nn.Conv2d(3, 64, 7, 2, 3, bias=False), nn.BatchNorm2d(64)
+        self.conv1 = nn.Conv2d(3, 64, 7, 2, 3, bias=False)
+        self.bn1 = nn.BatchNorm2d(64)
         self.layer1, self.layer2, self.layer3, self.layer4 = (
             nn.Sequential(_Residual(inputs, outputs), _Residual(outputs, outputs))
             for inputs, outputs in pairwise((64, 64, 128, 256, 512))
@@ -91,7 +97,8 @@ class MiniLM(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.encoder, self.head = deepcopy(_minilm_encoder()), nn.Linear(384, _CLASSES)
+        self.encoder = deepcopy(_minilm_encoder())
+        self.head = nn.Linear(384, _CLASSES)
 
     def forward(self, ids: Tensor) -> Tensor:
         """Return the logits of token ids (batch, tokens), which are padded with 0."""
@@ -123,7 +130,8 @@ def docstrings(_: Path) -> Dataset:
     rng = np.random.default_rng(0)
     chosen = [rng.permutation(_sentences(one))[:_SENTENCES_PER_CLASS] for one in _PACKAGES.split()]
     order = rng.permutation(sum(map(len, chosen)))
-    texts, y = np.concatenate(chosen)[order], np.repeat(np.arange(_CLASSES), list(map(len, chosen)))[order]
+    texts = np.concatenate(chosen)[order]
+    y = np.repeat(np.arange(_CLASSES), list(map(len, chosen)))[order]
     tokenizer = _library("transformers").AutoTokenizer.from_pretrained(_MINILM)
     x = np.array(
         tokenizer(texts.tolist(), max_length=_TOKENS, truncation=True, padding="max_length").input_ids

@@ -61,9 +61,11 @@ def _regression(_: Path) -> Dataset:
     """Return a linear regression whose features have spreads from 1/30 to 1, and matter equally."""
     rng = np.random.default_rng(0)
     spreads = rng.permutation(np.logspace(-1.5, 0, _FEATURES))
-    x, weights = rng.normal(size=(18_000, _FEATURES)), rng.normal(size=(_FEATURES, _OUTPUTS))
+    x = rng.normal(size=(18_000, _FEATURES))
+    weights = rng.normal(size=(_FEATURES, _OUTPUTS))
     y = x @ weights / np.sqrt(_FEATURES) + 0.1 * rng.normal(size=(len(x), _OUTPUTS))
-    x, y = (x * spreads).astype(np.float32), y.astype(np.float32)
+    x = (x * spreads).astype(np.float32)
+    y = y.astype(np.float32)
     return from_arrays("unequal scales", x[:16_000], y[:16_000], x[16_000:], y[16_000:])
 
 

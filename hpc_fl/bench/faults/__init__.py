@@ -72,7 +72,9 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
 
 def _schedule(plan: _Plan) -> Iterator[list[Record]]:
-    injected, seconds, each = Counter[str](), 0.0, -(-plan.faults // len(plan.workloads))
+    injected = Counter[str]()
+    seconds = 0.0
+    each = -(-plan.faults // len(plan.workloads))
     for workload in track({name: name for name in plan.workloads}):
         found = plan.call(campaign.run_schedule, workload, plan.kinds, each, plan.seed, plan.silence)
         if found["failure"]:
@@ -99,7 +101,8 @@ def _recovery(plan: _Plan) -> Iterator[list[Record]]:
         Record.at_most(f"{case}, worst of {plan.times}", max(found[key]), allowed, "s", ranks=HOSTS)
         for key, (case, allowed) in targets.items()
     ]
-    lost, case = median(found["lost"]), "lost per kill"
+    lost = median(found["lost"])
+    case = "lost per kill"
     yield [_against_torchft(plan, case, lost)]
     for forked, name in ((False, "torchrun restart"), (True, "torchrun restart by fork")):
         theirs = median(plan.call(torchrun_baseline.lost_per_kill, forked, plan.times, plan.seed))

@@ -43,11 +43,13 @@ def run_schedule(
         The ``records`` of the checks as dictionaries, the number of faults ``injected`` by kind, the
         ``seconds`` that they took, and the ``failure`` that ended the schedule early, or "".
     """
-    lab, failure = NetLab.attach(lab_name), ""
+    lab = NetLab.attach(lab_name)
+    failure = ""
     schedule = draw_schedule(f"{seed} {workload}", count, kinds)
     # Two neighbours can be lost at once, so one replica would not always be enough to recover from memory.
     with _launched(lab, workload, silence, replicas=2) as (run, disk):
-        injector, began = Injector(run, Links(lab), disk), time.monotonic()
+        injector = Injector(run, Links(lab), disk)
+        began = time.monotonic()
         try:
             grown = _growth_during([one for one in schedule if one.kind not in ENDS_THE_RUN], injector, run)
             for fault in schedule:
@@ -56,7 +58,8 @@ def run_schedule(
             run.stop()
         except StalledError as error:
             failure = str(error)
-        seconds, total = time.monotonic() - began, injector.injected.total()
+        seconds = time.monotonic() - began
+        total = injector.injected.total()
         records = [_none(f"{workload}: hangs or exits in {total} faults", bool(failure), "")]
         if not failure:
             records.append(_none(f"{workload}: lost or repeated", len(checks.repeated_rounds(run.commits))))
@@ -115,7 +118,8 @@ def _launched(
 
 def _outcome(case: str, run: ElasticRun) -> list[Record]:
     """Check a run that has stopped."""
-    commits, recorded = run.commits, read_jsonl(RunDir(run.folder).metrics)
+    commits = run.commits
+    recorded = read_jsonl(RunDir(run.folder).metrics)
     segments = segments_of(commits, recorded)
     error = checks.model_error(commits, recompute(run.config, segments))
     compared = f"{case}: error in {len(recorded)} rounds, of a step"

@@ -78,7 +78,8 @@ class CommitReporter(logging.Handler):
 
     def __init__(self, report: Callable[..., None], *, models: bool) -> None:
         super().__init__()
-        self._report, self._models = report, models
+        self._report = report
+        self._models = models
         self._generation: int | None = None
 
     def install(self) -> None:

@@ -61,13 +61,16 @@ class ElasticRun:
     def __init__(
         self, lab: NetLab, config: Config, folder: Path, scratch: Path, *, checked: bool = False
     ) -> None:
-        self.config, self.folder = config, folder
+        self.config = config
+        self.folder = folder
         self.forks = Forks(lab, scratch / "output", self._receive)
         self.timeline = Timeline()
         self.commits: list[Commit] = []
         self.workers: dict[int, Process] = {}
         self.hung = mmap.mmap(-1, STORE_HOST)
-        self._lab, self._checked, self._ticket_file = lab, checked, scratch / "ticket"
+        self._lab = lab
+        self._checked = checked
+        self._ticket_file = scratch / "ticket"
         self._latest: dict[int, Commit] = {}
         self._launches = 0
 
@@ -178,7 +181,8 @@ class ElasticRun:
         self.timeline.add(commit.round, commit.time)
 
     def _coordinate(self) -> int:
-        address, rules = self._lab.layout.address(STORE_HOST), self.config.elastic.rules()
+        address = self._lab.layout.address(STORE_HOST)
+        rules = self.config.elastic.rules()
         with Coordinator(address, HOSTS, rules, self.forks.note) as coordinator:
             signal.signal(signal.SIGTERM, lambda *_: coordinator.stop("SIGTERM"))
             coordinator.ticket.write(self._ticket_file)

@@ -69,7 +69,9 @@ class Forks:
     """
 
     def __init__(self, lab: NetLab, log: Path, receive: Callable[[dict[str, Any]], object]) -> None:
-        self._lab, self._log, self._receive = lab, log, receive
+        self._lab = lab
+        self._log = log
+        self._receive = receive
         self._running: list[Process] = []
         self._strangers = _living_processes()
         # A packet arrives whole or not at all, also if its sender is killed.

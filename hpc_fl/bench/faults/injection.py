@@ -24,7 +24,9 @@ class Injector:
     """
 
     def __init__(self, run: ElasticRun, links: Links, disk: SmallDisk) -> None:
-        self._run, self._links, self._disk = run, links, disk
+        self._run = run
+        self._links = links
+        self._disk = disk
         self.veteran = run.workers[HOSTS]
         self.injected = Counter[str]()
         self._recovery = 0.1
@@ -52,7 +54,8 @@ class Injector:
 
     def kill(self, workers: list[Process], _: float) -> None:
         """Kill a worker."""
-        victim, began = self._mortal(workers)[0], time.monotonic()
+        victim = self._mortal(workers)[0]
+        began = time.monotonic()
         self._run.kill(victim)
         self._recovery = self._run.commit_without([victim]).time - began
 

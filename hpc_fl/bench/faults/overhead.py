@@ -42,7 +42,8 @@ def time_rounds(lab_name: str, strategy: str, turns: int) -> dict[str, float]:
         The mean seconds of an ``elastic`` and of a ``plain`` round, and the most bytes of ``replication``
         that a rank sent in a round.
     """
-    lab, steps = NetLab.attach(lab_name), _TRIAL_STEPS
+    lab = NetLab.attach(lab_name)
+    steps = _TRIAL_STEPS
     with tempfile.TemporaryDirectory() as name:
         warm_up(long_rounds(strategy, 1, 1), Path(name))
     while (seconds := _time_pair(lab, strategy, steps, 1)["plain"]) < _WANTED_SECONDS:

@@ -50,7 +50,8 @@ def segments_of(commits: Sequence[Commit], records: Sequence[Mapping[str, Any]])
         if not openings or one.group != openings[-1].group:
             # A fallback to disk undoes the groups that began after its checkpoint.
             openings = [*(earlier for earlier in openings if earlier.round <= one.round), one]
-    segments, ends = [], [*(one.round for one in openings[1:]), len(records)]
+    segments = []
+    ends = [*(one.round for one in openings[1:]), len(records)]
     for before, one, end in zip([openings[0], *openings], openings, ends, strict=False):
         recovery = records[one.round].get("recovery", {}) if one.round < len(records) else {}
         stayed = one.members if one.launch == before.launch else ()  # A new launch reuses the names.

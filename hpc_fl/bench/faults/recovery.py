@@ -27,7 +27,8 @@ def time_recoveries(lab_name: str, times: int, seed: int, silence: float) -> dic
         The seconds from a ``kill`` and from a ``freeze`` to the next commit, from a kill to the first commit
         of a ``spare``, and those that each kill has ``lost``.
     """
-    rng, found = random.Random(seed), defaultdict[str, list[float]](list)
+    rng = random.Random(seed)
+    found = defaultdict[str, list[float]](list)
     config = make_config(merged(timed_run(), {"elastic": {"silence": silence}}))
     with tempfile.TemporaryDirectory() as name:
         warm_up(timed_run(), Path(name, "warm-up"))
@@ -60,7 +61,8 @@ def _time_freeze(run: ElasticRun, victim: Process) -> float:
 
 
 def _time_spare(run: ElasticRun, victim: Process) -> float:
-    spare, known = run.join(victim.host, spare=True), set(map(run.name, run.by_rank()))
+    spare = run.join(victim.host, spare=True)
+    known = set(map(run.name, run.by_rank()))
     run.forks.pause(_WARM)
     began = time.monotonic()
     run.kill(victim)

@@ -76,7 +76,9 @@ class _Steps:
 
 def _lost_per_kill(lab: NetLab, timeout: float, kills: int, calm: float, seed: int) -> list[float]:
     """Return the seconds that each kill lost, or raise :class:`StalledError` if ``timeout`` is unstable."""
-    rng, steps, lost = random.Random(seed), _Steps(), []
+    rng = random.Random(seed)
+    steps = _Steps()
+    lost = []
     with tempfile.TemporaryDirectory() as folder, Forks(lab, Path(folder, "log"), steps.add) as forks:
         forks.start(STORE_HOST, partial(_serve_lighthouse, timeout))
         main = partial(_replica, forks, f"http://{lab.layout.address(STORE_HOST)}:{_PORT}", timeout)
@@ -157,7 +159,8 @@ def _replica(forks: Forks, lighthouse: str, timeout: float) -> NoReturn:
     )
     while True:
         manager.start_quorum()
-        rank, replicas = manager.participating_rank(), manager.num_participants()
+        rank = manager.participating_rank()
+        replicas = manager.num_participants()
         update = trainer.update(range(0) if rank is None else range(rank, PARTIES, replicas))
         manager.allreduce(update, reduce_op=dist.ReduceOp.SUM).wait()
         if committed := manager.should_commit():

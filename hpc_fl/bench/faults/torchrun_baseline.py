@@ -30,7 +30,8 @@ def lost_per_kill(lab_name: str, forked: bool, kills: int, seed: int) -> list[fl
 
     With ``forked``, the agent forks the ranks, which then need not import torch again.
     """
-    rng, timeline = random.Random(seed), Timeline()
+    rng = random.Random(seed)
+    timeline = Timeline()
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         config = folder / "config.yaml"

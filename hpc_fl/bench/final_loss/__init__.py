@@ -67,7 +67,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     opts = BenchmarkOptions("final_loss", options)
     if not (seeds := opts.numbers("seeds", 0)):
         raise ConfigError("seeds: got none, expected numbers such as 0,1,2")
-    savings, rivals = _savings(opts["saving"]), opts.names("against", CODECS)
+    savings = _savings(opts["saving"])
+    rivals = opts.names("against", CODECS)
     if rivals and (len(seeds) < 2 or not savings):
         raise ConfigError("against: a paired comparison needs a saving and two or more seeds")
     cases = [case for task in opts.names("task", TASKS) for case in _cases(task, savings, opts)]
@@ -75,7 +76,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
     def plain_runs(case: Case) -> list[Run]:
         steps = opts.number("steps") if opts["steps"] else TASKS[case.task].steps
-        source, factor = sources[case.task], case.percent / 100
+        source = sources[case.task]
+        factor = case.percent / 100
         return [Run(case.task, source, steps, factor, seed, None, nodes=case.nodes) for seed in seeds]
 
     def results_of(case: Case) -> dict[float | None, list[Result]]:
@@ -147,7 +149,8 @@ def _stored_or_trained(case: Case, runs: Sequence[Run], folder: str) -> list[Res
             stored.put(one, trained[-1])
     elif missing:
         # The workers store each run too, but under another key if the code has changed meanwhile.
-        described, timeout = [asdict(one) for one in missing], SECONDS_PER_RUN * len(missing)
+        described = [asdict(one) for one in missing]
+        timeout = SECONDS_PER_RUN * len(missing)
         found = run_worker(train_each, described, folder, where=case.ranks, timeout=timeout)
         trained = [Result(*fields) for fields in found]
     return [result or trained.pop(0) for result in known]
@@ -164,13 +167,19 @@ def records(
     case: Case, saving: float, seeds: Sequence[int], results: Mapping[float | None, Sequence[Result]]
 ) -> list[Record]:
     """Return the records of each seed's loss, the mean loss and the bytes. None indexes DDP's results."""
-    ours, dense, task = results[saving], results[None], TASKS[case.task]
-    each, mean = None, target_of(case.task, saving)
+    ours = results[saving]
+    dense = results[None]
+    task = TASKS[case.task]
+    each = None
+    mean = target_of(case.task, saving)
     if mean and case.percent != 100 and task.tolerance < _OTHER_RATE_TARGET:
-        each, mean = _OTHER_RATE_TARGET, None
+        each = _OTHER_RATE_TARGET
+        mean = None
     losses = [(f"seed {seed}", a.loss, b.loss, each) for seed, a, b in zip(seeds, ours, dense, strict=True)]
     losses.append(("mean", _mean_loss(ours), _mean_loss(dense), mean))
-    title, sent, float32 = f"{case}, 1/{saving:g}", max(one.sent for one in ours), ours[0].dense
+    title = f"{case}, 1/{saving:g}"
+    sent = max(one.sent for one in ours)
+    float32 = ours[0].dense
     # A ratio leaves no room for the headers of the other tasks' messages, which have a few kilobytes.
     share = 1 / saving if case.task in _LARGE_TASKS else None
     return [
@@ -190,7 +199,8 @@ def paired_records(
 
     The second record fails if the saving's loss is higher by more than two paired standard errors.
     """
-    ours, loss = results[case.savings[0]], _mean_loss(theirs)
+    ours = results[case.savings[0]]
+    loss = _mean_loss(theirs)
     differences = [a.loss - b.loss for a, b in zip(ours, theirs, strict=True)]
     target = 1 + 2 * stdev(differences) / len(differences) ** 0.5 / loss
     fields = {"unit": TASKS[case.task].unit, "ranks": case.ranks}
@@ -202,7 +212,9 @@ def paired_records(
 
 def _rate_record(case: Case, dense: Sequence[Result], tuned: Sequence[Result]) -> Record:
     """Return a record of DDP's loss at a learning rate, which fails if it beats the tuned rate's."""
-    task, loss, least = TASKS[case.task], _mean_loss(dense), _mean_loss(tuned)
+    task = TASKS[case.task]
+    loss = _mean_loss(dense)
+    least = _mean_loss(tuned)
     title = f"{case} ({task.lr * case.percent / 100:.3g}): DDP"
     fields = {"unit": task.unit, "ranks": case.ranks, "better": "higher", "holds": not loss < _TIE * least}
     return Record.of(title, loss, "the tuned rate", least, _TIE, **fields)

@@ -37,7 +37,8 @@ def _train(run: Run, transport: Transport) -> Result:
     gc.collect()  # Hooks tie the previous run's model and optimiser into cycles.
     torch.manual_seed(run.seed)
     job = TASKS[run.task].job(run, transport.rank, transport.size)
-    model, state = DistributedDataParallel(job.model, gradient_as_bucket_view=True), None
+    model = DistributedDataParallel(job.model, gradient_as_bucket_view=True)
+    state = None
     if run.codec:
         state = compress(model, CODECS[run.codec], levels=run.levels)
     elif run.saving:

@@ -31,7 +31,8 @@ def _batches(
     train: Columns, size: int, run: Run, rank: int, ranks: int, *, iid: bool = True
 ) -> Iterator[Columns]:
     """Yield a rank's part of each global batch of ``size`` rows. Without ``iid``, it has a slice of rows."""
-    random, n = torch.Generator().manual_seed(run.seed), len(train[0])
+    random = torch.Generator().manual_seed(run.seed)
+    n = len(train[0])
     for _ in range(run.steps):
         rows = torch.randint(n, (size,), generator=random).tensor_split(ranks)[rank]
         if not iid:
@@ -48,7 +49,8 @@ class _Block(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.norm, self.qkv = nn.LayerNorm(_WIDTH), nn.Linear(_WIDTH, 3 * _WIDTH)
+        self.norm = nn.LayerNorm(_WIDTH)
+        self.qkv = nn.Linear(_WIDTH, 3 * _WIDTH)
         self.out = nn.Linear(_WIDTH, _WIDTH)
         self.mlp = nn.Sequential(
             nn.LayerNorm(_WIDTH), nn.Linear(_WIDTH, 4 * _WIDTH), nn.ReLU(), nn.Linear(4 * _WIDTH, _WIDTH)
@@ -70,7 +72,8 @@ def _embedding(rows: int, width: int) -> nn.Parameter:
 class _Decoder(nn.Module):
     def __init__(self, symbols: int) -> None:
         super().__init__()
-        self.tokens, self.positions = _embedding(symbols, _WIDTH), _embedding(_TEXT.tokens, _WIDTH)
+        self.tokens = _embedding(symbols, _WIDTH)
+        self.positions = _embedding(_TEXT.tokens, _WIDTH)
         self.blocks = nn.Sequential(_Block(), _Block())
         self.head = nn.Sequential(nn.LayerNorm(_WIDTH), nn.Linear(_WIDTH, symbols))
 
@@ -147,7 +150,8 @@ class _Factors(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.users, self.items = _embedding(_IDS, 16), _embedding(_IDS, 16)
+        self.users = _embedding(_IDS, 16)
+        self.items = _embedding(_IDS, 16)
 
     def forward(self, user: Tensor, item: Tensor, rating: Tensor) -> Tensor:
         products = functional.embedding(user, self.users) * functional.embedding(item, self.items)
@@ -157,7 +161,8 @@ class _Factors(nn.Module):
 @cache
 def _ratings() -> Columns:
     """Return noisy ratings of rank 4. The ids follow Zipf's law, so most rows get no gradient in a step."""
-    random, n = torch.Generator().manual_seed(0), 210_000
+    random = torch.Generator().manual_seed(0)
+    n = 210_000
     zipf = 1 / torch.arange(5.0, 5 + _IDS)
     user, item = (
         torch.randperm(_IDS, generator=random)[zipf.multinomial(n, replacement=True, generator=random)]

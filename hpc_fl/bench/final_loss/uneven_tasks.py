@@ -58,7 +58,8 @@ def _columns() -> Columns:
     """Return columns whose standard deviations range from 1 to 100, and which all matter equally."""
     random = torch.Generator().manual_seed(0)
     normal = partial(torch.randn, generator=random)
-    x, spreads = normal(_ROWS, _COLUMNS), 10 ** (2 * torch.rand(_COLUMNS, generator=random))
+    x = normal(_ROWS, _COLUMNS)
+    spreads = 10 ** (2 * torch.rand(_COLUMNS, generator=random))
     return x * spreads, (x @ normal(_COLUMNS, 8) / 8).tanh() @ normal(8, 1) + 0.1 * normal(_ROWS, 1)
 
 

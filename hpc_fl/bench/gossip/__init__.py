@@ -65,12 +65,14 @@ def _defaults(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 
 
 def _table(opts: BenchmarkOptions) -> Iterator[list[Record]]:
-    parties, rounds = _number(opts, "parties", 8, least=2), _number(opts, "rounds", 30, least=2)
+    parties = _number(opts, "parties", 8, least=2)
+    rounds = _number(opts, "rounds", 30, least=2)
     return table.records_of(opts.numbers("seeds", 0), parties, rounds)
 
 
 def _strategies(opts: BenchmarkOptions) -> Iterator[list[Record]]:
-    parties, rounds = _number(opts, "parties", 16, least=2), _number(opts, "rounds", 150)
+    parties = _number(opts, "parties", 16, least=2)
+    rounds = _number(opts, "rounds", 150)
     return strategies.records_of(opts.numbers("seeds", 0), parties, rounds)
 
 
@@ -102,7 +104,8 @@ def _number(opts: BenchmarkOptions, key: str, default: int, least: int = 1) -> i
 
 def _lab(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     peers = (HOROVOD,) if opts["peers"] != "0" else ()
-    schemes, present = opts.names("schemes", LAB), [peer for peer in peers if installed(peer)]
+    schemes = opts.names("schemes", LAB)
+    present = [peer for peer in peers if installed(peer)]
     turns = opts.number("times"), opts.number("warmup")
     series = Series(opts.number("n", 8), schemes, present, *turns, wire=True, cases=cases.__name__)
     for _ in track({"lab: exchanges with neighbours": series}):

@@ -66,7 +66,8 @@ def records_of(opts: BenchmarkOptions, ranks: int, steps: int) -> Iterator[list[
     """Train each method once per seed, and yield the records of each gossip method."""
     if not (seeds := opts.numbers("seeds", 0)):
         raise ConfigError("seeds: got none, expected numbers such as 0,1,2")
-    sources, losses = SmallDecoder.locate(SmallDecoder.default, opts), {}
+    sources = SmallDecoder.locate(SmallDecoder.default, opts)
+    losses = {}
     for name in track({f"adam: {name}": name for name in METHODS}):
         arguments = name, sources, steps, seeds
         losses[name] = run_worker(train_seeds, *arguments, where=ranks, timeout=_SECONDS_PER_RUN * len(seeds))

@@ -37,7 +37,8 @@ def _mixing(
 
     @contextmanager
     def opened(transport: Transport, ledger: Ledger, n: int) -> Iterator[Call]:
-        schedule, round_ = Schedule(graph(transport.size)), 0
+        schedule = Schedule(graph(transport.size))
+        round_ = 0
         instance = mixer(transport, ledger, _placement(transport.size), *codec)
         instance.agree(torch.zeros(n))
         rows: dict[int, Tensor] = {}  # Cache the views, as a real run reuses its rows.

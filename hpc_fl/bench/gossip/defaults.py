@@ -177,7 +177,9 @@ def config_of(case: Case, seed: int, parties: int, rounds: int, **sections: Any)
 
 def records_of(grid: Grid, jobs: int) -> Iterator[list[Record]]:
     """Train the grid in ``jobs`` processes, and yield the records of each case as it finishes."""
-    cases, results, by_seed = grid.cases(), dict[Case, Accuracy](), dict[Case, list[Accuracy]]()
+    cases = grid.cases()
+    results = dict[Case, Accuracy]()
+    by_seed = dict[Case, list[Accuracy]]()
     for case in cases:
         grid.config(case, 0)  # Refuse an invalid case before any run.
     pool = ProcessPoolExecutor(jobs, get_context("spawn"))
@@ -199,7 +201,8 @@ def records_of(grid: Grid, jobs: int) -> Iterator[list[Record]]:
 
 def compare(case: Case, results: Mapping[Case, Accuracy]) -> list[Record]:
     """Compare ``case`` with the dense run on its graph, and its own models with training alone."""
-    found, dense = results[case], results[case._replace(codec=DENSE)]
+    found = results[case]
+    dense = results[case._replace(codec=DENSE)]
     alone = results.get(case._replace(graph=ALONE, codec=DENSE))
     title = f"{case.model}, {case.partition}, " + (
         "no mixing" if case.graph == ALONE else f"{case.graph}, {case.codec}"
@@ -232,7 +235,9 @@ def paired_differences(case: Case, by_seed: Mapping[Case, Sequence[Accuracy]]) -
 
 
 def _train(grid: Grid, case: Case, seed: int) -> Accuracy:
-    config, model, data = grid.config(case, seed), MODELS[case.model][0], pooled_fashion(grid.root)
+    config = grid.config(case, seed)
+    model = MODELS[case.model][0]
+    data = pooled_fashion(grid.root)
     with tempfile.TemporaryDirectory() as folder, ExitStack() as patches:
         if case.codec in GAINS:  # The gain follows the share that a payload loses, so pretend such a loss.
             gain = LookaheadMixer._gain
@@ -245,9 +250,7 @@ def _train(grid: Grid, case: Case, seed: int) -> Accuracy:
 def pooled_fashion(root: Path) -> Dataset:
     """Load the first samples of Fashion-MNIST, with each 2x2 pixels averaged."""
     whole = fashion_mnist(root)
-    (x, y), (x_test, y_test) = (
-        whole.train.rows(np.arange(TRAIN_SAMPLES)),
-        whole.test.rows(np.arange(TEST_SAMPLES)),
-    )
+    (x, y) = whole.train.rows(np.arange(TRAIN_SAMPLES))
+    (x_test, y_test) = whole.test.rows(np.arange(TEST_SAMPLES))
     x, x_test = (images.reshape(-1, 1, 14, 2, 14, 2).mean((3, 5)) for images in (x, x_test))
     return from_arrays("fashion_mnist_14x14", x, y, x_test, y_test)

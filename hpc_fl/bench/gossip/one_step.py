@@ -44,7 +44,8 @@ def measure(name: str, rounds: int, hidden: list[int]) -> dict[str, Any]:
     """Time a case, and return the record of the mean over the ranks as a dict. Every rank must call this."""
     exchange, target = EXCHANGES[name]
     with worker(threads=1) as (transport, folder):
-        ranks, model = transport.size, {"name": "mlp", "hidden": hidden}
+        ranks = transport.size
+        model = {"name": "mlp", "hidden": hidden}
         settings = synthetic_run(
             ranks,
             ranks * BATCH_SIZE,
@@ -55,8 +56,10 @@ def measure(name: str, rounds: int, hidden: list[int]) -> dict[str, Any]:
             exchange=exchange,
         )
         session = Session(make_config(settings), transport, run_dir=folder / "run")
-        federation, store = session.federation, session.parties.store
-        module, (x, y) = copy.deepcopy(federation.model.module), store[store.party_ids[0]]
+        federation = session.federation
+        store = session.parties.store
+        module = copy.deepcopy(federation.model.module)
+        (x, y) = store[store.party_ids[0]]
         optimizer = torch.optim.SGD(module.parameters(), settings["training"]["optimizer"]["lr"])
 
         def round_() -> None:

@@ -148,7 +148,11 @@ class _Race(Callback):
     """Sleeps in the last step of each round's training, and ends the run at its goal."""
 
     def __init__(self, goal: float, sleeps: Sequence[float]) -> None:
-        self._goal, self._sleeps, self._steps, self._has_begun, self._accuracy = goal, sleeps, 0, False, 0.0
+        self._goal = goal
+        self._sleeps = sleeps
+        self._steps = 0
+        self._has_begun = False
+        self._accuracy = 0.0
 
     def model(self) -> nn.Module:
         """Build the MLP, with the sleeps if there are any."""
@@ -176,10 +180,8 @@ class _Race(Callback):
 def _train(setting: Setting, run: Run, transport: Transport | None = None) -> Reached:
     """Train on one rank without sleeps, or on the ranks of ``transport`` with them."""
     race = _Race(run.goal, () if transport is None else setting.sleeps(run.seed)[:, transport.rank].tolist())
-    config, data = (
-        setting.config(run, 1 if transport is None else transport.size),
-        pooled_fashion(Path(setting.root)),
-    )
+    config = setting.config(run, 1 if transport is None else transport.size)
+    data = pooled_fashion(Path(setting.root))
     with tempfile.TemporaryDirectory() as folder:
         result = train(
             config,
@@ -277,7 +279,8 @@ def compare(setting: Setting, results: Mapping[Run, Reached], *, has_targets: bo
         return np.asarray(totals / sum(one.rounds for one in runs.values()))
 
     for name, runs in by_method.items():
-        first, is_gossip = next(iter(runs)), "topology" in METHODS[name].get("exchange", {})
+        first = next(iter(runs))
+        is_gossip = "topology" in METHODS[name].get("exchange", {})
         title = f"{first.partition}, {name} at rate {first.rate:g}"
         missed = [f"{run.goal - one.accuracy:.1f}" for run, one in runs.items() if one.accuracy < run.goal]
         ends = ", ".join(f"{one.rounds} rounds in {one.seconds:.1f} s" for one in runs.values())
@@ -297,7 +300,8 @@ def compare(setting: Setting, results: Mapping[Run, Reached], *, has_targets: bo
         if has_momentum and MOMENTUM in seconds:
             yield Record.of(title, seconds[name], MOMENTUM, seconds[MOMENTUM], None, ranks=setting.parties)
         if _is_plain_gossip(name):
-            (ours, our_least), (theirs, their_least) = per_round(name).tolist(), per_round(ONE_BIT).tolist()
+            (ours, our_least) = per_round(name).tolist()
+            (theirs, their_least) = per_round(ONE_BIT).tolist()
             limit = our_least / their_least
             target = _OF_LIMIT * limit if has_targets else None
             yield Record.of(

@@ -37,7 +37,12 @@ GRAPHS: Final = (
 CODECS: Final = (OneBit(block=SIGN_BLOCK), TopK(ratio=GOSSIP_RATIO))
 _TARGET: Final = 1.5
 _TENSORS: Final = (32 * 20, 32, 4 * 32, 4)
-_TRAIN, _TEST, _BATCH, _STEPS, _RATE, _GROUPS = 4000, 400, 32, 10, 0.02, 4
+_TRAIN = 4000
+_TEST = 400
+_BATCH = 32
+_STEPS = 10
+_RATE = 0.02
+_GROUPS = 4
 
 
 def records_of(
@@ -53,7 +58,8 @@ def records_of(
         topology = {"name": graph, "group": "rank"} if graph == "hierarchical" else graph
         try:
             config = make_config({"parties": parties, "strategy": name, "exchange": {"topology": topology}})
-            schedule, strategy = make_schedule(config, solo(), groups), make_decentralised(config)
+            schedule = make_schedule(config, solo(), groups)
+            strategy = make_decentralised(config)
         except ConfigError:  # The graph does not suit the strategy or the number of parties.
             continue
         assert schedule is not None
@@ -68,20 +74,26 @@ def records_of(
 @torch.inference_mode()
 def _own_loss(run: GossipRun, strategy: Decentralised, seed: int, rounds: int) -> float:
     """Train, and return the mean test loss of the parties' own models."""
-    rng, schedule, choice = np.random.default_rng(seed), run.schedule, choose(run)
+    rng = np.random.default_rng(seed)
+    schedule = run.schedule
+    choice = choose(run)
     features = rng.normal(size=(_TRAIN + _TEST, 20))
     labels = (np.tanh(features @ rng.normal(size=(20, 8)) / 3) @ rng.normal(size=(8, 4))).argmax(1)
-    x, y = torch.tensor(features).float(), torch.eye(4)[labels]
-    parties, share = tuple(range(schedule.size)), _TRAIN // schedule.size
+    x = torch.tensor(features).float()
+    y = torch.eye(4)[labels]
+    parties = tuple(range(schedule.size))
+    share = _TRAIN // schedule.size
     rows = allocate_mixed_buffers(strategy, torch.tensor(rng.uniform(-0.2, 0.2, run.n)).float(), len(parties))
     owns = [Own({name: of[party] for name, of in rows.items()}, {}) for party in parties]
     for own in owns:
         strategy.init(own)
-    hook, models = strategy.hook({party: owns[party].kept for party in parties}), rows[MODEL]
+    hook = strategy.hook({party: owns[party].kept for party in parties})
+    models = rows[MODEL]
     with ExitStack() as held:
         mixers: dict[str, Mixer] = {}
         for name in rows:
-            make, where = choice.models if name == MODEL else choice.others, (solo(), Ledger(), (parties,))
+            make = choice.models if name == MODEL else choice.others
+            where = (solo(), Ledger(), (parties,))
             mixer = (
                 HierarchicalMixer(*where, groups=schedule.groups, inner=make)
                 if schedule.groups
@@ -109,7 +121,8 @@ def _own_loss(run: GossipRun, strategy: Decentralised, seed: int, rounds: int) -
 def _loss_and_gradients(models: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Return the mean cross-entropy of the MLPs ``models`` (P, n) for one-hot ``y``, and their gradients."""
     first, first_bias, second, second_bias = models.split_with_sizes(_TENSORS, 1)
-    first, second = first.reshape(-1, 32, 20).contiguous(), second.reshape(-1, 4, 32).contiguous()
+    first = first.reshape(-1, 32, 20).contiguous()
+    second = second.reshape(-1, 4, 32).contiguous()
     hidden = (first @ x.mT).add_(first_bias[..., None]).relu_()
     log_probabilities = (second @ hidden).add_(second_bias[..., None]).log_softmax(1)
     outer = (log_probabilities.exp() - y.mT) / x.shape[-2]

@@ -41,14 +41,10 @@ def records_of(seeds: Sequence[int], parties: int, rounds: int) -> Iterator[list
     sent = {case: row[2] for case, row in zip(CASES, measured, strict=True)}
     lines = ["", f"{'exchange':10}{'codec':8}{'mean model':>12}{'own models':>12}{'bytes/party/round':>19}"]
     for case in CASES:
-        title, dense = (
-            f"{case.graph}, {case.codec}: bytes of a party's round",
-            sent[case._replace(codec=DENSE)],
-        )
-        target, fields = (
-            BYTES_TARGETS.get((case.graph, case.codec)),
-            {"unit": "kB", "bytes": round(sent[case])},
-        )
+        title = f"{case.graph}, {case.codec}: bytes of a party's round"
+        dense = sent[case._replace(codec=DENSE)]
+        target = BYTES_TARGETS.get((case.graph, case.codec))
+        fields = {"unit": "kB", "bytes": round(sent[case])}
         size = Record.of(title, sent[case] / 1e3, DENSE, dense / 1e3, target, **fields)
         yield [replace(record, ranks=parties) for record in (*compare(case, accuracies), size)]
         mean_model, own_models = accuracies[case]

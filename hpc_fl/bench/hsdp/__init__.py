@@ -41,7 +41,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of each case and optimiser."""
     opts = BenchmarkOptions("hsdp", options)
     cases = {"loss": _loss, "link": _link}
-    chosen, optimizers = opts.names("case", cases), opts.names("optimizer", _RATES)
+    chosen = opts.names("case", cases)
+    optimizers = opts.names("optimizer", _RATES)
     if not opts.numbers("seeds", 0):
         raise ConfigError("seeds: got none, expected numbers such as 0,1,2")
     if opts.number("width") % 8:
@@ -62,7 +63,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
 def _loss(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]]:
     """Train with and without compression for each seed, and without it at other rates for the first seed."""
-    seeds, percents = opts.numbers("seeds", 0), opts.numbers("lr")
+    seeds = opts.numbers("seeds", 0)
+    percents = opts.numbers("lr")
     plans = {
         one.optimizer: (
             [replace(one, seed=seed) for seed in seeds],
@@ -73,7 +75,8 @@ def _loss(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]
     }
     runs = [one for plan in plans.values() for some in plan for one in some]
     found = run_worker(losses, [asdict(one) for one in runs], where=_RANKS, timeout=TIME_LIMIT * len(runs))
-    loss, unigram = dict(zip(runs, found, strict=True)), unigram_loss(runs[0].source)
+    loss = dict(zip(runs, found, strict=True))
+    unigram = unigram_loss(runs[0].source)
     for plain, ours, other_rates in plans.values():
         yield _loss_records(loss, plain, ours, other_rates, unigram)
 
@@ -85,7 +88,8 @@ def _loss_records(
         return Record.of(f"{plain[0].optimizer}, {title}", value, baseline, base, bar, **fields, **more)
 
     fields: dict[str, Any] = {"unit": "nats", "ranks": _RANKS}
-    least, mean = loss[plain[0]], fmean(loss[one] for one in plain)
+    least = loss[plain[0]]
+    mean = fmean(loss[one] for one in plain)
     records = [record(PLAIN, mean, "a unigram model", unigram, _UNIGRAM_TARGET)]
     for one in other_rates:
         verdict = {"better": "higher", "holds": not loss[one] < least}  # A run that diverges is no better.
@@ -99,7 +103,8 @@ def _loss_records(
 
 def _link(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]]:
     """Time every exchange in turns on the virtual cluster, and read the interfaces' counters."""
-    width, steps = opts.number("width"), WARMUP + opts.number("times")
+    width = opts.number("width")
+    steps = WARMUP + opts.number("times")
     runs = [
         replace(one, width=width, layers=opts.number("layers"), steps=steps, exchange=name)
         for one in tuned
@@ -111,7 +116,9 @@ def _link(opts: BenchmarkOptions, tuned: Sequence[Run]) -> Iterator[list[Record]
     for optimizer in (one.optimizer for one in tuned):
         records = []
         for name, baseline in _COMPARED[optimizer]:
-            ours, base, title = cost[optimizer, name], cost[optimizer, baseline], f"{optimizer}, {name}"
+            ours = cost[optimizer, name]
+            base = cost[optimizer, baseline]
+            title = f"{optimizer}, {name}"
             has_targets = baseline == PLAIN and name != NO_EXCHANGE
             few, fast = (BYTES_TARGET, TIME_TARGET) if has_targets else (None, None)
             fields = {"n": ours.n, "ranks": _RANKS, "wire": ours.wire}

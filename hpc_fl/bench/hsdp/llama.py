@@ -16,8 +16,11 @@ from hpc_fl.bench.final_loss.job import Job
 from hpc_fl.bench.time_to_loss.workloads import CrossEntropy, FromScratch, cosine
 from hpc_fl.ddp import CompressionState, compress
 
-PLAIN, BF16, DEFAULT = "HSDP", "HSDP in bf16", "the default"
-ONE_D, NO_EXCHANGE = "the default on a 1-D mesh", "no exchange"
+PLAIN = "HSDP"
+BF16 = "HSDP in bf16"
+DEFAULT = "the default"
+ONE_D = "the default on a 1-D mesh"
+NO_EXCHANGE = "no exchange"
 TEXT: Final = replace(FromScratch.default, tuning=4)
 """Nothing is tuned on the 4 rows. They make the shortest accepted text hold a held-out row for each rank."""
 
@@ -63,7 +66,8 @@ def unigram_loss(source: str) -> float:
 
 def sharded_llama(run: Run, mesh: DeviceMesh) -> tuple[CrossEntropy, Any]:
     """Return the model that maps a batch to its loss, sharded over ``mesh``, and the Llama inside it."""
-    text, transformers = text_of(run.source), import_module("transformers")
+    text = text_of(run.source)
+    transformers = import_module("transformers")
     config = transformers.LlamaConfig(
         vocab_size=text.symbols,
         hidden_size=run.width,
@@ -86,7 +90,8 @@ def build(run: Run, mesh: DeviceMesh) -> tuple[Job, CompressionState | None]:
     """Return this rank's job on a mesh of replicas x shards, and its compression (collective)."""
     text = text_of(run.source)
     model, llama = sharded_llama(run, mesh["shards"] if run.exchange in (ONE_D, NO_EXCHANGE) else mesh)
-    optimizers, state = _optimizers(run, llama, mesh["shards"]), None
+    optimizers = _optimizers(run, llama, mesh["shards"])
+    state = None
     if run.exchange in (DEFAULT, ONE_D):
         replicas = mesh["replicas"] if run.exchange == ONE_D else None
         state = compress(model, optimizer=optimizers, replicas=replicas)

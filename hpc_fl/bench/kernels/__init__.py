@@ -31,7 +31,9 @@ _SCALING_TARGET: Final = 1 / 1.7
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the kernels' records for each size and distribution, then their overhead and thread scaling."""
     opts = BenchmarkOptions("kernels", options)
-    times, peers, only = opts.number("times"), opts["peers"] != "0", opts["only"]
+    times = opts.number("times")
+    peers = opts["peers"] != "0"
+    only = opts["only"]
     machine = cases.machine_of(opts["device"], opts.number("threads"))
     gpu = machine.name == "cuda"
     sizes = opts.numbers("n") or (_GPU_N if gpu else (_CPU_N,))
@@ -51,7 +53,8 @@ def _compare_with_stream(
     machine: KernelTarget, kind: str, n: int, times: int, peers: bool, only: str
 ) -> list[Record]:
     """Time the operations whose name contains ``only`` against the memory-bandwidth baseline."""
-    update, gpu = Update(machine, kind, n), machine.name == "cuda"
+    update = Update(machine, kind, n)
+    gpu = machine.name == "cuda"
     streams = machine.streams(update.g, update.e, update.out)
     operations = [
         (isa, operation)
@@ -64,10 +67,12 @@ def _compare_with_stream(
     for backend in machine.backends.values():
         backend.check()
     bases = dict(zip(streams, seconds, strict=False))
-    data, records = f"{kind}, 2^{n.bit_length() - 1}" if gpu else kind, []
+    data = f"{kind}, 2^{n.bit_length() - 1}" if gpu else kind
+    records = []
     for (isa, operation), took in zip(operations, seconds[len(streams) :], strict=True):
         name = next(iter(streams)) if gpu else operation.stream_name
-        reachable, floor = streams[name][1] / bases[name], operation.floor * n
+        reachable = streams[name][1] / bases[name]
+        floor = operation.floor * n
         fields = {"bytes": round(floor), "bandwidth": round(floor) / took}
         fields["share"] = fields["bandwidth"] / reachable
         baseline, baseline_seconds = (f"floor by {name}", floor / reachable) if gpu else (name, bases[name])
@@ -78,7 +83,8 @@ def _compare_with_stream(
         target = None if isa == _NO_VECTORS else target
         records.append(Record.of(title, took, baseline, baseline_seconds, target, **_size(n), **fields))
     if not gpu:
-        title, stream = f"{cases.IN_PLACE}, {data}", bases[cases.STREAM]
+        title = f"{cases.IN_PLACE}, {data}"
+        stream = bases[cases.STREAM]
         records.append(Record.of(title, bases[cases.IN_PLACE], cases.STREAM, stream, None, **_size(n)))
     return records + (_compare_with_torch(update, data, times, only) if peers else [])
 
@@ -95,7 +101,8 @@ def _compare_with_torch(update: Update, data: str, times: int, only: str) -> lis
         if only in operation.name and operation.peer is not None and operation.speedup is not None:
             pair = update.timed(operation.ours), update.timed(operation.peer)
             ours, peer = interleave(*pair, times=max(3, times // 3))
-            title, target = f"{operation.name}, {data}", 1 / operation.speedup
+            title = f"{operation.name}, {data}"
+            target = 1 / operation.speedup
             records.append(Record.of(title, ours, operation.peer_name, peer, target, **_size(update.n)))
     return records
 
@@ -106,7 +113,8 @@ def _size(n: int) -> dict[str, int]:
 
 def _small(machine: KernelTarget) -> list[Record]:
     """Time each operation on a buffer so small that only the call overhead counts."""
-    update, records = Update(machine, "gaussian", _SMALL), []
+    update = Update(machine, "gaussian", _SMALL)
+    records = []
     for operation in _best(update):
         (seconds,) = interleave(update.timed(operation.ours), times=2000)
         title = f"{operation.name}, 2^10"
@@ -120,7 +128,8 @@ def _scaling(machine: KernelTarget, n: int, times: int) -> list[Record]:
         return []
     update = Update(machine, "gaussian", n)
     in_place, _ = machine.streams(update.g, update.e, update.out)[cases.IN_PLACE]
-    threads, results = torch.get_num_threads(), [*_best(update), Operation(cases.IN_PLACE, 12, in_place)]
+    threads = torch.get_num_threads()
+    results = [*_best(update), Operation(cases.IN_PLACE, 12, in_place)]
     subjects = [_on_threads(update.timed(one.ours), count) for one in results for count in (2, 1)]
     seconds = interleave(*subjects, times=times)
     torch.set_num_threads(threads)

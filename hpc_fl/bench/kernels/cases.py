@@ -84,7 +84,8 @@ class GpuMachine(KernelTarget):
         return torch.utils.dlpack.from_dlpack(array)
 
     def seconds(self, work: Work) -> float:
-        begin, end = self._cupy.cuda.Event(), self._cupy.cuda.Event()
+        begin = self._cupy.cuda.Event()
+        end = self._cupy.cuda.Event()
         begin.record()
         work()
         end.record()
@@ -121,7 +122,9 @@ class Update:
     """The input buffers of the kernels: an update ``g``, its residual ``e``, and an output ``out``."""
 
     def __init__(self, machine: KernelTarget, kind: str, n: int) -> None:
-        self.machine, self.kind, self.n = machine, kind, n
+        self.machine = machine
+        self.kind = kind
+        self.n = n
         first, second, third = (_DATA[kind](n, np.random.default_rng(seed)) for seed in (1, 2, 3))
         self._pristine = machine.array(first)
         self.g = machine.array(np.zeros(n, np.float32))
@@ -168,7 +171,8 @@ class Operation:
 
 def top_k(update: Update, backend: Backend, share: float, *, speculative: bool) -> Operation:
     """Build exact top-k with error feedback. ``speculative`` starts from a threshold found on other data."""
-    m, k = update.machine, max(1, round(update.n * share))
+    m = update.machine
+    k = max(1, round(update.n * share))
     indices, values = m.array(np.zeros(k, np.int32)), m.array(np.zeros(k, np.float32))
     hint = backend.add_topk(update.another, update.e, None, indices, values) if speculative else 0.0
     g, e, y = m.tensor(update.g), m.tensor(update.e), m.tensor(update.out)
@@ -194,7 +198,8 @@ def top_k(update: Update, backend: Backend, share: float, *, speculative: bool) 
 
 def sign(update: Update, backend: Backend) -> Operation:
     """Build 1-bit encoding with error feedback, whose residual uses the previous call's scale."""
-    m, n = update.machine, update.n
+    m = update.machine
+    n = update.n
     bounds, scales = m.array(np.array([0, n], np.int64)), m.array(np.full(1, 0.4, np.float32))
     bits, new = m.array(np.zeros(-(-n // 8), np.uint8)), m.array(np.zeros(1, np.float32))
     g, e, y = m.tensor(update.g), m.tensor(update.e), m.tensor(update.out)
@@ -221,7 +226,8 @@ def sign(update: Update, backend: Backend) -> Operation:
 
 def unpack(update: Update, backend: Backend) -> Operation:
     """Build 1-bit decoding: unpack, scale and accumulate."""
-    m, n = update.machine, update.n
+    m = update.machine
+    n = update.n
     bounds, scales = m.array(np.array([0, n], np.int64)), m.array(np.full(1, 0.4, np.float32))
     bits = m.array(np.random.default_rng(0).integers(0, 256, -(-n // 8), dtype=np.uint8))
 
@@ -233,7 +239,9 @@ def unpack(update: Update, backend: Backend) -> Operation:
 
 def quantize(update: Update, backend: Backend) -> Operation:
     """Build 4-bit stochastic quantisation with error feedback."""
-    m, n, g = update.machine, update.n, update.g
+    m = update.machine
+    n = update.n
+    g = update.g
     codes, scales = m.array(np.zeros(-(-n // 8) * 4, np.uint8)), m.array(np.zeros(-(-n // BLOCK), np.float32))
 
     def encode() -> None:
@@ -258,7 +266,9 @@ def nearest(update: Update, backend: Backend, width: int, *, adaptive: bool = Fa
 
 def chunks(update: Update, backend: Backend) -> Operation:
     """Build ``chunks`` encoding with error feedback: 64 of 4,096 elements, 2 bits, Rice-coded indices."""
-    m, n, form = update.machine, update.n, (4096, 64, 2)
+    m = update.machine
+    n = update.n
+    form = (4096, 64, 2)
     codes = m.array(np.zeros(code_bytes(n, *form), np.uint8))
     steps = m.array(np.zeros(selected_count(n, 4096, 64), np.int32))
     scales, unary = m.array(np.zeros(-(-n // 4096), np.float32)), m.array(np.zeros(n // 128 + 32, np.uint8))

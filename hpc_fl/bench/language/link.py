@@ -39,7 +39,8 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     for name in track({name: name for name in _LINKS if installed(name)}):
         with NetLab(PARTIES, opts["rate"], delay=opts.number("delay", 0) / 1000, queue=0.2) as lab:
             results = run_worker(computing, _N, _LINKS[name], where=lab, variables=dict(SETTINGS["ring"]))
-        title, share = f"{name}, {opts['rate']}: time computing", 100 * results["share"]
+        title = f"{name}, {opts['rate']}: time computing"
+        share = 100 * results["share"]
         fields = {"n": _N, "ranks": PARTIES, "bytes": round(results["bytes"])}
         if _LINKS[name] is None:
             yield [
@@ -68,7 +69,8 @@ def computing(n: int, options: dict[str, Any] | None) -> dict[str, float]:
             hvd.shutdown()
             return {"share": share, "bytes": 0}
         flat = FlatModel(nn.ParameterList([nn.Parameter(torch.zeros_like(part)) for _ in range(_PARTS)]))
-        codec, ledger = Chunks() if "codec" in options else None, Ledger()
+        codec = Chunks() if "codec" in options else None
+        ledger = Ledger()
         outer = DiLoCo(flat, transport, **{**options, "codec": codec}, ledger=ledger)
 
         def step() -> None:

@@ -18,19 +18,22 @@ from hpc_fl.core.telemetry.track import track
 
 def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Compare each method's test bits per byte and bytes sent, after equal numbers of steps and samples."""
-    rounds, reached = opts.number("rounds"), dict[str, tuple[float, float]]()
+    rounds = opts.number("rounds")
+    reached = dict[str, tuple[float, float]]()
     runs = Runs(CONFIG, rounds, PARTIES, opts.numbers("seeds", 0))
     for name in track({name: name for name in (BASELINE, *METHODS)}):
         target, own = METHODS.get(name, (None, EVERY_STEP))
         results = runs.each(*decoder(rounds), *own)
-        sent, bits = results[0]["bytes"], fmean(one["bits"] for one in results)
+        sent = results[0]["bytes"]
+        bits = fmean(one["bits"] for one in results)
         if name == BASELINE:
             reached[name] = STEPS * dense_bytes(results[0]["parameters"], PARTIES), bits
             continue
         reached[name] = sent, bits
         if opts["figure"]:
             draw(reached, Path(opts["figure"]))
-        title, fields = f"{name}, {rounds} rounds of {STEPS} steps", runs.facts(results)
+        title = f"{name}, {rounds} rounds of {STEPS} steps"
+        fields = runs.facts(results)
         dense, wanted = reached[BASELINE]
         yield [
             Record.of(f"{title}: bits per byte", bits, BASELINE, wanted, target, unit="", **fields),

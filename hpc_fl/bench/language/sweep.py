@@ -40,7 +40,9 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     Raises:
         ConfigError: If no baseline or no seed is selected, or a width does not fit the attention heads.
     """
-    names, rounds, widths = opts.names("trial", TRIALS), opts.number("rounds"), opts.numbers("width")
+    names = opts.names("trial", TRIALS)
+    rounds = opts.number("rounds")
+    widths = opts.numbers("width")
     if not (baselines := [name for name in names if name in BASELINES]):
         raise ConfigError(f"trial: got {opts['trial']!r}, which has no baseline; add step")
     if not widths or any(width % 4 for width in widths):

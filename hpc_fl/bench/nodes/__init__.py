@@ -65,7 +65,8 @@ def _link(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         one, two = (timings[f"{name} {levels}"] for levels in (1, 2))
         assert one.wire is not None
         assert two.wire is not None
-        target, fields = _BYTES_TARGETS.get(name), {"n": one.n, "ranks": _RANKS}
+        target = _BYTES_TARGETS.get(name)
+        fields = {"n": one.n, "ranks": _RANKS}
         yield [
             Record.of(f"{name}: a host's bytes", two.wire, _ONE_LEVEL, one.wire, target, unit="B", **fields),
             Record.of(f"{name}: time", two.seconds, _ONE_LEVEL, one.seconds, 1.0, **fields),
@@ -84,7 +85,8 @@ def _levels(opts: BenchmarkOptions) -> Iterator[list[Record]]:
             found = run_worker(train_each, runs, where=_RANKS, timeout=SECONDS_PER_RUN * len(runs))
             return fmean(Result(*fields).loss for fields in found)
 
-        dense, fields = loss(plain), {"unit": TASKS[task].unit, "ranks": _RANKS}
+        dense = loss(plain)
+        fields = {"unit": TASKS[task].unit, "ranks": _RANKS}
         for method in track({f"{task}, {method}": method for method in methods}):
             saving = None if method in CODECS else float(method)
             chosen = replace(plain, saving=saving, codec="" if saving else method)
@@ -99,7 +101,8 @@ def _levels(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 
 def _bounded(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Train on many ranks, which are threads, with the exact and the bounded sum of top-k."""
-    seeds, ranks = opts.numbers("seeds", 0), opts.number("ranks", 2)
+    seeds = opts.numbers("seeds", 0)
+    ranks = opts.number("ranks", 2)
     runs = [Run("cnn", [], _steps(opts, "cnn"), _lr_factor("cnn"), seed, None) for seed in seeds]
     losses = {
         name: fmean(simulate(one, ranks, name) for one in runs)

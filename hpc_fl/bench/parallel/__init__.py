@@ -110,7 +110,8 @@ def _against_unsplit(opts: BenchmarkOptions) -> list[Record]:
 def _memory(opts: BenchmarkOptions) -> list[Record]:
     """Compare a step's peak tensor memory with the plan. All stages share one device, for the profiler."""
     _, microbatches, depth, batch, _ = _numbers(opts)
-    module, (x, y) = nn.Sequential(*make_layers(depth)), make_batch(4 * batch)
+    module = nn.Sequential(*make_layers(depth))
+    (x, y) = make_batch(4 * batch)
     weights = sum(tensor.nbytes for tensor in module.parameters())
     results = []
     for stages, schedule, checkpointing in _MEMORY_CASES:
@@ -133,14 +134,16 @@ def _partitioning(_: BenchmarkOptions) -> list[Record]:
 
 def _torch(opts: BenchmarkOptions) -> list[Record]:
     """Time a step against ``torch.distributed.pipelining``, alternating between fresh processes."""
-    numbers, results = _numbers(opts), dict[str, list[float]]()
+    numbers = _numbers(opts)
+    results = dict[str, list[float]]()
     for _ in range(_TURNS):
         for schedule in _TARGETS:
             results.setdefault(schedule, []).append(run_worker(pipelines.ours, schedule, *numbers))
         results.setdefault("torch", []).append(
             run_worker(pipelines.torch_step_seconds, *numbers, where=numbers[0])
         )
-    theirs, fields = median(results.pop("torch")), {"threads": numbers[0]}
+    theirs = median(results.pop("torch"))
+    fields = {"threads": numbers[0]}
     baseline = "torch.distributed.pipelining"
     return [
         Record.of(f"{numbers[0]} stages, {name}", median(took), baseline, theirs, 0.9, **fields)
@@ -158,7 +161,9 @@ def _exchange(opts: BenchmarkOptions) -> list[Record]:
 
 def _accuracy(opts: BenchmarkOptions) -> list[Record]:
     """Compare the accuracy of two parties of two ranks each with that of two single-rank parties."""
-    results, seeds, examples = [], opts.numbers("seeds", 0), Path(__file__).parents[3] / "configs"
+    results = []
+    seeds = opts.numbers("seeds", 0)
+    examples = Path(__file__).parents[3] / "configs"
     for config in (DIGITS, examples / "transformer_2x2.yaml"):
         for name, settings in _EXCHANGES.items():
             # Small steps would measure how four ranks share two cores.

@@ -31,7 +31,8 @@ class _Embedding(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.tokens, self.positions = nn.Embedding(_WIDTH, _WIDTH), nn.Embedding(_TOKENS, _WIDTH)
+        self.tokens = nn.Embedding(_WIDTH, _WIDTH)
+        self.positions = nn.Embedding(_TOKENS, _WIDTH)
 
     def forward(self, x: Tensor) -> Tensor:
         found: Tensor = self.tokens(x) + self.positions.weight
@@ -69,7 +70,8 @@ def allocated(work: Callable[[], Any]) -> int:
 def ours(schedule: str, stages: int, microbatches: int, depth: int, batch: int, times: int) -> float:
     """Return the median seconds of a step of hpc_fl's pipeline, whose stages are threads of this process."""
     torch.manual_seed(0)
-    module, (x, y) = nn.Sequential(*make_layers(depth)), make_batch(batch)
+    module = nn.Sequential(*make_layers(depth))
+    (x, y) = make_batch(batch)
     model = split(module, x, stages=stages, microbatches=microbatches, schedule=schedule)
     return interleave(partial(timed, lambda: model.backward(x, y, loss_of)), times=times, warmup=2)[0]
 
@@ -86,7 +88,8 @@ def torch_step_seconds(stages: int, microbatches: int, depth: int, batch: int, t
         "127.0.0.1", _PORT, stages, is_master=rank == 0
     )
     distributed.init_process_group("gloo", store=store, rank=rank, world_size=stages)
-    layers, (x, y) = make_layers(depth), make_batch(batch)
+    layers = make_layers(depth)
+    (x, y) = make_batch(batch)
     ends = [0, *(1 + round(depth * stage / stages) for stage in range(1, stages)), len(layers)]
     part = nn.Sequential(*layers[ends[rank] : ends[rank + 1]])
     schedule = Schedule1F1B(

@@ -34,7 +34,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
     Raises :class:`ConfigError`, before anything is measured, for an option that no selected case uses.
     """
-    benchmark, options = BENCHMARKS["scaling"], dict(options)
+    benchmark = BENCHMARKS["scaling"]
+    options = dict(options)
     selection = {key: value for key, value in options.items() if key in benchmark.options}
     chosen = BenchmarkOptions("scaling", selection).names("case", CASES)
     declared = {name: benchmark.case_options[name] for name in chosen}

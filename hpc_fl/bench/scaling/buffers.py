@@ -33,7 +33,9 @@ _SIZE_RANKS: Final = 6
 
 def memory(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Yield the peak memory of a large 1-bit exchange, then each scheme's bytes per element and rank."""
-    n, each, schemes = opts.number("n"), opts.number("table"), opts.names("schemes", SCHEMES) or SCHEMES
+    n = opts.number("n")
+    each = opts.number("table")
+    schemes = opts.names("schemes", SCHEMES) or SCHEMES
     fits = min(n, available() // _BYTES_PER_ELEMENT)
     if fits < n:
         say(
@@ -41,12 +43,14 @@ def memory(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         )
     for _ in track({f"{fits:,} elements, {_WHOLE}": fits}):
         results = run_worker(measure, _WHOLE, fits, 3, where=2)
-        title, allowed = f"{fits:,} elements, {_WHOLE}: memory of both ranks", _MEMORY_TARGET * fits / n
+        title = f"{fits:,} elements, {_WHOLE}: memory of both ranks"
+        allowed = _MEMORY_TARGET * fits / n
         yield [Record.at_most(title, results["together"] / _GIB, allowed, "GiB", n=fits, ranks=2)]
     for name in track({f"{each:,} elements, {name}": name for name in schemes}):
         results = run_worker(measure, name, each, 2, where=2)
         per_element = (results["peak"] - results["before"]) / each
-        title, fields = f"{name}: memory of a rank for a parameter", {"n": each, "ranks": 2}
+        title = f"{name}: memory of a rank for a parameter"
+        fields = {"n": each, "ranks": 2}
         yield [Record.of(title, per_element, "the buffer", 4.0, None, unit="B", **fields)]
 
 
@@ -55,7 +59,8 @@ def size(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     n = opts.number("n")
     for _ in track({f"{n:,} elements, {_SIZE_RANKS} ranks": n}):
         results = run_worker(measure, _FEDERATED, n, opts.number("times"), where=_SIZE_RANKS)
-        title, fields = f"{n:,} elements, dense, federated", {"n": n, "ranks": _SIZE_RANKS}
+        title = f"{n:,} elements, dense, federated"
+        fields = {"n": n, "ranks": _SIZE_RANKS}
         buffers = (results["peak"] - results["before"]) / (4 * n)
         yield [
             Record.at_most(f"{title}: an exchange", results["seconds"], _SECONDS_TARGET, "s", **fields),
@@ -88,7 +93,8 @@ def measure(name: str, n: int, times: int) -> dict[str, Any]:
         the maximum over the ranks; and the joint peak of all ranks, ``together``.
     """
     with worker() as (transport, _):
-        taken, opened = [], _federated if name == _FEDERATED else SCHEMES[name].open
+        taken = []
+        opened = _federated if name == _FEDERATED else SCHEMES[name].open
         before = resident()["VmRSS"]
         with opened(transport, Ledger(), n) as call:
             buffer = torch.empty(n).normal_(generator=torch.Generator().manual_seed(transport.rank))

@@ -22,7 +22,8 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     if reason := netns.unavailable_reason(opts["rate"]):
         raise ConfigError(f"case=growth: no virtual cluster: {reason}; leave the case out")
     schemes = opts.names("schemes", {name: case for name, case in SCHEMES.items() if case.formula})
-    n, times = opts.number("n", 8), opts.number("times")
+    n = opts.number("n", 8)
+    times = opts.number("times")
     several = [
         Series(_elements_for_equal_bytes(name, n), [name], times=times, warmup=_WARMUP, statistic="least")
         for name in schemes

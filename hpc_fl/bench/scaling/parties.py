@@ -24,12 +24,16 @@ _GIGABYTES: Final = 1.0
 
 def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Compare a run with many parties with a run that has only as many parties as the cohort."""
-    parties, cohort, rounds = opts.number("parties"), opts.number("cohort"), opts.number("rounds")
+    parties = opts.number("parties")
+    cohort = opts.number("cohort")
+    rounds = opts.number("rounds")
     results: dict[int, dict[str, Any]] = {}
     for count in track({f"{count:,} parties": count for count in (cohort, parties)}):
         results[count] = run_worker(measure, count, cohort, rounds, where=_RANKS)
-    many, few = results[parties], results[cohort]
-    title, fields = f"{parties:,} parties, cohort of {cohort:,}", {"n": many["n"], "ranks": _RANKS}
+    many = results[parties]
+    few = results[cohort]
+    title = f"{parties:,} parties, cohort of {cohort:,}"
+    fields = {"n": many["n"], "ranks": _RANKS}
     unseen = (many["memory"] - few["memory"]) / 1e9
     yield [
         Record.at_most(f"{title}: sampling and bookkeeping of a round", many["own"], _SECONDS, "s", **fields),
@@ -60,9 +64,11 @@ def measure(parties: int, cohort: int, rounds: int) -> dict[str, Any]:
     began = time.perf_counter()
     with worker() as (transport, folder):
         session = Session(make_config(config_for(parties, cohort)), transport, run_dir=folder / "run")
-        federation, spans = session.federation, session.context.spans
+        federation = session.federation
+        spans = session.context.spans
         federation.begin()
-        start, taken = time.perf_counter() - began, []
+        start = time.perf_counter() - began
+        taken = []
         for _ in range(rounds):
             transport.barrier()
             before = time.perf_counter()

@@ -20,10 +20,17 @@ def simulated_peers(ranks: int, per_node: int, across: Transport | None = None) 
 
 
 class _Peers:
-    name, concurrent, rank, local_rank, node = "simulated peers", True, 0, 0, 0
+    name = "simulated peers"
+    concurrent = True
+    rank = 0
+    local_rank = 0
+    node = 0
 
     def __init__(self, size: int, local_size: int, across: Transport | None = None) -> None:
-        self.size, self.local_size, self._across, self._splits = size, local_size, across, 0
+        self.size = size
+        self.local_size = local_size
+        self._across = across
+        self._splits = 0
         self._sent: defaultdict[tuple[int, int], deque[NDArray[np.uint8]]] = defaultdict(deque)
 
     def dup(self) -> Self:
@@ -37,7 +44,8 @@ class _Peers:
         return self._across.dup() if self._across else type(self)(self.size // self.local_size, 1)
 
     def allgather(self, send: Buffer, recv: Buffer) -> None:
-        mine, rows = host_array(send).reshape(-1), host_array(recv).reshape(self.size, -1)
+        mine = host_array(send).reshape(-1)
+        rows = host_array(recv).reshape(self.size, -1)
         names_node = mine.dtype == np.int64 and mine.tolist() == [0] and self.size > self.local_size > 1
         rows[:] = np.arange(self.size)[:, None] // self.local_size if names_node else mine
 
@@ -72,7 +80,8 @@ class _Reply:
     def wait(self, timeout: float | None = None) -> None:
         if self.target is not None:
             message = self.messages.popleft()
-            self.target[: message.size], self.target = message, None
+            self.target[: message.size] = message
+            self.target = None
 
 
 def _bytes_of(buf: Buffer) -> NDArray[np.uint8]:

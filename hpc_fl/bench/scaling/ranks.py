@@ -29,8 +29,11 @@ from hpc_fl.comm.open_files import reserve_open_files
 from hpc_fl.comm.torch.transport import connect
 from hpc_fl.core.telemetry.track import track
 
-LINK, MESSAGES, CALLS = "bytes on a node's link", "messages and collective calls", "Python calls"
-THREADS, FILES = "threads", "open files"
+LINK = "bytes on a node's link"
+MESSAGES = "messages and collective calls"
+CALLS = "Python calls"
+THREADS = "threads"
+FILES = "open files"
 TORCH: Final = "torch transport"
 _MOST_REAL_RANKS: Final = 32
 _ELEMENTS: Final = 1 << 16
@@ -39,7 +42,8 @@ _SECONDS: Final = 300
 
 def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Yield each scheme's counts, and then the resources of the real transport."""
-    counts, n = rank_counts(opts), buffer_size(opts)
+    counts = rank_counts(opts)
+    n = buffer_size(opts)
     for name in track({name: name for name in opts.names("schemes", SCHEMES)}):
         found = {ranks: _counts(name, ranks, n) for ranks in counts}
         yield _records(name, found, n)
@@ -55,12 +59,17 @@ def _counts(name: str, ranks: int, n: int) -> dict[str, float]:
 
 def _records(name: str, found: dict[int, dict[str, float]], n: int) -> list[Record]:
     """Compare bytes with a dense ring's, and other counts with those of the fewest ranks."""
-    least, records = min(found), []
+    least = min(found)
+    records = []
     for quantity, first in found[least].items():
         for ranks, counted in found.items():
-            baseline, value, unit = f"{least} ranks", first, ""
+            baseline = f"{least} ranks"
+            value = first
+            unit = ""
             if quantity == LINK:
-                baseline, value, unit = "a dense ring", dense_bytes(n, ranks), "B"
+                baseline = "a dense ring"
+                value = dense_bytes(n, ranks)
+                unit = "B"
             title = f"{name}: {quantity}; {ON_THREADS if name == TORCH else method_of(name, ranks, n)}"
             records.append(
                 Record.of(title, counted[quantity], baseline, value, None, n=n, ranks=ranks, unit=unit)

@@ -24,7 +24,8 @@ _LAUNCHERS: Final = {"mpirun": run_worker, "torchrun": run_worker_by_torchrun}
 
 def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Yield the number of different final models and the final loss, for each launcher and scheme."""
-    ranks, rounds = opts.number("processes", 2), opts.number("rounds", 2)
+    ranks = opts.number("processes", 2)
+    rounds = opts.number("rounds", 2)
     for launcher in track({name: name for name in opts.names("launchers", _LAUNCHERS)}):
         for name, (models, first, last) in _LAUNCHERS[launcher](train_each, rounds, where=ranks).items():
             title = f"{launcher}, {name}"

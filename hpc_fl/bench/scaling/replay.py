@@ -59,7 +59,8 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Yield the predicted and the simulated seconds of each scheme and job size."""
     if not (shutil.which("smpicc") and shutil.which("smpirun")):
         raise ConfigError("case=replay needs SimGrid: apt-get install libsimgrid-dev, or leave the case out")
-    counts, n = rank_counts(opts), buffer_size(opts)
+    counts = rank_counts(opts)
+    n = buffer_size(opts)
     if min(counts) <= PER_NODE:
         raise ConfigError(f"ranks: got {min(counts)}, expected at least two nodes of {PER_NODE} ranks")
     machine = ASSUMED.with_link(opts.number("gbit"), opts.number("latency_us", 0))
@@ -98,7 +99,8 @@ def simulate(program: Path, trace: Trace, link: Link) -> float:
 
 def _predict(machine: Machine, name: str, ranks: int, n: int) -> float:
     codec, levels = SCHEMES[name]
-    everybody, sizes = FixedCohort([range(ranks)]), np.ones(ranks, np.int64)
+    everybody = FixedCohort([range(ranks)])
+    sizes = np.ones(ranks, np.int64)
     gossip = Gossip(Schedule(ring(ranks)), sizes, everybody) if name == GOSSIP else None
     job = Workload(n, ranks, codec=codec, gossip=gossip, levels=levels)
     return next(rounds(machine, job, ranks, ranks // PER_NODE)).exchange

@@ -59,7 +59,8 @@ def rank_counts(opts: BenchmarkOptions) -> list[int]:
 
 def buffer_size(opts: BenchmarkOptions) -> int:
     """Return the option ``n``, rounded up until all ranks' parts are equal, as rank 0 stands for them all."""
-    given, unit = opts.number("n", 8), _ALIGNMENT * max(rank_counts(opts))
+    given = opts.number("n", 8)
+    unit = _ALIGNMENT * max(rank_counts(opts))
     if (n := -(-given // unit) * unit) != given:
         say(f"n: {given:,} is rounded up to {n:,}, which gives all ranks equal parts")
     return n
@@ -67,7 +68,8 @@ def buffer_size(opts: BenchmarkOptions) -> int:
 
 def method_of(name: str, ranks: int, n: int) -> str:
     """Return how a scheme is run. Top-k's exact sum needs peers with selections of their own."""
-    codec, width = SCHEMES[name].codec, n // PER_NODE
+    codec = SCHEMES[name].codec
+    width = n // PER_NODE
     if not isinstance(codec, TopK):
         return _SIMULATED
     if ranks <= PER_NODE:

@@ -47,9 +47,12 @@ class Trace:
 
     def record(self, work: Callable[[], object]) -> None:
         """Replace the calls so far, all of which must be complete, by those of ``work``."""
-        self.events, self.requests, self._profile = [], 0, cProfile.Profile()
+        self.events = []
+        self.requests = 0
+        self._profile = cProfile.Profile()
         self._profile.runcall(work)
-        self.python_calls, self._profile = vars(pstats.Stats(self._profile))["total_calls"], None
+        self.python_calls = vars(pstats.Stats(self._profile))["total_calls"]
+        self._profile = None
 
     def add(self, event: Event, call: Callable[..., T], *arguments: object) -> T:
         """Note an event, and make its call without counting the Python calls inside."""
@@ -77,7 +80,8 @@ class Trace:
         Otherwise they all send in one direction, as in a ring, and rank 0 receives from rank -d for each
         message that it sends to rank d.
         """
-        size, events = self.size_of(group)[0], [event for event in self.events if event.group == group]
+        size = self.size_of(group)[0]
+        events = [event for event in self.events if event.group == group]
         opposite = sorted(-event.peer % size for event in events if event.call == "isend")
         return opposite != sorted(event.peer for event in events if event.call == "irecv")
 
@@ -105,7 +109,10 @@ class _Recording:
     persistent = Transport.persistent  # in terms of isend and irecv
 
     def __init__(self, transport: Transport, trace: Trace, group: Group) -> None:
-        self._transport, self._trace, self._group, self.close = transport, trace, group, transport.close
+        self._transport = transport
+        self._trace = trace
+        self._group = group
+        self.close = transport.close
         for name in ("name", "concurrent", "rank", "size", "local_rank", "local_size", "node"):
             setattr(self, name, getattr(transport, name))
 
@@ -141,7 +148,8 @@ class _Recording:
         self._trace.add(Event(call, self._group, nbytes), getattr(self._transport, call), *arguments)
 
     def _start(self, call: str, buf: Buffer, peer: int, tag: int, *more: object) -> Request:
-        trace, event = self._trace, Event(call, self._group, host_array(buf).nbytes, peer, tag)
+        trace = self._trace
+        event = Event(call, self._group, host_array(buf).nbytes, peer, tag)
         request = trace.add(event, getattr(self._transport, call), buf, peer, tag, *more)
         trace.requests += 1
         return _RecordedRequest(trace, Event("wait", self._group, peer=trace.requests - 1), request)
@@ -157,7 +165,8 @@ class _RecordedRequest:
     sleeps_while_waiting = True
 
     def wait(self, timeout: float | None = None) -> None:
-        request, self.request = self.request, None
+        request = self.request
+        self.request = None
         if request is not None:
             self.trace.add(self.event, request.wait, timeout)
 

@@ -38,7 +38,8 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 
     All run in one job, with one thread per rank.
     """
-    codecs, samples = opts.names("codecs", CODECS), opts.number("samples")
+    codecs = opts.names("codecs", CODECS)
+    samples = opts.number("samples")
     for _ in track({f"weak scaling, {len(codecs)} codecs": codecs}):
         results = run_worker(measure, samples, opts.number("turns"), codecs, where=2)
         fields = {"n": results["n"], "ranks": 2}

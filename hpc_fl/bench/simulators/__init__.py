@@ -29,11 +29,9 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     from hpc_fl.bench.simulators.standard import race, scale
 
     opts = BenchmarkOptions("simulators", options, None, **{name: f"{sys.prefix}/{name}" for name in PEERS})
-    names, turns, ranks = (
-        opts.names("jobs", {"mnist": None, **JOBS}),
-        opts.number("turns"),
-        opts.numbers("ranks"),
-    )
+    names = opts.names("jobs", {"mnist": None, **JOBS})
+    turns = opts.number("turns")
+    ranks = opts.numbers("ranks")
     rounds = {
         name: opts.number("rounds", 2) if opts["rounds"] else JOBS[name].rounds
         for name in JOBS
@@ -62,7 +60,8 @@ def _time_recipe(lab: NetLab, pythons: Mapping[str, str], opts: BenchmarkOptions
     """Return the time, the memory and the accuracy of the MNIST recipe in every setting."""
     from hpc_fl.bench.simulators.recipe import MNIST
 
-    cores, data = available_cores(), str(Path(opts["data"]).absolute())
+    cores = available_cores()
+    data = str(Path(opts["data"]).absolute())
     rounds = opts.number("rounds", 5) if opts["rounds"] else MNIST.rounds
     layouts = {"one": (1, 1), "threads": (1, cores), "workers": (cores, 1)}
     found: dict[Setting, list[Mapping[str, float]]] = {

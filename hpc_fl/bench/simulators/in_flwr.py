@@ -23,8 +23,10 @@ def _loaded(run: Run, arrays: Any) -> nn.Module:
 def _fit(message: Any, _context: Any) -> Any:
     task = message.content["config"]
     run = Run(task["data"], name=task["name"])
-    model, (x, y) = _loaded(run, message.content["arrays"]), run.party(task["party"])
-    optimizer, batch = torch.optim.SGD(model.parameters(), run.job.rate), run.job.batch
+    model = _loaded(run, message.content["arrays"])
+    (x, y) = run.party(task["party"])
+    optimizer = torch.optim.SGD(model.parameters(), run.job.rate)
+    batch = run.job.batch
     for images, labels in zip(torch.split(x, batch), torch.split(y, batch), strict=True):
         optimizer.zero_grad()
         torch.autograd.backward(nn.functional.cross_entropy(model(images), labels))
@@ -67,7 +69,8 @@ def main(*runs: Run) -> None:
         for run in runs:
             _serve(run, grid)
 
-    server, client = ServerApp(), ClientApp()
+    server = ServerApp()
+    client = ClientApp()
     server.main()(serve)
     client.train()(_fit)
     ray = {"num_cpus": int(os.environ["WORKERS"]), "include_dashboard": False}

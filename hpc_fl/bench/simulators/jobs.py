@@ -19,7 +19,8 @@ from hpc_fl.data.source import Array, Int64Array
 
 SLEEP: Final = 0.01
 """The seconds that a step of :class:`SleepingLinear` sleeps."""
-_CLASSES, _TEST_SAMPLES = 10, 64
+_CLASSES = 10
+_TEST_SAMPLES = 64
 
 
 @dataclass(frozen=True)
@@ -87,7 +88,8 @@ class SleepingLinear(nn.Linear):
 class _Lstm(nn.Module):
     def __init__(self, features: int) -> None:
         super().__init__()
-        self.lstm, self.head = nn.LSTM(features, 256, 2, batch_first=True), nn.Linear(256, _CLASSES)
+        self.lstm = nn.LSTM(features, 256, 2, batch_first=True)
+        self.head = nn.Linear(256, _CLASSES)
 
     def forward(self, x: Tensor) -> Any:
         return self.head(self.lstm(x)[0][:, -1])
@@ -118,13 +120,15 @@ def model(name: str) -> nn.Module:
 @lru_cache(1)
 def arrays(name: str) -> tuple[Array, Array]:
     """Return a job's inputs and labels, ordered by party."""
-    rng, count = np.random.default_rng(1), int(JOBS[name].sizes.sum())
+    rng = np.random.default_rng(1)
+    count = int(JOBS[name].sizes.sum())
     return rng.random((count, *JOBS[name].shape), np.float32), rng.integers(_CLASSES, size=count)
 
 
 def dataset(name: str) -> Dataset:
     """Return a job's data for hpc_fl."""
-    (x, y), job = arrays(name), JOBS[name]
+    (x, y) = arrays(name)
+    job = JOBS[name]
     owners = np.repeat(np.arange(job.parties), job.sizes)
     return from_arrays(name, x, y, x[:_TEST_SAMPLES], y[:_TEST_SAMPLES], groups=owners)
 

@@ -28,7 +28,8 @@ def launch(python: str, setting: Setting, runs: Sequence[Mapping[str, Any]]) -> 
 
     Call this in a network namespace, and in a PID namespace, whose other processes all count as the runs'.
     """
-    (name, workers, threads), peak = setting, 0
+    (name, workers, threads) = setting
+    peak = 0
     with tempfile.TemporaryDirectory() as folder:
         command = [python, "-m", f"{__package__}.in_{name}", json.dumps(runs), folder]
         if workers > 1 and name == "hpc_fl":

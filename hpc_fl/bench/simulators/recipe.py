@@ -17,7 +17,10 @@ from hpc_fl.data import mnist
 from hpc_fl.models import mlp
 from hpc_fl.training.cohort import RandomCohort
 
-PARTIES, COHORT, BATCH, RATE = 100, 10, 10, 0.1
+PARTIES = 100
+COHORT = 10
+BATCH = 10
+RATE = 0.1
 HIDDEN: Final = 200, 200
 MNIST: Final = jobs.Job((1, 28, 28), PARTIES, 600, 0.0, COHORT, BATCH, rounds=20, rate=RATE)
 _WARMUP: Final = 3
@@ -97,7 +100,8 @@ class Run:
         """Return a party's inputs and labels."""
         if self.is_mnist:
             return shuffled(self.data, party)
-        first, count = self.job.sizes[:party].sum(), self.job.sizes[party]
+        first = self.job.sizes[:party].sum()
+        count = self.job.sizes[party]
         return tuple(torch.from_numpy(array[first : first + count]) for array in jobs.arrays(self.name))
 
     def cohorts(self) -> list[tuple[int, ...]]:

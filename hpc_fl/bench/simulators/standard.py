@@ -21,8 +21,12 @@ from hpc_fl.cluster.prediction.probe import measure_links, measure_step
 from hpc_fl.config import make_config
 from hpc_fl.core.telemetry.track import say
 
-_CPU_TARGET, _DEVICE_TARGET, _BALANCE_TARGET = 0.85, 0.9, 1.05
-_EFFICIENCY_RANKS, _EFFICIENCY_TARGET, _ERROR_TARGET = 16, 0.85, 0.15
+_CPU_TARGET = 0.85
+_DEVICE_TARGET = 0.9
+_BALANCE_TARGET = 1.05
+_EFFICIENCY_RANKS = 16
+_EFFICIENCY_TARGET = 0.85
+_ERROR_TARGET = 0.15
 _SLEEPS: Final = f"device (steps are sleeps of {1e3 * SLEEP:g} ms)"
 
 
@@ -39,7 +43,8 @@ def race(
         ]
         results = run_on_host(launch, python, (framework, workers, 1), runs, lab=lab, host=1)
         for arguments, by_rank in zip(runs, results, strict=True):
-            run, mean = Run(**arguments), by_rank[0]["training"]
+            run = Run(**arguments)
+            mean = by_rank[0]["training"]
             label = f"pfl, scheduled by {run.weights}" if run.weights else framework
             seconds[run.name].setdefault(label, []).append(mean)
             say(f"turn {turn + 1}, {_case(run.name)}, {label}: {format_value(mean, 's')}")
@@ -65,7 +70,8 @@ def balance(run: Run, samples: Sequence[Sequence[int]]) -> Record:
     for of_round, cohort in zip(loads, run.cohorts()[1:], strict=True):
         for size in sorted(run.job.sizes[list(cohort)], reverse=True):
             of_round[of_round.argmin()] += size
-    busiest, baseline = float(np.max(samples, axis=0).mean()), float(loads.max(axis=1).mean())
+    busiest = float(np.max(samples, axis=0).mean())
+    baseline = float(loads.max(axis=1).mean())
     fields = {"unit": "samples", "ranks": len(samples)}
     return Record.of(
         f"{_SLEEPS}, busiest rank", busiest, "largest first", baseline, _BALANCE_TARGET, **fields
@@ -75,7 +81,8 @@ def balance(run: Run, samples: Sequence[Sequence[int]]) -> Record:
 def scale(lab: NetLab, counts: Sequence[int], rounds: int) -> Iterator[list[Record]]:
     """Time the job ``scaling`` on each number of ranks, and predict it from an earlier probe on two."""
     machine = Machine.model_validate(run_worker(probe, where=2))
-    workload, seconds = workload_of(make_config(settings("scaling", rounds))), {}
+    workload = workload_of(make_config(settings("scaling", rounds)))
+    seconds = {}
     for ranks in sorted(counts):
         predicted = next(forecast.rounds(machine, workload, ranks, 1)).seconds
         runs = [{"name": "scaling", "rounds": rounds}]
@@ -86,7 +93,8 @@ def scale(lab: NetLab, counts: Sequence[int], rounds: int) -> Iterator[list[Reco
 
 def scaling_point(seconds: Mapping[int, float], ranks: int, predicted: float) -> Iterator[Record]:
     """Yield the efficiency and the prediction on ``ranks``, given the measured rounds by number of ranks."""
-    case, fewest = f"{_SLEEPS}, cohort of {JOBS['scaling'].cohort}", min(seconds)
+    case = f"{_SLEEPS}, cohort of {JOBS['scaling'].cohort}"
+    fewest = min(seconds)
     efficiency = fewest * seconds[fewest] / (ranks * seconds[ranks])
     margin = 100 * (1 - _EFFICIENCY_TARGET) if (fewest, ranks) == (1, _EFFICIENCY_RANKS) else None
     yield Record.of(case, seconds[ranks], "predicted", predicted, None, ranks=ranks)

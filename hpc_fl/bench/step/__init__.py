@@ -20,7 +20,8 @@ from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
 
-_ALONE, _AFTERWARDS = "no exchange", "dense afterwards"
+_ALONE = "no exchange"
+_AFTERWARDS = "dense afterwards"
 _ENCODED: Final = ("onebit", "topk 1%")
 _FIRST_LOSS: Final = log(2048)
 """The MLP's initial loss, with 2,048 classes. Losses within 1% of this value count as equal."""

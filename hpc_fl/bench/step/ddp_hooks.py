@@ -12,7 +12,9 @@ from hpc_fl.compression import Codec, OneBit, TopK
 from hpc_fl.ddp import compress
 
 Wrapper: TypeAlias = Callable[[nn.Module], nn.Module]
-DDP, POWERSGD, DENSE = "DDP", "DDP with PowerSGD 4", "ddp.compress dense"
+DDP = "DDP"
+POWERSGD = "DDP with PowerSGD 4"
+DENSE = "ddp.compress dense"
 _wrap: Final = partial(DistributedDataParallel, gradient_as_bucket_view=True)
 """DDP at its fastest setting, which saves every subject one copy of the gradients."""
 

@@ -25,8 +25,14 @@ _Trainer: TypeAlias = tuple[nn.Module, Optimizer, Callable[[], object]]
 """The module to call, the optimiser to step, and a function to call after each step."""
 _Connect: TypeAlias = Callable[[nn.Module, Optimizer], _Trainer]
 _PERIOD: Final = 4
-_WORDS, _WIDTH, _CLASSES, _ROWS, _TOKENS = 30522, 384, 45, 16, 12
-_ALONE, _DDP, _DEFAULT = "no exchange", "DDP", "ddp.compress, default"
+_WORDS = 30522
+_WIDTH = 384
+_CLASSES = 45
+_ROWS = 16
+_TOKENS = 12
+_ALONE = "no exchange"
+_DDP = "DDP"
+_DEFAULT = "ddp.compress, default"
 
 
 class _Encoder(nn.Module):
@@ -109,9 +115,11 @@ def memory_records(per_node: int, nodes: int = 1, subjects: str = "all") -> list
     ranks = per_node * nodes
     # With a fixed threshold, glibc returns freed tensors to the system, so that the peak is repeatable.
     measure = partial(run_worker, peak_memory, where=ranks, variables={"MALLOC_MMAP_THRESHOLD_": "65536"})
-    plain, records = measure(_DDP, nodes), []
+    plain = measure(_DDP, nodes)
+    records = []
     for name in (one for one in SELECTIONS[subjects] if one.startswith("ddp.compress")):
-        peak, target = measure(name, nodes), _MEMORY_TARGETS.get(name)
+        peak = measure(name, nodes)
+        target = _MEMORY_TARGETS.get(name)
         case = f"encoder, memory above DDP's, {name}"
         records.append(Record.of(case, peak - plain, "the model", 1.0, target, ranks=ranks, unit="models"))
     return records
@@ -120,7 +128,8 @@ def memory_records(per_node: int, nodes: int = 1, subjects: str = "all") -> list
 def _period_of(name: str, transport: Transport) -> Callable[[], float]:
     """Return a function that trains a new model for one period, and returns the seconds per step."""
     torch.manual_seed(0)
-    model, generator = _Encoder(), torch.Generator().manual_seed(transport.rank)
+    model = _Encoder()
+    generator = torch.Generator().manual_seed(transport.rank)
     module, optimizer, after_step = _SUBJECTS[name](model, Adam(model.parameters(), 1e-4, fused=True))
 
     def period() -> float:

@@ -200,7 +200,8 @@ def latency(transport: Transport, names: list[str]) -> dict[str, StepTiming]:
     for name in names:
         with _running(name):
             module: Any = import_module("horovod.torch" if name == HOROVOD else "hpc_fl.horovod")
-            x, calls = torch.ones(_SMALL), []
+            x = torch.ones(_SMALL)
+            calls = []
             for _ in range(_CALLS):
                 start = time.perf_counter()
                 module.allreduce(x, name="small")

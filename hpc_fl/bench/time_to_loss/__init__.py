@@ -36,16 +36,19 @@ _PREDICTION_ERROR: Final = 1.15
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the selected stages, measuring only what the results folder lacks."""
     opts = BenchmarkOptions("time_to_loss", options)
-    stages, rates = opts.names("stage", _STAGES), [rate for rate in opts["rates"].split(",") if rate]
+    stages = opts.names("stage", _STAGES)
+    rates = [rate for rate in opts["rates"].split(",") if rate]
     if len(opts.names("task", WORKLOADS)) != 1:
         raise ConfigError(f"task: got {opts['task']!r}, expected one of {', '.join(WORKLOADS)}")
-    [workload], seeds = opts.names("task", WORKLOADS), opts.numbers("seeds", 0)
+    [workload] = opts.names("task", WORKLOADS)
+    seeds = opts.numbers("seeds", 0)
     given: dict[str, Any] = {key: opts.number(key, least) for key, least in _LEAST.items() if opts[key]}
     if opts["case"] not in _CASES:
         raise ConfigError(f"case: got {opts['case']!r}, expected one of {', '.join(_CASES)}")
     _check(stages, rates, seeds, opts["figure"])
     experiment = Experiment.open(workload, replace(WORKLOADS[workload].default, **given), seeds, opts)
-    experiment, outcomes = replace(experiment, searches=opts["case"] == "search"), {}
+    experiment = replace(experiment, searches=opts["case"] == "search")
+    outcomes = {}
     for name in track({f"curve {name}": name for name in experiment.curve_names}):
         outcomes[name] = _outcome(experiment, name, train="curves" in stages)
         for line in trial_lines(name, outcomes[name]):
@@ -103,7 +106,8 @@ def _measured(experiment: Experiment, rate: str, keys: Sequence[dict[str, Any]])
         if reason := netns.unavailable_reason(rate):
             raise ConfigError(f"stage: times needs a virtual cluster: {reason}. The curves are stored.")
         with NetLab(RANKS, rate) as lab:
-            limit, variables = TURNS * TIME_LIMIT, dict(SETTINGS["ring"])
+            limit = TURNS * TIME_LIMIT
+            variables = dict(SETTINGS["ring"])
             run_worker(measure, asdict(experiment), keys, where=lab, timeout=limit, variables=variables)
     return [experiment.times.get(key) for key in keys]
 
@@ -120,15 +124,14 @@ def _confirm(experiment: Experiment, link: Link) -> list[Record]:
     """Train hpc_fl's fastest method to the target on the link, and compare that run with its prediction."""
     if (fastest := link.fastest()) is None:
         return []
-    method, outcome = fastest[0], link.outcome(fastest[0])
+    method = fastest[0]
+    outcome = link.outcome(fastest[0])
     point = crossing(outcome.curves[0], outcome.target)
     assert point is not None
     key = experiment.key(link.rate, method, outcome.setting, seed=experiment.seeds[0], steps=point.step)
     [(seconds, loss)] = _measured(experiment, link.rate, [key])
-    case, predicted = (
-        f"{link.rate}, {method}, {point.step} steps end to end",
-        link.timings[method].until(point.step),
-    )
+    case = f"{link.rate}, {method}, {point.step} steps end to end"
+    predicted = link.timings[method].until(point.step)
     return [
         Record.of(f"{case}: time", seconds, "predicted", predicted, _PREDICTION_ERROR, ranks=RANKS),
         Record.of(f"{case}: loss", loss, "shared memory", point.loss, 1.01, ranks=RANKS, unit="nats"),

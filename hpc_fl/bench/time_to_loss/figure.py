@@ -43,7 +43,8 @@ def _panel(axis: Axes, link: Link) -> None:
     colours = dict(zip(METHODS, _COLOURS, strict=True))
     for name in sorted(link.timings, key=lambda name: link.seconds(name) or math.inf):
         steps, losses = zip(*_mean_curve(link.outcome(name).curves), strict=True)
-        seconds, ours = link.seconds(name), METHODS[name].ours
+        seconds = link.seconds(name)
+        ours = METHODS[name].ours
         line = ":" if name == FREE else "-" if ours else "--"
         style: dict[str, Any] = {"color": colours[name], "linewidth": 2.2 if ours else 1.4}
         style["zorder"] = 2 if ours else 3  # The dense curves nearly coincide, so dashes are in front.

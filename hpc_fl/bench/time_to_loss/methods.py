@@ -160,14 +160,16 @@ def _dense(model: nn.Module, optimizer: Optimizer, _: Knobs) -> AbstractContextM
 
 
 def _compensated(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> AbstractContextManager[Trainer]:
-    codec, n = method.Method.within(knobs["ratio"]).codec, _size(model)
+    codec = method.Method.within(knobs["ratio"]).codec
+    n = _size(model)
     seconds = n * (_CHUNKS_SECONDS if isinstance(codec, Chunks) else _SIGNS_SECONDS)
     return _per_step(model, optimizer, hvd.Compression.compensated(**knobs), codec.nbytes(n), seconds)
 
 
 @contextmanager
 def _diloco(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Iterator[Trainer]:
-    codec, period = Chunks(keep=knobs["keep"]), knobs["period"]
+    codec = Chunks(keep=knobs["keep"])
+    period = knobs["period"]
 
     @contextmanager
     def global_model() -> Iterator[None]:
@@ -179,7 +181,8 @@ def _diloco(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Iterator[Tr
         for one, data in zip(parameters, own, strict=True):
             one.data = data
 
-    sent, seconds = codec.nbytes(_size(model)) / period, _OUTER_STEP_SECONDS * _size(model) / period
+    sent = codec.nbytes(_size(model)) / period
+    seconds = _OUTER_STEP_SECONDS * _size(model) / period
     with _group() as group:
         outer = DiLoCo(model, group, every=period, lr=1, momentum=knobs["momentum"], codec=codec, local=True)
         yield Trainer(
@@ -210,7 +213,9 @@ _SLOW, _FAST = 1 / 80, 1 / 5
 """The timed share of a task's steps, for methods that wait for the link and for those that mostly compute."""
 HOROVOD_FP32: Final = "Horovod fp32"
 FREE: Final = "free communication"
-BF16, POWERSGD, OUR_DEFAULT = "DDP + bf16", "DDP + PowerSGD", "hpc_fl ddp.compress"
+BF16 = "DDP + bf16"
+POWERSGD = "DDP + PowerSGD"
+OUR_DEFAULT = "hpc_fl ddp.compress"
 METHODS: Final[Mapping[str, Method]] = {
     HOROVOD_FP32: Method(DENSE, partial(_horovod, "none"), 1, _SLOW),
     "Horovod fp16": Method(DENSE, partial(_horovod, "fp16"), 1, _SLOW),

@@ -213,7 +213,8 @@ def _climb(
     best = start, attempt(start, math.inf)
     others: list[Trial] = []
     for option, values in grids.items():
-        place, before = values.index({"lr": start.lr, **start.knobs}[option]), best
+        place = values.index({"lr": start.lr, **start.knobs}[option])
+        before = best
         for further in (values[place + 1 :], values[:place][::-1]):
             for value in further:
                 setting = best[0].with_value(option, value)

@@ -36,8 +36,11 @@ class Training:
     def __init__(
         self, transport: Transport, model: nn.Module, trainer: Trainer, step: Callable[[int], None]
     ) -> None:
-        self._transport, self._model, self._step = transport, model, step
-        self.trainer, self.steps = trainer, 0
+        self._transport = transport
+        self._model = model
+        self._step = step
+        self.trainer = trainer
+        self.steps = 0
         self.parameters = sum(one.numel() for one in model.parameters())
 
     def advance(self, until: int) -> float:
@@ -64,7 +67,9 @@ class Host:
     """One rank's model and data. Every rank must call each method."""
 
     def __init__(self, transport: Transport, experiment: Experiment) -> None:
-        self._transport, self._experiment, self._task = transport, experiment, experiment.task
+        self._transport = transport
+        self._experiment = experiment
+        self._task = experiment.task
         self._workload = WORKLOADS[experiment.workload](experiment.task, experiment.sources)
         own = slice(transport.rank, None, transport.size)
         self._evaluation = {split: self._workload.evaluation(split)[own] for split in get_args(Split)}
@@ -73,7 +78,8 @@ class Host:
     def _start(self, method: str, setting: Setting, seed: int, steps: int) -> Iterator[Training]:
         """Begin a run of at most ``steps`` steps from the initial weights."""
         gc.collect()  # Hooks tie the previous run's model and optimiser into cycles.
-        workload, transport = self._workload, self._transport
+        workload = self._workload
+        transport = self._transport
         model, optimizer = workload.build(seed, setting.lr)
         batches = workload.batches(transport.rank, transport.size, seed, steps)
         peaks = [group["lr"] for group in optimizer.param_groups]

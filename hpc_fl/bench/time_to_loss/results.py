@@ -92,8 +92,10 @@ class Link:
         self, case: str, seconds: float | None, method: str, peer: str, target: float | None
     ) -> Record:
         assert seconds is not None
-        case, timing = f"{self.rate}, {case}", self.timings[method]
-        n, sent = timing.parameters, timing.step_bytes
+        case = f"{self.rate}, {case}"
+        timing = self.timings[method]
+        n = timing.parameters
+        sent = timing.step_bytes
         if peer not in self.timings:
             return Record(
                 case, n, RANKS, 1, seconds, f"{peer} (not installed)", None, None, sent, target, None
@@ -125,7 +127,8 @@ def table(links: Sequence[Link]) -> str:
     """Format each method's setting, steps, bytes and time to the target as a Markdown table."""
     rows = [["method", "setting", "steps to target", "sent per step", *(f"time at {x.rate}" for x in links)]]
     for name in links[-1].methods:
-        outcome, timing = links[-1].outcome(name), links[-1].timings.get(name)
+        outcome = links[-1].outcome(name)
+        timing = links[-1].timings.get(name)
         if outcome.steps:
             steps = f"{fmean(outcome.steps):.0f} ({min(outcome.steps)} to {max(outcome.steps)})"
         else:
@@ -143,7 +146,8 @@ def table(links: Sequence[Link]) -> str:
 def _time(link: Link, method: str) -> str:
     if method not in link.timings:
         return "not installed"
-    seconds, baseline = link.seconds(method), link.seconds(link.baseline)
+    seconds = link.seconds(method)
+    baseline = link.seconds(link.baseline)
     if seconds is None:
         return f"not reached in {link.least_seconds(method):.1f} s"
     return f"{seconds:.1f} s" + ("" if baseline is None else f" ({baseline / seconds:.1f}x)")

@@ -41,7 +41,8 @@ class Workload(ABC):
     """The norm to which gradients are clipped."""
 
     def __init__(self, task: Task, sources: Sequence[str]) -> None:
-        self.task, self._sources = task, [Path(one) for one in sources]
+        self.task = task
+        self._sources = [Path(one) for one in sources]
 
     @classmethod
     @abstractmethod
@@ -148,7 +149,8 @@ class FromScratch(Workload):
         super().__init__(task, sources)
         raw = np.frombuffer(self._read(task, self._sources[0]), np.uint8)
         symbols, text = np.unique(raw, return_inverse=True)
-        self.symbols, self._border = len(symbols), int(0.9 * len(text))
+        self.symbols = len(symbols)
+        self._border = int(0.9 * len(text))
         self._windows = torch.from_numpy(text).unfold(0, task.tokens + 1, 1)
         self.training_rows = self._windows[: self._border - task.tokens]
 
@@ -191,7 +193,8 @@ class FromScratch(Workload):
         return cosine(done, self.task.steps)
 
     def batches(self, rank: int, ranks: int, seed: int, steps: int) -> Batches:
-        shape, draws = (steps, self.task.batch), np.random.default_rng((seed, rank))
+        shape = (steps, self.task.batch)
+        draws = np.random.default_rng((seed, rank))
         starts = torch.from_numpy(draws.integers(len(self.training_rows), size=shape))
         return [(rows[:, :-1], rows[:, 1:]) for rows in self.training_rows[starts]]
 

@@ -35,7 +35,8 @@ class OriginalParameters:
 
     def restore(self, module: nn.Module) -> None:
         """Put the original parameters that are still referenced back into ``module``, with its values."""
-        current, restored = dict(module.named_parameters()), {}
+        current = dict(module.named_parameters())
+        restored = {}
         for name, reference in self._by_module.pop(module, {}).items():
             original = reference()
             if original is not None and not original.is_meta and current.get(name, original) is not original:

@@ -29,7 +29,8 @@ class RankLayout:
     """
 
     def __init__(self, segments: Sequence[Segment], owners: Sequence[int]) -> None:
-        self.segments, self.owners = _packed(segments), list(owners)
+        self.segments = _packed(segments)
+        self.owners = list(owners)
         self.n = self.segments[-1].stop if segments else 0
         self._owned = list(zip(self.segments, owners, strict=True))
         self.local = {

@@ -93,7 +93,8 @@ class RemoteTensors:
             owner, index, start, stop = request.tolist()
             if owner == _END_OF_TURN:
                 return
-            chunk, problem = None, ""
+            chunk = None
+            problem = ""
             if owner == party.rank:
                 try:
                     chunk = as_bytes(read_range(self._offered[index], start, stop))

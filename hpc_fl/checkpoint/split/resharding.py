@@ -118,7 +118,8 @@ def _padded(part: Tensor, first: int, length: int) -> Tensor:
 def _fold_server_residuals(by_rank: ByRank) -> None:
     """Add what each shard's owner has yet to send to its own residual, which preserves their sum."""
     for prefix in [name.removesuffix(".server") for name in by_rank if name.endswith(".server")]:
-        residuals, places = by_rank.get(f"{prefix}.residual"), by_rank.get(f"{prefix}.place")
+        residuals = by_rank.get(f"{prefix}.residual")
+        places = by_rank.get(f"{prefix}.place")
         if residuals is not None and places is not None:
             for rank, shard in by_rank.pop(f"{prefix}.server").items():
                 residuals[rank] = _added_at(residuals[rank], shard, int(materialize(places[rank])[0]))

@@ -47,7 +47,9 @@ class SplitState:
     """
 
     def __init__(self, model: FlatModel, party: Transport | None, fragmenter: Fragmenter | None) -> None:
-        self._model, self._party, self._fragmenter = model, party, fragmenter
+        self._model = model
+        self._party = party
+        self._fragmenter = fragmenter
         self._rank, self._ranks = (0, 1) if party is None else (party.rank, party.size)
         self._parameters = RankLayout.gather(model, model.segments, party)
         self._statistics = RankLayout.gather(model, model.buffer_segments, party)

@@ -36,7 +36,8 @@ def fits(state: State, segments: Sequence[Segment], fragmenter: Fragmenter | Non
             if index >= len(segments) or not _broadcasts(tensor, segments[index].shape):
                 return False
         elif match := _VECTOR.fullmatch(name):
-            fragment, place = fragments[int(match[2] or 0)], state.get(f"{match[1]}.place")
+            fragment = fragments[int(match[2] or 0)]
+            place = state.get(f"{match[1]}.place")
             start = int(materialize(place)[0]) if match[3] == "server" and place is not None else 0
             if fragment[0].start + start + tensor.numel() > fragment[-1].stop:
                 return False

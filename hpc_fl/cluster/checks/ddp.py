@@ -43,7 +43,9 @@ def _process_group(transport: TorchTransport, device: torch.device, name: str) -
     """Create torch's default group. An error leaves it to the next check, since destroying it may hang."""
     if dist.is_initialized():
         dist.destroy_process_group()
-    (store, address), rank, size = transport.rendezvous(), transport.rank, transport.size
+    (store, address) = transport.rendezvous()
+    rank = transport.rank
+    size = transport.size
     os.environ["GLOO_SOCKET_IFNAME"] = interface_of(address)
     backend = "nccl" if device.type == "cuda" else "gloo"
     dist.init_process_group(backend, store=PrefixStore(f"doctor/{name}", store), rank=rank, world_size=size)
@@ -143,7 +145,8 @@ def check_sync_batch_norm(transport: TorchTransport, device: torch.device) -> di
     )
     expected = _gradient(_network(nn.BatchNorm1d), *batches.flatten(1, 2))
     module = _network(nn.SyncBatchNorm if device.type == "cuda" else _CpuSyncBatchNorm).to(device)
-    found, steps = torch.zeros_like(expected), []
+    found = torch.zeros_like(expected)
+    steps = []
     with _process_group(transport, device, "norm"):
         model = _TimedDDP(module, bucket_cap_mb=_BUCKET_BYTES / 2**20)
         optimizer = torch.optim.AdamW(module.parameters(), lr=0.0)  # All steps have the same true gradient.

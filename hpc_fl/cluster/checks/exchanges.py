@@ -48,8 +48,10 @@ def check_reduction(codec: Codec, transport: Transport, device: torch.device) ->
 
 def check_gossip(transport: Transport, device: torch.device) -> None:
     """Check one mixing step on a ring."""
-    pattern, matrix = lossless_pattern(Identity()), Schedule(ring(transport.size)).matrix(0)
-    row, mixer = (pattern * (transport.rank + 1)).to(device), mixing(transport)
+    pattern = lossless_pattern(Identity())
+    matrix = Schedule(ring(transport.size)).matrix(0)
+    row = (pattern * (transport.rank + 1)).to(device)
+    mixer = mixing(transport)
     mixer.mix(row[None], matrix, 0)
     mixer.close()
     require_close(row, pattern * sum(weight * (j + 1) for j, weight in matrix.rows[transport.rank].items()))
@@ -59,11 +61,9 @@ def check_pipeline(transport: Transport, device: torch.device) -> None:
     """Check the gradients of a model in two stages, on pairs of ranks that are far apart."""
     torch.manual_seed(0)
     whole = nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 4))
-    module, x, y = (
-        deepcopy(whole).to(device),
-        torch.randn(16, 32, dtype=torch.float32),
-        torch.randn(16, 4, dtype=torch.float32),
-    )
+    module = deepcopy(whole).to(device)
+    x = torch.randn(16, 32, dtype=torch.float32)
+    y = torch.randn(16, 4, dtype=torch.float32)
     torch.autograd.backward(nn.functional.mse_loss(whole(x), y))
     with closing(transport.split(transport.rank % -(-transport.size // 2))) as pair:
         model = split(module, x.to(device), devices=[device] * (2 // pair.size), balance="layers", party=pair)

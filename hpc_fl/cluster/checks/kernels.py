@@ -29,12 +29,10 @@ def _zeros(n: int, dtype: str = "float32") -> Any:
 
 
 def _sparse_calls(g: Any, e: Any) -> Iterator[Call]:
-    indices, values, gaps, mask = (
-        _zeros(_K, "int32"),
-        _zeros(_K),
-        _zeros(5 * _K, "uint8"),
-        _zeros(_BYTES, "uint8"),
-    )
+    indices = _zeros(_K, "int32")
+    values = _zeros(_K)
+    gaps = _zeros(5 * _K, "uint8")
+    mask = _zeros(_BYTES, "uint8")
     yield "add_topk", g, e, _zeros(_N), indices, values, 0.0
     yield "add_threshold", g, e, _zeros(_N), 2.0, _zeros(_N, "int32"), _zeros(_N)
     yield "scatter_add", indices, values, 0.3, e.copy()
@@ -44,8 +42,10 @@ def _sparse_calls(g: Any, e: Any) -> Iterator[Call]:
     yield "decode_gaps", gaps[: Backend().encode_gaps(indices, gaps)], _N, _zeros(_K, "int32")
     yield "encode_mask", indices, mask
     yield "decode_mask", mask, _N, _zeros(_K, "int32")
-    form, count = (1024, 16, 2), selected_count(_N, 1024, 16)
-    chunks, steps = (_zeros(code_bytes(_N, *form), "uint8"), _zeros(-(-_N // 1024))), _zeros(count, "int32")
+    form = (1024, 16, 2)
+    count = selected_count(_N, 1024, 16)
+    chunks = (_zeros(code_bytes(_N, *form), "uint8"), _zeros(-(-_N // 1024)))
+    steps = _zeros(count, "int32")
     yield "add_chunks", g, e, _zeros(_N), *form, *chunks, steps
     yield (
         "decode_chunks",
@@ -59,9 +59,12 @@ def _sparse_calls(g: Any, e: Any) -> Iterator[Call]:
 
 
 def _bit_calls(g: Any, e: Any) -> Iterator[Call]:
-    bounds, bits, scales = np.array([0, 77, 77, _N]), _zeros(_BYTES, "uint8"), _zeros(3)
+    bounds = np.array([0, 77, 77, _N])
+    bits = _zeros(_BYTES, "uint8")
+    scales = _zeros(3)
     yield "add_sign", g, e, np.ones(3, "float32"), _zeros(_N), bounds, bits, scales
-    rows, outputs = np.stack([bits, bits[::-1], bits >> 1]), (_zeros(_BYTES, "uint8"), _zeros(3))
+    rows = np.stack([bits, bits[::-1], bits >> 1])
+    outputs = (_zeros(_BYTES, "uint8"), _zeros(3))
     yield "add_sign_sum", g, 0.3, rows, np.stack([scales] * 3), None, None, _zeros(_N), bounds, *outputs
     yield "sign_residual", g, bounds, scales, _zeros(_N)
     yield "add_signs", bits, bounds, scales, 0.3, e.copy()
@@ -81,13 +84,16 @@ def _bit_calls(g: Any, e: Any) -> Iterator[Call]:
 
 
 def _gossip_calls(g: Any, e: Any) -> Iterator[Call]:
-    bits, scales = _zeros(_BYTES, "uint8"), _zeros(-(-_N // 64))
+    bits = _zeros(_BYTES, "uint8")
+    scales = _zeros(-(-_N // 64))
     yield "encode_difference", g, e, g * e, bits, scales, scales.copy()
     payloads = np.stack([bits, bits[::-1]]), np.stack([scales, scales[::-1]])
-    terms, state = (np.array([1, 0], "int32"), np.array([0.3, 0.7], "float32")), (g * k + e for k in range(5))
+    terms = (np.array([1, 0], "int32"), np.array([0.3, 0.7], "float32"))
+    state = (g * k + e for k in range(5))
     yield "mix_lookahead", *payloads, *terms, 0.9, 0.25, 0.6, 0.5, *state
     yield "store_difference", g, e, g * e, scales.copy()
-    flips, blocks = bits[:32], -(-_N // 256)
+    flips = bits[:32]
+    blocks = -(-_N // 256)
     selections = np.arange(_N, dtype="int32"), g, np.array([7, 0]), np.array([_N, _N // 2]), terms[1]
     yield "mix_sparse", *selections, flips, 0.3, 0.9, 0.25, 0.6, 0.5, *(g * k + e for k in range(5))
     yield "rotate_blocks", g, flips, 0, _zeros(_N)
@@ -101,11 +107,9 @@ def _dense_calls(g: Any, e: Any) -> Iterator[Call]:
     for bf16 in (0, 1):
         yield "to_halves", g, 0.3, None, bf16, (halves := _zeros(_N, "uint16")), _zeros(_N)
         yield "from_halves", halves, bf16, _zeros(_N), 0
-    exponents, factors, words = (
-        _zeros(-(-_N // 256), "int8"),
-        np.full(256, 100, "float32"),
-        _zeros(_N, "uint32"),
-    )
+    exponents = _zeros(-(-_N // 256), "int8")
+    factors = np.full(256, 100, "float32")
+    words = _zeros(_N, "uint32")
     yield "block_exponents", g, exponents
     yield "encode_fixed", g, 0, exponents, factors, 1000, 7, 0, words
     yield "decode_fixed", words, 0, exponents, factors, 1000, 0, 16, _zeros(_N)
@@ -115,7 +119,8 @@ def _dense_calls(g: Any, e: Any) -> Iterator[Call]:
 @cache
 def reference_calls() -> list[tuple[str, list[Any], list[Any], Any]]:
     """Return each call's kernel, its arguments before and after the reference has run, and its result."""
-    (g, e), found = np.random.default_rng(0).standard_normal((2, _N), np.float32), []
+    (g, e) = np.random.default_rng(0).standard_normal((2, _N), np.float32)
+    found = []
     for calls in (_sparse_calls, _bit_calls, _gossip_calls, _dense_calls):
         for name, *arguments in calls(g, e):  # A call's inputs may be the outputs of the calls before it.
             before = deepcopy(arguments)

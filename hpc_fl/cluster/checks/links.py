@@ -51,7 +51,8 @@ def _time_exchange(transport: Transport, codec: Codec, n: int, device: torch.dev
     source = torch.randn(n, dtype=torch.float32, generator=torch.Generator().manual_seed(transport.rank)).to(
         device
     )
-    mean, taken = reduction(transport, codec), []
+    mean = reduction(transport, codec)
+    taken = []
     for _ in range(3):
         x = source.clone()
         transport.barrier()

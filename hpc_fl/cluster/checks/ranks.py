@@ -23,7 +23,8 @@ _PACKAGES: Final = ("torch", "numpy", "mpi4py", "horovod", "cupy", "cupy-cuda12x
 
 def describe_rank(device: torch.device) -> dict[str, Any]:
     """Return the facts about this rank as JSON values."""
-    mpi, on_gpu = sys.modules.get("mpi4py.MPI"), device.type == "cuda"
+    mpi = sys.modules.get("mpi4py.MPI")
+    on_gpu = device.type == "cuda"
     versions = {"python": platform.python_version(), "hpc_fl": release()}
     versions |= {name: found for name in _PACKAGES if (found := version_of(name))}
     slow = [library.hidden_mpi_warning(), on_gpu and why_no_cupy()]
@@ -52,7 +53,8 @@ def rank_line(rank: int, facts: dict[str, Any]) -> str:
 def warnings_about(ranks: Sequence[Any]) -> Iterator[str]:
     """Yield a sentence for each finding that costs speed."""
     yield from (text for text, some_idle in shared_gpus(ranks) if not some_idle)
-    affected, any_gpu = defaultdict(list), any(one["gpus"] for one in ranks)
+    affected = defaultdict(list)
+    any_gpu = any(one["gpus"] for one in ranks)
     for rank, one in enumerate(ranks):
         found = {
             "bound to one core, which training, data loading and communication then share. Use mpirun "

@@ -32,7 +32,8 @@ class Report:
     """
 
     def __init__(self, path: Path | None, limit: float) -> None:
-        self._path, self.limit = path, limit
+        self._path = path
+        self.limit = limit
         self.content: dict[str, Any] = {"ok": False, "warnings": [], "checks": []}
 
     def say(self, text: str) -> None:
@@ -59,7 +60,8 @@ class Report:
     @contextmanager
     def check(self, name: str) -> Iterator[dict[str, Any]]:
         """Write a check's name, and yield its entry. The process exits if the block lasts far too long."""
-        entry, began = dict[str, Any](name=name, result="started"), time.monotonic()
+        entry = dict[str, Any](name=name, result="started")
+        began = time.monotonic()
         self.content["checks"].append(entry)
         self.write()
         # This timer also ends a process that hangs with the interpreter lock, or waits for a frozen rank.
@@ -101,7 +103,9 @@ class Runner:
     """
 
     def __init__(self, report: Report, control: Transport, device: torch.device) -> None:
-        self.report, self._control, self.device = report, control, device
+        self.report = report
+        self._control = control
+        self.device = device
 
     def __call__(self, name: str, check: Callable[[], object]) -> bool:
         """Run a check on every rank (collective). Return whether it passed, or end the job if it hangs."""

@@ -35,7 +35,8 @@ def check_cluster(path: Path, limit: float) -> int:
         runtime.set_threads(control, None)
         gpus = usable_gpus()
         device = torch.device(f"cuda:{device_rank(control.local_rank) % gpus}" if gpus else "cpu")
-    run, mine = Runner(report, control, device), dict[str, Any]()
+    run = Runner(report, control, device)
+    mine = dict[str, Any]()
     if run("describe the ranks", lambda: mine.update(ranks.describe_rank(device))):
         report.content["ranks"] = everyone = allgather_json(control, mine)
         for rank, facts in enumerate(everyone):
@@ -80,7 +81,9 @@ def _check_transport(run: Runner, name: str) -> None:
     )
     if not run(f"{name}: connect", lambda: started.append(start())):
         return
-    (transport,), device, content = started, run.device, run.report.content
+    (transport,) = started
+    device = run.device
+    content = run.report.content
     checks: dict[str, Callable[..., Any]] = {
         **{kind: partial(exchanges.check_reduction, codec) for kind, codec in exchanges.CODECS.items()},
         "gossip": exchanges.check_gossip,
@@ -101,7 +104,8 @@ def _check_transport(run: Runner, name: str) -> None:
 
 
 def _check_ddp(run: Runner, transport: TorchTransport) -> None:
-    content, found = run.report.content, dict[str, Any]()
+    content = run.report.content
+    found = dict[str, Any]()
     has_nccl = transport.nccl and not any(shared_gpus(content["ranks"]))
     device, backend = (run.device, "NCCL") if has_nccl else (torch.device("cpu"), "gloo on the CPU")
     run(f"torch: DDP over {backend}", partial(ddp.check_codecs, transport, device))

@@ -102,7 +102,8 @@ class NetLab:
             raise ConfigError(f"ttl: got {ttl:g}, expected seconds, more than 0")
         netns.bits_per_second(rate)
         self.layout = LabLayout(name, uuid.uuid4().hex, 0, hosts, rate, mtu, queue, delay)
-        self.folder, self.ttl = STATE / name, ttl
+        self.folder = STATE / name
+        self.ttl = ttl
         self._watch: subprocess.Popen[bytes] | None = None
 
     @classmethod

@@ -35,11 +35,14 @@ def growth_table(by_ranks: Mapping[int, RoundForecast]) -> Table:
     )
     table.columns[-1].justify = "left"
     for ranks, one in by_ranks.items():
-        bar, drawn, until = "", 0, 0.0
+        bar = ""
+        drawn = 0
+        until = 0.0
         for shade, phase in zip(_SHADES, PHASES, strict=True):
             until += getattr(one, phase)
             end = round(_WIDTH * until / longest)
-            bar, drawn = bar + shade * (end - drawn), end
+            bar = bar + shade * (end - drawn)
+            drawn = end
         table.add_row(str(ranks), format_seconds(one.seconds), bar)
     return table
 

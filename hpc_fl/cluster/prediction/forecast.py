@@ -53,7 +53,8 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
     With ``codec: auto``, the first forecast uses the codec that a run would choose.
     """
     world = job.on(machine, ranks, nodes)
-    step, n = job.flop / FLOPS if machine.step is None else machine.step.value, job.n
+    step = job.flop / FLOPS if machine.step is None else machine.step.value
+    n = job.n
     load = job.load(ranks)
     compute = world.crowding * load.busiest * step
 
@@ -95,7 +96,8 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
 
 def _masked(machine: Machine, world: ClusterModel, codec: Codec, n: int) -> Work:
     """Return the work of a secure sum, in which a rank adds a mask of its own and one for each other rank."""
-    words, kernel = codec.nbytes(n) // 4, world.kernels[codec.name]
+    words = codec.nbytes(n) // 4
+    kernel = world.kernels[codec.name]
     sums = work_of(world, Identity(), words)
     masks = world.ranks * words * machine.mask.value
     return replace(sums, computing=sums.computing + (kernel.encode + kernel.decode) * n + masks)

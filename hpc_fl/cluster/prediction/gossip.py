@@ -57,7 +57,8 @@ class Gossip:
             self.buffers * fmean(_most_models_sent(one, together) for one in messages)
             for together in (1, world.per_node)
         )
-        kernel, hosted = world.kernels[codec.name], -(-self._present // world.ranks)
+        kernel = world.kernels[codec.name]
+        hosted = -(-self._present // world.ranks)
         degree = fmean(edges.shape[1] for edges in self._edges) / self._present
         computing = self.buffers * hosted * (kernel.encode + degree * kernel.decode) * n
         return Work(

@@ -104,18 +104,23 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
         ConfigError: If training would reject the configuration, or the cost model does not cover it.
     """
     _require_covered(config)
-    training, samples, sizes = config.training, 0, np.ones(config.parties, np.int64)
+    training = config.training
+    samples = 0
+    sizes = np.ones(config.parties, np.int64)
     shapes: tuple[tuple[int, ...], ...] = ()
     names: tuple[str, ...] = ()
-    made, model = None, None
+    made = None
+    model = None
     if parameters is None or training.steps is None:
         config, made = read_divided(config)
         dataset = as_dataset(made)
         sizes, names = _sizes_and_names(config, made, dataset)
-        config, samples = config.model_copy(update={"parties": len(sizes)}), max(1, int(sizes.mean()))
+        config = config.model_copy(update={"parties": len(sizes)})
+        samples = max(1, int(sizes.mean()))
     if parameters is None:
         model, _ = make_model(config, dataset, solo(), torch.device("cpu"), None)
-        parameters, shapes = model.trainable, tuple(segment.shape for segment in model.segments)
+        parameters = model.trainable
+        shapes = tuple(segment.shape for segment in model.segments)
     local = LocalSteps(training.step_size, training.epochs, training.steps, training.drop_last)
     cohort = _cohort(config)
     return Workload(
@@ -173,11 +178,13 @@ def _loads(
     config: Config, sizes: Int64Array, made: Dataset | LocalData | None, model: FlatModel | None
 ) -> RankLoads:
     """Return the ranks' loads under the rule that a run would choose, as far as data and model are known."""
-    obstacle, named = why_parties_stay(config), made.named if isinstance(made, LocalData) else None
+    obstacle = why_parties_stay(config)
+    named = made.named if isinstance(made, LocalData) else None
     if obstacle is None and made is not None:
         hosted = ((0,),) if named is None else None  # Of pooled data, one party's samples are enough.
         with closing(make_parties(config, made, solo(), torch.device("cpu"), hosted)) as parties:
-            sizes, obstacle = parties.sizes, local_obstacle(config, parties, model, ())
+            sizes = parties.sizes
+            obstacle = local_obstacle(config, parties, model, ())
     return RankLoads(config, sizes, obstacle, placed_by_size=named is None or named.sizes is not None)
 
 
@@ -214,7 +221,8 @@ def _codec(config: Config, n: int, shapes: Shapes) -> Codec | None:
 
 def _gossip(config: Config, sizes: Int64Array, names: Sequence[str]) -> Gossip | None:
     """Return the cost model of the configured topology, or None without one."""
-    topology, strategy = config.exchange.topology, make_decentralised(config)
+    topology = config.exchange.topology
+    strategy = make_decentralised(config)
     if topology is None:
         return None
     if topology.name == "hierarchical" or strategy.pairwise:
@@ -225,7 +233,9 @@ def _gossip(config: Config, sizes: Int64Array, names: Sequence[str]) -> Gossip |
     schedule = make_schedule(config, solo(), (range(config.parties),), names)
     assert schedule is not None
     buffers = 1 + sum(length > 1 for length in strategy.travels(2).values())
-    barrier, intervals = barrier_reason(config), (config.evaluate.every, config.checkpoint.every)
+    barrier = barrier_reason(config)
+    intervals = (config.evaluate.every, config.checkpoint.every)
     meets_every = (1,) if barrier else tuple(filter(None, intervals))
-    cohort, loads = make_cohort(config, sizes), round_loads(config, sizes)
+    cohort = make_cohort(config, sizes)
+    loads = round_loads(config, sizes)
     return Gossip(schedule, sizes, cohort, buffers, loads, meets_every, barrier)

@@ -44,10 +44,12 @@ class RankLoads:
 
     def on(self, ranks: int) -> Load:
         """Return the load on ``ranks`` ranks, which include any servers."""
-        training, sizes = self.config.training, self.sizes
+        training = self.config.training
+        sizes = self.sizes
         local = LocalSteps(training.step_size, training.epochs, training.steps, training.drop_last)
         trainers = max(1, min(ranks - self.config.comm.servers, len(sizes)))
-        homes, by_round = None if self.obstacle is None else self._homes(trainers), []
+        homes = None if self.obstacle is None else self._homes(trainers)
+        by_round = []
         for cohort in self._cohorts():
             counts = sizes[cohort]
             steps = local.total(counts, cohort).astype(np.float64)
@@ -74,7 +76,8 @@ class RankLoads:
 
     def _cohorts(self) -> Iterator[list[int]]:
         """Yield the parties that train in the first rounds. Large cohorts vary little, so fewer suffice."""
-        config, rng = self.config, np.random.default_rng(0)
+        config = self.config
+        rng = np.random.default_rng(0)
         draw = make_cohort(config, self.sizes)
         for round_ in range(max(1, min(config.rounds, _MOST_ROUNDS, _MOST_DRAWS // max(1, draw.expected())))):
             if config.cohort.name == "power_of_choice":  # The candidates' losses are unknown.

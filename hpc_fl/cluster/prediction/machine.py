@@ -38,7 +38,8 @@ class Estimate(Section):
     def joined(cls, several: Sequence[Estimate]) -> Self:
         """Return the mean of several estimates, with an interval that covers all of theirs."""
         value = fmean(one.value for one in several)
-        low, high = min(one.low for one in several), max(one.high for one in several)
+        low = min(one.low for one in several)
+        high = max(one.high for one in several)
         return cls(value=value, low=low, high=high, source=several[0].source)
 
 

@@ -76,8 +76,11 @@ def measure_machine(
         config: A configuration whose local step is measured too.
         crowding: The oversubscription of the cores, for virtual hosts that share them. Detected by default.
     """
-    hosts, links = host_names(transport), measure_links(transport)
-    per_node, between, within = max(map(hosts.count, hosts)), links.between, links.within
+    hosts = host_names(transport)
+    links = measure_links(transport)
+    per_node = max(map(hosts.count, hosts))
+    between = links.between
+    within = links.within
     crowding = max(1.0, per_node / (links.places or per_node)) if crowding is None else crowding
     world = ClusterModel(
         transport.size,
@@ -150,7 +153,8 @@ def _speeds(transport: Transport, world: ClusterModel) -> dict[str, KernelSpeed]
     for codec in _REDUCED_CODECS:
         if slower := _slowdown_in_reduction(transport, here, codec):
             alone = speeds[codec.name]
-            encode, decode = _product(alone.encode, slower), _product(alone.decode, slower)
+            encode = _product(alone.encode, slower)
+            decode = _product(alone.decode, slower)
             speeds[codec.name] = KernelSpeed(encode=encode, decode=decode)
     return speeds
 
@@ -167,9 +171,11 @@ def _slowdown_in_reduction(transport: Transport, world: ClusterModel, codec: Cod
     source = torch.randn(
         _ELEMENTS, dtype=torch.float32, generator=torch.Generator().manual_seed(transport.rank)
     )
-    clock, spans = RoundClock(), Spans()
+    clock = RoundClock()
+    spans = Spans()
     clock.watch(spans, [])
-    reducer, computing = reduction(clock.timed(transport), codec), list[float]()
+    reducer = reduction(clock.timed(transport), codec)
+    computing = list[float]()
     for _ in range(1 + _TIMES):  # the first call does not count
         buffer = source.clone()
         transport.barrier()
@@ -192,7 +198,8 @@ def measure_step(transport: Transport, config: Config, crowding: float) -> Estim
     """Measure the seconds of a party's local step under ``config``, corrected for oversubscribed cores."""
     training = config.training.model_copy(update={"steps": min(_STEPS, config.training.steps or _STEPS)})
     site = make_context(config.model_copy(update={"training": training}), transport, Spans())
-    parties, received = site.parties.store.party_ids[:_PARTIES], site.model.values.clone()
+    parties = site.parties.store.party_ids[:_PARTIES]
+    received = site.model.values.clone()
     gpus = [device for device in site.model.devices if device.type == "cuda"]
     taken: list[float] = []
     for _ in range(1 + _TIMES):

@@ -24,8 +24,11 @@ class RoundClock:
     """Times the rounds of one rank. Build the run on :meth:`timed`, and then call :meth:`watch`."""
 
     def __init__(self) -> None:
-        self._spans, self._gpus, self._thread = Spans(), list[torch.device](), threading.get_ident()
-        self._in_transport, self._has_background_exchange = 0.0, False
+        self._spans = Spans()
+        self._gpus = list[torch.device]()
+        self._thread = threading.get_ident()
+        self._in_transport = 0.0
+        self._has_background_exchange = False
 
     def timed(self, transport: Transport) -> Transport:
         """Return a transport whose calls, requests and subgroups this clock times."""
@@ -33,7 +36,8 @@ class RoundClock:
 
     def watch(self, spans: Spans, devices: Iterable[torch.device]) -> None:
         """Read the phases from a run's ``spans``, each of which from now on ends when its GPU work has."""
-        self._spans, self._gpus = spans, [device for device in devices if device.type == "cuda"]
+        self._spans = spans
+        self._gpus = [device for device in devices if device.type == "cuda"]
         spans.end_with(self._wait_for_gpus)
 
     def read(self) -> tuple[float, float]:
@@ -41,7 +45,8 @@ class RoundClock:
         exchange = self._spans("communicate").seconds
         # Of an exchange that runs beside training, the round sees only the time that is not hidden.
         in_transport = exchange if self._has_background_exchange else self._in_transport
-        self._in_transport, self._has_background_exchange = 0.0, False
+        self._in_transport = 0.0
+        self._has_background_exchange = False
         encoding = self._spans("encode").seconds + self._spans("decode").seconds + exchange - in_transport
         return encoding, in_transport
 
@@ -75,7 +80,8 @@ class _Timed:
     """Makes the dense collectives wait in ``wait``. The clock would not see their sleeps between polls."""
 
     def __init__(self, inner: object, clock: RoundClock) -> None:
-        self._inner, self._clock = inner, clock
+        self._inner = inner
+        self._clock = clock
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._inner, name)

@@ -84,7 +84,8 @@ class Waits:
     @classmethod
     def one_peer(cls, ranks: int) -> Self:
         """Return the waits on the one-peer exponential graph."""
-        everybody, doublings = np.arange(ranks), max(1, (ranks - 1).bit_length())
+        everybody = np.arange(ranks)
+        doublings = max(1, (ranks - 1).bit_length())
         return cls([np.stack([(everybody - (1 << k)) % ranks, everybody]) for k in range(doublings)])
 
     def members(self, round_: int, ranks: int) -> NDArray[np.int64]:
@@ -115,7 +116,8 @@ def simulate(
     busy = slow * (round_.compute * late + round_.encode)
 
     waits = waits or (Waits.one_peer(ranks) if scenario.gossip else None)
-    begin, ends = np.zeros(ranks), list[float]()
+    begin = np.zeros(ranks)
+    ends = list[float]()
     for number, seconds in enumerate(busy):
         # Nobody waits for a dead rank once its death is known.
         ready = np.where(begin + seconds < deaths, begin + seconds, deaths + scenario.notice)

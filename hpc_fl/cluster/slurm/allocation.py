@@ -41,7 +41,8 @@ class AllocationRequest:
         if unknown := [name for name in asked if name not in known]:
             raise ConfigError(f"--partition: got {unknown[0]!r}, expected one of {', '.join(sorted(known))}")
         candidates = [nodes for nodes in cluster if nodes.partition in asked]
-        cpus, suitable = self.ntasks_per_node * self.cpus_per_task, Counter[str]()
+        cpus = self.ntasks_per_node * self.cpus_per_task
+        suitable = Counter[str]()
         for nodes in candidates:
             if nodes.cpus >= cpus and nodes.gpus >= self.gpus_per_node:
                 suitable[nodes.partition] += nodes.count

@@ -60,13 +60,17 @@ def follow_output(job: BatchJob, lines: int) -> int:
     Raises:
         HpcFlError: If Slurm stops answering, or no longer knows how the job ended.
     """
-    tail, reads, announced = _Tail(), 0, ""
+    tail = _Tail()
+    reads = 0
+    announced = ""
     tail.print_new(job.outputs(), lines)
     while active := _active_tasks(job.number):
         reason = active[0].reason if all(task.state == "PENDING" for task in active) else ""
         if reason and reason != announced:
             _say(f"job {job.number} is pending ({reason}); waiting for it".replace(" (None)", ""))
-        announced, reads, outputs = reason, min(reads + 1, _MOST_READS), job.outputs()
+        announced = reason
+        reads = min(reads + 1, _MOST_READS)
+        outputs = job.outputs()
         for _ in range(reads):
             time.sleep(_READ_SECONDS)
             tail.print_new(outputs)

@@ -72,7 +72,8 @@ def progress_of(folder: Path) -> tuple[str, str]:
     run = RunDir(folder)
     if (settings := next(filter(Path.exists, (folder / SETTINGS, run.config)), None)) is None:
         return "", ""
-    last, rounds = _latest_metrics(run.metrics), read_yaml(settings)["rounds"]
+    last = _latest_metrics(run.metrics)
+    rounds = read_yaml(settings)["rounds"]
     scores = (f"{key} {last[key]:.3f}" for key in ("accuracy", "loss") if last.get(key) is not None)
     return f"{last.get('round', 0)} of {rounds}", next(scores, "")
 

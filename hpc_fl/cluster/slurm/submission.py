@@ -141,7 +141,8 @@ def find(target: str | None, runs: Path) -> BatchJob:
 
     For a folder, the job that writes it is selected, or else its newest. Raises ConfigError if none matches.
     """
-    known_submissions, jobs = submissions(runs), slurm.jobs() if slurm.installed() else {}
+    known_submissions = submissions(runs)
+    jobs = slurm.jobs() if slurm.installed() else {}
     if target is None:
         return _newest(known_submissions, runs, jobs)
     folder = Path(target)

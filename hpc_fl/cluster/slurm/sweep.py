@@ -80,7 +80,8 @@ def _parse_axis(word: str) -> tuple[str, list[Any]]:
     if not (key and sign and text):
         raise ConfigError(f"--array: got {word!r}; {_EXAMPLE}")
     if found := _RANGE.fullmatch(text):
-        first, last = int(found[1]), int(found[2])
+        first = int(found[1])
+        last = int(found[2])
         _require_few_runs(last + 1 - first)
         values: list[Any] = list(range(first, last + 1))
     else:

@@ -68,13 +68,15 @@ class DenseAllreduce:
     name = "dense"
 
     def __init__(self, transport: Transport, ledger: Ledger) -> None:
-        self._transport, self._ledger = transport, ledger
+        self._transport = transport
+        self._ledger = ledger
         self._staging = ChunkedStaging(transport)
         self._needs_staging = is_split if reduces_device_memory(transport) else is_device_buffer
         self._nccl = uses_nccl(transport)
 
     def allreduce(self, buffer: Tensor) -> None:
-        n, staging = self._charge(buffer), self._staging
+        n = self._charge(buffer)
+        staging = self._staging
         if n > staging.chunk and not self._nccl and staging.cuts(n, staged=self._needs_staging(buffer)):
             staging.reduce(buffer, self._transport.allreduce)
         else:
@@ -106,7 +108,8 @@ class Algorithm(ABC):
     """Whether ``_sum`` may be called on each chunk of a buffer, and be skipped on a single rank."""
 
     def __init__(self, transport: Transport, ledger: Ledger) -> None:
-        self._transport, self._ledger = transport, ledger
+        self._transport = transport
+        self._ledger = ledger
         self._lane = CollectiveQueue(self.name)
         self._staging = ChunkedStaging(transport)
         self._owns_transport = False
@@ -177,7 +180,8 @@ def wait_all(*requests: Request | None) -> None:
         if getattr(request, "sleeps_while_waiting", False):
             request.wait()
             continue
-        polls, delay = 0, _MIN_SLEEP
+        polls = 0
+        delay = _MIN_SLEEP
         while not request.done():
             polls += 1
             if polls > _MAX_POLLS:

@@ -142,7 +142,8 @@ class AutoDense:
         names += [Doubling.name] if index <= _SMALL else []
         names += [Ring.name] if index >= _SMALL else []
         names += [HierarchicalAllreduce.name] if self._share_machines else []
-        sent, transport = Ledger(), declare(self._transport, SPEED)
+        sent = Ledger()
+        transport = declare(self._transport, SPEED)
         candidates = {name: ALGORITHMS[name](transport, sent) for name in names}
         seconds = _medians(transport, candidates, SIZES[index])
         _close(candidates)
@@ -234,9 +235,11 @@ class Choices:
 
     def _next(self, index: int) -> DenseChoice:
         if index == len(SIZES) - 1:
-            below, growth = self._known[index - 1], SIZES[index] / SIZES[index - 1]
+            below = self._known[index - 1]
+            growth = SIZES[index] / SIZES[index - 1]
             if growth * max(below.seconds.values()) > _TOO_LONG:
                 return DenseChoice(below.name, {name: growth * took for name, took in below.seconds.items()})
         seconds = self._measure(index)
-        default, best = next(iter(seconds)), min(seconds, key=seconds.__getitem__)
+        default = next(iter(seconds))
+        best = min(seconds, key=seconds.__getitem__)
         return DenseChoice(best if seconds[best] < _MARGINS[index] * seconds[default] else default, seconds)

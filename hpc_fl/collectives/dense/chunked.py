@@ -37,7 +37,8 @@ class ChunkedStaging:
     """
 
     def __init__(self, transport: Transport, dtype: torch.dtype | None = None) -> None:
-        self.transport, self._dtype = transport, dtype
+        self.transport = transport
+        self._dtype = dtype
         self.chunk = CHUNK_PER_RANK * max(4, transport.size)
         self._cuts: bool | None = None
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
@@ -54,7 +55,8 @@ class ChunkedStaging:
 
     def reduce(self, buffer: Tensor, allreduce: Callable[[Tensor], None]) -> None:
         """Apply the in-place ``allreduce`` to each chunk in host memory. Every rank must call it."""
-        flat, staged = device_tensor(buffer).view(-1), is_device_buffer(buffer)
+        flat = device_tensor(buffer).view(-1)
+        staged = is_device_buffer(buffer)
         n = flat.numel()
         step = self.chunk if self.cuts(n, staged=staged) else max(n, 1)
         chunks = [flat[start : start + step] for start in range(0, max(n, 1), step)]

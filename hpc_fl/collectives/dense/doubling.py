@@ -43,7 +43,8 @@ class Doubling(Algorithm):
     _scratch = np.empty(0, np.float32)
 
     def _sum(self, array: Floats) -> None:
-        rank, ranks = self._transport.rank, self._transport.size
+        rank = self._transport.rank
+        ranks = self._transport.size
         self._ledger.add("allreduce", doubling_bytes(len(array), ranks, rank))
         if len(self._scratch) < len(array):
             self._scratch = np.empty(len(array), np.float32)

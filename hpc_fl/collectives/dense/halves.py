@@ -80,7 +80,8 @@ class Halves(Ring):
     ) -> None:
         self.name = f"ring-{kind}"
         super().__init__(transport, ledger, segment=segment, ahead=ahead)
-        self._bf16, self._staging = kind == "bf16", ChunkedStaging(transport, DTYPES[kind])
+        self._bf16 = kind == "bf16"
+        self._staging = ChunkedStaging(transport, DTYPES[kind])
         on_one_machine = transport.local_size == transport.size
         self._in_flight = min(ahead, _AHEAD_ON_ONE_MACHINE) if on_one_machine else ahead
         self._slots = np.empty((self._in_flight, 2, segment), np.uint16)
@@ -126,7 +127,8 @@ class Halves(Ring):
 
     def _transfer(self, plan: RingPlan, item: int, outgoing: Bits, incoming: Bits) -> _Transfer:
         """Start receiving and sending an item."""
-        left, right = (plan.rank - 1) % plan.ranks, (plan.rank + 1) % plan.ranks
+        left = (plan.rank - 1) % plan.ranks
+        right = (plan.rank + 1) % plan.ranks
         receive = self._receive(incoming[: length(plan.received(item))], left)
         send = self._send(outgoing[: length(plan.sent(item))], right)
         return _Transfer(item, outgoing, incoming, receive, send)

@@ -58,7 +58,8 @@ class HierarchicalAllreduce(Algorithm):
             hosts = host_names(transport)
             nodes = [hosts.index(host) for host in hosts]
         local = transport.split(nodes[transport.rank])
-        self._place, self._owners = local.rank, min(Counter(nodes).values())
+        self._place = local.rank
+        self._owners = min(Counter(nodes).values())
         self._across = transport.split(local.rank)
         self._between = between(self._across, ledger)
         self._node = inside(local)
@@ -70,7 +71,9 @@ class HierarchicalAllreduce(Algorithm):
         Every rank gets None unless all are on one machine, and the buffer is long but not staged in chunks.
         Only the first such length gets one, so that varying lengths do not allocate again and again.
         """
-        n, staging, node = buffer.numel(), self._staging, self._node
+        n = buffer.numel()
+        staging = self._staging
+        node = self._node
         if self._owners < self._transport.size or n <= staging.chunk:
             return None
         if not isinstance(node, SharedNode) or staging.cuts(n, staged=is_device_buffer(buffer)):

@@ -57,7 +57,9 @@ class RingPlan:
     """
 
     def __init__(self, n: int, ranks: int, rank: int, segments: int) -> None:
-        self.ranks, self.rank, self.segments = ranks, rank, segments
+        self.ranks = ranks
+        self.rank = rank
+        self.segments = segments
         self.added = (ranks - 1) * segments
         self.items = 2 * self.added
         self._chunks = [
@@ -96,7 +98,8 @@ class Ring(Algorithm):
         self, transport: Transport, ledger: Ledger, *, segment: int = SEGMENT, ahead: int = AHEAD
     ) -> None:
         super().__init__(transport, ledger)
-        self._segment, self._ahead = segment, ahead
+        self._segment = segment
+        self._ahead = ahead
         self._scratch: list[Floats] = []
 
     def _sum(self, array: Floats) -> None:
@@ -115,7 +118,8 @@ class Ring(Algorithm):
 
     def _run_items(self, array: NDArray[Any], plan: RingPlan, items: range) -> None:
         """Send and receive ``items``, which must cover a whole number of steps."""
-        left, right = (plan.rank - 1) % plan.ranks, (plan.rank + 1) % plan.ranks
+        left = (plan.rank - 1) % plan.ranks
+        right = (plan.rank + 1) % plan.ranks
         ahead = min(self._ahead, plan.segments)
         receives: deque[Request | None] = deque()
         sends: deque[Request | None] = deque()

@@ -27,7 +27,9 @@ class SharedMean:
     """
 
     def __init__(self, transport: Transport, ledger: Ledger, node: SharedNode, sums: Floats) -> None:
-        self._ledger, self._node, self._sums = ledger, node, sums
+        self._ledger = ledger
+        self._node = node
+        self._sums = sums
         self._slices = cut(len(sums), transport.size)
         self._own = sums[self._slices[transport.rank]]
 

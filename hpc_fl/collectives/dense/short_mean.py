@@ -58,25 +58,36 @@ class ShortMean:
         mean: bool,
         add: Callable[[Tensor, float], None],
     ) -> None:
-        self._transport, self._ledger, self._signature = transport, ledger, signature
-        self._shape, self._mean, self._add, self._scale_add = (n,), mean, add, cpu().scale_add
+        self._transport = transport
+        self._ledger = ledger
+        self._signature = signature
+        self._shape = (n,)
+        self._mean = mean
+        self._add = add
+        self._scale_add = cpu().scale_add
         self._terms: list[float | None] = []
         self._outcome = Reduced(0.0, ())
         self._finish: Callable[[Any], None] = lambda _: None
         self._close: Callable[[], None] = lambda: None
         if transport.size == 2:
-            self._offset, other = 4 * n, 1 - transport.rank
+            self._offset = 4 * n
+            other = 1 - transport.rank
             messages = [np.zeros(4 * n + _RECORD.size, np.uint8) for _ in range(2)]
             self._rows = [message[: 4 * n].view(np.float32) for message in messages]
-            mine, self._own_row = messages[transport.rank], self._rows[transport.rank]
+            mine = messages[transport.rank]
+            self._own_row = self._rows[transport.rank]
             swap = transport.persistent([(mine, other)], [(messages[other], other)], _TAG, "no")
-            self._exchange, self._close = swap.run, swap.close
+            self._exchange = swap.run
+            self._close = swap.close
         else:
             table = np.zeros((transport.size, _RECORD.size), np.uint8)
-            self._offset, messages, self._rows = 0, list(table), []
+            self._offset = 0
+            messages = list(table)
+            self._rows = []
             mine, self._own_row = np.zeros(_RECORD.size, np.uint8), np.empty(n, np.float32)
             self._exchange = lambda: transport.allgather(mine, table)
-        self._mine, self._messages = mine.data, [message.data for message in messages]
+        self._mine = mine.data
+        self._messages = [message.data for message in messages]
 
     def allreduce(self, buffer: Any, weight: float, number: int, note: bytes) -> Reduced | None:
         """Reduce ``buffer`` in place. Every rank must call this.
@@ -97,7 +108,8 @@ class ShortMean:
             return self._reduce(host.numpy(), weight, number)
 
     def _reduce(self, array: Floats | None, weight: float, number: int) -> Reduced | None:
-        status, digest = _DIFFERENT, self._signature.digest(number, b"")
+        status = _DIFFERENT
+        digest = self._signature.digest(number, b"")
         if array is not None:
             status = self._scale_add(array, 1.0, None, self._own_row, False) or int(weight == 0)
         _RECORD.pack_into(self._mine, self._offset, digest, weight, status)
@@ -121,10 +133,12 @@ class ShortMean:
 
     def _plan(self, terms: list[float | None]) -> None:
         """Prepare the sum and the outcome for the ranks' weights, where None marks an excluded rank."""
-        weights, rank = [weight or 0.0 for weight in terms], self._transport.rank
+        weights = [weight or 0.0 for weight in terms]
+        rank = self._transport.rank
         shares = shares_of(weights, mean=self._mean)
         left_out = tuple(one for one, weight in enumerate(terms) if weight is None)
-        self._terms, self._outcome = terms, Reduced(sum(weights), left_out, (b"",) * len(terms))
+        self._terms = terms
+        self._outcome = Reduced(sum(weights), left_out, (b"",) * len(terms))
         if not self._rows:
             self._finish = lambda array: self._add(as_tensor(array), shares[rank])
             return

@@ -63,12 +63,14 @@ class TopKSizes:
             worst: Whether the selections are disjoint and their indices code as badly as they can. Otherwise
                 the ranks select independently at random.
         """
-        ranks, one = self.ranks, self.sum_bytes(1, worst=worst)
+        ranks = self.ranks
+        one = self.sum_bytes(1, worst=worst)
         per_node = 1 if self.per_node == ranks > _FULLEST_NODE else self.per_node
         scheme = self.host_scheme(worst=worst) if scheme == ANY_EXACT else scheme
         if scheme == SparseDoubling.name:
             return self._doubling_bytes(per_node, worst=worst)
-        rows, whole = Bounded(self.n, self.k, ranks), self.sum_bytes(ranks, worst=worst)
+        rows = Bounded(self.n, self.k, ranks)
+        whole = self.sum_bytes(ranks, worst=worst)
         padded_sums = min(ENTRY_BYTES * self._union(ranks, worst=worst), 4 * self.n) / ranks
         to_each, gathered = {
             Gather.name: (one, 0.0),
@@ -98,7 +100,8 @@ class TopKSizes:
 
     def _doubling_bytes(self, per_node: int, *, worst: bool) -> float:
         """Return :meth:`link_bytes` of doubling for consecutive ranks, whose largest sums leave the node."""
-        steps, node = self.ranks.bit_length() - 1, np.arange(self.ranks) // per_node
+        steps = self.ranks.bit_length() - 1
+        node = np.arange(self.ranks) // per_node
         core = 1 << steps
         # A rank beyond the power of two sends its selection to a partner, and gets the whole sum back.
         extras = np.count_nonzero(node[core:] != node[: self.ranks - core])

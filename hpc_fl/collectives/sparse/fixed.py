@@ -118,7 +118,8 @@ class _OwnersSum(ABC):
     """
 
     def __init__(self, n: int, ranks: int) -> None:
-        self._ranks, self._width = ranks, -(-n // ranks)
+        self._ranks = ranks
+        self._width = -(-n // ranks)
 
     @abstractmethod
     def _room(self, link: RowLink, counts: Tensor) -> int:
@@ -158,12 +159,14 @@ class _OwnersSum(ABC):
 
         A row is padded with zeros in blocks past the last one, so that its blocks still ascend.
         """
-        device, k = values.device, len(values)
+        device = values.device
+        k = len(values)
         ordered, order = owners.sort(stable=True)
         starts = torch.searchsorted(ordered, torch.arange(self._ranks + 1, device=device))
         slots = torch.arange(self._room(link, starts[1:] - starts[:-1]), device=device)
         places = starts[:-1, None] + slots
-        filled, taken = places < starts[1:, None], order[places.clamp_(max=k - 1)]
+        filled = places < starts[1:, None]
+        taken = order[places.clamp_(max=k - 1)]
         has_room = torch.arange(k, device=device) - starts[ordered] < len(slots)
         rows = [blocks[taken].where(filled, slots + self._width).int(), values[taken].where(filled, 0.0)]
         return rows, torch.empty_like(has_room).index_copy_(0, order, has_room)
@@ -187,7 +190,8 @@ def _rotation(blocks: Tensor) -> Tensor:
 
 def _largest(sums: Tensor, count: int) -> Rows:
     """Return the row of the ``count`` largest sums, with ascending blocks."""
-    blocks, largest = torch.arange(count, dtype=torch.int32, device=sums.device), sums.new_zeros(count)
+    blocks = torch.arange(count, dtype=torch.int32, device=sums.device)
+    largest = sums.new_zeros(count)
     arrays = for_kernel(sums), None, None, for_kernel(blocks), for_kernel(largest), 0.0
     overflowed = attempt(sums, lambda: backend_of(sums).add_topk(*arrays))
     return Rows([blocks[None], largest[None]], overflowed)
@@ -227,5 +231,6 @@ class Bounded(_OwnersSum):
 
     def _dropped(self, result: Sequence[Tensor], owners: Tensor, blocks: Tensor, fits: Tensor) -> Tensor:
         owner = torch.arange(self._ranks, device=owners.device)[:, None]
-        keys, wanted = (owner * self._width + result[0]).view(-1), owners * self._width + blocks
+        keys = (owner * self._width + result[0]).view(-1)
+        wanted = owners * self._width + blocks
         return ~(fits & (keys[torch.searchsorted(keys, wanted).clamp_(max=len(keys) - 1)] == wanted))

@@ -78,7 +78,8 @@ class GlobalTopK:
 
         This is a radix selection: the ranks sum a histogram of each digit, starting with the highest.
         """
-        found, left = 0, k
+        found = 0
+        left = k
         for shift in range(32 - _DIGIT, -1, -_DIGIT):
             digits = (magnitudes >> np.uint32(shift)) & np.uint32((1 << _DIGIT) - 1)
             counts = np.bincount(digits, minlength=1 << _DIGIT)
@@ -108,7 +109,8 @@ def _rebalance(
     peers: Peers, chosen: SparseVector, counts: Sequence[int]
 ) -> Phases[tuple[SparseVector, list[int]]]:
     """Redistribute the elements evenly and in order. Return this rank's elements and all counts."""
-    rank, held = peers.rank, np.cumsum([0, *counts]).tolist()
+    rank = peers.rank
+    held = np.cumsum([0, *counts]).tolist()
     wanted = [target * held[-1] // peers.size for target in range(peers.size + 1)]
 
     def moves(source: int, target: int) -> slice:

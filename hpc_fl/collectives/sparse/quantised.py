@@ -41,7 +41,8 @@ class QuantisedSum(Compressed):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        ranks, n = self._transport.size, 1 << 20
+        ranks = self._transport.size
+        n = 1 << 20
         # A rank sends its whole payload to each other rank. Under 1-bit, it sends each two shards.
         excess = self.codec.nbytes(n) / (2 * OneBit.rotated().nbytes(n) / ranks)
         if excess > _NOTABLE_EXCESS and ranks > 1 and self._transport.rank == 0:
@@ -62,7 +63,8 @@ class QuantisedSum(Compressed):
         if call.weights[self._transport.rank] > 0:
             with suppress(NotFiniteError):
                 own = self._encode(self.codec, x, Piece(0, x.numel()))
-                message, nbytes = own.tobytes(), own.nbytes
+                message = own.tobytes()
+                nbytes = own.nbytes
         messages = yield from Allgather(self._transport, self.ledger).phases(message, nbytes)
         payloads = {rank: _parsed(one.data, rank) for rank, one in enumerate(messages) if len(one)}
         left_out = tuple(rank for rank, weight in enumerate(call.weights) if weight and rank not in payloads)
@@ -77,7 +79,8 @@ class QuantisedSum(Compressed):
 
     def _peak(self, payload: Payload) -> float:
         """Return a bound on the decoded magnitudes. A deferred sum cannot be checked after it is written."""
-        bits, scales = self.codec.bits, payload.parts[::3]
+        bits = self.codec.bits
+        scales = payload.parts[::3]
         highest_level = 2.0 ** (2 ** (bits - 1 - bits // 2))
         return float(highest_level * max(float(one.max(initial=0)) for one in scales))
 

@@ -71,8 +71,11 @@ class Peers:
     """
 
     def __init__(self, transport: Transport, ledger: Ledger) -> None:
-        self._transport, self._ledger = transport, ledger
-        self.rank, self.size, self.others = transport.rank, transport.size, other_ranks(transport)
+        self._transport = transport
+        self._ledger = ledger
+        self.rank = transport.rank
+        self.size = transport.size
+        self.others = other_ranks(transport)
 
     def send(self, vector: SparseVector | None, ranks: Sequence[int]) -> list[Request]:
         """Start sending ``vector`` to each of ``ranks``. None signals a sum that is not finite."""

@@ -131,7 +131,8 @@ class SparseSum(Compressed):
         return f"{self.name} by {self._chosen}"
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
-        rank, parts = self._transport.rank, [Piece(one.start, one.stop) for one in sections_of(x.numel())]
+        rank = self._transport.rank
+        parts = [Piece(one.start, one.stop) for one in sections_of(x.numel())]
         if len(parts) == 1:
             left_out = yield from self._reduce_part(x, parts[0], call)
         else:  # All parts must exclude the same ranks.
@@ -151,7 +152,8 @@ class SparseSum(Compressed):
         if name is None:
             return (yield from self._reduce_on_host(codec, x, part, call))
         self._announce(name)
-        link, mine = RowLink(self._transport, self.ledger, call), self._selection(codec, x, part, call)
+        link = RowLink(self._transport, self.ledger, call)
+        mine = self._selection(codec, x, part, call)
         reduce = padded_gather
         if name == BOUNDED:
             reduce = Bounded(len(part), len(mine.values), link.size).reduce
@@ -164,7 +166,9 @@ class SparseSum(Compressed):
         return left_out
 
     def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
-        transport, codec, n = self._transport, self.codec, x.numel()
+        transport = self._transport
+        codec = self.codec
+        n = x.numel()
         is_plain = self._chosen == PADDED_GATHER and min(call.weights) > 0
         if not (
             is_plain and type(codec) is TopK and isinstance(transport, GroupTransport) and self._residual
@@ -173,7 +177,8 @@ class SparseSum(Compressed):
         if codec.schedule is not None and call.number < codec.schedule.rounds:  # k still changes.
             return None
         codec = codec.at(call.number, transport.rank)
-        k, (_, _, slices) = codec.most(n), self._first_slice or (codec, n, 1)
+        k = codec.most(n)
+        (_, _, slices) = self._first_slice or (codec, n, 1)
         row_elements = 2 * k * (1 + transport.size)  # indices and values, sent and received
         if row_elements > _PREPARED_MEMORY * slices * n:
             return None
@@ -221,7 +226,8 @@ class SparseSum(Compressed):
     def _reduce_on_host(
         self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall
     ) -> Phases[tuple[int, ...]]:
-        rank, output = self._transport.rank, output_for(x if len(part) == x.numel() else part.of(x))
+        rank = self._transport.rank
+        output = output_for(x if len(part) == x.numel() else part.of(x))
         selected, code = self._selected(codec, x, part, call)
         counts = self._gather_counts(code)
         if _TOO_LARGE in counts:
@@ -232,7 +238,8 @@ class SparseSum(Compressed):
         if not any(load.counts):
             self._write(part.of(x).zero_)
             return left_out
-        scheme, scaled = self.choose(load), selected.scaled(call.shares(left_out)[rank])
+        scheme = self.choose(load)
+        scaled = selected.scaled(call.shares(left_out)[rank])
         self._announce(scheme.name)
         union = yield from scheme.reduce(
             scaled, load, lambda *terms: self._write(partial(output.put, *terms))
@@ -259,7 +266,8 @@ class SparseSum(Compressed):
         self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall
     ) -> tuple[SparseVector, int]:
         """Select on the devices of ``x``. Return the selection on the host, and its size or an error code."""
-        weight, none = call.weights[self._transport.rank], SparseVector.none(len(part), HOST)
+        weight = call.weights[self._transport.rank]
+        none = SparseVector.none(len(part), HOST)
         if weight == 0:
             return none, 0
         try:
@@ -327,12 +335,12 @@ def _prepare_selection(
 ) -> list[Launch]:
     """Return :meth:`TopK.select` as launches that write the indices and the values of ``row``."""
     launches: list[Launch] = []
-    hints, segment, slot = as_array(residual.now["hint"]), Piece(0, 0), Piece(0, 0)
+    hints = as_array(residual.now["hint"])
+    segment = Piece(0, 0)
+    slot = Piece(0, 0)
     for number, length in enumerate(lengths_of(codec.segments, len(x))):
-        segment, slot = (
-            Piece(0, length).shifted(segment.stop),
-            Piece(0, codec.amount(length)).shifted(slot.stop),
-        )
+        segment = Piece(0, length).shifted(segment.stop)
+        slot = Piece(0, codec.amount(length)).shifted(slot.stop)
         inputs = map(segment.of, (x, residual.now[RESIDUAL], residual.new[RESIDUAL]))
         indices, values = (slot.of(part[0]) for part in row)
         launches += kernels.prepare("add_topk", *inputs, indices, values, hints[number])

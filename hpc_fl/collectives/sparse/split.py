@@ -46,7 +46,8 @@ class SplitScheme(SparseScheme):
 
     def __init__(self, peers: Peers, refresh: int = REFRESH) -> None:
         super().__init__(peers)
-        self._largest, self._refresh = GlobalTopK(peers), refresh
+        self._largest = GlobalTopK(peers)
+        self._refresh = refresh
         self._bounds: list[int] = []
         self._n = -1
 
@@ -64,7 +65,8 @@ class SplitScheme(SparseScheme):
 
     @staticmethod
     def seconds(load: SparseCall, link: Link) -> float:
-        others, union = load.ranks - 1, load.union(load.ranks)
+        others = load.ranks - 1
+        union = load.union(load.ranks)
         spread = union if load.keep is None else min(union, load.keep)
         nbytes = sparse_size(load.most, load.n) + sparse_size(spread, load.n)
         rounds = 2 * others + (0 if load.keep is None else ROUNDS * load.ranks.bit_length())
@@ -79,7 +81,9 @@ class SplitScheme(SparseScheme):
         # All shards' first pieces, all their second ones, ...
         turns = list(zip(*(equal_parts(one.start, one.stop, count) for one in shards), strict=True))
         scattered = [self._scatter(mine, pieces, load) for pieces in turns]
-        peers, sums, sends = self._peers, [], []
+        peers = self._peers
+        sums = []
+        sends = []
         total_selected = sum(load.counts)
         spread = [
             {
@@ -95,7 +99,8 @@ class SplitScheme(SparseScheme):
             sends += peers.send(sums[-1], peers.others if len(pieces[peers.rank]) else [])
             progress(sends)
         yield from peers.fence()
-        union, finite = 0, True
+        union = 0
+        finite = True
         for pieces, sum_, arrivals in zip(turns, sums, spread, strict=True):
             found = {rank: peers.receive(arrival, mine.values) for rank, arrival in arrivals.items()}
             for rank, part in {peers.rank: sum_, **found}.items():
@@ -151,7 +156,8 @@ class SplitScheme(SparseScheme):
         Return a function that waits for and sums this rank's piece (None if it is not finite), and the sends
         in flight.
         """
-        peers, own = self._peers, pieces[self._peers.rank]
+        peers = self._peers
+        own = pieces[self._peers.rank]
         sources = [rank for rank in peers.others if load.counts[rank] and len(own)]
         arrivals = {rank: peers.expect(rank, len(own), load.counts[rank]) for rank in sources}
         cut = mine.cut(pieces)

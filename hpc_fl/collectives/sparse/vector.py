@@ -99,8 +99,10 @@ class SparseVector:
             with np.errstate(over="ignore", invalid="ignore"):
                 values[rest.indices] += rest.values
             return SparseVector(self.n, dense.indices, values)
-        backend, room = backend_of(self.values), len(self) + len(other)
-        indices, values = backend.empty(room, "int32"), backend.empty(room, "float32")
+        backend = backend_of(self.values)
+        room = len(self) + len(other)
+        indices = backend.empty(room, "int32")
+        values = backend.empty(room, "float32")
         with np.errstate(over="ignore", invalid="ignore"):
             k = backend.merge_add(self.indices, self.values, other.indices, other.values, indices, values)
         return SparseVector.made(self.n, indices[:k], values[:k])
@@ -110,7 +112,8 @@ class SparseVector:
         if len(self) <= k:
             return self
         backend = backend_of(self.values)
-        places, values = backend.empty(k, "int32"), backend.empty(k, "float32")
+        places = backend.empty(k, "int32")
+        values = backend.empty(k, "float32")
         backend.add_topk(self.values, None, None, places, values, 0.0)
         return SparseVector(self.n, self.indices[places], values)
 

@@ -57,7 +57,8 @@ class Gather(SparseScheme):
         arrivals = [
             {rank: peers.expect(rank, len(piece), load.counts[rank]) for rank in sources} for piece in pieces
         ]
-        cut, sends = mine.cut(pieces), []
+        cut = mine.cut(pieces)
+        sends = []
         for part in cut if load.counts[peers.rank] else []:
             sends += peers.send(part, peers.others)
             progress(sends)
@@ -102,7 +103,8 @@ class SparseDoubling(SparseScheme):
     def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> Phases[int]:
         peers = self._peers
         core = 1 << (peers.size.bit_length() - 1)
-        is_extra, has_extras = peers.rank >= core, core < peers.size
+        is_extra = peers.rank >= core
+        has_extras = core < peers.size
         extra = [peers.rank + core] if peers.rank + core < peers.size else []
         sum_: SparseVector | None = SparseVector.made(mine.n, mine.indices, mine.values)
         if has_extras:

@@ -44,7 +44,8 @@ def keep_at_site(transport: Transport, text: str, name: str) -> str:
     The file is ``NAME-RANK.txt`` in the site's own run folder. If the site has none, or shares rank 0's, it
     is a temporary file.
     """
-    gate, file_name = gate_of(transport), f"{name}-{site_number(transport):04d}"
+    gate = gate_of(transport)
+    file_name = f"{name}-{site_number(transport):04d}"
     try:
         if gate is not None and gate.private_folder is not None:
             gate.private_folder.mkdir(parents=True, exist_ok=True)

@@ -90,7 +90,8 @@ class Gate:
     def take(self) -> list[Traffic]:
         """Return the traffic since the last call, in order of first use."""
         with self._lock:
-            traffic, self._traffic = self._traffic, {}
+            traffic = self._traffic
+            self._traffic = {}
         return list(traffic.values())
 
     def flush(self, phase: Phase) -> None:

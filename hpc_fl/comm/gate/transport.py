@@ -43,14 +43,16 @@ class GatedTransport:
         kind: MessageKind = UNDECLARED,
         protection: Protection | None = None,
     ) -> None:
-        self._inner, self.gate, self.kind, self._protection = inner, gate, kind, protection
-        self.rank, self.size, self.name, self.concurrent = (
-            inner.rank,
-            inner.size,
-            inner.name,
-            inner.concurrent,
-        )
-        self.local_rank, self.local_size = inner.local_rank, inner.local_size
+        self._inner = inner
+        self.gate = gate
+        self.kind = kind
+        self._protection = protection
+        self.rank = inner.rank
+        self.size = inner.size
+        self.name = inner.name
+        self.concurrent = inner.concurrent
+        self.local_rank = inner.local_rank
+        self.local_size = inner.local_size
 
     def __getattr__(self, name: str) -> Any:
         """Forward the attributes that describe ``inner``, such as ``nccl`` and ``direct_device``."""
@@ -184,8 +186,10 @@ class GatedWindow:
     """A window that asks the gate before each write into another rank's memory. See Window."""
 
     def __init__(self, inner: Window, transport: GatedTransport) -> None:
-        self._inner, self._transport = inner, transport
-        self.rank, self.sizes = inner.rank, inner.sizes
+        self._inner = inner
+        self._transport = transport
+        self.rank = inner.rank
+        self.sizes = inner.sizes
 
     def put(self, values: Floats | Tensor, target: int, offset: int = 0) -> None:
         if target != self.rank:

@@ -70,7 +70,8 @@ class Mailbox:
         return receive
 
     def _match(self, source: int, tag: int) -> None:
-        posted, delivered = self._posted[source, tag], self._delivered[source, tag]
+        posted = self._posted[source, tag]
+        delivered = self._delivered[source, tag]
         while posted and delivered:
             posted.popleft().fill(delivered.popleft())
 
@@ -94,7 +95,8 @@ class Mailbox:
 
     def _pack(self, ranks: int, device: torch.device) -> tuple[Tensor, np.typing.NDArray[np.int64]]:
         """Empty the queues. Return the joined rows, and each row's number of messages and of bytes."""
-        parts, sizes = [torch.empty(0, dtype=torch.uint8)], np.zeros((ranks, 2), np.int64)
+        parts = [torch.empty(0, dtype=torch.uint8)]
+        sizes = np.zeros((ranks, 2), np.int64)
         for dest, queued in sorted(self._queued.items()):
             table = torch.tensor([(tag, len(message)) for tag, message in queued]).view(-1).view(torch.uint8)
             row = [table, *(message for _, message in queued)]

@@ -46,7 +46,8 @@ class Members:
 
         ``register`` allows ``new_group``. It needs all ranks to have the same number of :func:`known_groups`.
         """
-        known, key = _SUBGROUPS.setdefault(group, {}), tuple(map(tuple, parts))
+        known = _SUBGROUPS.setdefault(group, {})
+        key = tuple(map(tuple, parts))
         if key not in known:
             number, mine = next((i, part) for i, part in enumerate(parts) if group.rank() in part)
             name = f"{self.name}.{len(known)}.{number}"
@@ -90,7 +91,8 @@ def _create(
     Each rank names only its own part. If the job's group has a device, all parts are then one split of its
     NCCL communicator, and not one split for each part.
     """
-    backends, ranks = backends_of(group), parts[mine]
+    backends = backends_of(group)
+    ranks = parts[mine]
     is_registered = dist.is_initialized() and group in dist.distributed_c10d._world.pg_map
     is_the_job = is_registered and group.size() == dist.get_world_size()
     can_construct = all(one.name().upper() in _CONSTRUCTED for one in backends.values())
@@ -110,7 +112,8 @@ def _construct(
     group: dist.ProcessGroup, ranks: Sequence[int], name: str, backends: Mapping[str, Any]
 ) -> dist.ProcessGroup:
     """Construct a subgroup from copies of ``backends``, since ``new_group`` needs all ranks of the job."""
-    store, rank = PrefixStore(name, store_of(group)), ranks.index(group.rank())
+    store = PrefixStore(name, store_of(group))
+    rank = ranks.index(group.rank())
     made: Any = dist.ProcessGroup(store, rank, len(ranks))
     copies: dict[str, Any] = {}
     for device_type, backend in backends.items():

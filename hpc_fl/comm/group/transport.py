@@ -94,8 +94,11 @@ class GroupTransport(Transport):
         on_host: dist.ProcessGroup | None = None,
     ) -> None:
         self._on_host = ref(on_host or group)
-        self._group, self.members, self.traffic = ref(group), members, traffic or Traffic()
-        self.rank, self.size = group.rank(), group.size()
+        self._group = ref(group)
+        self.members = members
+        self.traffic = traffic or Traffic()
+        self.rank = group.rank()
+        self.size = group.size()
         self._local = [rank for rank, host in enumerate(members.hosts) if host == members.hosts[self.rank]]
         self.node, self.local_size = self._local[0], len(self._local)
         self.local_rank = self._local.index(self.rank)
@@ -121,7 +124,8 @@ class GroupTransport(Transport):
         """Return the group that sends ``tensor``: the script's from a GPU, and otherwise its gloo twin."""
         if tensor.is_cuda:
             return self._group() or self.group  # The property raises the error for a destroyed group.
-        group, twin = self.group, self._on_host()
+        group = self.group
+        twin = self._on_host()
         if twin is group or twin is None:
             return group
         # The script may change its timeout at any time, as torchtitan does after the first step.
@@ -153,21 +157,21 @@ class GroupTransport(Transport):
         recv_bytes: Counts = (),
     ) -> Callable[[], Request]:
         """Return :meth:`launch` as a function. For GPU tensors under NCCL, it may be called repeatedly."""
-        source, target = self._for_backend(_bytes_of(send)), _bytes_of(recv)
+        source = self._for_backend(_bytes_of(send))
+        target = _bytes_of(recv)
         landing = target if target.device == source.device else source.new_empty(target.numel())
         is_short = source.is_cpu and target.numel() <= _SHORT_BYTES
         if kind == "allgather" and not is_short:
-            method, arguments = "_allgather_base", (landing, source)
+            method = "_allgather_base"
+            arguments = (landing, source)
             return partial(
                 self._start, kind, method, arguments, target, *self._ring((self.size - 1) * source.numel())
             )
         if kind == "allgather":
             source = source.repeat(self.size)  # gloo's ring takes a hop per rank, and an all-to-all one.
         sizes = send_bytes or [source.numel() // self.size] * self.size
-        sent, link = (
-            source.numel() - sizes[self.rank],
-            source.numel() - sum(map(sizes.__getitem__, self._local)),
-        )
+        sent = source.numel() - sizes[self.rank]
+        link = source.numel() - sum(map(sizes.__getitem__, self._local))
         split = landing, source, list(recv_bytes), list(send_bytes)
         return partial(self._start, kind, "alltoall_base", split, target, sent, link)
 
@@ -205,13 +209,15 @@ class GroupTransport(Transport):
         return nbytes, nbytes / self.local_size if self.local_size < self.size else 0.0
 
     def iallreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Request:
-        target, options = _tensor_of(buf), dist.AllreduceOptions()
+        target = _tensor_of(buf)
+        options = dist.AllreduceOptions()
         options.reduceOp = getattr(dist.ReduceOp, _OPERATIONS[op])
         nbytes = self._ring(2 * (self.size - 1) / self.size * target.nbytes)
         return self._start("allreduce", "allreduce", ([self._for_backend(target)], options), target, *nbytes)
 
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
-        target, options = _bytes_of(buf), dist.BroadcastOptions()
+        target = _bytes_of(buf)
+        options = dist.BroadcastOptions()
         options.rootRank = root
         self._start("broadcast", "broadcast", ([self._for_backend(target)], options), target, 0, 0).wait()
 
@@ -223,13 +229,15 @@ class GroupTransport(Transport):
 
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         buffers.gather_counts(send, recv, counts, self.rank, self.size)
-        mine, target = _tensor_of(send), _tensor_of(recv)
+        mine = _tensor_of(send)
+        target = _tensor_of(recv)
         rows = mine.new_empty(self.size, max(1, *counts))
         self.allgather(torch.nn.functional.pad(mine, (0, rows.shape[1] - len(mine))), rows)
         target[: sum(counts)].copy_(torch.cat([row[:count] for row, count in zip(rows, counts, strict=True)]))
 
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
-        mine, is_root = _tensor_of(send), self.rank == root
+        mine = _tensor_of(send)
+        is_root = self.rank == root
         counts = [len(mine) * (rank == root) for rank in range(self.size)]
         self.alltoallv(mine, counts, mine[:0] if recv is None else recv, [len(mine) * is_root] * self.size)
 
@@ -237,7 +245,8 @@ class GroupTransport(Transport):
         self.launch("alltoall", send, recv).wait()
 
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
-        source, target = _tensor_of(send)[: sum(send_counts)], _tensor_of(recv)[: sum(recv_counts)]
+        source = _tensor_of(send)[: sum(send_counts)]
+        target = _tensor_of(recv)[: sum(recv_counts)]
         nbytes = ([count * source.itemsize for count in counts] for counts in (send_counts, recv_counts))
         self.launch("alltoall", source, target, *nbytes).wait()
 
@@ -255,7 +264,8 @@ class GroupTransport(Transport):
     def split(self, color: int, key: int = 0) -> GroupTransport:
         """See Transport. The ranks keep their order, as in torch's subgroups, which are created only once."""
         table = allgather_integers(self, color, known_groups())
-        colors, may_register = table[:, 0], bool((table[:, 1:] == table[0, 1:]).all())
+        colors = table[:, 0]
+        may_register = bool((table[:, 1:] == table[0, 1:]).all())
         parts = [np.flatnonzero(colors == one).tolist() for one in np.unique(colors)]
         if len(parts) == 1:
             return self.dup()
@@ -287,7 +297,8 @@ class _Launched:
     def __init__(
         self, what: str, call: Callable[..., Any], arguments: tuple[Any, ...], landing: Tensor, target: Tensor
     ) -> None:
-        self._what, self._copy = what, None if landing is target else (target, landing)
+        self._what = what
+        self._copy = None if landing is target else (target, landing)
         try:
             self._work = call(*arguments)
         except RuntimeError as error:
@@ -295,7 +306,10 @@ class _Launched:
 
     def wait(self, timeout: float | None = None) -> None:
         """Wait within the group's timeout, and drop torch's work object, which holds the tensors."""
-        work, copy, self._work, self._copy = self._work, self._copy, None, None
+        work = self._work
+        copy = self._copy
+        self._work = None
+        self._copy = None
         try:
             if work is not None:
                 work.wait()

@@ -82,18 +82,31 @@ class HorovodTransport:
         self, hvd: Any, mpi: Transport, members: Members, sets: dict[Members, Any], prefix: str
     ) -> None:
         """Bind this transport to `members`, ascending Horovod ranks. `sets` maps members to process sets."""
-        self.rank, self.size = mpi.rank, mpi.size
-        self.local_rank, self.local_size = mpi.local_rank, mpi.local_size
+        self.rank = mpi.rank
+        self.size = mpi.size
+        self.local_rank = mpi.local_rank
+        self.local_size = mpi.local_size
         self.node = mpi.node
         self.concurrent = mpi.concurrent
         self.name = f"Horovod {sys.modules['horovod'].__version__} over {mpi.name}"
-        self._hvd, self._mpi, self._members, self._sets, self._prefix = hvd, mpi, members, sets, prefix
+        self._hvd = hvd
+        self._mpi = mpi
+        self._members = members
+        self._sets = sets
+        self._prefix = prefix
         # Horovod has no equivalent of these operations.
-        self.send, self.recv, self.isend, self.irecv = mpi.send, mpi.recv, mpi.isend, mpi.irecv
-        self.persistent, self.gather, self.barrier = mpi.persistent, mpi.gather, mpi.barrier
-        self.window, self.abort = mpi.window, mpi.abort
+        self.send = mpi.send
+        self.recv = mpi.recv
+        self.isend = mpi.isend
+        self.irecv = mpi.irecv
+        self.persistent = mpi.persistent
+        self.gather = mpi.gather
+        self.barrier = mpi.barrier
+        self.window = mpi.window
+        self.abort = mpi.abort
         self._set = sets[members]
-        self._operations, self._children = count(), count()
+        self._operations = count()
+        self._children = count()
         self._calls = CallCounters(broadcast_bytes(mpi, os.urandom(8)).hex())
         self._root = self._closed = False
 
@@ -163,7 +176,8 @@ class HorovodTransport:
     @stages_device_buffers
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         buffers.gather_counts(send, recv, counts, self.rank, self.size)
-        part, whole = self._as_integers(send), self._as_integers(recv, written=True)
+        part = self._as_integers(send)
+        whole = self._as_integers(recv, written=True)
         if part is None or whole is None or sum(counts) > operations.MAX_ELEMENTS:
             self._mpi.allgatherv(send, recv, counts)
         else:
@@ -179,7 +193,8 @@ class HorovodTransport:
     @stages_device_buffers
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
-        source, target = self._as_integers(send), self._as_integers(recv, written=True)
+        source = self._as_integers(send)
+        target = self._as_integers(recv, written=True)
         most = max(sum(send_counts), sum(recv_counts))
         if source is None or target is None or not operations.fits_everywhere(self, most):
             self._mpi.alltoallv(send, send_counts, recv, recv_counts)

@@ -34,7 +34,9 @@ def main() -> int:
     orders = os.fdopen(0, "rb", buffering=0)
     if not (line := orders.readline()):
         return _CANNOT_START
-    job, libc, ordered = json.loads(line), ctypes.CDLL(None), set[int]()
+    job = json.loads(line)
+    libc = ctypes.CDLL(None)
+    ordered = set[int]()
     activity = libc.memfd_create(b"activity", 0)  # conda-forge's Python has no os.memfd_create.
     job["variables"][job["activity_variable"]] = f"/proc/{os.getpid()}/fd/{activity}"
     try:

@@ -119,7 +119,9 @@ def extract_horovodrun_options(
     ``valued`` names the other options that take a value. Raises ConfigError for an unsupported option or a
     missing value.
     """
-    given, rest, remaining = HorovodrunOptions(), list[str](), list(words)
+    given = HorovodrunOptions()
+    rest = list[str]()
+    remaining = list(words)
     while remaining and remaining[0].startswith("-") and remaining[0] != "--":
         word = remaining.pop(0)
         name, sign, value = word.partition("=")

@@ -38,7 +38,8 @@ class MpirunJob:
     """
 
     def __init__(self, *, survives: bool = False, asks: bool = True) -> None:
-        self._survives, self._asks = survives, asks
+        self._survives = survives
+        self._asks = asks
         self._process: subprocess.Popen[bytes] | None = None
         self._early_signals: list[int] = []
         self._stop_requested = False

@@ -100,7 +100,9 @@ class Supervisor:
     def __init__(
         self, program: Sequence[str], ssh_options: Sequence[str] = (), *, labelled: bool = False
     ) -> None:
-        self._program, self._ssh_options, self._labelled = list(program), ssh_options, labelled
+        self._program = list(program)
+        self._ssh_options = ssh_options
+        self._labelled = labelled
         self._running: dict[int, subprocess.Popen[bytes]] = {}
         self._starting: dict[int, _Start] = {}
 
@@ -141,7 +143,8 @@ class Supervisor:
                 self._tell(slot, start.job)
 
     def _spawn(self, host: Host) -> "subprocess.Popen[bytes]":
-        command, hidden = agent_command(host, self._ssh_options), _STEP_SHAPE if host.via == "srun" else ()
+        command = agent_command(host, self._ssh_options)
+        hidden = _STEP_SHAPE if host.via == "srun" else ()
         inherited = with_all_gpus(os.environ)
         try:
             # In a session of its own, the agent gets no signal from the launcher's terminal.
@@ -157,7 +160,8 @@ class Supervisor:
 
     def _retries(self, slot: int, code: int) -> bool:
         """Return whether a slot whose process has ended gets another attempt to log in."""
-        start, now = self._starting.pop(slot, None), time.monotonic()
+        start = self._starting.pop(slot, None)
+        now = time.monotonic()
         if start is None or start.host.via != "ssh" or code != SSH_FAILED:
             return False
         if start.attempts < _LOGIN_ATTEMPTS and now - start.at < _DROPPED_WITHIN:

@@ -180,7 +180,8 @@ def library_path() -> Path | None:
 
 def hidden_mpi_warning() -> str:
     """Return a warning if the library is a wheel's although the environment offers another one, or ""."""
-    loaded, wheels = library_path(), " ".join(filter(version_of, _WHEELS))
+    loaded = library_path()
+    wheels = " ".join(filter(version_of, _WHEELS))
     own = Path(sys.prefix).resolve(), Path(site.getuserbase()).resolve()
     if loaded is None or not wheels or not any(map(loaded.is_relative_to, own)):
         return ""

@@ -85,7 +85,8 @@ class Messages:
         """Return the mpi4py message for a buffer that is only copied. `written` marks a receive buffer."""
         if not isinstance(buf, np.ndarray):
             return self._tensor(buf, self._moved)
-        dtype, flags = buf.dtype, buf.flags
+        dtype = buf.dtype
+        flags = buf.flags
         usable = flags.carray if written else flags.c_contiguous
         if not usable or dtype.kind not in NUMERIC_KINDS:
             raise self._buffer_error(buf, written=written)
@@ -146,10 +147,8 @@ class Messages:
 def _joined(itemsize: int, n: int) -> MPI.Datatype:
     """Return a datatype of n consecutive elements, which MPI counts as one."""
     starts = range(0, n, MAX_ELEMENTS)
-    lengths, offsets = (
-        [min(MAX_ELEMENTS, n - start) for start in starts],
-        [start * itemsize for start in starts],
-    )
+    lengths = [min(MAX_ELEMENTS, n - start) for start in starts]
+    offsets = [start * itemsize for start in starts]
     return _MOVED[itemsize].Create_hindexed(lengths, offsets).Commit()
 
 
@@ -168,7 +167,8 @@ def fits_everywhere(transport: Transport, n: int) -> bool:
 
 def pieces_by_rank(buf: Buffer, counts: Counts) -> Addressed:
     """Return the pieces of a buffer that holds `counts[r]` elements of rank r, each with its rank."""
-    flat, ends = buf.reshape(-1), accumulate(counts)
+    flat = buf.reshape(-1)
+    ends = accumulate(counts)
     parts = [flat[end - count : end] for count, end in zip(counts, ends, strict=True)]
     return [(piece, rank) for rank, part in enumerate(parts) for piece in pieces(part)]
 
@@ -212,7 +212,10 @@ class ExpectedLength:
     __slots__ = ("_count", "_datatype", "_shorter", "_source", "status")
 
     def __init__(self, buf: Buffer, datatype: MPI.Datatype, source: int, shorter: Shorter) -> None:
-        n, self._datatype, self._source, self._shorter = elements(buf), datatype, source, shorter
+        n = elements(buf)
+        self._datatype = datatype
+        self._source = source
+        self._shorter = shorter
         self._count = n if n <= MAX_ELEMENTS else 1
         self.status = MPI.Status()
         """Filled in by MPI when the message arrives."""

@@ -83,10 +83,13 @@ class MpiTransport(Transport):
         # With a time limit, every collective is a nonblocking one.
         self.direct_device = timeout is None and mpi_takes_device_memory()
         self.reduces_on_host = self.direct_device and library.reduces_on_host()
-        self.rank, self.size = comm.Get_rank(), comm.Get_size()
+        self.rank = comm.Get_rank()
+        self.size = comm.Get_size()
         machine = comm.Split_type(MPI.COMM_TYPE_SHARED)
-        self.local_rank, self.local_size = machine.Get_rank(), machine.Get_size()
-        local, everyone = machine.Get_group(), comm.Get_group()
+        self.local_rank = machine.Get_rank()
+        self.local_size = machine.Get_size()
+        local = machine.Get_group()
+        everyone = comm.Get_group()
         (self.node,) = local.Translate_ranks([0], everyone)
         local.Free()
         everyone.Free()
@@ -95,7 +98,9 @@ class MpiTransport(Transport):
         self.name = f"{vendor} {'.'.join(map(str, version))}"
         self.concurrent = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         messages = operations.Messages(direct_device=self.direct_device)
-        self._moved, self._reduced, self._allreduce = messages.moved, messages.reduced, comm.Allreduce
+        self._moved = messages.moved
+        self._reduced = messages.reduced
+        self._allreduce = comm.Allreduce
         self._addressed = messages.addressed
         self._groups: WeakSet[MpiTransport] = WeakSet()
         group = bytearray(os.urandom(8))
@@ -185,7 +190,8 @@ class MpiTransport(Transport):
             return
         calls = self.calls
         try:
-            message, operation = self._reduced(buf), _OPS[op]
+            message = self._reduced(buf)
+            operation = _OPS[op]
             calls.collectives += 1
             calls.under_way = "allreduce"
             self._allreduce(_IN_PLACE, message, operation)
@@ -222,7 +228,8 @@ class MpiTransport(Transport):
     @stages_device_buffers
     def allgather(self, send: Buffer, recv: Buffer) -> None:
         counts = gather_counts(send, recv, None, self.rank, self.size)
-        source, (memory, datatype) = self._moved(send), self._moved(recv, written=True)
+        source = self._moved(send)
+        (memory, datatype) = self._moved(recv, written=True)
         if counts[0] * self.size > operations.MAX_ELEMENTS:
             self.allgatherv(send, recv, counts)
         else:
@@ -241,7 +248,9 @@ class MpiTransport(Transport):
     @stages_device_buffers
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
         check_rank(root, self.size, "root")
-        source, n, target = self._moved(send), elements(send), None
+        source = self._moved(send)
+        n = elements(send)
+        target = None
         if self.rank != root:
             recv = None
         elif recv is None:

@@ -45,7 +45,8 @@ class MpiWindow(Window):
             raise TransportError(
                 "window: MPI was not started for several threads; start it with MPI_THREAD_MULTIPLE"
             )
-        self._comm, self._limit = cast("MPI.Intracomm", comm.Dup()), timeout
+        self._comm = cast("MPI.Intracomm", comm.Dup())
+        self._limit = timeout
         self._comm.Set_errhandler(MPI.ERRORS_RETURN)
         sizes = np.empty(comm.Get_size(), np.int64)
         self._comm.Allgather(np.array([elements], np.int64), sizes)

@@ -76,7 +76,8 @@ class Hub:
     def living(self, key: Key, rank: int, message: Any) -> dict[int, Any]:
         """Post a message under `key`, wait for those of the group's living ranks, and return them by rank."""
         with self.changed:
-            size, messages = len(self.members[key[0]]), self.messages[key]
+            size = len(self.members[key[0]])
+            messages = self.messages[key]
             messages[rank] = message
             self.changed.notify_all()
             if not self.changed.wait_for(
@@ -104,7 +105,8 @@ class HubRequest:
     def wait(self, timeout: float | None = None) -> None:
         if self.finish is None:
             return
-        hub, key = self.hub, self.key
+        hub = self.hub
+        key = self.key
         limit = hub.timeout if timeout is None else timeout
         with hub.changed:
             if not hub.changed.wait_for(lambda: hub.ready(key, self.ranks), limit):
@@ -114,7 +116,8 @@ class HubRequest:
             hub.taken[key] += 1
             if hub.taken[key] == hub.receivers(self.ranks):
                 del hub.messages[key], hub.taken[key]
-        finish, self.finish = self.finish, None
+        finish = self.finish
+        self.finish = None
         finish(messages)
 
     def done(self) -> bool:
@@ -141,7 +144,10 @@ class InProcessWindow(Window):
         self, rank: int, memories: Sequence[WindowMemory], limit: float | None, leave: Callable[[], None]
     ) -> None:
         super().__init__(rank, [shelf.memory.size for shelf in memories])
-        self._memories, self._own, self._limit, self._leave = memories, memories[rank].memory, limit, leave
+        self._memories = memories
+        self._own = memories[rank].memory
+        self._limit = limit
+        self._leave = leave
 
     def _acquire(self, owner: int) -> None:
         if not self._memories[owner].lock.acquire(timeout=-1 if self._limit is None else self._limit):

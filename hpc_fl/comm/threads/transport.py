@@ -45,11 +45,16 @@ class InProcessTransport(Transport):
 
     def __init__(self, hub: Hub, group: Hashable, members: Sequence[int], rank: int) -> None:
         """Create rank `rank` of the group whose world ranks are `members`."""
-        self._hub, self._group = hub, group
+        self._hub = hub
+        self._group = group
         hub.members[group] = members
-        self.rank, self.size, hosts = rank, len(members), hub.hosts
+        self.rank = rank
+        self.size = len(members)
+        hosts = hub.hosts
         local = [at for at, one in enumerate(members) if not hosts or hosts[one] == hosts[members[rank]]]
-        self.node, self.local_rank, self.local_size = local[0], local.index(rank), len(local)
+        self.node = local[0]
+        self.local_rank = local.index(rank)
+        self.local_size = len(local)
         self._collectives = itertools.count()
         self._memberships = itertools.count()
         self._subgroups: WeakSet[InProcessTransport] = WeakSet()
@@ -153,7 +158,8 @@ class InProcessTransport(Transport):
     @stages_device_buffers
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
-        source, target = buffers.host_array(send), buffers.host_array(recv, written=True)
+        source = buffers.host_array(send)
+        target = buffers.host_array(recv, written=True)
         parts = np.split(source.reshape(-1)[: sum(send_counts)].copy(), np.cumsum(send_counts)[:-1])
         mine, parts[self.rank] = parts[self.rank], parts[self.rank][:0]  # It need not leave this rank.
         received = [theirs[self.rank] for theirs in self._allgather_objects("alltoall", parts)]

@@ -59,7 +59,9 @@ def own_addresses() -> list[tuple[str, str]]:
 
     IPv4 comes first. Link-local IPv6 addresses are excluded, because each host writes them differently.
     """
-    libc, first, found = ctypes.CDLL(None, use_errno=True), ctypes.c_void_p(), []
+    libc = ctypes.CDLL(None, use_errno=True)
+    first = ctypes.c_void_p()
+    found = []
     if libc.getifaddrs(ctypes.byref(first)):
         raise OSError(ctypes.get_errno(), "cannot list the network interfaces")
     place = first.value
@@ -120,7 +122,8 @@ def _chosen_for_nccl() -> str | None:
     """
     if not (value := os.environ.get("NCCL_SOCKET_IFNAME")):
         return None
-    excludes, exact = value.startswith("^"), value.removeprefix("^").startswith("=")
+    excludes = value.startswith("^")
+    exact = value.removeprefix("^").startswith("=")
     # NCCL reads a port after a colon, and ignores it for sockets.
     entries = [entry.partition(":")[0] for entry in value[excludes + exact :].split(",")]
     names = tuple(filter(None, entries))

@@ -36,7 +36,9 @@ class Relay(Protocol):
 
 def allgather(relay: Relay, mine: Array, counts: Sequence[int], out: Array) -> Steps:
     """Write the ranks' arrays of ``counts`` elements to ``out``. Each step doubles what a rank holds."""
-    rank, size, held = relay.rank, relay.size, 1
+    rank = relay.rank
+    size = relay.size
+    held = 1
     ends = list(accumulate([*counts[rank:], *counts[:rank]], initial=0))
     rotated = np.empty_like(out)
     rotated[: mine.size] = mine
@@ -71,7 +73,8 @@ def gather(relay: Relay, mine: Array, out: Array | None, root: int) -> Steps:
 
 def tree_allreduce(relay: Relay, array: Array, combine: np.ufunc) -> Steps:
     """Reduce a short array in place, towards rank 0 along a binomial tree and back."""
-    rank, term = relay.rank, np.empty_like(array)
+    rank = relay.rank
+    term = np.empty_like(array)
     children = _children(rank, relay.size)
     for step in children:
         yield relay.receive(term, rank + step)
@@ -88,11 +91,13 @@ def ring_allreduce(relay: Relay, array: Array, combine: np.ufunc) -> Steps:
 
     The chunks and the direction are those of gloo's ring, so that a sum is bitwise that of plain DDP.
     """
-    rank, size = relay.rank, relay.size
+    rank = relay.rank
+    size = relay.size
     per_rank = max(_IN_FLIGHT, -(-array.nbytes // (_SEGMENT_BYTES * size)))
     length = -(-array.size // (per_rank * size))
 
-    total, term = 2 * (size - 1) * per_rank, np.empty(length, array.dtype)
+    total = 2 * (size - 1) * per_rank
+    term = np.empty(length, array.dtype)
 
     def segment(number: int) -> Array:
         """Return the segment of send ``number``, which is that of receive ``number - per_rank``."""

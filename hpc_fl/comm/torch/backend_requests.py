@@ -30,7 +30,9 @@ class BackendRequest(Pending):
 
     def __init__(self, what: str, group: Group, peers: Sequence[int], nccl: Nccl) -> None:
         super().__init__(what, group.timeout, group.calls)
-        self._group, self._peers, self._nccl = group, peers, nccl
+        self._group = group
+        self._peers = peers
+        self._nccl = nccl
         self._give_up = inf
 
     def order_stream_after(self, work: Any) -> None:

@@ -78,7 +78,10 @@ def over_group(group: dist.ProcessGroup, timeout: float | None, interface: str |
 
     The group's timeout limits the wait for the other members, and later waits unless `timeout` is given.
     """
-    rank, size, store, nccl = group.rank(), group.size(), store_of(group), uses_nccl(group)
+    rank = group.rank()
+    size = group.size()
+    store = store_of(group)
+    nccl = uses_nccl(group)
     timeout = timeout or timeout_of(group)
     if size == 1 or group not in dist.distributed_c10d._world.pg_group_ranks:
         # The ranks of a group that torch does not know may be threads, which no monitor can end.
@@ -113,7 +116,8 @@ def over_mpi(comm: "MPI.Comm", timeout: float | None, interface: str | None) -> 
         mpi.close()
         return result
 
-    rank, size = comm.Get_rank(), comm.Get_size()
+    rank = comm.Get_rank()
+    size = comm.Get_size()
     members = comm.Get_group().Translate_ranks(range(size), MPI.COMM_WORLD.Get_group())
     return _start(("mpi", *members), rank, size, lambda: meeting, timeout, interface)
 
@@ -152,7 +156,8 @@ class Job:
         self, rank: int, size: int, meeting: Meeting, interface: str | None, master: str | None = None
     ) -> None:
         claim_launch()
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
         self._launch = launch = launched()
         self._store: Store
         self._listener: socket.socket
@@ -207,7 +212,8 @@ _jobs: Final[dict[Hashable, Job]] = {}
 def _start_coordinator(listener: socket.socket, size: int, token: bytes) -> Channel:
     """Accept the other ranks' connections and close the listener. Return rank 0's own channel."""
     mine, theirs = socket.socketpair()
-    connections, end = {0: theirs}, time.monotonic() + _CONNECT_SECONDS
+    connections = {0: theirs}
+    end = time.monotonic() + _CONNECT_SECONDS
     with listener:
         listener.settimeout(_GREETING_SECONDS)
         while missing := sorted(set(range(size)) - set(connections)):

@@ -20,7 +20,8 @@ def connect_all(
     Raises:
         OSError: If a rank cannot be reached, or has not connected within ``seconds``.
     """
-    end, found = time.monotonic() + seconds, dict[int, socket.socket]()
+    end = time.monotonic() + seconds
+    found = dict[int, socket.socket]()
     with ExitStack() as on_failure:
         on_failure.callback(lambda: _close_all(found.values()))
         for peer in reversed(range(rank)):  # The nearest first, or all would begin with rank 0.

@@ -32,8 +32,12 @@ class DeviceMessage:
     """The negotiation of one message with rank `peer`. It returns the works that it has launched."""
 
     def __init__(self, what: str, group: Group, nccl: Nccl, peer: int, channel: Channel, tag: int) -> None:
-        self._what, self._group, self._nccl = what, group, nccl
-        self._peer, self._channel, self._tag = peer, channel, tag
+        self._what = what
+        self._group = group
+        self._nccl = nccl
+        self._peer = peer
+        self._channel = channel
+        self._tag = tag
         self._serial = 0
 
     def send(self, buf: Buffer) -> Request:
@@ -53,7 +57,8 @@ class DeviceMessage:
         return request
 
     def _offer(self, posted: PostedTensor) -> Steps:
-        group, data = self._group, _flat_bytes(posted.tensor)
+        group = self._group
+        data = _flat_bytes(posted.tensor)
         self._serial, gpu = group.mesh.allot(), self._nccl.gpu_id(data.device)
         offer = as_bytes(np.array([self._serial, gpu, data.numel()], np.int64))
         yield group.send(self._what, offer, self._peer, self._channel, self._tag, Kind.OFFER).future
@@ -95,7 +100,9 @@ class DeviceMessage:
         return []
 
     def _accept(self, posted: PostedTensor, target: Tensor, their_gpu: int) -> Steps:
-        group, order, gpu = self._group, self._nccl.order, self._nccl.gpu_id(target.device)
+        group = self._group
+        order = self._nccl.order
+        gpu = self._nccl.gpu_id(target.device)
         ticket = order.propose()
         try:
             self._tell(gpu, ticket.time)

@@ -37,8 +37,11 @@ class Group:
     """One rank's view of a group. A group is an allotted range of tags, so it costs no thread or socket."""
 
     def __init__(self, mesh: Mesh, scope: Scope) -> None:
-        self.mesh, self.scope, self.timeout = mesh, scope, mesh.timeout
-        self.rank, self.size = scope.members.index(mesh.rank), len(scope.members)
+        self.mesh = mesh
+        self.scope = scope
+        self.timeout = mesh.timeout
+        self.rank = scope.members.index(mesh.rank)
+        self.size = len(scope.members)
         self.others = [(self.rank + step) % self.size for step in range(1, self.size)]
         self.calls = CallCounters(f"{mesh.id}:{scope.context}")
         self._tags = {channel: count(1) for channel in (Channel.COLLECTIVE, Channel.SUM)}
@@ -56,7 +59,8 @@ class Group:
         self, what: str, data: Bytes, dest: int, channel: Channel, tag: int = 0, kind: Kind = Kind.DATA
     ) -> Pending:
         """Start a send. It is complete at once, except that a long message waits for its receive."""
-        mesh, key = self.mesh, self._key(dest, channel, tag)
+        mesh = self.mesh
+        key = self._key(dest, channel, tag)
         error = mesh.mailbox.failure(key, what)
         if error is None and dest == self.rank:
             mesh.mailbox.deliver(key, Message(data.copy()))
@@ -137,7 +141,8 @@ class Group:
 
     def allgather(self, what: str, *mine: int, channel: Channel = Channel.COLLECTIVE) -> list[list[int]]:
         """Return every rank's integers, in rank order."""
-        table, counts = np.empty((self.size, len(mine)), np.int64), [len(mine)] * self.size
+        table = np.empty((self.size, len(mine)), np.int64)
+        counts = [len(mine)] * self.size
         self.start_allgather(what, np.array(mine, np.int64), counts, table.reshape(-1), channel).wait()
         rows: list[list[int]] = table.tolist()
         return rows
@@ -147,8 +152,12 @@ class _Relay:
     """The :class:`Relay` of one collective, whose messages have a ``tag`` of their own."""
 
     def __init__(self, group: Group, what: str, channel: Channel, tag: int) -> None:
-        self.rank, self.size = group.rank, group.size
-        self._group, self._what, self._channel, self._tag = group, what, channel, tag
+        self.rank = group.rank
+        self.size = group.size
+        self._group = group
+        self._what = what
+        self._channel = channel
+        self._tag = tag
         self._sends: list[Future[Any]] = []
 
     def send(self, data: NDArray[Any], dest: int) -> None:

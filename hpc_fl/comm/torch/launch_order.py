@@ -30,7 +30,9 @@ class LaunchOrder:
     """The queue of operations of rank `rank` of `size`. Its thread starts on first use."""
 
     def __init__(self, rank: int, size: int) -> None:
-        self._rank, self._size, self._clock = rank, size, 0
+        self._rank = rank
+        self._size = size
+        self._clock = 0
         self._changed = threading.Condition()
         self._tickets: list[Ticket] = []
         self._thread: threading.Thread | None = None
@@ -52,7 +54,8 @@ class LaunchOrder:
         """Schedule `launch` at `time`, the latest of all proposals, and return the future of its result."""
         with self._changed:
             self._clock = max(self._clock, time // self._size)
-            ticket.time, ticket.launch = time, launch
+            ticket.time = time
+            ticket.launch = launch
             self._changed.notify()
         return ticket.launched
 

@@ -90,7 +90,9 @@ class _Link:
     """The connection to one peer. Any thread may send, and only the links' thread reads and closes."""
 
     def __init__(self, peer: int, connection: socket.socket, poller: select.epoll) -> None:
-        self.peer, self.socket, self._poller = peer, connection, poller
+        self.peer = peer
+        self.socket = connection
+        self._poller = poller
         self.lock = threading.Lock()
         self.head = b""
         """The bytes of an incomplete header."""
@@ -104,7 +106,8 @@ class _Link:
     def send(self, kind: Kind, address: tuple[int, ...], data: Bytes) -> int:
         with self.lock:
             self._serial += 1
-            header, sent = pack_header(kind, self._serial, address, data.size), 0
+            header = pack_header(kind, self._serial, address, data.size)
+            sent = 0
             if not self._unsent:
                 try:
                     sent = self.socket.sendmsg([header, data.data])
@@ -159,9 +162,12 @@ class Links:
     def __init__(
         self, connections: Mapping[int, socket.socket], mailbox: Mailbox, on_failure: Callable[[], None]
     ) -> None:
-        self._mailbox, self._on_failure, self._poller = mailbox, on_failure, select.epoll()
+        self._mailbox = mailbox
+        self._on_failure = on_failure
+        self._poller = select.epoll()
         self._links = {peer: _Link(peer, one, self._poller) for peer, one in connections.items()}
-        self._scratch, self._leaving = np.empty(_SCRATCH_BYTES, np.uint8), False
+        self._scratch = np.empty(_SCRATCH_BYTES, np.uint8)
+        self._leaving = False
         self._thread = threading.Thread(target=self._serve, name="hpc_fl links", daemon=True)
         self._thread.start()
 
@@ -242,8 +248,10 @@ class Links:
             kind, serial, context, channel, tag, length = _unpack_header(data)
             if kind == Kind.GOODBYE:
                 return False
-            key, end = Key(link.peer, context, channel, tag), _HEADER.size + length
-            message, data = Message(data[_HEADER.size : end], kind == Kind.OFFER), data[end:]
+            key = Key(link.peer, context, channel, tag)
+            end = _HEADER.size + length
+            message = Message(data[_HEADER.size : end], kind == Kind.OFFER)
+            data = data[end:]
             if message.data.size < length:
                 link.arriving = self._begin(key, message, length, serial)
             else:

@@ -75,7 +75,9 @@ class Pending:
 
     def __init__(self, what: str, timeout: float | None, calls: CallCounters) -> None:
         self.future: Future[Any] = Future()
-        self.what, self._timeout, self._calls = what, timeout, calls
+        self.what = what
+        self._timeout = timeout
+        self._calls = calls
         self._polls = 0
 
     def wait(self, timeout: float | None = None) -> None:
@@ -110,13 +112,15 @@ class Receive(Pending):
         self, what: str, timeout: float | None, calls: CallCounters, target: Bytes | None, shorter: Shorter
     ) -> None:
         super().__init__(what, timeout, calls)
-        self.target, self._shorter = target, shorter
+        self.target = target
+        self._shorter = shorter
 
     def fill(self, message: Message) -> None:
         """Complete the receive with a message, or with an error if the message has a wrong length."""
         if message.confirm is not None:
             message.confirm()
-        data, target = message.data, self.target
+        data = message.data
+        target = self.target
         if target is None or message.offer:
             message = message.kept()
         elif data is not target:

@@ -57,14 +57,19 @@ class Mesh:
         host: str | None,
         connect_within: float | None = None,
     ) -> None:
-        self.rank, self.size, self.timeout = rank, size, timeout
-        self.store, self.address = store, address
+        self.rank = rank
+        self.size = size
+        self.timeout = timeout
+        self.store = store
+        self.address = address
         self.mailbox = Mailbox()
         self.on_failure: list[Callable[[], None]] = []
         self.on_close: list[Callable[[], None]] = []
-        self._serials, self._pid = itertools.count(1), os.getpid()
+        self._serials = itertools.count(1)
+        self._pid = os.getpid()
         self._connect_limit = connect_within or timeout or _CONNECT_SECONDS
-        self.abandoned, self._closing = threading.Event(), threading.Lock()
+        self.abandoned = threading.Event()
+        self._closing = threading.Lock()
         reserve_open_files(size, f"each of {size:,} ranks of the torch transport")
         with connection_errors(rank, size):
             everyone = self._gather("rank", [host or socket.gethostname(), nccl, token_hex(8)])

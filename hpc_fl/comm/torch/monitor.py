@@ -80,7 +80,8 @@ class Channel:
             are_objects = all(line[:1] in b"{" for line in (*lines, self._received))
             if are_objects and len(self._received) <= _LONGEST_LINE:
                 return list(map(json.loads, lines))
-        self.closed, self.ending = True, "sent a corrupt message: check the network"
+        self.closed = True
+        self.ending = "sent a corrupt message: check the network"
         return []
 
     def end(self) -> None:
@@ -112,7 +113,8 @@ class Coordinator:
         first: tuple[int, int] | None = None
         while not self._reports.all_ended():
             for key, _ in selector.select(stalls.CHECK_INTERVAL):
-                rank, channel = key.data, self._channels[key.data]
+                rank = key.data
+                channel = self._channels[key.data]
                 for message in channel.receive():
                     if "state" in message:
                         self._reports.add(rank, message["state"])
@@ -149,10 +151,13 @@ class Monitor:
     """
 
     def __init__(self, rank: int, channel: Channel, *, follows_parent: bool) -> None:
-        self.rank, self.channel, self.state = rank, channel, stalls.RankState()
+        self.rank = rank
+        self.channel = channel
+        self.state = stalls.RankState()
         self.first: tuple[int | None, int] | None = None
         """The rank that failed first (None if the coordinator found the failure), and the job's exit code."""
-        self.decided, self.released = threading.Event(), threading.Event()
+        self.decided = threading.Event()
+        self.released = threading.Event()
         self._parent = os.getppid() if follows_parent else None
         self._reporting = threading.Lock()
         if not _monitors:

@@ -59,7 +59,8 @@ class PostedTensor:
     """A device buffer, and the point in the caller's streams after which another thread may use it."""
 
     def __init__(self, buf: Any, nccl: "Nccl") -> None:
-        self.tensor, self._nccl = device_tensor(buf), nccl
+        self.tensor = device_tensor(buf)
+        self._nccl = nccl
         self._ready = {gpu: torch.cuda.current_stream(gpu).record_event() for gpu in gpus_of(self.tensor)}
 
     @contextmanager
@@ -85,7 +86,8 @@ class Nccl:
     """
 
     def __init__(self, mesh: Mesh, scope: Scope) -> None:
-        self._mesh, self.scope = mesh, scope
+        self._mesh = mesh
+        self.scope = scope
         self.order = LaunchOrder(mesh.rank, mesh.size)
         self._communicators: dict[tuple[tuple[int, int], ...], Any] = {}
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
@@ -198,7 +200,8 @@ class Nccl:
 def _without_error_handling() -> Iterator[None]:
     """Keep the watchdog of a new communicator from ending the process on an error, as ``abort`` requires."""
     with _environment:
-        before, os.environ[_ERROR_HANDLING] = os.environ.get(_ERROR_HANDLING), "0"
+        before = os.environ.get(_ERROR_HANDLING)
+        os.environ[_ERROR_HANDLING] = "0"
         try:
             yield
         finally:  # The script's own process groups keep their setting.

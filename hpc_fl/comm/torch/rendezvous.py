@@ -114,9 +114,11 @@ def _answer_offers(
     stores: Sequence[Store], size: int, offer: Message, answer: Answer, patience: Patience
 ) -> Message:
     # A rank that made its offer early may have been restarted since, so call until two replies agree.
-    earlier, received = None, _call_for_offers(stores, size, patience)
+    earlier = None
+    received = _call_for_offers(stores, size, patience)
     while received != earlier:
-        earlier, received = received, _call_for_offers(stores, size, patience)
+        earlier = received
+        received = _call_for_offers(stores, size, patience)
     result = answer([offer, *(theirs for _, theirs in received)])
     for store in stores:
         store.set("answer", json.dumps([[ticket for ticket, _ in received], result]))
@@ -148,7 +150,8 @@ def _wait(
     silenced: Callable[[], bool] = bool,
 ) -> None:
     """Poll until none of `size` ranks is `missing`. If this rank `speaks`, it says for whom it waits."""
-    began, warn_after = time.monotonic(), stalls.WARN_AFTER
+    began = time.monotonic()
+    warn_after = stalls.WARN_AFTER
     while ranks := missing():
         waited = time.monotonic() - began
         text = f"{format_ranks(ranks)} not yet there"
@@ -183,7 +186,8 @@ def _sibling_exited(size: int) -> bool:
 
     torchrun itself stops the job only if that rank's exit code is not 0.
     """
-    launch, parent = launched(), os.getppid()
+    launch = launched()
+    parent = os.getppid()
     if (
         launch is None
         or (launch.by, launch.size) != (TORCHRUN, size)
@@ -235,7 +239,8 @@ def _open_stores(launch: Launch, members: Sequence[int], interface: str | None) 
                 "MASTER_PORT to a free port."
             ) from error
     # A TCPStore retries by itself, but prints a stack trace if the wait is long.
-    address, speaks = candidates[0], launch.rank == members[1] or launch.by == TORCH_VARIABLES
+    address = candidates[0]
+    speaks = launch.rank == members[1] or launch.by == TORCH_VARIABLES
     _wait(lambda: [] if _accepts(address, port) else [members[0]], len(members), PATIENT, speaks=speaks)
     return [TCPStore(address, port, timeout=START_WITHIN)]
 
@@ -248,9 +253,11 @@ def _accepts(address: str, port: int) -> bool:
 
 def _master(launch: Launch) -> tuple[str, int]:
     """Return the host and port of the launcher's store. Under srun they default to values of the job step."""
-    host, port = os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT", "")
+    host = os.environ.get("MASTER_ADDR")
+    port = os.environ.get("MASTER_PORT", "")
     if launch.by == SRUN or (not port and "SLURM_STEP_ID" in os.environ):
-        job, step = os.environ["SLURM_JOB_ID"], int(os.environ["SLURM_STEP_ID"])
+        job = os.environ["SLURM_JOB_ID"]
+        step = int(os.environ["SLURM_STEP_ID"])
         port = port or str(_SLURM_PORTS[(crc32(job.encode()) + step) % len(_SLURM_PORTS)])
     if not (port.isdecimal() and 0 < int(port) < 1 << 16):
         raise ConfigError(f"MASTER_PORT: got {port!r}, expected a free port on the host of rank 0. Set it.")

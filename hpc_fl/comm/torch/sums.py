@@ -44,7 +44,8 @@ class Sums:
     """
 
     def __init__(self, group: Group, nccl: Nccl | None) -> None:
-        self._group, self._nccl = group, nccl
+        self._group = group
+        self._nccl = nccl
         self._lane: ThreadPoolExecutor | None = None
         self._last: Future[None] | None = None
 
@@ -53,10 +54,12 @@ class Sums:
 
         Raises DeviceBufferError for a device buffer that NCCL does not take.
         """
-        group, nccl = self._group, self._nccl
+        group = self._group
+        nccl = self._nccl
         posted = None if nccl is None else nccl.post(buf)
         if posted is None or not _suits_nccl(posted.tensor):
-            posted, array = None, buffers.host_array(buf, written=True).reshape(-1)
+            posted = None
+            array = buffers.host_array(buf, written=True).reshape(-1)
         _ = _OPS[op]  # This rejects an unknown operation, also on a single rank.
         buffers.check_reducible(buf if posted is None else posted.tensor)
         if group.size == 1:
@@ -128,7 +131,8 @@ class Sums:
         return []
 
     def _sum_on_host(self, array: Array, op: ReduceOp, channel: Channel) -> Request:
-        group, (combine, _) = self._group, _OPS[op]
+        group = self._group
+        (combine, _) = _OPS[op]
         if array.nbytes <= CONTROL_BYTES or array.nbytes * (group.size - 1) <= SHORT_BYTES:
             return _ShortSum(group, array, combine, channel)
         # Gradients take the ring at any size, whose order of additions is that of plain DDP.
@@ -167,7 +171,8 @@ class _ShortSum:
     """A Request that gathers all ranks' arrays, and reduces them in rank order once they have arrived."""
 
     def __init__(self, group: Group, array: Array, combine: np.ufunc, channel: Channel) -> None:
-        self._table, counts = np.empty((group.size, array.size), array.dtype), [array.size] * group.size
+        self._table = np.empty((group.size, array.size), array.dtype)
+        counts = [array.size] * group.size
         self._request = group.start_allgather(_WHAT, array, counts, self._table.reshape(-1), channel)
         self._array: Array | None = array
         self._combine = combine
@@ -188,7 +193,8 @@ class _ShortSum:
 def _allreduce(tensor: Tensor, op: ReduceOp, backend: Any) -> Any:
     """Launch NCCL's allreduce. The time limit is applied to the wait instead."""
     options = dist.AllreduceOptions()
-    options.reduceOp, options.timeout = _OPS[op][1], FOREVER
+    options.reduceOp = _OPS[op][1]
+    options.timeout = FOREVER
     return backend.allreduce([tensor], options)
 
 

@@ -113,9 +113,13 @@ class TorchTransport(Transport):
         self._group = group = Group(mesh, scope)
         self._nccl = nccl or (Nccl(mesh, scope) if mesh.nccl else None)
         self._sums = Sums(group, self._nccl)
-        self.rank, self.size, self.calls, self.timeout = group.rank, group.size, group.calls, mesh.timeout
+        self.rank = group.rank
+        self.size = group.size
+        self.calls = group.calls
+        self.timeout = mesh.timeout
         local = [peer for peer in scope.members if mesh.hosts[peer] == mesh.hosts[mesh.rank]]
-        self.local_rank, self.local_size = local.index(mesh.rank), len(local)
+        self.local_rank = local.index(mesh.rank)
+        self.local_size = len(local)
         self.node = scope.members.index(local[0])
         self.name = f"torch.distributed ({'TCP and NCCL' if mesh.nccl else 'TCP'})"
         self.nccl = mesh.nccl
@@ -201,7 +205,8 @@ class TorchTransport(Transport):
     @stages_device_buffers
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
-        sends, receives = cut(_flat(send), send_counts), cut(_flat(recv, written=True), recv_counts)
+        sends = cut(_flat(send), send_counts)
+        receives = cut(_flat(recv, written=True), recv_counts)
         self._group.exchange("alltoall", sends, receives).wait()
 
     def rendezvous(self) -> tuple[Store, str]:
@@ -217,7 +222,9 @@ class TorchTransport(Transport):
         anything that was computed from ``recv``, because an aborted collective also releases the stream.
         A reduce-scatter sums in place: ``recv`` must be this rank's part of ``send``.
         """
-        nccl, group, flat = self._nccl, self._group, (recv.view(-1), send.view(-1))
+        nccl = self._nccl
+        group = self._group
+        flat = (recv.view(-1), send.view(-1))
         assert nccl is not None
 
         def call(backend: Any) -> Any:
@@ -239,7 +246,8 @@ class TorchTransport(Transport):
         buffers.check_rank(root, self.size, "root")
         if not buffers.is_device_buffer(buf):
             buffers.host_array(buf, written=self.rank != root)
-        what, place = f"broadcast from rank {root}", (self.rank - root) % self.size
+        what = f"broadcast from rank {root}"
+        place = (self.rank - root) % self.size
         self.calls.collectives += 1
         step = 1 << place.bit_length()
         if place:
@@ -256,7 +264,8 @@ class TorchTransport(Transport):
     def split(self, color: int, key: int = 0) -> "TorchTransport":
         if color < 0:
             raise TransportError(f"split: color {color} is negative")
-        table, scope = self._group.allgather("split", color, key, self._mesh.allot()), self._group.scope
+        table = self._group.allgather("split", color, key, self._mesh.allot())
+        scope = self._group.scope
         ranks = sorted((rank for rank, row in enumerate(table) if row[0] == color), key=lambda r: table[r][1])
         child = Scope(table[ranks[0]][2], self._in_mesh(ranks), (*scope.ancestors, scope.context))
         return self._derive(child, self._nccl)

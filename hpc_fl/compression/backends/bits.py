@@ -170,7 +170,8 @@ class BitKernels:
             scales: Receives the scale of each block.
         """
         total = corrected(g, e)
-        n, levels = len(total), np.float32(2 ** (width - 1) - 1)
+        n = len(total)
+        levels = np.float32(2 ** (width - 1) - 1)
         starts = np.arange(0, n, block)
         scales[:] = np.maximum.reduceat(np.abs(total), starts) if n else 0
         scale = np.repeat(scales, min(block, n))[:n]
@@ -192,7 +193,8 @@ class BitKernels:
         out: Sum,
     ) -> None:
         """Decode the output of :meth:`add_quantize` and add ``weight`` times the values to ``out``."""
-        n, levels = len(out), np.float32(2 ** (width - 1) - 1)
+        n = len(out)
+        levels = np.float32(2 ** (width - 1) - 1)
         code = unpack_codes(codes, width)[:n]
         q = (code & np.uint8(2 ** (width - 1) - 1)).astype(np.float32)
         value = q * (np.repeat(scales, min(block, n))[:n] / levels)

@@ -104,19 +104,23 @@ class ChunkKernels:
             scales: Receives the scale of each chunk.
             steps: Receives 1 + the remaining high bits of each gap, for a unary code.
         """
-        total, low = corrected(g, e), low_bits(size, keep)
-        found, first = np.empty(len(steps), np.int64), 0
+        total = corrected(g, e)
+        low = low_bits(size, keep)
+        found = np.empty(len(steps), np.int64)
+        first = 0
         for chunk, start in enumerate(range(0, len(total), size)):
             x = total[start : start + size]
             k = min(keep, len(x))
             taken = largest(x, k)
             taken = taken[x[taken] != 0]
-            values, slot = x[taken], slice(first, first + k)
+            values = x[taken]
+            slot = slice(first, first + k)
             scales[chunk] = scale = _fit_scale(np.abs(values), bits)
             level = _levels(np.abs(values), scale, bits)
             x[taken] -= np.copysign(_values(level, scale, bits), values)
             gaps = np.diff(np.append(taken, len(x) + np.arange(k - len(taken))), prepend=-1) - 1
-            found[slot], steps[slot] = (gaps & (1 << low) - 1) << bits, (gaps >> low) + 1
+            found[slot] = (gaps & (1 << low) - 1) << bits
+            steps[slot] = (gaps >> low) + 1
             found[first : first + len(taken)] |= level | np.signbit(values).astype(np.int64) << (bits - 1)
             first = slot.stop
         codes[:] = np.packbits((found[:, None] >> np.arange(bits + low) & 1).reshape(-1), bitorder="little")
@@ -147,7 +151,8 @@ class ChunkKernels:
         planes = np.unpackbits(codes, count=len(ones) * (bits + low), bitorder="little")
         code = (planes.reshape(-1, bits + low).astype(np.int64) << np.arange(bits + low)).sum(1)
         gaps = (np.diff(ones.astype(np.int64), prepend=-1) - 1 << low) + (code >> bits)
-        level, negative = code & (1 << (bits - 1)) - 1, code >> (bits - 1) & 1 == 1
+        level = code & (1 << (bits - 1)) - 1
+        negative = code >> (bits - 1) & 1 == 1
         first = 0
         for chunk, start in enumerate(range(0, n, size)):
             length = min(size, n - start)

@@ -66,17 +66,18 @@ class Cuda:
         return self._status(take=True).view("uint8")[:1]
 
     def add_topk(self, g: Array, e: Array, c: Array, indices: Array, values: Array, hint: Array) -> Array:
-        n, k = np.int64(g.size), np.uint32(indices.size)
+        n = np.int64(g.size)
+        k = np.uint32(indices.size)
         # Capacity for 1.5 k candidates, plus those that a hint lowered by 6% admits when k is small.
         room = min(g.size, indices.size + indices.size // 2 + g.size // 64)
-        tiles, emits = _parts(g.size, TILE), _parts(g.size, ITEMS)
+        tiles = _parts(g.size, TILE)
+        emits = _parts(g.size, ITEMS)
         state = self._zeros("topk", TOPK_WORDS + tiles + emits)
-        collected, emitted = state[TOPK_WORDS:], state[TOPK_WORDS + tiles :]
+        collected = state[TOPK_WORDS:]
+        emitted = state[TOPK_WORDS + tiles :]
         size = min(g.size, room + indices.size)
-        candidate_indices, candidates = (
-            self._memory("indices", size, "int32"),
-            self._memory("values", size, "float32"),
-        )
+        candidate_indices = self._memory("indices", size, "int32")
+        candidates = self._memory("values", size, "float32")
         least = self._next_hint(hint)
         hint_on_device = isinstance(hint, type(g)) and hint.dtype == "float32"
         device_hint, host_hint = (hint, _float32(0)) if hint_on_device else (None, _float32(float(hint)))
@@ -112,7 +113,8 @@ class Cuda:
     def add_sign(
         self, g: Array, e: Array, e_scales: Array, c: Array, bounds: Array, bits: Array, scales: Array
     ) -> None:
-        n, segments = np.int64(g.size), np.int64(scales.size)
+        n = np.int64(g.size)
+        segments = np.int64(scales.size)
         chunks = _parts(g.size, CHUNK)
         sums = self._memory("sums", chunks + scales.size, "float64")
         args = (g, e, e_scales, c, n, bounds, segments, bits, sums, self._status())
@@ -149,7 +151,8 @@ class Cuda:
         )
 
     def mix_lookahead(self, rows: Array, scales: Array, sources: Array, weights: Array, *rest: Any) -> None:
-        numbers, (x, *state) = map(_float32, rest[:4]), rest[4:]
+        numbers = map(_float32, rest[:4])
+        (x, *state) = rest[4:]
         payloads = rows, scales, np.int64(rows.shape[0]), sources, weights, np.int64(sources.size)
         args = (*payloads, *numbers, np.int64(x.size), x, *state)
         self._run("lookahead", "lookahead_mix", _parts(x.size, ITEMS), args)
@@ -158,7 +161,9 @@ class Cuda:
         self._run("lookahead", "lookahead_store", _parts(x.size, CHUNK * WARPS), (np.int64(x.size), x, *rest))
 
     def mix_sparse(self, indices: Array, values: Array, starts: Array, *rest: Any) -> None:
-        terms, numbers, (x, *state) = (starts, *rest[:3]), map(_float32, rest[3:8]), rest[8:]
+        terms = (starts, *rest[:3])
+        numbers = map(_float32, rest[3:8])
+        (x, *state) = rest[8:]
         sizes = map(np.int64, (indices.size, starts.size, x.size))
         args = (*sizes, indices, values, *terms, *numbers, x, *state)
         self._run("lookahead", "lookahead_sparse", _parts(x.size, TILE), args)
@@ -180,8 +185,10 @@ class Cuda:
         self._run("sign", "sign_majority", _parts(out.size, ITEMS), args)
 
     def scatter_add(self, indices: Array, values: Array, weight: float, out: Array) -> None:
-        k, n = np.int64(indices.size), np.int64(out.size)
-        found, grid = self._zeros("scan", 1), _parts(indices.size, THREADS)
+        k = np.int64(indices.size)
+        n = np.int64(out.size)
+        found = self._zeros("scan", 1)
+        grid = _parts(indices.size, THREADS)
         self._run("sparse", "sparse_check", grid, (indices, values, k, n, found))
         args = (indices, values, k, _float32(weight), out, n, found, self._status())
         self._run("sparse", "sparse_scatter", grid, args)
@@ -210,8 +217,11 @@ class Cuda:
     def add_quantize(
         self, g: Array, e: Array, c: Array, width: int, block: int, key: int, codes: Array, scales: Array
     ) -> None:
-        n, number, status = np.int64(g.size), np.uint64(key), self._status()
-        bits, size = np.int32(width), np.int64(block)
+        n = np.int64(g.size)
+        number = np.uint64(key)
+        status = self._status()
+        bits = np.int32(width)
+        size = np.int64(block)
         if block <= SMALL_BLOCK:
             lanes = min(32, 1 << (block // 8 - 1).bit_length())
             small = (g, e, c, n, bits, np.int32(block), np.int32(lanes), number, codes, scales, status)
@@ -308,8 +318,11 @@ class Cuda:
     def decode_gaps(self, code: Array, n: int, indices: Array) -> None:
         tiles = _parts(code.size, ITEMS)
         state = self._zeros("scan", GAPS_WORDS + 2 * tiles)
-        counts, sums = state[GAPS_WORDS:], state[GAPS_WORDS + tiles :]
-        size, limit, k = np.int64(code.size), np.int64(n), np.int64(indices.size)
+        counts = state[GAPS_WORDS:]
+        sums = state[GAPS_WORDS + tiles :]
+        size = np.int64(code.size)
+        limit = np.int64(n)
+        k = np.int64(indices.size)
         self._run("index", "gaps_decode", tiles, (code, size, limit, k, indices, state, counts, sums))
         self._run("index", "gaps_finish", 1, (code, size, limit, k, state, self._status()), 32)
 

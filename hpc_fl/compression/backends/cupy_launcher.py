@@ -111,10 +111,8 @@ class CupyLauncher:
         self, file: str, kernel: str, grid: int, block: int, args: tuple[Any, ...]
     ) -> Callable[[], object]:
         """Return a function that repeats :meth:`launch` on the present stream, without any Python code."""
-        arguments, stream = (
-            tuple([NULL if x is None else x for x in args]),
-            self._cupy.cuda.get_current_stream(),
-        )
+        arguments = tuple([NULL if x is None else x for x in args])
+        stream = self._cupy.cuda.get_current_stream()
         return partial(self._function(file, kernel), (grid,), (block,), arguments, stream=stream)
 
     def _function(self, file: str, kernel: str) -> Any:

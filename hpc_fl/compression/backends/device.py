@@ -50,7 +50,8 @@ def on_device(x: Any) -> AbstractContextManager[None]:
     if index is None or ((sys.modules.get("cupy") is None or torch.version.hip) and why_no_cupy()):
         return _UNCHANGED
     cupy = __import__("cupy")  # Unlike sys.modules, this waits if another thread is still importing it.
-    outer, pointer = cupy.cuda.get_current_stream(index), torch.cuda.current_stream(index).cuda_stream
+    outer = cupy.cuda.get_current_stream(index)
+    pointer = torch.cuda.current_stream(index).cuda_stream
     if outer.ptr == pointer:
         return _UNCHANGED if torch.cuda.current_device() == index else torch.cuda.device(index)
     if (index, pointer) not in _streams:
@@ -76,7 +77,9 @@ class _OnStream(AbstractContextManager[None]):
     """Makes a GPU and a CuPy stream current, and orders the enclosed work within ``callers`` if given."""
 
     def __init__(self, index: int, stream: Any, callers: Any) -> None:
-        self._device, self._stream, self._callers = torch.cuda.device(index), stream, callers
+        self._device = torch.cuda.device(index)
+        self._stream = stream
+        self._callers = callers
 
     def __enter__(self) -> None:
         self._device.__enter__()  # type: ignore[no-untyped-call]

@@ -46,15 +46,19 @@ MOST_ROUNDED_UP: Final = 3 * OCTAVE // 4
 
 def geometric_levels(sizes: Array, fresh: Array, width: int) -> tuple[Array, Array, Array]:
     """Return which blocks of magnitudes (blocks, 64) are spread, their levels and their scales."""
-    heights, last = (sizes.view(np.uint32) >> np.uint32(16)).astype(np.int32), 2 ** (width - 1) - 1
+    heights = (sizes.view(np.uint32) >> np.uint32(16)).astype(np.int32)
+    last = 2 ** (width - 1) - 1
     highest = heights.max(1, keepdims=True)
     counted = fresh & (heights >= highest - COUNTED_DEPTH)
-    depths, count = (highest - heights) * counted, counted.sum(1, keepdims=True)
-    total, deepest = depths.sum(1, keepdims=True), depths.max(1, keepdims=True)
+    depths = (highest - heights) * counted
+    count = counted.sum(1, keepdims=True)
+    total = depths.sum(1, keepdims=True)
+    deepest = depths.max(1, keepdims=True)
     has_outlier = deepest > GREATEST_DEPTH
     reach = np.maximum(3 * total // np.maximum(2 * count, 1), deepest * has_outlier)
     spacing = np.clip((reach + 3 * OCTAVE // 2) // (3 * OCTAVE) - 2, 0, SPACINGS - 1)
-    top, step = (highest + SPACINGS // 2) & -SPACINGS, (spacing + 2) * STEP_UNITS[width]
+    top = (highest + SPACINGS // 2) & -SPACINGS
+    step = (spacing + 2) * STEP_UNITS[width]
     below_top = (top - heights + step - np.minimum(step // 2, MOST_ROUNDED_UP)) // step
     is_sent = heights > np.maximum(top - (last - 1) * step - OCTAVE, 0)  # from half of level 1
     levels = np.maximum(last - below_top, 1) * is_sent
@@ -63,7 +67,9 @@ def geometric_levels(sizes: Array, fresh: Array, width: int) -> tuple[Array, Arr
 
 def geometric_sizes(levels: Array, scales: Array, width: int) -> Array:
     """Return the float32 magnitudes of ``levels`` (blocks, 64), given the blocks' ``scales`` (blocks, 1)."""
-    bits, q = scales.astype(np.int32), levels.astype(np.int32)
-    top, step = bits & (GEOMETRIC - SPACINGS), (bits % SPACINGS + 2) * STEP_UNITS[width]
+    bits = scales.astype(np.int32)
+    q = levels.astype(np.int32)
+    top = bits & (GEOMETRIC - SPACINGS)
+    step = (bits % SPACINGS + 2) * STEP_UNITS[width]
     heights = np.maximum(top - (2 ** (width - 1) - 1 - q) * step, 0) * (q > 0)
     return (heights.astype(np.uint32) << np.uint32(16)).view(np.float32)

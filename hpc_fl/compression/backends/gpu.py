@@ -30,7 +30,8 @@ def check_streams() -> None:
     """Wait for every stream that this thread has used, clear their errors, and raise the first one."""
     if _unchecked.attempting:
         return
-    streams, _unchecked.streams = _unchecked.streams, {}
+    streams = _unchecked.streams
+    _unchecked.streams = {}
     first: HpcFlError | None = None
     for (kernels, device, _), stream in streams.items():
         with torch.cuda.device(device), torch.cuda.stream(stream), on_device(device):
@@ -57,7 +58,8 @@ class GpuBackend(Backend):
     name = Cuda.name
 
     def __init__(self, kernels: Cuda, device: torch.device) -> None:
-        self._kernels, self._device = kernels, device
+        self._kernels = kernels
+        self._device = device
         for name in SIGNATURES:
             setattr(self, name, partial(self._call, name))
 
@@ -69,7 +71,8 @@ class GpuBackend(Backend):
         check_streams()
 
     def attempt(self, kernels: Callable[[], object]) -> Array:
-        _unchecked.attempting, raised = True, False
+        _unchecked.attempting = True
+        raised = False
         try:
             kernels()
         except NotFiniteError:  # A kernel that returns a count has waited for its verdict.

@@ -79,7 +79,8 @@ class LookaheadKernels:
         """
         if not len(sources) or sources.min() < 0 or sources.max() >= len(rows):
             raise Refusal.SOURCES(len(rows))
-        n, rest = len(x), (residual + x) - public
+        n = len(x)
+        rest = (residual + x) - public
         trend *= np.float32(0.5)
         for place, (source, weight) in enumerate(zip(sources, weights, strict=True)):
             sizes = np.repeat(scales[source], SIGN_BLOCK)[:n]
@@ -133,7 +134,8 @@ class LookaheadKernels:
             (others if place else sent)[indices[term][inside]] += weights[place] * values[term][inside]
         for decoded in () if flips is None else (sent, others):
             RotationKernels().rotate_blocks(decoded, flips, 1, decoded)
-        rest, own = residual - sent, np.float32(weight)
+        rest = residual - sent
+        own = np.float32(weight)
         public += sent
         pull[:] = pull + (own - np.float32(1)) * sent + others
         trend[:] = trend * np.float32(0.5) + own * sent + others

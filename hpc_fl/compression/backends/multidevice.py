@@ -47,7 +47,8 @@ class MultiDeviceBackend(Backend):
     name = "multi-device"
 
     def __init__(self, backend_on: BackendOn) -> None:
-        self._backend_on, self._by_span = backend_on, _SpanKernels(backend_on)
+        self._backend_on = backend_on
+        self._by_span = _SpanKernels(backend_on)
         for name in SIGNATURES:
             setattr(self, name, partial(self._call, name))
 
@@ -109,10 +110,12 @@ class _SpanKernels:
         therefore starts with twice its proportional share. If one of its candidates loses, none of its other
         elements can win. If all of them win, the span is asked again for more.
         """
-        runs, k = runs_of(g), indices.size
+        runs = runs_of(g)
+        k = indices.size
         quotas = {run: 2 * k * len(run) // g.size + _SPARE_CANDIDATES for run in runs}
         candidates: dict[Run, tuple[Array, Array]] = {}
-        winners, least = np.empty(k, np.int32), float("inf")
+        winners = np.empty(k, np.int32)
+        least = float("inf")
         while quotas:
             with self._outputs() as output:
                 for run, quota in quotas.items():
@@ -136,11 +139,13 @@ class _SpanKernels:
         count = 0
         for run in runs_of(g):
             backend = self._on(run.device)
-            places, found = backend.empty(len(run), "int32"), backend.empty(len(run), "float32")
+            places = backend.empty(len(run), "int32")
+            found = backend.empty(len(run), "float32")
             with run.write(c) as rest:
                 k = backend.add_threshold(run.read(g), run.read(e), rest, tau, places, found)
             places, found = download([places[:k], found[:k]])
-            indices[count : count + k], values[count : count + k] = places + run.start, found
+            indices[count : count + k] = places + run.start
+            values[count : count + k] = found
             count += k
         return count
 
@@ -162,7 +167,8 @@ class _SpanKernels:
         self.add_sign_sum(g, 1.0, None, None, *rest)
 
     def add_sign_sum(self, g: Array, weight: float, rows: Array, steps: Array, *rest: Array) -> None:
-        (e, e_scales, c, bounds, bits, scales), partial_means = rest, []
+        (e, e_scales, c, bounds, bits, scales) = rest
+        partial_means = []
         with self._outputs() as output:
             for run, segments, local in _segmented_runs(g, bounds, 8):
                 means = np.empty(len(local) - 1, np.float32)
@@ -250,7 +256,8 @@ class _SpanKernels:
                 self._on(run.device).encode_difference(*[*inputs, output(run, bits[run.blocks(8)]), *sums])
 
     def mix_lookahead(self, rows: Array, scales: Array, sources: Array, weights: Array, *rest: Any) -> None:
-        numbers, buffers = rest[:4], rest[4:]
+        numbers = rest[:4]
+        buffers = rest[4:]
         for run in runs_of(buffers[0], SIGN_BLOCK):
             taken = rows[sources, run.blocks(8)], scales[sources, run.blocks(SIGN_BLOCK)]
             payloads = upload([*taken, np.arange(len(sources), dtype=np.int32), weights], run.device)
@@ -266,7 +273,9 @@ class _SpanKernels:
                     self._on(run.device).store_difference(run.read(x), run.read(public), target, sums)
 
     def mix_sparse(self, indices: Array, values: Array, starts: Array, stops: Array, *rest: Any) -> None:
-        (weights, flips), numbers, buffers = rest[:2], rest[2:7], rest[7:]
+        (weights, flips) = rest[:2]
+        numbers = rest[2:7]
+        buffers = rest[7:]
         for run in runs_of(buffers[0], ROTATED_BLOCK):
             bounds = np.array([run.start, run.stop], np.int32)
             terms = map(slice, starts, stops)
@@ -294,7 +303,8 @@ class _SpanKernels:
     def encode_fixed(self, x: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
         *form, words = rest
         for run in runs_of(x):
-            blocks, part = blocks_of(first % BLOCK + run.start, len(run)), words[run.start : run.stop]
+            blocks = blocks_of(first % BLOCK + run.start, len(run))
+            part = words[run.start : run.stop]
             *grid, own = upload([exponents[blocks], scales, part], run.device)
             self._on(run.device).encode_fixed(run.read(x), first + run.start, *[*grid, *form, own])
             part[:] = download([own])[0]
@@ -302,7 +312,8 @@ class _SpanKernels:
     def decode_fixed(self, words: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
         *form, out = rest
         for run in runs_of(out):
-            blocks, part = blocks_of(first % BLOCK + run.start, len(run)), words[run.start : run.stop]
+            blocks = blocks_of(first % BLOCK + run.start, len(run))
+            part = words[run.start : run.stop]
             *grid, own = upload([exponents[blocks], scales, part], run.device)
             with run.write(out) as target:
                 self._on(run.device).decode_fixed(own, first + run.start, *[*grid, *form, target])
@@ -335,7 +346,8 @@ class _SpanKernels:
     def add_chunks(
         self, g: Array, e: Array, c: Array, size: int, keep: int, bits: int, *results: Array
     ) -> None:
-        (codes, scales, steps), form = results, (size, keep, bits)
+        (codes, scales, steps) = results
+        form = (size, keep, bits)
         with self._outputs() as output:
             for run in runs_of(g, size):
                 # keep is a multiple of 8, so the codes of every chunk start on a byte.
@@ -353,7 +365,8 @@ class _SpanKernels:
 
 def overlapping_segments(bounds: Array, start: int, stop: int) -> tuple[slice, Array]:
     """Return the segments that overlap a non-empty element range, and their bounds relative to the range."""
-    first, last = int(np.searchsorted(bounds, start, "right")) - 1, int(np.searchsorted(bounds, stop))
+    first = int(np.searchsorted(bounds, start, "right")) - 1
+    last = int(np.searchsorted(bounds, stop))
     return slice(first, last), np.clip(bounds[first : last + 1], start, stop) - start
 
 

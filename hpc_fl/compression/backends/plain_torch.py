@@ -44,7 +44,8 @@ class TorchBackend(Backend):
     name = "torch"
 
     def __init__(self, device: torch.device, reason: str) -> None:
-        self._device, self._reason = device, reason
+        self._device = device
+        self._reason = reason
         for name in SIGNATURES:
             setattr(self, name, partial(self._call, name))
 
@@ -74,12 +75,14 @@ def _corrected(g: Tensor, e: Tensor | None) -> Tensor:
 
 
 def _add_topk(g: Tensor, e: Array, c: Array, indices: Tensor, values: Tensor, _hint: object) -> float:
-    total, k = _corrected(g, e), len(indices)
+    total = _corrected(g, e)
+    k = len(indices)
     if k:
         # As integers, subnormals keep their order on a device that flushes them to zero.
         magnitudes = total.view(torch.int32) & 0x7FFFFFFF
         least = magnitudes.topk(k, sorted=False).values.min()
-        larger, ties = (magnitudes > least).nonzero()[:, 0], (magnitudes == least).nonzero()[:, 0]
+        larger = (magnitudes > least).nonzero()[:, 0]
+        ties = (magnitudes == least).nonzero()[:, 0]
         indices.copy_(torch.cat([larger, ties[: k - len(larger)]]).sort().values)
         values.copy_(total.index_select(0, indices))
     if c is not None:
@@ -119,7 +122,8 @@ def _add_sign(
 
 
 def _add_sign_sum(g: Tensor, weight: float, rows: Tensor, steps: Tensor, *rest: Array) -> None:
-    total, (_, _, _, bounds, _, _) = g * weight, rest
+    total = g * weight
+    (_, _, _, bounds, _, _) = rest
     for row, step in zip(rows, steps, strict=True):
         _add_signs(row, bounds, step, 1.0, total)
     _add_sign(total, *rest)

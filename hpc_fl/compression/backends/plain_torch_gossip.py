@@ -92,7 +92,8 @@ def mix_sparse(
 
 def rotate_blocks(x: Tensor, flips: Tensor, inverse: int, out: Tensor) -> None:
     """Compute :meth:`~.rotation.RotationKernels.rotate_blocks`."""
-    whole, factors = len(x) - len(x) % ROTATED_BLOCK, with_signs(x.new_full((ROTATED_BLOCK,), 1 / 16), flips)
+    whole = len(x) - len(x) % ROTATED_BLOCK
+    factors = with_signs(x.new_full((ROTATED_BLOCK,), 1 / 16), flips)
     blocks = x[:whole].view(-1, ROTATED_BLOCK)
     out[:whole] = (hadamard_(blocks.clone()).mul_(factors) if inverse else hadamard_(blocks * factors)).view(
         -1

@@ -38,7 +38,8 @@ def add_rounded(
     key: int = 0,
 ) -> None:
     """Compute :meth:`~.rounding.RoundingKernels.add_rounded`. The test for NaN waits for the device."""
-    total, block = g if e is None else g + e, nearest_block(width)
+    total = g if e is None else g + e
+    block = nearest_block(width)
     y = pad(total, (0, -len(total) % block)).view(len(scales), block)  # a copy, even without padding
     if width <= ROTATED_WIDTH:
         hadamard_(y.mul_(_factors(y.device, key)))
@@ -74,7 +75,8 @@ def _encode_levels(y: Tensor, g: Tensor | None, width: int, codes: Tensor, scale
     if g is not None:
         fresh = pad(g, (0, y.numel() - len(g))).view(y.shape) != 0
         unsent |= ~fresh.any(1, keepdim=True)
-    sizes, top = sizes.masked_fill_(unsent, 1), top.masked_fill(unsent, 1)
+    sizes = sizes.masked_fill_(unsent, 1)
+    top = top.masked_fill(unsent, 1)
     if g is not None:
         is_spread, *spread = _geometric_levels(sizes, fresh, width)
         pairs = zip(spread, _even_levels(sizes, top, width), strict=True)
@@ -110,15 +112,19 @@ def _even_levels(sizes: Tensor, top: Tensor, width: int) -> tuple[Tensor, Tensor
 
 def _geometric_levels(sizes: Tensor, fresh: Tensor, width: int) -> tuple[Tensor, Tensor, Tensor]:
     """Compute :func:`~.geometric_levels.geometric_levels`, with scales that fit into int16."""
-    heights, last = sizes.view(torch.int32) >> 16, 2 ** (width - 1) - 1
+    heights = sizes.view(torch.int32) >> 16
+    last = 2 ** (width - 1) - 1
     highest = heights.amax(1, keepdim=True)
     counted = fresh & (heights >= highest - COUNTED_DEPTH)
-    depths, count = (highest - heights).mul_(counted), counted.sum(1, keepdim=True, dtype=torch.int32)
-    total, deepest = depths.sum(1, keepdim=True, dtype=torch.int32), depths.amax(1, keepdim=True)
+    depths = (highest - heights).mul_(counted)
+    count = counted.sum(1, keepdim=True, dtype=torch.int32)
+    total = depths.sum(1, keepdim=True, dtype=torch.int32)
+    deepest = depths.amax(1, keepdim=True)
     has_outlier = deepest > GREATEST_DEPTH
     reach = torch.maximum(3 * total // (2 * count).clamp_min(1), deepest * has_outlier)
     spacing = ((reach + 3 * OCTAVE // 2) // (3 * OCTAVE) - 2).clamp(0, SPACINGS - 1)
-    top, step = (highest + SPACINGS // 2) & -SPACINGS, (spacing + 2) * STEP_UNITS[width]
+    top = (highest + SPACINGS // 2) & -SPACINGS
+    step = (spacing + 2) * STEP_UNITS[width]
     below_top = (top + step - (step // 2).clamp_max(MOST_ROUNDED_UP) - heights).floor_divide_(step)
     is_sent = heights > (top - (last - 1) * step - OCTAVE).clamp_min(0)
     levels = (last - below_top).clamp_min_(1).mul_(is_sent)
@@ -128,7 +134,8 @@ def _geometric_levels(sizes: Tensor, fresh: Tensor, width: int) -> tuple[Tensor,
 def _geometric_sizes(levels: Tensor, scales: Tensor, width: int) -> Tensor:
     """Compute :func:`~.geometric_levels.geometric_sizes` of int16 ``scales``."""
     bits = scales.int()
-    top, step = bits & (GEOMETRIC - SPACINGS), (bits % SPACINGS + 2) * STEP_UNITS[width]
+    top = bits & (GEOMETRIC - SPACINGS)
+    step = (bits % SPACINGS + 2) * STEP_UNITS[width]
     return _float_of((levels * step).add_(top - (2 ** (width - 1) - 1) * step).clamp_min_(0).mul_(levels > 0))
 
 
@@ -146,7 +153,8 @@ def _two_levels(sizes: Tensor, top: Tensor) -> tuple[Tensor, Tensor]:
 def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int, key: int) -> Tensor:
     """Return the weighted sum of the rows' values, with the padding."""
     total = rows.new_zeros((scales.shape[1], nearest_block(width)), dtype=torch.float32)
-    steps, bits = scales.view(torch.bfloat16).float(), scales.view(torch.int16)[:, :, None]
+    steps = scales.view(torch.bfloat16).float()
+    bits = scales.view(torch.int16)[:, :, None]
     if width in STEP_UNITS:  # Geometric levels include their scale.
         steps.masked_fill_(bits[:, :, 0] < 0, 1)
     for row, own, step in zip(rows, bits, steps if shares is None else steps * shares[:, None], strict=True):
@@ -173,7 +181,9 @@ def _regrouped(numbers: Tensor, bits: int, new_bits: int) -> Tensor:
 
 def hadamard_(blocks: Tensor) -> Tensor:
     """Replace each row of 256 elements by its unnormalised Hadamard transform."""
-    source, target, signs = blocks, torch.empty_like(blocks), _butterfly_signs(blocks.device)
+    source = blocks
+    target = torch.empty_like(blocks)
+    signs = _butterfly_signs(blocks.device)
     for stage in range(8):  # An even number of stages ends in `blocks`.
         pairs = source.view(-1, 2, 1 << stage)
         # A product with 1 or -1 is exact, so these are the bits of a sum and a difference.

@@ -27,17 +27,16 @@ class KernelRecorder(Cuda):
         with on_device(device):
             super().__init__()
             words = torch.zeros(4, dtype=torch.int64, device=device)
-            self.flag, self._words = (
-                words.view(torch.uint8)[:1],
-                import_cupy().from_dlpack(words).view("uint64"),
-            )
+            self.flag = words.view(torch.uint8)[:1]
+            self._words = import_cupy().from_dlpack(words).view("uint64")
         self._backend = GpuBackend(self, device)
         self._launches: list[Launch] = []
 
     def prepare(self, kernel: str, *arguments: Any) -> list[Launch]:
         """Return the launches of a method of ``Backend``. They keep the memory of its tensors alive."""
         getattr(self._backend, kernel)(*arguments)
-        launches, self._launches = self._launches, []
+        launches = self._launches
+        self._launches = []
         return launches
 
     def check(self) -> None:

@@ -38,7 +38,8 @@ class RotationKernels:
         out: Sum,
     ) -> None:
         """Rotate each whole block of consecutive elements, and copy the rest. ``out`` may be ``x``."""
-        whole, factors = len(x) - len(x) % ROTATED_BLOCK, factors_of(flips)
+        whole = len(x) - len(x) % ROTATED_BLOCK
+        factors = factors_of(flips)
         blocks = x[:whole].reshape(-1, ROTATED_BLOCK)
         out[:whole] = (hadamard(blocks) * factors if inverse else hadamard(blocks * factors)).reshape(-1)
         out[whole:] = x[whole:]

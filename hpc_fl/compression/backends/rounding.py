@@ -106,7 +106,8 @@ class RoundingKernels:
                 sent.
             key: Selects the signs of the rotation, by :func:`rotation_factors`.
         """
-        total, block = corrected(g, e), nearest_block(width)
+        total = corrected(g, e)
+        block = nearest_block(width)
         y = np.zeros((len(scales), block), np.float32)
         y.reshape(-1)[: len(total)] = total
         with np.errstate(over="ignore", invalid="ignore"):
@@ -114,19 +115,23 @@ class RoundingKernels:
             top = (sum_by_halves(np.abs(y)) / ROTATED_BLOCK if width == 1 else np.abs(y).max(1))[:, None]
         if not (top < MAGNITUDE_LIMIT).all():
             raise Refusal.NOT_FINITE()
-        sent, adapts = top >= LEAST_MAGNITUDE, adaptive and width in STEP_UNITS
+        sent = top >= LEAST_MAGNITUDE
+        adapts = adaptive and width in STEP_UNITS
         if adapts:
             fresh = np.pad(g != 0, (0, y.size - len(g))).reshape(y.shape)
             sent &= fresh.any(1, keepdims=True)
         # Blocks that are not sent take the place of ones, which need no special arithmetic.
-        sizes, top = np.where(sent, np.abs(y), np.float32(1)), np.where(sent, top, np.float32(1))
+        sizes = np.where(sent, np.abs(y), np.float32(1))
+        top = np.where(sent, top, np.float32(1))
         if width == 1:
-            q, bits = np.zeros_like(sizes), _nearest_bf16(top)
+            q = np.zeros_like(sizes)
+            bits = _nearest_bf16(top)
         else:
             q, bits = _two_levels(sizes, top) if width == ROTATED_WIDTH else _even_levels(sizes, top, width)
         if adapts:
             is_spread, spread_q, spread_bits = geometric_levels(sizes, fresh, width)
-            q, bits = np.where(is_spread, spread_q, q), np.where(is_spread, spread_bits, bits)
+            q = np.where(is_spread, spread_q, q)
+            bits = np.where(is_spread, spread_bits, bits)
         scales[:] = (bits * sent).reshape(-1)
         signs = np.signbit(y).astype(np.uint8) << np.uint8(width - 1)
         codes[:] = pack_codes(((q * sent).astype(np.uint8) | signs).reshape(-1), width)

@@ -29,8 +29,10 @@ class ShortRow:
     """
 
     def __init__(self, row: Floats, slots: Floats, keep: float, takes: Sequence[float]) -> None:
-        self._row, self._slots = row, slots
-        self._keep, self._takes = row.dtype.type(keep), [row.dtype.type(take) for take in takes]
+        self._row = row
+        self._slots = slots
+        self._keep = row.dtype.type(keep)
+        self._takes = [row.dtype.type(take) for take in takes]
 
     def ready(self) -> bool:
         """Mark every slot as empty (NaN in its first element), and return whether the row is finite."""

@@ -144,7 +144,8 @@ def _array(name: str, x: Any, array: Array | None, rule: In, sizes: dict[str, An
 
 def _check_update(arguments: Mapping[str, Any], sizes: Mapping[str, int]) -> None:
     """Check the constraints that are common to all kernels that read an update ``g``."""
-    n, k = sizes["n"], sizes.get("k", 0)
+    n = sizes["n"]
+    k = sizes.get("k", 0)
     if n > MAX_N:
         raise CodecError(f"update: {n} elements, at most {MAX_N}: split the buffer")
     if k > n:

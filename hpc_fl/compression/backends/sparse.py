@@ -138,7 +138,8 @@ class SparseKernels:
         total = np.full(len(union), -0.0, np.float32)  # -0.0 + x is x, even for x = -0.0
         total[places[: len(a_indices)]] += a_values
         total[places[len(a_indices) :]] += b_values
-        indices[: len(union)], values[: len(union)] = union, total
+        indices[: len(union)] = union
+        values[: len(union)] = total
         return len(union)
 
     def encode_gaps(
@@ -157,7 +158,8 @@ class SparseKernels:
             rest = gap
             while rest >= 0x80:
                 out[used] = rest & 0x7F | 0x80
-                rest, used = rest >> 7, used + 1
+                rest = rest >> 7
+                used = used + 1
             out[used] = rest
             used += 1
         return used
@@ -171,7 +173,10 @@ class SparseKernels:
             WireError: If the code does not hold exactly len(indices) gaps, or an index is not below n.
                 ``indices`` is then undefined.
         """
-        found, gap, shift, last = 0, 0, 0, -1
+        found = 0
+        gap = 0
+        shift = 0
+        last = -1
         for byte in code.tolist():
             gap |= (byte & 0x7F) << shift
             shift += 7
@@ -180,7 +185,9 @@ class SparseKernels:
                 if found == len(indices) or last >= n:
                     raise Refusal.GAPS_MANY(len(indices), n)
                 indices[found] = last
-                found, gap, shift = found + 1, 0, 0
+                found = found + 1
+                gap = 0
+                shift = 0
             elif shift > 28:
                 raise Refusal.GAPS_LONG()
         if found != len(indices) or shift:

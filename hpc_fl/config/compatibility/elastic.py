@@ -32,7 +32,8 @@ def require_no_elastic_settings(config: RunSchema) -> None:
 
 
 def _problems(config: RunSchema, *, ulfm: bool) -> Iterator[str]:
-    transport, own = config.comm.transport, "mpi" if ulfm else "torch"
+    transport = config.comm.transport
+    own = "mpi" if ulfm else "torch"
     if transport not in ("auto", own):
         backend = "ULFM" if ulfm else "store"
         yield f"comm.transport is {transport}, but the {backend} backend needs {own}. Set it to auto."

@@ -18,7 +18,8 @@ def check_collective(config: RunSchema) -> Iterator[str]:
     if config.mode is Mode.GOSSIP:
         return
     exchange = config.exchange
-    codec, collective = exchange.codec, exchange.carrier
+    codec = exchange.codec
+    collective = exchange.carrier
     if collective != "allgather":
         for got in settings_on_whole_updates(config):
             yield (
@@ -77,7 +78,8 @@ def check_exact(config: RunSchema) -> Iterator[str]:
 
 def _check_levels(config: RunSchema) -> Iterator[str]:
     """Yield an error if two levels are set where a node's sum cannot stand for its ranks' messages."""
-    exchange, comm = config.exchange, config.comm
+    exchange = config.exchange
+    comm = config.comm
     obstacles = {
         f"exchange.collective: {exchange.carrier}, but only sharded and sparse compress a node's sum": (
             exchange.carrier not in ("sharded", "sparse")
@@ -103,7 +105,8 @@ def ignores_global_k(config: RunSchema) -> bool:
 def check_error_feedback(config: RunSchema) -> Iterator[str]:
     """Yield an error if error feedback, or its masking, has no meaning for the codec."""
     exchange = config.exchange
-    feedback, codec = exchange.error_feedback, exchange.codec
+    feedback = exchange.error_feedback
+    codec = exchange.codec
     got = f"exchange.error_feedback: got true with exchange.codec: {short_name(codec)}"
     if feedback.enabled and not exchange.compresses:
         yield f"{got}, which is lossless and leaves no residual. Remove exchange.error_feedback."
@@ -128,10 +131,13 @@ def check_error_feedback(config: RunSchema) -> Iterator[str]:
 
 def check_own_elements(config: RunSchema) -> Iterator[str]:
     """Yield an error if parties cannot keep their unsent elements in models of their own."""
-    exchange, strategy, cohort = config.exchange, config.strategy, config.cohort.name
+    exchange = config.exchange
+    strategy = config.strategy
+    cohort = config.cohort.name
     if not exchange.own_elements:
         return
-    got, spec = f"{exchange.own_elements}: got true with", strategy.spec
+    got = f"{exchange.own_elements}: got true with"
+    spec = strategy.spec
     if spec.by_share or spec.whole_models or isinstance(strategy, Custom) or spec.gradient_only:
         yield f"{got} strategy: {strategy.name}, which manages the parties' models itself. Use fedavg."
     if f"cohort={cohort}" in UPDATE_BASED_COHORTS:
@@ -147,7 +153,8 @@ def check_own_elements(config: RunSchema) -> Iterator[str]:
 
 def check_robust_rule(config: RunSchema) -> Iterator[str]:
     """Yield an error if a robust aggregator gets too few updates to resist an attacker."""
-    rule, updates = config.exchange.aggregator, config.expected_updates
+    rule = config.exchange.aggregator
+    updates = config.expected_updates
     if not isinstance(rule, Robust):
         return
     if compares_too_few_updates(config):
@@ -167,14 +174,16 @@ def check_robust_rule(config: RunSchema) -> Iterator[str]:
 
 def compares_too_few_updates(config: RunSchema) -> bool:
     """Return whether the aggregator compares updates, and a round has too few to tell an outlier."""
-    rule, asynchronous = config.exchange.aggregator, config.keeps_pace != "synchronous"
+    rule = config.exchange.aggregator
+    asynchronous = config.keeps_pace != "synchronous"
     too_few = config.expected_updates < 3 if asynchronous else config.single_update
     return isinstance(rule, Robust) and rule.compares_updates and too_few
 
 
 def check_servers(config: RunSchema) -> Iterator[str]:
     """Yield an error if server ranks or load balancing cannot work with these settings."""
-    exchange, comm = config.exchange, config.comm
+    exchange = config.exchange
+    comm = config.comm
     if comm.balance and config.data.local:
         yield "comm.balance: got true with data.local, whose parties cannot leave their rank. Remove it."
     if comm.balance and config.checkpoint.every is None:

@@ -11,10 +11,13 @@ from hpc_fl.config.schema import RunSchema
 
 def check_mixing(config: RunSchema) -> Iterator[str]:
     """Yield an error if the mixing method cannot use the codec, the topology or the cohort."""
-    exchange, topology = config.exchange, config.exchange.topology
+    exchange = config.exchange
+    topology = config.exchange.topology
     if topology is None:
         return
-    codec, gossip, methods = exchange.codec, exchange.gossip, exchange.codec.spec.mixed_by
+    codec = exchange.codec
+    gossip = exchange.gossip
+    methods = exchange.codec.spec.mixed_by
     if not methods:
         yield (
             f"exchange.codec: got {codec.name!r} with exchange.topology: {topology.name}, but no mixing "
@@ -57,10 +60,13 @@ def check_mixing(config: RunSchema) -> Iterator[str]:
 
 def check_gossip_strategy(config: RunSchema) -> Iterator[str]:
     """Yield an error if the strategy needs other mixing weights than the topology gives."""
-    exchange, strategy, weights = config.exchange, config.strategy.name, config.exchange.gossip.weights
+    exchange = config.exchange
+    strategy = config.strategy.name
+    weights = config.exchange.gossip.weights
     if exchange.topology is None:
         return
-    topology, spec = exchange.topology.name, config.strategy.spec
+    topology = exchange.topology.name
+    spec = config.strategy.spec
     if spec.only_averages and not config.strategy.is_plain_mean:
         yield (
             f"strategy: got fedavg with lr or weighting and exchange.topology: {topology}, where there is no "

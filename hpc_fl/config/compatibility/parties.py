@@ -17,8 +17,10 @@ _BY_COLUMNS: Final = ("features", "vertical")
 
 def check_cohort_size(config: RunSchema) -> Iterator[str]:
     """Yield an error if the cohort asks for more parties, or for other ids, than there are."""
-    cohort, parties = config.cohort, config.parties
-    size, candidates = getattr(cohort, "size", 0), getattr(cohort, "candidates", None) or parties
+    cohort = config.cohort
+    parties = config.parties
+    size = getattr(cohort, "size", 0)
+    candidates = getattr(cohort, "candidates", None) or parties
     if candidates > parties:
         yield f"cohort.candidates: got {candidates}, expected at most {parties} (parties)"
     if size > candidates:
@@ -50,7 +52,9 @@ def check_attack(config: RunSchema) -> Iterator[str]:
 
 def check_data_source(config: RunSchema) -> Iterator[str]:
     """Yield an error if the way in which parties get their samples does not fit the partition."""
-    data, partition, party_id = config.data, config.partition.name, config.data.options().get("id")
+    data = config.data
+    partition = config.partition.name
+    party_id = config.data.options().get("id")
     aligned = data.local and config.mode is Mode.VERTICAL
     if data.local and partition in _BY_COLUMNS and not (aligned and party_id is not None):
         yield (
@@ -85,7 +89,8 @@ def check_vertical(config: RunSchema) -> Iterator[str]:
                 "party's features. Use partition: vertical, or another model."
             )
         return
-    codec, optimizer = config.exchange.codec, config.training.optimizer.name
+    codec = config.exchange.codec
+    optimizer = config.training.optimizer.name
     if (
         isinstance(codec, Custom)
         or codec.name == "auto"

@@ -18,7 +18,9 @@ _FEWEST_IN_A_SUM: Final = 3
 
 def check_secure_aggregation(config: RunSchema) -> Iterator[str]:
     """Yield an error if the codec, the transport or the servers do not fit ``exchange.secure``."""
-    exchange, secure, servers = config.exchange, config.exchange.secure, config.comm.servers
+    exchange = config.exchange
+    secure = config.exchange.secure
+    servers = config.comm.servers
     if secure is None:
         return
     got = "exchange.secure: given with"
@@ -59,7 +61,8 @@ def check_secure_cohort_size(config: RunSchema) -> Iterator[str]:
 
 def check_noise(config: RunSchema) -> Iterator[str]:
     """Yield an error if the noise transform could not give the guarantee that it is accounted for."""
-    exchange, noise = config.exchange, config.exchange.noise
+    exchange = config.exchange
+    noise = config.exchange.noise
     if noise is None:
         return
     yield from _check_clip(exchange, noise)
@@ -85,7 +88,8 @@ def check_noise(config: RunSchema) -> Iterator[str]:
 
 
 def _check_clip(exchange: ExchangeSection, noise: NoiseSection) -> Iterator[str]:
-    got, place = "exchange.transforms: got noise", exchange.transforms.index(noise)
+    got = "exchange.transforms: got noise"
+    place = exchange.transforms.index(noise)
     clip = exchange.transforms[place - 1] if place else None
     if not isinstance(clip, ClipSection | AdaptiveClipSection):
         yield f"{got} without a clip right before it, so the sensitivity is unbounded. Add clip before noise."
@@ -99,7 +103,8 @@ def _too_few_parties_is_likely(config: RunSchema) -> bool:
     """Whether some Poisson cohort is too small for a secure sum with a probability above delta."""
     if not isinstance(config.cohort, PoissonSection):
         return False
-    rate, parties = config.cohort.rate, config.parties
+    rate = config.cohort.rate
+    parties = config.parties
     sizes = range(min(_FEWEST_IN_A_SUM, parties + 1))
     per_round = sum(comb(parties, n) * rate**n * (1 - rate) ** (parties - n) for n in sizes)
     return per_round * config.rounds > config.privacy.delta
@@ -107,7 +112,9 @@ def _too_few_parties_is_likely(config: RunSchema) -> bool:
 
 def check_dp_sgd(config: RunSchema) -> Iterator[str]:
     """Yield an error if DP-SGD has no noise level, or SCAFFOLD would send a gradient without noise."""
-    dp, strategy, optimizer = config.training.dp, config.strategy, config.training.optimizer.name
+    dp = config.training.dp
+    strategy = config.strategy
+    optimizer = config.training.optimizer.name
     if dp is None:
         return
     if dp.multiplier is None and config.privacy.epsilon is None:

@@ -53,7 +53,8 @@ def restricted_settings(config: RunSchema) -> list[Setting]:
 
 def _walk(section: Section, prefix: str) -> Iterator[Setting]:
     for name, field in type(section).model_fields.items():
-        key, value = prefix + name, getattr(section, name)
+        key = prefix + name
+        value = getattr(section, name)
         if isinstance(section, Named) and key not in _CLASSIFIED:
             continue  # An argument of a component belongs to the component.
         default = (

@@ -11,7 +11,9 @@ from hpc_fl.config.schema import RunSchema
 
 def check_local_optimizer(config: RunSchema) -> Iterator[str]:
     """Yield an error if the strategy's mathematics does not hold for the local optimiser."""
-    strategy, optimizer, options = config.strategy, config.training.optimizer, config.strategy.options()
+    strategy = config.strategy
+    optimizer = config.training.optimizer
+    options = config.strategy.options()
     if optimizer.options().get("line_search_fn") and strategy.spec.corrects:
         yield (
             f"training.optimizer.line_search_fn: given with strategy: {strategy.name}, which corrects the "
@@ -47,7 +49,8 @@ def check_local_optimizer(config: RunSchema) -> Iterator[str]:
 
 def check_party_models(config: RunSchema) -> Iterator[str]:
     """Yield an error if a setting conflicts with how the strategy treats each party's model."""
-    strategy, training = config.strategy, config.training
+    strategy = config.strategy
+    training = config.training
     if training.personal and (strategy.spec.whole_models or strategy.spec.gradient_only):
         why = "needs each party's whole model" if strategy.spec.whole_models else "takes no local steps"
         yield (
@@ -91,8 +94,11 @@ def votes_over_tracked_updates(config: RunSchema) -> bool:
 
 def check_cohort_selection(config: RunSchema) -> Iterator[str]:
     """Yield an error if a cohort that reweights or predicts updates cannot do so in this run."""
-    name, exchange, strategy = config.cohort.name, config.exchange, config.strategy
-    lossy, got = exchange.codec.spec.lossy, f"cohort.name: got {name!r} with"
+    name = config.cohort.name
+    exchange = config.exchange
+    strategy = config.strategy
+    lossy = exchange.codec.spec.lossy
+    got = f"cohort.name: got {name!r} with"
     if name == "ornstein_uhlenbeck" and (lossy or exchange.transforms or exchange.aggregator.name != "mean"):
         yield (
             f"{got} a codec, transform or aggregator that changes what parties send, so the ranks could not "

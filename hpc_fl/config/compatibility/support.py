@@ -13,7 +13,8 @@ from hpc_fl.config.schema import RunSchema
 
 def check_support(config: RunSchema) -> Iterator[str]:
     """Yield an error for each option that the mode, or a privacy feature in use, does not declare."""
-    settings, mode = restricted_settings(config), config.mode
+    settings = restricted_settings(config)
+    mode = config.mode
     for setting in settings:
         if setting.option not in mode.options:
             yield (
@@ -34,7 +35,8 @@ def check_support(config: RunSchema) -> Iterator[str]:
 
 def _selection(config: RunSchema) -> str:
     """Name the settings by which ``config`` selects its mode."""
-    cohort, mode = config.cohort, config.mode
+    cohort = config.cohort
+    mode = config.mode
     if mode is Mode.GOSSIP and config.exchange.topology is not None:
         return f"exchange.topology: {config.exchange.topology.name}"
     if mode in (Mode.VERTICAL, Mode.STREAMING, Mode.OVERLAP):

@@ -20,10 +20,13 @@ def check_late_updates(config: RunSchema) -> Iterator[str]:
 
 def check_push_pull(config: RunSchema) -> Iterator[str]:
     """Yield an error if parties cannot train several rounds between two sends or two fetches."""
-    push, pull = config.sends_apart["push"], config.sends_apart["pull"]
+    push = config.sends_apart["push"]
+    pull = config.sends_apart["pull"]
     if max(push, pull) == 1:
         return
-    strategy, training, options = config.strategy, config.training, config.strategy.options()
+    strategy = config.strategy
+    training = config.training
+    options = config.strategy.options()
     got = f"pace.push, pace.pull: got {push}, {pull} with"
     if not (strategy.spec.family == "averaging" or "buffer" in options) or options.get("compensate"):
         yield (
@@ -46,9 +49,11 @@ def check_push_pull(config: RunSchema) -> Iterator[str]:
 
 def check_fragments(config: RunSchema) -> Iterator[str]:
     """Yield an error if DiLoCo's fragments, delay or blend do not fit the local steps."""
-    options, steps = config.strategy.options(), config.training.steps
+    options = config.strategy.options()
+    steps = config.training.steps
     if config.mode is Mode.STREAMING:
-        fragments, delay = options["fragments"], options["delay"]
+        fragments = options["fragments"]
+        delay = options["delay"]
         if steps is None or fragments > steps or delay >= steps:
             yield (
                 f"strategy.fragments, strategy.delay: got {fragments}, {delay} with training.steps: "

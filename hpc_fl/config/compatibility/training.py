@@ -16,7 +16,8 @@ _TOLERATED_BY_COCOA: Final = {"epochs", "batch_size", "optimizer", "loss", "exec
 
 def check_steps(config: RunSchema) -> Iterator[str]:
     """Yield an error if gradient accumulation or steps by speed lack a value that they build on."""
-    training, speeds = config.training, config.training.speeds
+    training = config.training
+    speeds = config.training.speeds
     if training.accumulate > 1 and training.batch_size is None:
         yield (
             f"training.batch_size: got null with training.accumulate: {training.accumulate}, but a full "
@@ -33,12 +34,14 @@ def check_steps(config: RunSchema) -> Iterator[str]:
 
 def check_schedule(config: RunSchema) -> Iterator[str]:
     """Yield an error if a per-step schedule lacks the number of steps, or the warm-up outlasts the run."""
-    training, schedule = config.training, config.training.schedule
+    training = config.training
+    schedule = config.training.schedule
     if schedule is None:
         return
     if schedule.per == "step" and training.steps is None:
         yield "training.schedule.per: got 'step' with training.steps: null. Set the steps of a round."
-    warmup, length = schedule.options().get("warmup", 0), config.rounds * training.rates
+    warmup = schedule.options().get("warmup", 0)
+    length = config.rounds * training.rates
     if schedule.name == WARMUP_COSINE and not (isinstance(warmup, int) and 0 <= warmup < length):
         yield (
             f"training.schedule.warmup: got {warmup!r}, expected 0 to {length - 1}, as the run has {length} "
@@ -55,7 +58,8 @@ def check_executor(config: RunSchema) -> Iterator[str]:
 
 
 def _vmap_obstacles(config: RunSchema) -> Iterator[str]:
-    training, model = config.training, config.model
+    training = config.training
+    model = config.model
     own_state = {
         "personal": training.personal,
         "keep_optimizer": config.keeps_optimizer,
@@ -73,7 +77,8 @@ def _vmap_obstacles(config: RunSchema) -> Iterator[str]:
 
 def _hogwild_obstacles(config: RunSchema) -> Iterator[str]:
     """Yield the reasons why a step is more than one addition of its own gradient."""
-    optimizer, strategy = config.training.optimizer, config.strategy
+    optimizer = config.training.optimizer
+    strategy = config.strategy
     options = {key: value for key, value in optimizer.options().items() if key != "lr" and value}
     if optimizer.name != "SGD" or options or config.keeps_optimizer:
         yield f"it needs plain SGD, and training.optimizer is {optimizer.name} with {options or 'its state'}"
@@ -121,7 +126,9 @@ def check_optimizer(config: RunSchema) -> Iterator[str]:
 
 
 def _group_problems(config: RunSchema) -> Iterator[str]:
-    name, strategy, spec = config.training.optimizer.name, config.strategy.name, config.strategy.spec
+    name = config.training.optimizer.name
+    strategy = config.strategy.name
+    spec = config.strategy.spec
     if name in ("Muon", "LBFGS") or spec.gradient_only:
         yield f"{strategy if spec.gradient_only else name} has no parameter groups. Remove one of them."
     for options in config.training.optimizer_groups.values():
@@ -138,7 +145,8 @@ def _group_problems(config: RunSchema) -> Iterator[str]:
 
 def check_solver(config: RunSchema) -> Iterator[str]:
     """Yield an error if a local solver for linear models cannot run with these settings."""
-    training, strategy = config.training, config.strategy
+    training = config.training
+    strategy = config.strategy
     if training.solver is None:
         return
     got = f"training.solver: got {training.solver.name!r} with"
@@ -157,7 +165,8 @@ def check_solver(config: RunSchema) -> Iterator[str]:
 
 def _cocoa_conflicts(config: RunSchema) -> Iterator[str]:
     """Yield the settings under which the model would not stay the sum that the dual variables describe."""
-    training, exchange = config.training, config.exchange
+    training = config.training
+    exchange = config.exchange
     if config.data.online:
         yield "data.online, but its dual variables belong to fixed samples. Remove one of them"
     if config.cohort.reweights:
@@ -175,7 +184,8 @@ def _cocoa_conflicts(config: RunSchema) -> Iterator[str]:
 
 def check_pruning(config: RunSchema) -> Iterator[str]:
     """Yield an error if a lottery ticket would be rewound without a round left to retrain it."""
-    prune, rounds = config.training.prune, config.rounds
+    prune = config.training.prune
+    rounds = config.rounds
     if prune is not None and prune.name == "lottery" and prune.rounds >= rounds:
         yield (
             f"training.prune.rounds: got {prune.rounds} of {rounds} rounds, so the lottery ticket would end "
@@ -202,7 +212,9 @@ def check_pipeline(config: RunSchema) -> Iterator[str]:
 
 def check_party_ranks(config: RunSchema) -> Iterator[str]:
     """Yield an error for each setting that needs a party's whole model or update on one rank."""
-    ranks, training, strategy = config.parallel.party_ranks, config.training, config.strategy
+    ranks = config.parallel.party_ranks
+    training = config.training
+    strategy = config.strategy
     if ranks == 1:
         return
     conflicts = {

@@ -45,7 +45,8 @@ def storage_offsets(values: Tensor, segments: Sequence[Segment]) -> dict[str, in
     views = {s.name: s.of(values) for s in segments if s.dtype == torch.float32}
     views = {k: view for k, view in views.items() if view.is_cuda and not isinstance(view, MultiDeviceTensor)}
     shapes = {view.shape for view in views.values() if view.data_ptr() % ALIGNMENT}
-    offsets, beginnings = dict[str, int](), set[int]()
+    offsets = dict[str, int]()
+    beginnings = set[int]()
     for name, view in reversed(views.items()):
         if (view.shape in shapes or view.data_ptr() in beginnings) and view.storage_offset():
             offsets[name] = min(_OFFSET, int(view.storage_offset()))  # A split buffer has no margin.

@@ -22,7 +22,8 @@ class _Override:
     """A method of one layer. The reference is weak, so that dropping a model frees its memory at once."""
 
     def __init__(self, layer: nn.Module, name: str, function: Callable[..., Any]) -> None:
-        self._layer, self._name = weakref.ref(layer), name
+        self._layer = weakref.ref(layer)
+        self._name = name
         # A closure hides the function's state from code that records and restores a module's objects.
         self._function: Callable[..., Any] = lambda *args, **kwargs: function(*args, **kwargs)  # noqa: PLW0108
 

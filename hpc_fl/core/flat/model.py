@@ -90,8 +90,11 @@ class FlatModel:
         matrices: Collection[str] = (),
         call: ModelCall = PLAIN_CALL,
     ) -> None:
-        self.module, self.share, self.autocast = module, share or UnsplitShare(), autocast
-        self.matrices, self.call = matrices, call
+        self.module = module
+        self.share = share or UnsplitShare()
+        self.autocast = autocast
+        self.matrices = matrices
+        self.call = call
         self._options: tuple[Any, ...] = rules, changing, None, personal, autocast, matrices, call
         holds = self.share.holds
         personal_tensors = personal_names(personal, module)
@@ -152,7 +155,8 @@ class FlatModel:
         self.layout_warning = channels_last_warning(tensors)
         with torch.no_grad():
             for segment in segments:
-                tensor, view = tensors[segment.name], segment.of(self.values)
+                tensor = tensors[segment.name]
+                view = segment.of(self.values)
                 view.copy_(as_real(tensor))
                 if tensor.is_complex():  # as_real would return a copy of a lazily conjugated tensor.
                     tensor.data = tensor.data.resolve_conj()
@@ -255,7 +259,8 @@ class FlatModel:
             if segment.dtype != torch.float32:
                 as_real(parameter).copy_(segment.of(self.values))
         for segment, slot in self._statistics:
-            view, tensor = segment.of(self.values), slot.tensor
+            view = segment.of(self.values)
+            tensor = slot.tensor
             if tensor.data_ptr() != view.data_ptr():
                 tensor.copy_(view if tensor.is_floating_point() else view.round())
 
@@ -279,7 +284,8 @@ class FlatModel:
         These are the buffers of other dtypes, and those that the module has replaced with new tensors.
         """
         for segment, slot in self._statistics:
-            view, tensor = segment.of(self.values), slot.tensor
+            view = segment.of(self.values)
+            tensor = slot.tensor
             if tensor.data_ptr() != view.data_ptr():
                 view.copy_(tensor)
 

@@ -42,7 +42,8 @@ def _single_index(call: OperatorCall) -> tuple[int, Tensor] | None:
     given = [(dim, index) for dim, index in enumerate(call["indices"]) if index is not None]
     if len(given) != 1:
         return None
-    (dim, index), shape = given[0], call["self"].shape
+    (dim, index) = given[0]
+    shape = call["self"].shape
     if _is_mask(index) and index.shape != shape[dim : dim + index.ndim]:
         raise IndexError(
             f"A mask of shape {tuple(index.shape)} does not fit {tuple(shape)} at dimension {dim}."
@@ -142,9 +143,12 @@ def _write(call: OperatorCall, dim: int, index: Tensor, values: Tensor, accumula
     tensor = call["self"]
     if not call.operator.written:
         tensor = MultiDeviceTensor([part.clone() for part in tensor.parts], tensor.split_dim)
-    values, index = unaliased(values, [tensor]), unaliased(index, [tensor])
-    split_dim, dims = tensor.split_dim, _indexed_dims(dim, index)
-    before, after = tensor.shape[:dim], tensor.shape[dims.stop :]
+    values = unaliased(values, [tensor])
+    index = unaliased(index, [tensor])
+    split_dim = tensor.split_dim
+    dims = _indexed_dims(dim, index)
+    before = tensor.shape[:dim]
+    after = tensor.shape[dims.stop :]
 
     def put(part: Tensor, where: Tensor, what: Tensor) -> None:
         torch.ops.aten.index_put_(part, [*[None] * dim, where], gather(what, part.device), accumulate)
@@ -188,10 +192,13 @@ def _values(call: OperatorCall, name: str) -> Any:
 
 @rule("index_add", "index_copy", "index_fill")
 def _index_update(call: OperatorCall) -> Any:
-    tensor, index, values = call["self"], _positions(call), _values(call, "source")
+    tensor = call["self"]
+    index = _positions(call)
+    values = _values(call, "source")
     if not isinstance(tensor, MultiDeviceTensor):
         return _on_own_device(call)
-    name, dim = call.operator.name, wrap_index(call["dim"], tensor.ndim)
+    name = call.operator.name
+    dim = wrap_index(call["dim"], tensor.ndim)
     if values.ndim and values.shape != (shape := resized(tensor.shape, dim, len(index))):
         raise MultiDeviceError(f"{name}: expected a source of shape {shape}, got {tuple(values.shape)}.")
     if call["alpha"] not in (None, 1):
@@ -201,10 +208,13 @@ def _index_update(call: OperatorCall) -> Any:
 
 @rule("gather", "scatter", "scatter_add")
 def _gather_or_scatter(call: OperatorCall) -> Any:
-    tensor, index, name = call["self"], call["index"], call.operator.name
+    tensor = call["self"]
+    index = call["index"]
+    name = call.operator.name
     if not isinstance(tensor, MultiDeviceTensor):
         return _on_own_device(call)
-    dim, split_dim = wrap_index(call["dim"], tensor.ndim), tensor.split_dim
+    dim = wrap_index(call["dim"], tensor.ndim)
+    split_dim = tensor.split_dim
     if dim != split_dim and all(t.size(split_dim) == tensor.size(split_dim) for t in call.tensors()):
         results = [call.map(partial(fetch, dim=split_dim, span=span)).run() for span in tensor.spans]
         return tensor if call.operator.written else join_results(results, split_dim)

@@ -50,7 +50,8 @@ def _concatenate(tensors: Sequence[Tensor], dim: int) -> Tensor:
         raise MultiDeviceError(f"Cannot concatenate the shapes {shapes} along dimension {dim}.")
     across = next((t for t in tensors if isinstance(t, MultiDeviceTensor) and t.split_dim != dim), None)
     if across is None:
-        split_dim, groups = dim, _neighbours(tensors, dim)
+        split_dim = dim
+        groups = _neighbours(tensors, dim)
     else:
         split_dim = across.split_dim
         groups = [[fetch(tensor, split_dim, span) for tensor in tensors] for span in across.spans]
@@ -78,7 +79,8 @@ def _stack(call: OperatorCall) -> Tensor:
 
 @rule("repeat")
 def _repeat(call: OperatorCall) -> Any:
-    tensor, repeats = call["self"], call["repeats"]
+    tensor = call["self"]
+    repeats = call["repeats"]
     dim = tensor.split_dim + len(repeats) - tensor.ndim
     if len(repeats) < tensor.ndim or repeats[dim] < 1:
         return NotImplemented

@@ -81,7 +81,8 @@ def expert_parallel(x: Tensor, shards: Sequence[Tensor], offsets: Tensor) -> Ten
         shards: The matrices (experts, inputs, outputs) that each device has.
         offsets: The index after the last token of each expert. Later tokens get zeros.
     """
-    ends, matrices = offsets.tolist(), [matrix for shard in shards for matrix in shard.unbind()]
+    ends = offsets.tolist()
+    matrices = [matrix for shard in shards for matrix in shard.unbind()]
     *groups, rest = x.tensor_split(ends)
     products = [
         (rows.to(matrix.device) @ matrix).to(x) for rows, matrix in zip(groups, matrices, strict=True)
@@ -91,7 +92,9 @@ def expert_parallel(x: Tensor, shards: Sequence[Tensor], offsets: Tensor) -> Ten
 
 def vocabulary_parallel(devices: Devices, weight: Tensor, ids: Tensor, padding: int | None) -> Tensor:
     """Look up ``ids``, each device in its own rows of ``weight``; the result is on the first device."""
-    total, start, last = torch.zeros((), dtype=torch.float32, device=devices[0]), 0, len(devices) - 1
+    total = torch.zeros((), dtype=torch.float32, device=devices[0])
+    start = 0
+    last = len(devices) - 1
     for number, rows in enumerate(scatter(weight, 0, devices)):
         local = ids.to(rows.device) - start
         # Ids outside the vocabulary go to the first or last shard, whose lookup reports them.

@@ -149,7 +149,8 @@ def _allocate(call: OperatorCall) -> Tensor:
     """Allocate a tensor, split like ``self`` if its trailing dimensions include the same split dimension."""
     like: MultiDeviceTensor = call["self"]
     shape = tuple(like.shape if call["size"] is None else call["size"])
-    dtype, dim = call["dtype"] or like.dtype, like.split_dim - like.ndim
+    dtype = call["dtype"] or like.dtype
+    dim = like.split_dim - like.ndim
     if _leaves_devices(call, like) or shape[dim:] != like.shape[dim:]:
         device = call["device"] or like.device
         result = torch.empty(shape, dtype=dtype, device=device, pin_memory=bool(call["pin_memory"]))

@@ -56,7 +56,9 @@ def _product(call: OperatorCall) -> Any:
 def _add_product(call: OperatorCall) -> Any:
     if call["out_dtype"]:
         return NotImplemented
-    target, beta, alpha = call["self"], call["beta"], call["alpha"]
+    target = call["self"]
+    beta = call["beta"]
+    alpha = call["alpha"]
     left, right = _factors(call)
     shape = left.shape[:-1] + right.shape[1:]
     if not call.operator.written:
@@ -66,7 +68,8 @@ def _add_product(call: OperatorCall) -> Any:
     if not isinstance(target, MultiDeviceTensor):
         product = _multiply(left, right).to(target.device)
         return (target.mul_(beta) if beta else target.zero_()).add_(product, alpha=alpha)
-    left, right = unaliased(left, [target]), unaliased(right, [target])
+    left = unaliased(left, [target])
+    right = unaliased(right, [target])
     for span, part in located(target):
         accumulate = part.addmv_ if part.ndim == 1 else part.addmm_
         accumulate(*_local_factors(left, right, target.split_dim, span), beta=beta, alpha=alpha)

@@ -30,7 +30,8 @@ def _along(*names: str) -> Callable[[_Combine], Rule]:
 
     def register(combine: _Combine) -> Rule:
         def compute(call: OperatorCall) -> Any:
-            tensor, named = call["self"], call["dim"]
+            tensor = call["self"]
+            named = call["dim"]
             named = [named] if isinstance(named, int) else named or range(tensor.ndim)
             dims = [wrap_index(dim, tensor.ndim) for dim in named]
             if call["dim"] == [] and call.operator.name in ("any", "all"):
@@ -70,7 +71,8 @@ def _range(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> An
 
 @_along("sum", "nansum", "prod", "mean", "linalg_vector_norm")
 def _accumulate(call: OperatorCall, tensor: MultiDeviceTensor, _: list[int]) -> Tensor:
-    name, dtype = call.operator.name, call["dtype"] or tensor.dtype
+    name = call.operator.name
+    dtype = call["dtype"] or tensor.dtype
     widened = accumulator(dtype) != dtype
     if widened:
         call = call.replace(dtype=torch.float32)
@@ -114,7 +116,8 @@ def _extremum(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) ->
 @_along("topk")
 def _topk(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
     """Merge each part's candidates into the best so far, so that the first device holds at most 2k."""
-    k, dim = call["k"], dims[0]
+    k = call["k"]
+    dim = dims[0]
     if k > tensor.shape[dim]:
         raise MultiDeviceError(f"topk: k is {k}, but dimension {dim} has {tensor.shape[dim]} elements.")
     values, indices = call.run(self=tensor.parts[0], k=0)
@@ -130,7 +133,8 @@ def _topk(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> Any
 def _order_statistic(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
     if len(dims) < tensor.ndim or not tensor.numel():
         return NotImplemented
-    n, nans = tensor.numel(), int(tensor.isnan().count_nonzero())
+    n = tensor.numel()
+    nans = int(tensor.isnan().count_nonzero())
     k = call["k"] if call.operator.name == "kthvalue" else n if nans else (n + 1) // 2
     if not 1 <= k <= n:
         raise MultiDeviceError(f"kthvalue: k is {k}, but it must be between 1 and {n}.")
@@ -153,7 +157,8 @@ def _select(tensor: MultiDeviceTensor, k: int) -> float:
         value = pivot.item()
         not_above = sum(int((part <= value).count_nonzero()) for part in parts)
         if k > not_above:
-            parts, k = [part[part > value] for part in parts], k - not_above
+            parts = [part[part > value] for part in parts]
+            k = k - not_above
         else:
             parts = [part[part < value] for part in parts]
             if k > sum(map(len, parts)):

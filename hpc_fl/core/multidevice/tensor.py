@@ -88,7 +88,9 @@ class MultiDeviceTensor(Tensor):
         if not isinstance(value, MultiDeviceTensor):
             raise MultiDeviceError(f"Cannot assign a plain tensor to the data of {self!r}. Use copy_().")
         vars(torch._C.TensorBase)["data"].__set__(self, value)
-        self.parts, self.spans, self.split_dim = value.parts, value.spans, value.split_dim
+        self.parts = value.parts
+        self.spans = value.spans
+        self.split_dim = value.split_dim
 
     def cpu(self, memory_format: torch.memory_format = torch.preserve_format) -> Tensor:
         """Return a plain copy in host memory."""

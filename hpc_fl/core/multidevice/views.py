@@ -125,12 +125,14 @@ def _resize(call: OperatorCall) -> Any:
 
 @rule("split", "split_with_sizes", "unsafe_split", "unsafe_split_with_sizes")
 def _split(call: OperatorCall) -> list[Tensor]:
-    base, dim = call["self"], call["dim"]
+    base = call["self"]
+    dim = call["dim"]
     sizes = [piece.shape[dim] for piece in call.run(self=_unsplit(base))]
     return [base.narrow(dim, stop - size, size) for size, stop in zip(sizes, accumulate(sizes), strict=True)]
 
 
 @rule("unbind")
 def _unbind(call: OperatorCall) -> list[Tensor]:
-    base, dim = call["self"], call["dim"]
+    base = call["self"]
+    dim = call["dim"]
     return [base.select(dim, index) for index in range(base.size(dim))]

@@ -24,7 +24,9 @@ class Audit:
     """
 
     def __init__(self, path: Path, facts: Mapping[str, Any], categories: Sequence[str] = ()) -> None:
-        self._path, self._facts, self._categories = path, dict(facts), categories
+        self._path = path
+        self._facts = dict(facts)
+        self._categories = categories
 
     def add(self, round_: int, sent: Mapping[str, int], extra: Mapping[str, Any]) -> None:
         """Append one round: its bytes by kind (``sent``) and any further entries (``extra``)."""

@@ -58,7 +58,8 @@ class BackgroundSink(ABC):
 
     def _report_failure(self) -> None:
         if self._failure is not None:
-            failure, self._failure = self._failure, None
+            failure = self._failure
+            self._failure = None
             self.failed(failure)
 
     def _run(self) -> None:

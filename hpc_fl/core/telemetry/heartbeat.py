@@ -20,7 +20,8 @@ class Heartbeat:
     """
 
     def __init__(self, report: Callable[[float], None], interval: float) -> None:
-        self._report, self._interval = report, interval
+        self._report = report
+        self._interval = interval
         self._stopped = threading.Event()
         self.restart()
         self._thread = threading.Thread(target=self._run, name="hpc_fl progress", daemon=True)

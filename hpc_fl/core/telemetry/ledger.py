@@ -46,5 +46,6 @@ class Ledger:
     def take(self) -> dict[str, int]:
         """Return the bytes by kind since the last call, in order of first use, and reset these counts."""
         with self._lock:
-            recent, self._recent = self._recent, {}
+            recent = self._recent
+            self._recent = {}
         return recent

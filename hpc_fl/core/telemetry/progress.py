@@ -197,7 +197,8 @@ class ProgressSink:
                 assert self._started is not None
                 self._show_in_time(events.RoundFinished(event.round, self._started.rounds, {}))
             case events.RunStarted():
-                self._started, self._passed = event, 0
+                self._started = event
+                self._passed = 0
                 self._view.line(describe_recovery(event) if event.recovered else _start_table(event))
             case events.RunFinished():
                 if self._latest is not None and self._latest.round != self._shown:
@@ -220,7 +221,8 @@ class ProgressSink:
         started = self._started
         if started is None or not started.recovered or started.run_dir is None:
             return outcome_table(finished, started, self._totals)
-        totals, seconds = Totals(), finished.seconds
+        totals = Totals()
+        seconds = finished.seconds
         for record in JsonlFile(started.run_dir / "metrics.jsonl"):
             totals.add(record)
             seconds = record["elapsed"]
@@ -249,7 +251,8 @@ class ProgressSink:
         """Return the fields of a status line (scores, bytes, speed), empty for those that do not apply."""
         totals = self._totals
         seconds = self._seconds_per_round(event, now)
-        left, recovered = event.rounds - event.round, self._started is not None and self._started.recovered
+        left = event.rounds - event.round
+        recovered = self._started is not None and self._started.recovered
         # The first round alone predicts nothing, because it includes start-up costs such as vmap's traces.
         predicts = left > 0 and self._origin is not None and event.round > self._origin[1]
         sent = event.metrics["bytes_so_far"] if recovered else totals.bytes_total

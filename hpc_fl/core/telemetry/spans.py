@@ -26,7 +26,9 @@ class Trace:
         self.rank = rank
         self._origin = time.time() - time.perf_counter()
         self._ids: dict[str, int] = {}
-        self._names, self._starts, self._durations = array("H"), array("d"), array("d")
+        self._names = array("H")
+        self._starts = array("d")
+        self._durations = array("d")
 
     def __len__(self) -> int:
         return len(self._starts)
@@ -45,7 +47,8 @@ class Trace:
 
     def write(self, path: Path) -> None:
         """Write the spans as trace events in JSON (pid is the rank, times in microseconds since 1970)."""
-        names, label = list(self._ids), {"ph": "M", "pid": self.rank}
+        names = list(self._ids)
+        label = {"ph": "M", "pid": self.rank}
         events: list[dict[str, Any]] = [
             label | {"name": "process_name", "args": {"name": f"rank {self.rank}"}},
             label | {"name": "process_sort_index", "args": {"sort_index": self.rank}},
@@ -89,8 +92,11 @@ class Span:
     __slots__ = ("_depth", "_start", "_trace", "before_end", "name", "seconds")
 
     def __init__(self, name: str, trace: Trace | None) -> None:
-        self.name, self.seconds = name, 0.0
-        self._trace, self._depth, self._start = trace, 0, 0.0
+        self.name = name
+        self.seconds = 0.0
+        self._trace = trace
+        self._depth = 0
+        self._start = 0.0
         self.before_end: Callable[[], None] | None = None
 
     @property

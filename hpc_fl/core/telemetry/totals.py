@@ -200,7 +200,8 @@ def _describe_rounds(first: int, last: int) -> str:
 
 
 def _traffic_rows(totals: Totals, span: str) -> dict[str, str]:
-    by_rank, total = totals.bytes_by_rank or [0], totals.bytes_total
+    by_rank = totals.bytes_by_rank or [0]
+    total = totals.bytes_total
     kinds = {kind: sum(sent) for kind, sent in totals.bytes_sent.items() if any(sent)}
     largest_first = sorted(kinds.items(), key=lambda item: -item[1])
     least, mean, most = map(format_bytes, (min(by_rank), total / len(by_rank), max(by_rank)))
@@ -231,7 +232,8 @@ def _time_rows(totals: Totals) -> dict[str, str]:
 
 
 def _score_text(totals: Totals, key: str) -> str:
-    last, best = totals.last.get(key), totals.best.get(key)
+    last = totals.last.get(key)
+    best = totals.best.get(key)
     if last is None:
         return ""
     text = f"{last.value:{'.3g' if key == 'consensus_distance' else '.4f'}} (round {last.round})"

@@ -42,7 +42,8 @@ def _progress_display(steps: int) -> Iterator[Callable[[int, str], None]]:
     columns = BarColumn(bar_width=12), TimeElapsedColumn(), TextColumn("{task.description}", markup=False)
     # Drawn once a second: more would take time from what is measured. Standard output passes through the
     # bar's console only where both are the terminal, and not where it goes to a file.
-    out, err = sys.stdout.isatty(), Console(stderr=True)
+    out = sys.stdout.isatty()
+    err = Console(stderr=True)
     progress = Progress(*columns, console=err, refresh_per_second=1, transient=True, redirect_stdout=out)
     with progress:
         task = progress.add_task("", total=steps)

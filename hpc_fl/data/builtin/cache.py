@@ -46,7 +46,8 @@ def cached_bytes(kind: str, key: object, write: Callable[[IO[bytes]], None], ori
     Raises:
         DataError: If the memory or the disk space does not suffice.
     """
-    cache, source = user_folder("XDG_CACHE_HOME", ".cache"), origin[0] if origin else kind
+    cache = user_folder("XDG_CACHE_HOME", ".cache")
+    source = origin[0] if origin else kind
     folder = (cache or Path("~/.cache")) / "hpc_fl" / kind
     path = folder / _digest([origin or key]) / _digest(key)
     try:

@@ -80,7 +80,8 @@ def _load(
 ) -> Dataset:
     """Do as :func:`huggingface`. With ``random_rows``, windows of text are held out as other rows are."""
     splits = _open(str(path), subset, with_test=holdout is None)
-    table, has_parties = _joined(splits, columns), "party" in columns
+    table = _joined(splits, columns)
+    has_parties = "party" in columns
 
     def convert(metadata: dict[str, Any], *, colour: bool) -> Iterator[Array]:
         order = _arrange(table, columns, len(splits["train"]), holdout or _HOLDOUT, random_rows, metadata)
@@ -89,13 +90,15 @@ def _load(
         return _inputs(table, columns["input"], order, colour=colour)
 
     files = file_versions(Path(one["filename"]) for one in table.cache_files)
-    key, local = (files, [one._fingerprint for one in splits.values()]), expand_home(path)
+    key = (files, [one._fingerprint for one in splits.values()])
+    local = expand_home(path)
     origin = local.resolve() if local.exists() else str(path), subset, columns, holdout, random_rows
     try:
         x, found = cached_rows("huggingface", key, partial(convert, colour=False), origin)
     except _HasColourError:
         x, found = cached_rows("huggingface", key, partial(convert, colour=True), origin)
-    notes, trained = found["notes"].tolist(), int(found["trained"])
+    notes = found["notes"].tolist()
+    trained = int(found["trained"])
     if x.dtype == np.int64:
         notes.append(
             f"the integers in {columns['input']!r} are tokens; if they are features, cast them to floats"
@@ -132,10 +135,15 @@ def _arrange(
 
     ``trained`` is the length of the split train. If that is the whole table, ``share`` of it is held out.
     """
-    inputs, label, party = columns["input"], columns["label"], columns.get("party")
+    inputs = columns["input"]
+    label = columns["label"]
+    party = columns.get("party")
     names, groups = _parties(table, party) if party else (np.empty(0), np.zeros(len(table), np.int64))
     y, classes, declared = _targets(table, inputs, label)
-    order, notes, steps, gap = np.arange(len(table)), [], [], None
+    order = np.arange(len(table))
+    notes = []
+    steps = []
+    gap = None
     if trained == len(table):
         if random_rows:
             notes.append(_RANDOM_WINDOWS)
@@ -177,7 +185,8 @@ def _open(path: str, subset: str | None, *, with_test: bool) -> dict[str, Any]:
     """Return the training split by its name, followed by the test split if there is one."""
     if find_spec("datasets") is None:
         raise DataError("data: huggingface needs the package datasets: pip install 'hpc_fl[huggingface]'")
-    datasets, local = import_module("datasets"), expand_home(path)
+    datasets = import_module("datasets")
+    local = expand_home(path)
     try:
         if any((local / marker).exists() for marker in ("dataset_dict.json", "state.json")):
             found = datasets.load_from_disk(str(local))
@@ -236,7 +245,8 @@ def _parties(table: Any, column: str) -> tuple[Array, Int64Array]:
 
 def _held_out_ends(groups: Int64Array, share: float, gap: int) -> tuple[Int64Array, int]:
     """Like :func:`_held_out_last` with each group's last rows, and drop ``gap`` rows before them."""
-    train, test = [], []
+    train = []
+    test = []
     for rows in np.split(np.argsort(groups, kind="stable"), np.cumsum(np.bincount(groups))[:-1]):
         kept, held = np.split(rows, [len(rows) - held_out_count(len(rows), share)])
         # A short text keeps half of its rows. Even without a gap, no training input holds a test answer.

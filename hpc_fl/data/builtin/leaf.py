@@ -68,7 +68,8 @@ def _load(root: Path, sequences: bool, *, joins_shuffled: bool) -> Dataset:
     name, classes = _kind(x, np.concatenate([train["y"], test["y"]], axis=None), train["y"].ndim)
     if sequences and name != "shakespeare":
         raise DataError(f"data.sequences is for text, but {root} holds images or vectors. Remove it.")
-    names, provenance = np.union1d(train["users"], test["users"]), _JOINED if sequences else AS_GIVEN
+    names = np.union1d(train["users"], test["users"])
+    provenance = _JOINED if sequences else AS_GIVEN
     if name == "leaf" and classes:
         provenance = of_inferred_classes(classes, int(test["y"].max()) + 1, "test on every class")
 
@@ -157,10 +158,12 @@ class _TextReader:
     overlapping: list[str] = field(default_factory=list)
 
     def __call__(self, role: str, x: list[str], y: list[str]) -> tuple[Array, Array]:
-        windows, following = characters(x), characters(y)
+        windows = characters(x)
+        following = characters(y)
         if following.shape[1] != 1:
             raise ValueError("a label is not one character")
-        spans, length = [window + label for window, label in zip(x, y, strict=True)], len(x[0])
+        spans = [window + label for window, label in zip(x, y, strict=True)]
+        length = len(x[0])
         text = self.trained[role].tobytes() if role in self.trained else b""
         if overlaps := any(half.tobytes() in text for half in windows[:_SEARCHED_WINDOWS, length // 2 :]):
             self.overlapping.append(role)
@@ -177,7 +180,8 @@ class _TextReader:
 
 def _sequences(passages: Sequence[str], length: int) -> tuple[Array, Array]:
     """Return inputs and targets (n, length) that predict each character after a passage's first one once."""
-    spans, repeated = [], []
+    spans = []
+    repeated = []
     for passage in passages:
         for start in range(0, len(passage) - 1, length):
             # The last sequence starts earlier to be full, and ignores the targets of the one before it.
@@ -190,7 +194,9 @@ def _sequences(passages: Sequence[str], length: int) -> tuple[Array, Array]:
 
 def _convert(files: Sequence[Path], text: _TextReader, metadata: dict[str, Any]) -> Iterator[Array]:
     """Yield the inputs user by user, and then fill ``metadata``. A user may be in several files."""
-    users, targets, first_with_form = [], [], dict[str, Path]()
+    users = []
+    targets = []
+    first_with_form = dict[str, Path]()
     for path in files:
         for user, x, y in _read(path, text):
             first_with_form.setdefault(f"{x.dtype} {x.shape[1:]} with labels {y.shape[1:]}", path)
@@ -208,15 +214,19 @@ def _convert(files: Sequence[Path], text: _TextReader, metadata: dict[str, Any])
 
 def _read(path: Path, text: _TextReader) -> Iterator[tuple[str, Array, Array]]:
     """Yield the name, inputs and targets of each of a file's users that has samples."""
-    where, x, y = "", [], []
+    where = ""
+    x = []
+    y = []
     try:
         content = json.loads(path.read_text("utf-8-sig"))
-        users, samples = [*map(str, content["users"])], content["user_data"]
+        users = [*map(str, content["users"])]
+        samples = content["user_data"]
         if sorted(users) != sorted(samples):
             raise ValueError("users and user_data do not list the same users")
         for user in users:
             where = f"user {user}: "
-            x, y = list(samples[user]["x"]), list(samples[user]["y"])
+            x = list(samples[user]["x"])
+            y = list(samples[user]["y"])
             if len(x) != len(y):
                 raise ValueError(f"{len(x)} inputs and {len(y)} labels")
             if x:
@@ -252,7 +262,8 @@ def _other_kind(sample: Any, label: Any) -> str:
 
 
 def _vectors(x: list[Any], y: list[Any]) -> tuple[Array, Array]:
-    inputs, labels = np.array(x, np.float32), np.array(y, np.float32)
+    inputs = np.array(x, np.float32)
+    labels = np.array(y, np.float32)
     if not (inputs.size and labels.size and np.isfinite(inputs).all() and np.isfinite(labels).all()):
         raise ValueError("a number is missing or not finite")
     return inputs[:, None] if inputs.ndim == 1 else inputs, labels

@@ -30,7 +30,8 @@ _CHUNK: Final = 1 << 15
 _DRAW_BYTES: Final = 24
 """The peak bytes for each label or ground-truth value that is drawn: three 64-bit temporaries."""
 _MODEL, _LABELS, _FEATURES, _NOISE = range(4)
-_TRAIN, _TEST = 1, 2
+_TRAIN = 1
+_TEST = 2
 
 
 class _Synthetic(ABC):
@@ -43,7 +44,9 @@ class _Synthetic(ABC):
     def __init__(
         self, samples: int, shape: tuple[int, ...], classes: int | None, seed: int, part: int, noise: float
     ) -> None:
-        self._samples, self.shape, self._noise = samples, shape, noise
+        self._samples = samples
+        self.shape = shape
+        self._noise = noise
         self._key = {purpose: rng.key(seed, part, purpose) for purpose in (_LABELS, _FEATURES, _NOISE)}
         self._draw_model(rng.key(seed, 0, _MODEL), classes)
         self.labels = self._labels(np.arange(samples))
@@ -111,7 +114,8 @@ class _Tokens(_Synthetic):
         self._successors = rng.below(classes, key, np.arange(classes), 4)
 
     def _make(self, rows: Int64Array) -> tuple[Array, Array]:
-        length, classes = self.shape[0], np.uint64(len(self._successors))
+        length = self.shape[0]
+        classes = np.uint64(len(self._successors))
         words = rng.words(self._key[_FEATURES], rows, length + 1)
         branch = _BRANCHES[(words & np.uint64(7)).astype(np.int64)]
         free = ((words >> np.uint64(3)) & np.uint64(2**29 - 1)) < np.uint64(round(self._noise * 2**29))

@@ -71,7 +71,8 @@ class TextSource:
         self._starts = self._ends - corpus.sizes[self.groups] + stride * number
         self.shape: tuple[int, ...] = (length,)
         self.vocabulary = vocabulary
-        self.tokens, self.text_bytes = int(sizes.sum()), int(corpus.lengths[documents].sum())
+        self.tokens = int(sizes.sum())
+        self.text_bytes = int(corpus.lengths[documents].sum())
         self.overlap_bytes = 2 * len(self) * length * np.dtype(np.int64).itemsize if stride < length else 0
 
     def __len__(self) -> int:
@@ -80,10 +81,8 @@ class TextSource:
     @repeatable
     def rows(self, indices: Int64Array) -> tuple[Array, Array]:
         indices = check_indices(indices, len(self))
-        positions, ends = (
-            self._starts[indices, None] + np.arange(self.shape[0] + 1),
-            self._ends[indices, None],
-        )
+        positions = self._starts[indices, None] + np.arange(self.shape[0] + 1)
+        ends = self._ends[indices, None]
         tokens = self._tokens[np.minimum(positions, ends - 1)].astype(np.int64)
         return tokens[:, :-1].copy(), np.where(positions[:, 1:] < ends, tokens[:, 1:], IGNORED)
 
@@ -127,14 +126,18 @@ def text(
         DataError: If a file or the tokenizer cannot be read, or no text is left for training or testing.
     """
     own, shared, notes = _documents(train, test, partial(_read, field=field, numeric_answers=numeric_answers))
-    names, encoder = [*own, *shared], _tokenizer(tokenizer)
+    names = [*own, *shared]
+    encoder = _tokenizer(tokenizer)
     origin = (Path(train).absolute(), test, tokenizer, field, numeric_answers) if train else ()
     corpus = _encoded({**own, **shared}, encoder, origin)
     held_out = np.arange(len(names)) >= len(own)
     by_length = not shared and not grows and (train is None or split == "stratified")
     share = _HOLDOUT if holdout is None else holdout
     if len(names) == 1 and not grows:
-        corpus, names, held_out, by_length = _cut(corpus, share), names * 2, np.array([False, True]), True
+        corpus = _cut(corpus, share)
+        names = names * 2
+        held_out = np.array([False, True])
+        by_length = True
     elif not shared:
         held_out = _held_out(names, corpus.sizes if by_length else None, share, grows)
     train_source, test_source = (
@@ -211,7 +214,8 @@ def _held_out(
         return hashes < share * 2**32
     if sizes is None:
         return np.argsort(np.argsort(hashes)) < max(1, held_out_count(len(names), share))
-    held, room = np.zeros(len(names), bool), share * sizes.sum()
+    held = np.zeros(len(names), bool)
+    room = share * sizes.sum()
     for document in np.argsort(hashes):
         held[document] = 1 < sizes[document] <= room
         room -= held[document] * sizes[document]
@@ -250,7 +254,8 @@ def _tokenizer(name: str) -> Tokenizer:
 
 def _encoded(documents: Documents, tokenizer: Tokenizer, origin: Origin) -> Corpus:
     """Tokenise the documents, or map the result from a cache file named by a hash of their content."""
-    content, lengths = blake2b(tokenizer.vocabulary.encode(), digest_size=16), []
+    content = blake2b(tokenizer.vocabulary.encode(), digest_size=16)
+    lengths = []
     for read in documents.values():
         utf8 = read().encode()
         content.update(blake2b(utf8).digest())

@@ -41,11 +41,13 @@ def passages_of_shuffled(spans: Sequence[str]) -> list[str]:
                     return later, step
         return "", 0
 
-    unused, passages = {span: nearest(span) for span in spans}, []
+    unused = {span: nearest(span) for span in spans}
+    passages = []
     continuations = {later for later, _ in unused.values()}
     for first in sorted(unused, key=continuations.__contains__):  # The beginnings of passages come first.
         if first in unused:
-            parts, (span, step) = [first], unused.pop(first)
+            parts = [first]
+            (span, step) = unused.pop(first)
             while span in unused:
                 parts.append(span[-step:])
                 span, step = unused.pop(span)

@@ -31,14 +31,16 @@ class Loader:
             device if options.pin_memory and device is not None and device.type == "cuda" else None
         )
         self._sources: WeakValueDictionary[int, LoadedSource] = WeakValueDictionary()
-        self._numbers, self._lock = count(), threading.Lock()
+        self._numbers = count()
+        self._lock = threading.Lock()
         self._pool: WorkerPool | None = None
 
     def add(self, source: Source) -> LoadedSource:
         """Register a source. Running workers cannot know it, so they are replaced when their readers end."""
         with self._lock:
             loaded = LoadedSource(source, self, next(self._numbers))
-            self._sources[loaded.number], self._pool = loaded, None
+            self._sources[loaded.number] = loaded
+            self._pool = None
         return loaded
 
     def start(self) -> WorkerPool | None:
@@ -66,7 +68,8 @@ class Loader:
     def close(self) -> None:
         """Stop the workers. A later read would fork new ones."""
         with self._lock:
-            pool, self._pool = self._pool, None
+            pool = self._pool
+            self._pool = None
         if pool is not None:
             pool.close()
 
@@ -75,8 +78,12 @@ class LoadedSource:
     """A :class:`Source` together with the loader that reads its batches."""
 
     def __init__(self, source: Source, loader: Loader, number: int) -> None:
-        self.source, self.loader, self.number = source, loader, number
-        self.shape, self.labels, self.groups = source.shape, source.labels, source.groups
+        self.source = source
+        self.loader = loader
+        self.number = number
+        self.shape = source.shape
+        self.labels = source.labels
+        self.groups = source.groups
 
     def __len__(self) -> int:
         return len(self.source)

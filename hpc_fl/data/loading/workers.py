@@ -72,7 +72,8 @@ class _JobDataset(Dataset[Any]):
     """Runs jobs in a worker. ``working_on`` is shared memory with the number of each worker's latest job."""
 
     def __init__(self, sources: Mapping[int, Source], working_on: Any) -> None:
-        self._sources, self._working_on = sources, working_on
+        self._sources = sources
+        self._working_on = working_on
 
     def __getitem__(self, numbered: tuple[int, Job]) -> _Pickled | DataError:
         number, job = numbered
@@ -101,7 +102,8 @@ class WorkerPool:
         self, sources: Mapping[int, Source], options: LoaderOptions, pin_for: torch.device | None
     ) -> None:
         context = multiprocessing.get_context("fork")
-        self._lock, self._feed = threading.Lock(), _Feed()
+        self._lock = threading.Lock()
+        self._feed = _Feed()
         self._current: _Reader | None = None
         self._failure: str | None = None
         self._working_on = context.RawArray("q", options.workers)
@@ -161,7 +163,8 @@ class WorkerPool:
         self._feed.jobs = iter(())
         while self._current is not None and self._feed.in_flight:
             self._current.ready.append(self._receive())
-        self._current, self._feed.jobs = reader, reader.jobs
+        self._current = reader
+        self._feed.jobs = reader.jobs
         iter(self._loader)  # Persistent workers stay, and the DataLoader asks the feed again.
 
     def _receive(self) -> tuple[Job, Batch | DataError]:

@@ -129,7 +129,8 @@ class Conversion:
             sized = {role: one for role, one in roles.items() if not is_stream(one) and length_of(one)}
             return {role: one for role, one in sized.items() if not isinstance(one, Mapping)}
 
-        train, test = _by_name(self.train), _by_name(self.test)
+        train = _by_name(self.train)
+        test = _by_name(self.test)
         found = {name: map_style(train=train[name], test=test.get(name)) for name in names}
         return found | {None: map_style(test=self.test)}
 
@@ -139,7 +140,8 @@ class Conversion:
         train, test, labels, sizes = map(_by_name, (self.train, self.test, self.labels, self.sizes))
         parties = {}
         for name in names:
-            dataset, own_test = _opened(train[name], f"party {name}"), f"the test set of party {name}"
+            dataset = _opened(train[name], f"party {name}")
+            own_test = f"the test set of party {name}"
             if name in sizes and not (isinstance(sizes[name], Integral) and sizes[name] > 0):
                 raise DataError(
                     f"party {name}: its entry in sizes is {sizes[name]!r}, not a positive integer"
@@ -239,7 +241,8 @@ class Conversion:
             return classes, AS_GIVEN
         if not tops or not train.keys() <= tops.keys():
             return None, AS_GIVEN
-        classes, in_test = max(tops.values()), max((tops.get(name, 0) for name in tested), default=0)
+        classes = max(tops.values())
+        in_test = max((tops.get(name, 0) for name in tested), default=0)
         return classes, of_inferred_classes(classes, in_test, "pass classes to from_torch")
 
 
@@ -278,10 +281,8 @@ def _opened(given: Any, name: str, *, finite: bool = False) -> Any:
 def _tensor_pair(dataset: Any) -> tuple[Tensor, Tensor] | None:
     """Return (x, y) if the data set only indexes two tensors that an ArraySource serves unchanged."""
     if type(dataset) is Subset:
-        pair, rows = (
-            once_for_all_parties(_tensor_pair)(dataset.dataset),
-            torch.from_numpy(np.asarray(dataset.indices).astype(np.int64)),
-        )
+        pair = once_for_all_parties(_tensor_pair)(dataset.dataset)
+        rows = torch.from_numpy(np.asarray(dataset.indices).astype(np.int64))
         return None if pair is None else (pair[0][rows], pair[1][rows])
     if type(dataset) is ConcatDataset:
         pairs = [pair for part in dataset.datasets if (pair := _tensor_pair(part)) is not None]
@@ -291,7 +292,8 @@ def _tensor_pair(dataset: Any) -> tuple[Tensor, Tensor] | None:
         return torch.cat([x for x, _ in pairs]), torch.cat([y for _, y in pairs])
     if type(dataset) is not TensorDataset or len(dataset.tensors) != 2:
         return None
-    (x, y), floats = dataset.tensors, (torch.float32, torch.float64)
+    (x, y) = dataset.tensors
+    floats = (torch.float32, torch.float64)
     plain_targets = y.dtype in floats or (y.dim() == 1 and not y.is_floating_point())
     return (x, y) if x.dim() > 1 and x.dtype in (*floats, torch.int64) and plain_targets else None
 

@@ -37,7 +37,8 @@ class OwnGenerators:
     """The generators in the attributes of a data set, of a ``collate_fn`` and of the objects they hold."""
 
     def __init__(self, dataset: Any, collate_fn: Any) -> None:
-        self._dataset, self._collate_fn = dataset, collate_fn
+        self._dataset = dataset
+        self._collate_fn = collate_fn
         self._found: dict[int, list[_Attribute]] = {}
 
     def seed(self, rows: Int64Array) -> None:
@@ -45,7 +46,8 @@ class OwnGenerators:
 
         Outside a worker, this covers only seedable transforms, since the script may use other generators too.
         """
-        seed, in_worker = torch.initial_seed(), get_worker_info() is not None
+        seed = torch.initial_seed()
+        in_worker = get_worker_info() is not None
         for number, part in enumerate((self._collate_fn, *_parts(self._dataset, rows))):
             if id(part) not in self._found:
                 self._found[id(part)] = _find(part)
@@ -68,12 +70,14 @@ def _parts(dataset: Any, rows: Int64Array) -> list[Any]:
 @once_for_all_parties
 def _find(root: Any) -> list[_Attribute]:
     # Generators in equal states share a stream: they keep an image's and its mask's transforms in step.
-    streams, found = dict[bytes, int](), list[_Attribute]()
+    streams = dict[bytes, int]()
+    found = list[_Attribute]()
     for owner in held_objects([root], with_long_lists=is_long_list(root)):
         if is_long_list(owner) and not is_long_list(root):  # Each party may have a view of this list.
             found += _find(owner)
         with suppress(Exception):  # A generator that is not found stays as in torch's DataLoader.
-            values, seedable = attributes(owner), hasattr(type(owner), "set_random_state")
+            values = attributes(owner)
+            seedable = hasattr(type(owner), "set_random_state")
             if seedable:  # MONAI's transforms use their class's generator until they are seeded.
                 values["R"] = getattr_static(owner, "R", None)
             for name, value in values.items():

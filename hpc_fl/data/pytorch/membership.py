@@ -29,7 +29,8 @@ class Part(NamedTuple):
 
     def keys(self, step: int = 1) -> list[int]:
         """Return a checksum for every ``step``-th of the rows."""
-        columns, by_row = _columns(self.dataset), self.is_selected and not self.has_values
+        columns = _columns(self.dataset)
+        by_row = self.is_selected and not self.has_values
         columns = [range(len(self.dataset)), *columns] if by_row else columns
         return [checksum([column[row] for column in columns]) for row in self.rows[::step].tolist()]
 

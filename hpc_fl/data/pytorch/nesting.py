@@ -60,7 +60,8 @@ def inner_rows(dataset: Any, rows: Int64Array) -> dict[int, tuple[Any, Int64Arra
             own = given[rows] if isinstance(given, np.ndarray) else [given[row] for row in rows.tolist()]
             return {0: (dataset.dataset, np.array(own, np.int64).reshape(len(rows)))}
         if isinstance(dataset, ConcatDataset):
-            ends, parts = dataset.cumulative_sizes, dict[int, list[int]]()
+            ends = dataset.cumulative_sizes
+            parts = dict[int, list[int]]()
             for row in (rows % len(dataset)).tolist():
                 part = bisect_right(ends, row)
                 parts.setdefault(part, []).append(row - (ends[part - 1] if part else 0))

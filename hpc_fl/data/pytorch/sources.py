@@ -51,8 +51,10 @@ class _Probed(BatchSource):
         return exact if self._has_float64 else None
 
     def _learn(self, example: Batch, names: list[str] | None) -> None:
-        inputs, targets = example.inputs, example.targets
-        self.class_names, self.flat_targets = names, example.flat_targets
+        inputs = example.inputs
+        targets = example.targets
+        self.class_names = names
+        self.flat_targets = example.flat_targets
         self._has_float64 = example.had_float64
         self._form = f"inputs {_structure(inputs)}, targets {_structure(targets)}"
         entries = inputs.items() if isinstance(inputs, dict) else ()
@@ -128,8 +130,12 @@ class MapSource(_Probed):
         labels_given: bool,
         renewed: bool,
     ) -> None:
-        self._dataset, self._collate, self._length = dataset, collate, len(dataset)
-        self.groups, self._values, self._labels_given = groups, labels, labels_given
+        self._dataset = dataset
+        self._collate = collate
+        self._length = len(dataset)
+        self.groups = groups
+        self._values = labels
+        self._labels_given = labels_given
         self._generators = OwnGenerators(dataset, collate.collate_fn) if renewed else None
         self._probed = self._opens_lazily = False
 
@@ -148,8 +154,10 @@ class MapSource(_Probed):
     def _adopt(self, findings: _Findings, *, opens_lazily: bool) -> None:
         self._readable, example, self.labels_are_targets = findings
         self._learn(example, class_names(self._dataset, self._collate.target_key))
-        labels, self._values = self._values, None
-        self._probed, self._opens_lazily = True, opens_lazily
+        labels = self._values
+        self._values = None
+        self._probed = True
+        self._opens_lazily = opens_lazily
         if labels is None:
             return
         self.labels = labels.astype(np.int64) if self.labels_are_targets else numbered(labels)[0]
@@ -246,7 +254,9 @@ class IterableSource(_Probed, StreamSource):
     """
 
     def __init__(self, dataset: Any, collate: Collator, weight: int | None) -> None:
-        self._dataset, self._collate, self.weight = dataset, collate, weight
+        self._dataset = dataset
+        self._collate = collate
+        self.weight = weight
         with seeded(0):
             try:
                 self._first = list(islice(self.open(0), _PROBED))

@@ -56,7 +56,8 @@ def hold_out(
     rows, parties = _flattened(partition)
     draws = content_draws(source.rows(rows)[0]) if grows else position_draws(rows)
     order = np.lexsort((draws, parties))
-    rows, draws = rows[order], draws[order]
+    rows = rows[order]
+    draws = draws[order]
     starts = np.cumsum(partition.sizes) - partition.sizes
     is_new = np.append(True, (np.diff(draws) != 0) | (np.diff(parties) != 0))
     number = np.cumsum(is_new)

@@ -83,7 +83,8 @@ class Augmentation:
             return x[:0], y[:0]
         rng = np.random.Generator(np.random.Philox(key=key(self.seed, party)))
         chosen = rng.integers(len(x), size=count)
-        generated, targets = x[chosen], y[chosen]
+        generated = x[chosen]
+        targets = y[chosen]
         if self.mix:
             others = self._partners(y, chosen, rng)
             weights = rng.random(count, np.float32)

@@ -62,7 +62,10 @@ class OnDemandStore(PartyStore):
         owner: str = "",
     ) -> None:
         self._set_parties(party_ids, counts, names, held_out=held_out)
-        self._loader, self._locate, self._device, self._owner = loader, locate, device, owner
+        self._loader = loader
+        self._locate = locate
+        self._device = device
+        self._owner = owner
         self.collated = collated
         self._alterations: tuple[Alter, ...] = ()
         self._relabel: Callable[[int, torch.Tensor], torch.Tensor] = lambda _, targets: targets
@@ -142,7 +145,9 @@ class OnDemandStore(PartyStore):
         for party, rows, seed in requests:
             if party != located:
                 self.extents([party])
-                located, (loaded, own), owner = party, self._locate(party), self._name(party)
+                located = party
+                (loaded, own) = self._locate(party)
+                owner = self._name(party)
             yield Job(loaded.number, rows if own is None else own[rows], seed, party, owner)
 
     def _deliver(self, party: int, batch: Batch) -> Batch:

@@ -111,7 +111,9 @@ class PartyStore:
         read: Callable[[Sequence[int]], PartyStore] | None = None,
         held_out: bool = False,
     ) -> None:
-        self.x, self.y, self._read = x, y, read
+        self.x = x
+        self.y = y
+        self._read = read
         self._host_y: HostCopy | None = None
         self._set_parties(party_ids, counts, names, held_out=held_out)
         if read is None and not len(x) == len(y) == self.counts.sum():
@@ -125,14 +127,16 @@ class PartyStore:
         *,
         held_out: bool,
     ) -> None:
-        self.names, self.held_out = tuple(names), held_out
+        self.names = tuple(names)
+        self.held_out = held_out
         self.party_ids = party_ids if isinstance(party_ids, range) else tuple(party_ids)
         self.counts: Int64Array = np.array(counts, np.int64)
         self.starts: Int64Array = np.cumsum(self.counts) - self.counts
         distinct, self._index_of = True, self.party_ids.index  # O(1) for a range
         if not isinstance(self.party_ids, range):
             indices = {party: i for i, party in enumerate(self.party_ids)}
-            distinct, self._index_of = len(indices) == len(self.party_ids), indices.__getitem__
+            distinct = len(indices) == len(self.party_ids)
+            self._index_of = indices.__getitem__
         if not distinct or len(self.counts) != len(self.party_ids):
             raise DataError(f"party ids must be distinct, with one count each: {self.party_ids}")
 
@@ -211,7 +215,8 @@ class PartyStore:
         rows = [rows_of(*one) for one in zip(self.party_ids, self.counts.tolist(), strict=True)]
         joined = np.concatenate([np.empty(0, np.int64), *map(np.add, rows, self.starts)])
         index = torch.from_numpy(joined).to(self.x.device)
-        x, y = self.x.index_select(0, index), self.y.index_select(0, index)
+        x = self.x.index_select(0, index)
+        y = self.y.index_select(0, index)
         return PartyStore(x, y, self.party_ids, list(map(len, rows)), self.names, held_out=self.held_out)
 
     def become(self, other: PartyStore) -> None:
@@ -281,8 +286,10 @@ class PartyStore:
         loaded = None
         for party, rows, _ in requests:
             if party != loaded:
-                loaded, store = party, self.of([party])
-                (x, y), (start, _) = store[party], store.bounds(party)
+                loaded = party
+                store = self.of([party])
+                (x, y) = store[party]
+                (start, _) = store.bounds(party)
             index = torch.from_numpy(rows)
             index = (index.pin_memory() if x.is_cuda else index).to(x.device, non_blocking=x.is_cuda)
             batch = Batch(x.index_select(0, index), y.index_select(0, index), len(rows))
@@ -348,9 +355,11 @@ def _read_columns(source: Source, partition: Partition, party_ids: Sequence[int]
         )
     flat = x.reshape(len(x), int(np.prod(source.shape)))
     own = np.zeros((sum(map(len, hosted)), flat.shape[1]), x.dtype)
-    start, picked = 0, []
+    start = 0
+    picked = []
     for party, rows in zip(party_ids, hosted, strict=True):
-        at, columns = np.searchsorted(needed, rows), partition.columns[party]
+        at = np.searchsorted(needed, rows)
+        columns = partition.columns[party]
         own[start : start + len(rows), columns] = flat[at[:, None], columns]
         picked.append(y[at])
         start += len(rows)

@@ -58,7 +58,8 @@ class _Cursor:
     """An open stream at the position (``pass_``, ``taken``)."""
 
     def __init__(self, source: StreamSource, seed: int, pass_: int, taken: int) -> None:
-        self._source, self._seed = source, seed
+        self._source = source
+        self._seed = seed
         self._begin(pass_)
         while self.taken < taken:
             if not self._fill():
@@ -84,7 +85,8 @@ class _Cursor:
         return samples
 
     def _begin(self, pass_: int) -> None:
-        self.pass_, self.taken = pass_, 0
+        self.pass_ = pass_
+        self.taken = 0
         self._iterator: Iterator[Any] | None = None
         self._chunk: deque[Any] = deque()
         self._ended = False
@@ -137,7 +139,8 @@ class StreamStore(OnDemandStore):
         super().__init__(
             loader, _no_random_access, list(sources), counts, names, device=device, collated=True
         )
-        self._sources, self._seed = sources, seed
+        self._sources = sources
+        self._seed = seed
         self._cursors: dict[int, _Cursor] = {}
         self.positions: PartyStates = {}
 

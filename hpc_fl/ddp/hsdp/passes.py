@@ -28,7 +28,8 @@ class BackwardPasses:
     def __init__(
         self, roots: Sequence[nn.Module], on_begin: Callable[[], None], on_end: Callable[[], None]
     ) -> None:
-        self._on_begin, self._on_end = on_begin, on_end
+        self._on_begin = on_begin
+        self._on_end = on_end
         self._callback: weakref.ref[Callable[[], None]] | None = None
         """The callback at the end of the running ``backward()``. Autograd drops it after an exception."""
         self._waiting: weakref.WeakValueDictionary[object, Callable[[Tensor], None]] = (

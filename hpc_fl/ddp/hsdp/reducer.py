@@ -66,7 +66,9 @@ class Reducer:
     """
 
     def __init__(self, replica: ShardedReplica, takeover: Takeover, hook: Hook) -> None:
-        self._replica, self._takeover, self._hook = replica, takeover, hook
+        self._replica = replica
+        self._takeover = takeover
+        self._hook = hook
         self.parameters = replica.names
         self._buckets: list[DDPBucket] = []
         self._views: dict[nn.Parameter, Tensor] = {}
@@ -110,7 +112,8 @@ class Reducer:
     def follow(self, also: Collection[str] = ()) -> None:
         """Restart the buckets and the residuals if parameters were unfrozen or ``also`` has new ones."""
         if self._replica.follow(also):
-            self._buckets, self._usual = [], None
+            self._buckets = []
+            self._usual = None
             self._hook.restart()
 
     def _on_reduce_scatter(self, unit: FSDPModule, gradients: Tensor) -> None:
@@ -128,7 +131,8 @@ class Reducer:
         else:
             self._ready.update(self._replica.units[self._last])
         self._reduced[unit] += 1
-        self._last, self._from_autograd = unit, False
+        self._last = unit
+        self._from_autograd = False
         self._hook.count_dense(gradients)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -150,7 +154,8 @@ class Reducer:
         self._stream = stream
 
     def _allocate(self, dtype: torch.dtype) -> list[DDPBucket]:
-        buckets, self._views = [], {}
+        buckets = []
+        self._views = {}
         for parameters in self._replica.final_layout():
             shards = list(map(local_part, parameters))
             buffer = shards[0].new_empty(sum(map(torch.numel, shards)), dtype=dtype)
@@ -257,7 +262,8 @@ class Reducer:
             handle.remove()
         self._passes.close()
         self._takeover.release()
-        self._buckets, self._views = [], {}
+        self._buckets = []
+        self._views = {}
         self._reset()
 
 

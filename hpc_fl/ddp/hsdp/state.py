@@ -52,7 +52,8 @@ class ShardedCompressionState(CompressionState):
         ratio: float | None,
     ) -> None:
         super().__init__(hook, codec, optimizer=optimizer, ratio=ratio)
-        self._mesh, self._shard = (hook.transport.size, replica.shards.size()), replica.shards.rank()
+        self._mesh = (hook.transport.size, replica.shards.size())
+        self._shard = replica.shards.rank()
         self._shards = transport_on(replica.shards, device=next(iter(replica.names)).device)
         self._reducer = Reducer(replica, takeover, hook)
 
@@ -62,7 +63,8 @@ class ShardedCompressionState(CompressionState):
     def _to_dict(self, own: Checkpoint, *, gather: bool, timeout: float) -> dict[str, Any]:
         """With ``gather``, the first rank of the first replica gets all residuals."""
         replicas, shards = self._mesh
-        ranks, rank = replicas * shards, self._hook.transport.rank * shards + self._shard
+        ranks = replicas * shards
+        rank = self._hook.transport.rank * shards + self._shard
         residuals: dict[str, Any] = {_key(rank): (own.to_dict(),)}
         if gather:  # The mean of the residuals is equal in all replicas, so one copy is enough.
             residuals = self._gathered({} if own.has_mean and rank >= shards else residuals, timeout)

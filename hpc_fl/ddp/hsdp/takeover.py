@@ -96,7 +96,10 @@ class _AllReduceHook:
         replicas: int,
         callback: Callable[[FSDPModule, Tensor], None],
     ) -> None:
-        self._unit, self._groups, self._replicas, self._callback = unit, groups, replicas, callback
+        self._unit = unit
+        self._groups = groups
+        self._replicas = replicas
+        self._callback = callback
 
     def __call__(self, gradients: Tensor) -> None:
         if gradients.is_cuda:  # On a 1-D mesh, FSDP2 may free them while this stream still reads them.

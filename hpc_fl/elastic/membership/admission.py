@@ -83,7 +83,9 @@ class Admission:
         self._listener = listen(address)
         self._listener.setblocking(False)
         self.ticket = Ticket(address, self._listener.getsockname()[1], secrets.token_hex(32))
-        self._welcome, self._say, self._free_slot = welcome, say, first_free_slot
+        self._welcome = welcome
+        self._say = say
+        self._free_slot = first_free_slot
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._connections: set[Connection] = set()

@@ -39,7 +39,8 @@ class RunEndedError(HpcFlError):
 
     def __init__(self, message: str, code: int, *, finished: bool = False) -> None:
         super().__init__(message)
-        self.code, self.finished = code, finished
+        self.code = code
+        self.finished = finished
 
 
 class Membership(ABC):
@@ -54,7 +55,8 @@ class Membership(ABC):
     """
 
     def __init__(self, run_id: str, rules: Rules) -> None:
-        self.run_id, self.rules = run_id, rules
+        self.run_id = run_id
+        self.rules = rules
         self.on_break: list[Callable[[], None]] = []
         self.leaving: Callable[[], str | None] = lambda: None
         self.handing_over = False

@@ -68,7 +68,10 @@ class Coordinator:
         *,
         spares: int = 0,
     ) -> None:
-        self._address, self._ranks, self._rules, self._say = address, ranks, rules or Rules(), say
+        self._address = address
+        self._ranks = ranks
+        self._rules = rules or Rules()
+        self._say = say
         if self._rules.min_ranks > ranks:
             raise ConfigError(
                 f"elastic.min_ranks: got {self._rules.min_ranks}, but the run starts with {ranks} ranks. "
@@ -87,13 +90,16 @@ class Coordinator:
             ) from None
         self.ticket = self._admission.ticket
         self.code: int | None = None
-        self.contacted, self.lost, self.present = False, set[int](), set[int]()
+        self.contacted = False
+        self.lost = set[int]()
+        self.present = set[int]()
         self.has_committed = False
         self._group = Group(ranks, self._rules, say, spares)
         self._connections: dict[int, Connection] = {}
         self._meeting: tuple[int, TCPStore] | None = None
         """The running generation, and the store in which its workers meet."""
-        self._published, self._version = self._group.announcement, 0
+        self._published = self._group.announcement
+        self._version = 0
         self._exits: SimpleQueue[tuple[int, int]] = SimpleQueue()
         self._stop: str | None = None
         self._closing = threading.Event()
@@ -121,7 +127,9 @@ class Coordinator:
         self.close()
 
     def _serve(self) -> None:
-        clock, last, broken_at = 0.0, time.monotonic(), 0.0
+        clock = 0.0
+        last = time.monotonic()
+        broken_at = 0.0
         try:
             while self.code is None and not self._closing.is_set():
                 broken_at = broken_at if self._group.announcement.broken else clock
@@ -129,7 +137,8 @@ class Coordinator:
                 admitted = self._admission.poll(_EAGER_SECONDS if eager else self._rules.interval / 2)
                 # The time for which this process was suspended must not count as the workers' silence.
                 now = time.monotonic()
-                clock, last = clock + min(now - last, self._rules.interval + BEAT), now
+                clock = clock + min(now - last, self._rules.interval + BEAT)
+                last = now
                 self._step(admitted, clock)
             self._closing.wait()
         finally:
@@ -144,7 +153,8 @@ class Coordinator:
         for connection in admitted:
             assert connection.contact is not None
             id_ = connection.contact.id
-            self._connections[id_], self.contacted = connection, True
+            self._connections[id_] = connection
+            self.contacted = True
             group.peers[id_] = Peer(connection.contact, connection.slot, connection.spare, heard=now)
         self._read_heartbeats(now)
         self._ping_late_workers(now)
@@ -177,7 +187,8 @@ class Coordinator:
 
     def _ping_late_workers(self, now: float) -> None:
         """Tell busy workers from lost ones. A call that holds the interpreter lock stops the heartbeat."""
-        peers, late = self._group.peers, now - 2 * self._rules.interval
+        peers = self._group.peers
+        late = now - 2 * self._rules.interval
         self._pings.follow(self._published.roster)
         self._pings.receive(now)
         for id_ in self._pings.answered.keys() & peers.keys():

@@ -72,7 +72,10 @@ class Group:
         self.unfounded: set[int] = set()
         self.refused: dict[int, str] = {}
         self.failed: set[int] = set()
-        self._ranks, self._rules, self._say, self._spares = ranks, rules, say, spares
+        self._ranks = ranks
+        self._rules = rules
+        self._say = say
+        self._spares = spares
         self._now = self._progress = 0.0
         self._first_contact = inf
         self._short_since: float | None = None
@@ -88,14 +91,16 @@ class Group:
 
     def hear(self, id_: int, status: Status, now: float) -> None:
         """Take note of a worker's heartbeat."""
-        peer, current = self.peers[id_], self.announcement
+        peer = self.peers[id_]
+        current = self.announcement
         if status.beat != peer.status.beat:
             peer.heard = now
         advanced = status.rounds != peer.status.rounds
         if status.committed == current.generation > 0 and (
             advanced or peer.status.committed != status.committed
         ):
-            self._committed, self._progress = current.members, now
+            self._committed = current.members
+            self._progress = now
             if advanced:
                 self._strikes = self._regroupings = 0
                 self.failed &= self._member_slots  # A heartbeat may arrive after a later exit.
@@ -213,7 +218,8 @@ class Group:
             self.end = EXIT_FAILURE, f"in {_MOST_STRIKES} attempts, {problem}"
 
     def _wait_for_workers(self, survivors: int, available: int) -> None:
-        rules, size = self._rules, len(self._committed)
+        rules = self._rules
+        size = len(self._committed)
         lack = f"only {survivors} of {size} workers are left, and training needs half of them"
         if 2 * survivors >= size and available < rules.min_ranks:
             lack = f"only {available} workers are left, and elastic.min_ranks is {rules.min_ranks}"
@@ -246,15 +252,18 @@ class Group:
         spares = self._count_spares(ids)
         for id_ in ids:
             self.peers[id_].spare = False
-        members, number = [self.peers[id_].contact for id_ in ids], self.announcement.generation + 1
+        members = [self.peers[id_].contact for id_ in ids]
+        number = self.announcement.generation + 1
         self.announcement = Announcement(
             number, members, broken=False, stop=self.announcement.stop, spares=spares
         )
         self._member_slots = {self.peers[id_].slot for id_ in ids}
-        self._progress, self._short_since = self._now, None
+        self._progress = self._now
+        self._short_since = None
 
     def _report(self, ids: Sequence[int]) -> None:
-        before, after = {member.id: member for member in self.announcement.members}, set(ids)
+        before = {member.id: member for member in self.announcement.members}
+        after = set(ids)
         changes = [f"{member.name} {self._fate(id_)}" for id_, member in before.items() if id_ not in after]
         changes += [f"{self.peers[id_].contact.name} joins" for id_ in ids if id_ not in before]
         if changes:
@@ -281,7 +290,8 @@ class Group:
     def _largest_side(self, ids: Sequence[int]) -> set[int]:
         """Return :func:`largest_side`, in which only the workers with a cut link need to be compared."""
         cut: defaultdict[int, set[int]] = defaultdict(set)
-        among, newest = set(ids), max(ids, default=0)
+        among = set(ids)
+        newest = max(ids, default=0)
         for one in ids:
             status = self.peers[one].status
             for other in among.intersection(chain(status.unheard, range(status.known + 1, newest + 1))) - {

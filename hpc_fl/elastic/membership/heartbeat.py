@@ -41,9 +41,14 @@ class Heartbeat:
         pause: Callable[[], float],
         announced: Callable[[Announcement], None],
     ) -> None:
-        self._store, self._key = store, status_key(worker)
-        self._status, self._pause, self._announced = status, pause, announced
-        self.beats, self._closed, self._wake = 0, False, threading.Event()
+        self._store = store
+        self._key = status_key(worker)
+        self._status = status
+        self._pause = pause
+        self._announced = announced
+        self.beats = 0
+        self._closed = False
+        self._wake = threading.Event()
         self._thread = threading.Thread(target=self._beat, name="hpc_fl heartbeat", daemon=True)
 
     def start(self) -> None:
@@ -56,7 +61,8 @@ class Heartbeat:
 
     def _beat(self) -> None:
         with suppress(RuntimeError):  # The loss of the store shows in the number of beats.
-            store, seen = TCPStore(*self._store, timeout=_CONNECT_WITHIN, wait_for_workers=False), b""
+            store = TCPStore(*self._store, timeout=_CONNECT_WITHIN, wait_for_workers=False)
+            seen = b""
             store.set_timeout(_NEVER)
             for number in count(1):
                 self._wake.clear()

@@ -41,16 +41,20 @@ class Lifeline:
 
     def __init__(self, ticket: Ticket, facts: Mapping[str, object], interface: str | None) -> None:
         self.end: RunEndedError | None = None
-        self.closed, self._received = False, bytearray()
+        self.closed = False
+        self._received = bytearray()
         self._messages: list[dict[str, Any]] = []
         family = addresses.family_of(ticket.address)
-        self.socket, self.ping_socket = socket.socket(family), socket.socket(family, socket.SOCK_DGRAM)
+        self.socket = socket.socket(family)
+        self.ping_socket = socket.socket(family, socket.SOCK_DGRAM)
         try:
             answer = self._introduce(ticket, facts, interface)
             if "refused" in answer:
                 raise ConfigError(str(answer["refused"]))
-            self.contact, self.rules = Contact(**answer["contact"]), Rules(**answer["rules"])
-            self.store_port, self.device_rank = int(answer["store"]), int(answer["device"])
+            self.contact = Contact(**answer["contact"])
+            self.rules = Rules(**answer["rules"])
+            self.store_port = int(answer["store"])
+            self.device_rank = int(answer["device"])
         except (OSError, ValueError, KeyError, TypeError, ConfigError) as error:
             self.ping_socket.close()
             self.socket.close()

@@ -35,7 +35,8 @@ class Responder:
         self._process = self._start()
 
     def _start(self) -> subprocess.Popen[bytes]:
-        descriptor, nowhere = self._udp.fileno(), subprocess.DEVNULL
+        descriptor = self._udp.fileno()
+        nowhere = subprocess.DEVNULL
         command = [sys.executable, "-I", "-S", responder.__file__, str(descriptor), str(os.getpid())]
         # It needs neither the run's secret nor its folder.
         variables = {name: value for name, value in os.environ.items() if name != TICKET_VARIABLE}
@@ -73,7 +74,8 @@ class Pings:
     """
 
     def __init__(self, own: Contact | None, udp: socket.socket) -> None:
-        self._own, self.socket = own, udp
+        self._own = own
+        self.socket = udp
         self.answered: dict[int, float] = {}
         self._roster: Sequence[Contact] = ()
         self._addresses: dict[int, tuple[str, int]] = {}
@@ -88,7 +90,8 @@ class Pings:
         """Ping the workers of ``roster`` from now on."""
         if roster is self._roster:
             return
-        known, self._roster = self._addresses, roster
+        known = self._addresses
+        self._roster = roster
         self._addresses = {one.id: (one.address, one.port) for one in roster if one != self._own}
         self._ids = {address: id_ for id_, address in self._addresses.items()}
         # Each worker begins with the next one, so that none is pinged by all at once.

@@ -42,7 +42,8 @@ def largest_side(arrived: Sequence[int], linked: Linked) -> set[int]:
 
     # Workers with the same cut links lead to the same side.
     distinct = list({excluded[one]: None for one in sorted(arrived, key=lambda one: len(cut[one]))})
-    seeds, tried = [], set(distinct[:_MOST_SEEDS])
+    seeds = []
+    tried = set(distinct[:_MOST_SEEDS])
     for one in arrived:
         if excluded[one] in tried:
             tried.remove(excluded[one])

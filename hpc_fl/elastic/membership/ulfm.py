@@ -31,7 +31,9 @@ class UlfmMembership(Membership):
     def __init__(self, transport: Transport, rules: Rules | None = None) -> None:
         super().__init__("", rules or Rules())
         self.first_ranks = list(range(transport.size))
-        self._transport, self._number, self._agreed = transport, 0, False
+        self._transport = transport
+        self._number = 0
+        self._agreed = False
 
     def form(self) -> Generation:
         if self._number:

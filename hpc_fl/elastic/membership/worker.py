@@ -78,8 +78,11 @@ class StoreMembership(Membership):
     ) -> None:
         self._line = line = Lifeline(ticket, {"version of hpc_fl": release(), **(facts or {})}, interface)
         super().__init__(ticket.prove("run id")[:16], line.rules)
-        self.name, self.ticket, self._timeout = line.contact.name, ticket, timeout
-        self.idle, self._saved = False, saved
+        self.name = line.contact.name
+        self.ticket = ticket
+        self._timeout = timeout
+        self.idle = False
+        self._saved = saved
         if ticket.slot is None:
             assign_device_rank(line.device_rank)
         self._responder = Responder(line.ping_socket)
@@ -89,7 +92,8 @@ class StoreMembership(Membership):
         self._changed = threading.Condition()
         self._announcement = self._entered = Announcement()
         """The newest announcement, and that of the last generation that this worker entered."""
-        self._ended, self._closed = threading.Event(), threading.Event()
+        self._ended = threading.Event()
+        self._closed = threading.Event()
         self._ended.set()
         self._mesh: Mesh | None = None
         self._transport: TorchTransport | None = None
@@ -97,7 +101,8 @@ class StoreMembership(Membership):
         self._committed = self._rounds = 0
         self._links: tuple[int, list[int]] = -1, []
         """The highest id that this worker pings, and the ids of those that it has not heard lately."""
-        self._problem, self._store_silence = "", 0.0
+        self._problem = ""
+        self._store_silence = 0.0
         store = ticket.address, line.store_port
         self._heartbeat = Heartbeat(store, line.contact.id, self._status, self._pause, self._announced)
         self._watchdog = threading.Thread(target=self._watch, name="hpc_fl watchdog", daemon=True)
@@ -143,7 +148,8 @@ class StoreMembership(Membership):
                     now = self._announcement
                     is_new = now.generation > self._entered.generation
                     if is_new and self._line.contact in now.members:
-                        self._entered, self._problem = now, ""
+                        self._entered = now
+                        self._problem = ""
                         if not now.broken:
                             self._ended = threading.Event()
                             return now
@@ -164,7 +170,8 @@ class StoreMembership(Membership):
             raise RunEndedError(f"the store has not answered for {self._store_silence:.0f} s", EXIT_RESUME)
 
     def _connect(self, entered: Announcement) -> Mesh:
-        own, limit = self._line.contact, 3 * self.rules.silence + 10
+        own = self._line.contact
+        limit = 3 * self.rules.silence + 10
         store = TCPStore(
             self.ticket.address, entered.port, timeout=timedelta(seconds=limit), wait_for_workers=False
         )
@@ -196,7 +203,9 @@ class StoreMembership(Membership):
     def _free(self) -> None:
         """End the current generation and free its threads and sockets."""
         self.leave()
-        mesh, self._mesh, self._transport = self._mesh, None, None
+        mesh = self._mesh
+        self._mesh = None
+        self._transport = None
         if mesh is not None:
             mesh.abandon()
             mesh.close()
@@ -211,7 +220,8 @@ class StoreMembership(Membership):
                 raise
         with self._changed:
             self._ended.set()
-            mesh, self._mesh = self._mesh, None
+            mesh = self._mesh
+            self._mesh = None
         if mesh is not None:
             mesh.close()  # This delivers this rank's last messages.
 
@@ -261,7 +271,9 @@ class StoreMembership(Membership):
 
     def _status(self, beat: int) -> Status:
         with self._changed:
-            waiting, now, entered = self._waiting_since is not None, self._announcement, self._entered
+            waiting = self._waiting_since is not None
+            now = self._announcement
+            entered = self._entered
             if self.idle:
                 self._committed, self._rounds = entered.generation, self._rounds + 1
             left = entered.generation - (not self._ended.is_set())
@@ -280,7 +292,8 @@ class StoreMembership(Membership):
             )
 
     def _pause(self) -> float:
-        since, eager = self._waiting_since, max(_EAGER_SECONDS, len(self._announcement.roster) / _STORE_BEATS)
+        since = self._waiting_since
+        eager = max(_EAGER_SECONDS, len(self._announcement.roster) / _STORE_BEATS)
         is_eager = since is not None and time.monotonic() - since < 1
         return min(eager, self.rules.interval) if is_eager else self.rules.interval
 
@@ -293,17 +306,25 @@ class StoreMembership(Membership):
     def _leave_if_ended(self, silent: list[int]) -> None:
         """Leave the current generation if the coordinator has ended it, or one of its workers is silent."""
         with self._changed:
-            now, entered = self._announcement, self._entered
+            now = self._announcement
+            entered = self._entered
             is_over = now.broken or now.generation > entered.generation or self._line.end is not None
             unguarded = self._store_silence > self.rules.round_timeout  # Nobody else would notice a hang.
             if is_over or unguarded or not {one.id for one in entered.members}.isdisjoint(silent):
                 self.leave()
 
     def _watch(self) -> None:
-        rules, line, pings = self.rules, self._line, self._pings
-        clock, last, beats, answered, ended = 0.0, time.monotonic(), 0, 0.0, 0.0
+        rules = self.rules
+        line = self._line
+        pings = self._pings
+        clock = 0.0
+        last = time.monotonic()
+        beats = 0
+        answered = 0.0
+        ended = 0.0
         while not self._closed.is_set():
-            roster, pause = self._announcement.roster, BEAT if self.broken else rules.interval
+            roster = self._announcement.roster
+            pause = BEAT if self.broken else rules.interval
             pings.follow(roster)
             pings.send(clock, self._awaited(), (clock - rules.silence, clock - rules.interval))
             self._responder.revive()
@@ -314,14 +335,16 @@ class StoreMembership(Membership):
                 line.read()
             # The time for which this process was suspended must not count as the others' silence.
             now = time.monotonic()
-            clock, last = clock + min(now - last, rules.interval + BEAT), now
+            clock = clock + min(now - last, rules.interval + BEAT)
+            last = now
             pings.receive(clock)
             self._links = (
                 max((one.id for one in roster), default=-1),
                 pings.unheard(clock - rules.silence / 2),
             )
             if self._heartbeat.beats != beats:
-                beats, answered = self._heartbeat.beats, clock
+                beats = self._heartbeat.beats
+                answered = clock
             self._store_silence = clock - answered
             self._leave_if_ended(pings.unheard(clock - rules.silence))
             is_over = line.end is not None or self._store_silence > rules.round_timeout + rules.wait
@@ -332,7 +355,8 @@ class StoreMembership(Membership):
     def _awaited(self) -> list[int]:
         """Return the ids of the workers from which this one expects a message."""
         with self._changed:
-            mesh, members = self._mesh, self._entered.members
+            mesh = self._mesh
+            members = self._entered.members
         if mesh is None:
             return []
         # NCCL does not say whom it waits for.

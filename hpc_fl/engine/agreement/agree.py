@@ -38,7 +38,8 @@ def _accept(application: Application, proposal: Proposal) -> Agreement:
     config = application.config
     try:
         result = with_rank_zero(make_config(proposal.offered), proposal.requested, config)
-        config, conflicts = make_config(result.tree), result.conflicts
+        config = make_config(result.tree)
+        conflicts = result.conflicts
     except ConfigError as error:
         conflicts = conflicts_of(error)
     else:

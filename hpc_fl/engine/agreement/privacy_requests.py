@@ -57,7 +57,8 @@ def _comparisons(own: RunSchema, run: RunSchema) -> Iterator[tuple[str, Any, Any
     for one in own.exchange.transforms:
         covered = any(_covers(other, one) for other in transforms)
         yield "exchange.transforms", one.model_dump(), [other.model_dump() for other in transforms], covered
-    budget, allowed = own.privacy, run.privacy
+    budget = own.privacy
+    allowed = run.privacy
     if budget.epsilon is not None:
         within = allowed.epsilon is not None and allowed.epsilon <= budget.epsilon
         yield "privacy.epsilon", budget.epsilon, allowed.epsilon, within

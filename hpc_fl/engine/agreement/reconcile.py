@@ -44,8 +44,10 @@ def with_rank_zero(
         own: The configuration with which this rank was started.
         use_own_files: Under ``data.local``, replaces the files that rank 0's leaves name by the site's own.
     """
-    tree, own_tree = offered.model_dump(mode="json"), own.model_dump(mode="json")
-    values, chosen = leaves(tree), leaves(own_tree)
+    tree = offered.model_dump(mode="json")
+    own_tree = own.model_dump(mode="json")
+    values = leaves(tree)
+    chosen = leaves(own_tree)
     result = Reconciled(tree, chosen, [*weakened_requests(own, offered)])
     if offered.data.local:  # Each rank keeps its own data section, with its own paths.
         tree["data"] = own_tree["data"] | {"local": True, "online": offered.data.online}

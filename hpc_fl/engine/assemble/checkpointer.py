@@ -45,7 +45,9 @@ class Checkpointer:
     """
 
     def __init__(self, context: RunContext, rounds: Rounds, store: CheckpointStore | SeparateStores) -> None:
-        self._context, self._rounds, self._store = context, rounds, store
+        self._context = context
+        self._rounds = rounds
+        self._store = store
         self._world = declare(context.world, CHECKPOINTS)
         self.module = context.model.module
         config = context.config
@@ -71,7 +73,8 @@ class Checkpointer:
 
         The loop does this before the first round, so that a checkpoint at the time limit is quick.
         """
-        frozen, model = self._frozen, self._context.model
+        frozen = self._frozen
+        model = self._context.model
         if frozen.file is not None and not self._has_stored_frozen:
             remote = RemoteTensors(self._context.party)
             state = whole_state(model.module, model.share, remote)
@@ -98,7 +101,8 @@ class Checkpointer:
 
     def state(self, round_: int, meta: dict[str, Any]) -> Snapshot:
         """Return only what the next round depends on. The tensors are valid until then, and are no copies."""
-        remote, state = RemoteTensors(self._context.party), self._rounds.registry.state(derived=False)
+        remote = RemoteTensors(self._context.party)
+        state = self._rounds.registry.state(derived=False)
         shared = self._split.join(state.shared, remote)
         parties = self._split.join_parties(state.parties, remote)
         is_first = self._context.party is None or self._context.party.rank == 0
@@ -132,7 +136,8 @@ class Checkpointer:
 
     def restore(self, snapshot: Snapshot, warn: Callable[[str], None]) -> None:
         """Read this rank's slices of ``snapshot``, and ``warn`` of what a change of the split affects."""
-        lost, same_cuts = set[str](), True
+        lost = set[str]()
+        same_cuts = True
         if self._context.party is not None and "owners" not in snapshot.meta:
             fits = all(map(self._split.may_fit, snapshot.parties.values()))
             same_cuts = all(allgather_json(self._world, fits))
@@ -175,7 +180,8 @@ class Checkpointer:
     @property
     def _frozen_file(self) -> Path | None:
         """The shared file beside the checkpoint of a split model."""
-        file, name = self._model_file, self._frozen.file
+        file = self._model_file
+        name = self._frozen.file
         return None if file is None or name is None else file.parent.parent / name
 
     def write_model(self, path: Path) -> None:

@@ -343,7 +343,9 @@ def _with_training(
     given: _FromPython,
 ) -> RunContext:
     """Add the cohort, the local work and the executor to a placed model."""
-    parties, flat, record = placed.parties, placed.flat, PrivacyRecord()
+    parties = placed.parties
+    flat = placed.flat
+    record = PrivacyRecord()
     # An unusable graph is reported before the executors are timed, which can take minutes.
     schedule = make_schedule(placed.config, transport, parties.placement, parties.node_names)
     for reason in filter(None, (*parties.unbounded, why_no_epsilon(placed.config, parties.placement))):
@@ -351,7 +353,8 @@ def _with_training(
     secret = make_secret_cohort(placed.config, world)
     drawn = secret or make_cohort(placed.config, parties.sizes)
     cohort = in_virtual_time(placed.config, drawn, parties.sizes, transport)
-    buffers, ledger = make_local_buffers(placed.config, flat), Ledger()
+    buffers = make_local_buffers(placed.config, flat)
+    ledger = Ledger()
     guard = make_model_guard(placed.config, placed.built, flat, record, unguarded=placed.before.unguarded)
     with as_trial(guard):
         config, work, choice = _plan_training(placed, cohort, record, transport, given)
@@ -418,13 +421,11 @@ def _plan_training(
     given: _FromPython,
 ) -> tuple[Config, LocalWork, auto.ExecutorChoice]:
     """Resolve the local work, its noise and its executor, and return the configuration that names them."""
-    config, parties, flat, built, stages = (
-        placed.config,
-        placed.parties,
-        placed.flat,
-        placed.built,
-        placed.stages,
-    )
+    config = placed.config
+    parties = placed.parties
+    flat = placed.flat
+    built = placed.built
+    stages = placed.stages
     work = make_work(config, built.trial, parties, transport, given.schedule)
     if placed.before.resets_adafactor and work.optimizer.name == "Adafactor":
         work = replace(work, keep_optimizer=False)

@@ -40,7 +40,8 @@ from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per
 
 def describe_run(context: RunContext) -> dict[str, str]:
     """Return short descriptions of the run's data, model and methods, by topic."""
-    config, choice = context.config, context.executor_choice
+    config = context.config
+    choice = context.executor_choice
     unpartitioned = config.data.local and context.parties.linked is None
     return {
         **({} if context.schedule is None else {"topology": _describe_topology(context.schedule, config)}),
@@ -76,7 +77,8 @@ def _describe_topology(schedule: Schedule, config: Config) -> str:
 
 def run_notices(context: RunContext) -> Iterator[str]:
     """Yield a sentence for each consequence of the configuration that the user may not expect."""
-    config, parties = context.config, context.parties
+    config = context.config
+    parties = context.parties
     yield from parties.notes
     if not context.model.plain:
         dtypes = sorted({str(segment.dtype).removeprefix("torch.") for segment in context.model.segments})
@@ -112,7 +114,8 @@ def run_notices(context: RunContext) -> Iterator[str]:
 
 def cluster_notices(context: RunContext) -> list[str]:
     """Return warnings about idle GPUs, and about an MPI that is slower than necessary (collective)."""
-    world, cause = context.world, _why_on_cpu(context)
+    world = context.world
+    cause = _why_on_cpu(context)
     if world.size == 1 or gate_of(world) is not None:  # Sites do not describe their machines to each other.
         return [f"warning: {text}" for text in unused_gpu_warnings([cause])]
     mine = [gpu_use(context.model.devices), cause, world.local_size]
@@ -135,7 +138,8 @@ def _why_on_cpu(context: RunContext) -> str:
 
 
 def _on_convolutions(context: RunContext) -> Iterator[str]:
-    model, executor = context.model, context.executor
+    model = context.model
+    executor = context.executor
     if model.layout_warning:
         yield f"warning: {model.layout_warning} vmap ignores that call, so set training.executor=loop."
     elif isinstance(executor, VmapExecutor) and executor.ignores_channels_last:
@@ -179,7 +183,8 @@ def _on_streaming(config: Config) -> Iterator[str]:
 
 
 def _on_optimizer(context: RunContext) -> Iterator[str]:
-    model, optimizer = context.model, context.work.optimizer
+    model = context.model
+    optimizer = context.work.optimizer
     if optimizer.rest is not None:
         hidden = parameter_counts(optimizer, model)[0][1]
         yield (
@@ -198,7 +203,8 @@ def _on_optimizer(context: RunContext) -> Iterator[str]:
 
 
 def _on_exchange(context: RunContext) -> Iterator[str]:
-    exchange, strategy = context.config.exchange, context.config.strategy
+    exchange = context.config.exchange
+    strategy = context.config.strategy
     if codec_is_idle(context.config, context.transport.size):
         yield (
             f"one rank: nothing is sent, so {short_name(exchange.codec)} encodes nothing and this run is "
@@ -207,7 +213,8 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
         )
     starts_ahead = context.compression.starts_ahead
     yield from accuracy_warnings(context.config, context.transport.size, starts_ahead=starts_ahead)
-    updates, rule = context.config.expected_updates, exchange.aggregator
+    updates = context.config.expected_updates
+    rule = exchange.aggregator
     if isinstance(rule, Robust) and rule.is_mean(updates):
         yield (
             f"warning: exchange.aggregator: {rule.name} leaves out none of {updates} updates (bucket: "

@@ -20,7 +20,8 @@ _LEAST_SHARE: Final = 0.1
 
 def frozen_keys(context: RunContext) -> dict[str, str]:
     """Map each ``state_dict`` key that checkpoints leave out to its tensor's first name in the module."""
-    module, identity = context.model.module, context.identity
+    module = context.model.module
+    identity = context.identity
     found = {key: name for key, name in first_names(module).items() if identity.is_frozen(name)}
     if not found or not context.config.checkpoint.frozen:
         return found
@@ -42,7 +43,8 @@ class FrozenWeights:
     """
 
     def __init__(self, context: RunContext, keys: Mapping[str, str]) -> None:
-        self._context, self._names = context, keys
+        self._context = context
+        self._names = keys
         by_name = {name: key for key, name in sorted(keys.items(), reverse=True)}
         self.stored = sorted(by_name.values())
         self.tied = {key: by_name[name] for key, name in keys.items() if key != by_name[name]}

@@ -186,7 +186,8 @@ def _by_size(config: Config, size: int, sizes: Int64Array) -> RandomCohort:
     Strategies whose server state is a weighted sum of party states keep the plain weights, and so does CoCoA.
     Their fixed point does not depend on who is drawn.
     """
-    strategy, solver = config.strategy, config.training.solver
+    strategy = config.strategy
+    solver = config.training.solver
     paired = (strategy.spec.by_share and strategy.spec.keeps) or (solver and solver.name == "cocoa")
     by_samples = strategy.options().get("weighting", "samples") != "equal"
     return RandomCohort(config.parties, size, config.seed, sizes, unbiased=by_samples and not paired)
@@ -287,7 +288,8 @@ def _for_parties(config: Config, graphs: topology.Topology, names: Sequence[str]
 
 def _schedule(config: Config, graphs: topology.Topology, names: Sequence[str]) -> topology.Schedule:
     graphs = _for_parties(config, graphs, names)
-    strategy, weights = make_decentralised(config), config.exchange.gossip.weights
+    strategy = make_decentralised(config)
+    weights = config.exchange.gossip.weights
     try:
         schedule = strategies.schedule_of(
             strategy, graphs, None if weights == "auto" else getattr(topology, weights)

@@ -39,12 +39,14 @@ def weighting_arguments(context: RunContext, strategy: Strategy) -> dict[str, An
 
 
 def _given(weights: Sequence[float] | Mapping[str | int, float], context: RunContext) -> NDArray[np.float64]:
-    count, names = context.config.parties, context.parties.store.names
+    count = context.config.parties
+    names = context.parties.store.names
     if not isinstance(weights, Mapping):
         if len(weights) != count:
             raise ConfigError(f"strategy.weighting: got {len(weights)} weights for {count} parties")
         return np.array(weights, np.float64)
-    by_name, names = {str(key): one for key, one in weights.items()}, names or tuple(map(str, range(count)))
+    by_name = {str(key): one for key, one in weights.items()}
+    names = names or tuple(map(str, range(count)))
     unknown = (
         [] if context.config.data.local else sorted(by_name.keys() - set(names))
     )  # A site may be absent.
@@ -70,7 +72,8 @@ def _length(context: RunContext) -> int:
 
 def _counted_tokens(context: RunContext) -> NDArray[np.float64]:
     """Return every party's number of labels that are not ignored, which reads all samples once."""
-    config, store = context.config, context.parties.store
+    config = context.config
+    store = context.parties.store
     example = example_of(context.parties.dataset.train, 1, torch.device("cpu"))
     obstacles = {
         "an iterable data set has no end": store.sequential,

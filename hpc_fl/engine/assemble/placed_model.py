@@ -72,7 +72,8 @@ def module_for_parties(
     before: ResumeInfo,
 ) -> BuiltModule:
     """Build the module for the parties' data, or take the one that an earlier session has kept."""
-    workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
+    workers = make_workers(asked, world.local_rank)
+    device = main_device(asked, world.local_rank)
     if model is None:
         require_known_shapes(asked, parties.dataset)
     build = partial(
@@ -113,7 +114,8 @@ def place_model(
     callbacks: Sequence[Callback],
 ) -> PlacedModel:
     """Plan the compression, check that the model fits, and put it whole or split on this rank's devices."""
-    workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
+    workers = make_workers(asked, world.local_rank)
+    device = main_device(asked, world.local_rank)
     config, why_codec = _with_parties_and_codec(asked, parties, built.shared_shapes, world)
     hook = partial(watching_hook, callbacks, transport)
     compression = plan_compression(config, transport.size, built.module, before=before, watching_hook=hook)
@@ -124,7 +126,8 @@ def place_model(
     if workers is None:
         require_whole_fit(built.module, footprint, device, declare(world, MACHINE))
         built = materialized(built)
-        flat, stages = flatten_whole(config, built, world), None
+        flat = flatten_whole(config, built, world)
+        stages = None
     else:
         with undone_before_placement(built) if guards_model(config) else nullcontext():
             flat, stages = make_stages(
@@ -153,7 +156,8 @@ def _with_parties_and_codec(
 
     Return the new configuration and the reason for the codec.
     """
-    tree, why = asked.model_dump(mode="json") | {"parties": len(parties.sizes)}, ""
+    tree = asked.model_dump(mode="json") | {"parties": len(parties.sizes)}
+    why = ""
     if asked.exchange.codec.name == "auto":
         found = choose_codec(measure_world(declare(transport, SPEED)), sum(map(prod, shapes)), shapes)
         tree["exchange"]["codec"] = {"name": found.codec, **found.options}

@@ -36,7 +36,8 @@ def make_secret_cohort(config: Config, transport: Transport) -> SecretCohort | N
     Raises:
         ConfigError: If the cohort is larger than the number of parties.
     """
-    name, options = config.cohort.name, config.cohort.options()
+    name = config.cohort.name
+    options = config.cohort.options()
     if config.exchange.noise is None or name not in ("poisson", "uniform"):
         return None
     if name == "uniform" and options["size"] > config.parties:
@@ -157,7 +158,9 @@ def _earlier_account(
     older, missing_noise = on_root(
         store.transport, lambda: (folder.predates_account(), folder.missing_noise())
     )
-    account, rounds, cost = stored.account, stored.missing_rounds, callback.round_cost
+    account = stored.account
+    rounds = stored.missing_rounds
+    cost = callback.round_cost
     if account is None and not older:
         if not rounds:
             return None
@@ -166,7 +169,8 @@ def _earlier_account(
             "budget that this run has spent is unknown. Restore the file, or start a new run."
         )
     if account is None:
-        account, cost = Account(), _cost_in_older_release(config, cost)
+        account = Account()
+        cost = _cost_in_older_release(config, cost)
         if rounds and missing_noise is None:
             callback.warn(
                 f"this run began with a release that did not record its noise. Its {rounds} earlier rounds "

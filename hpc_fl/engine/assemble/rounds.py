@@ -154,7 +154,9 @@ def _common_arguments(context: RunContext, metrics: UserMetrics | None) -> dict[
 
 
 def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics | None) -> GlobalModelRounds:
-    config, model, parties = context.config, context.model, context.parties
+    config = context.config
+    model = context.model
+    parties = context.parties
     opened = make_opened_sums(context)
     warn_of_few_sites(context)
     is_lean = context.training_placement.division is None and lean.is_lean(
@@ -231,9 +233,11 @@ def _step_ahead_arguments(context: RunContext, exchange: Exchange, *, is_lean: b
 
 def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums) -> Iterator[Callback]:
     """Yield the callbacks that act on the global model, in the order in which they act."""
-    config, model = context.config, context.model
+    config = context.config
+    model = context.model
     if config.exchange.secure is not None and config.data.local:
-        every, keep = config.checkpoint.every, config.checkpoint.keep
+        every = config.checkpoint.every
+        keep = config.checkpoint.keep
         yield OpenedRounds(opened, present_parties(context), None if every is None else every * keep)
     if strategy.sums_updates and allows_absent_sites(config):
         lossless = not config.exchange.compresses
@@ -249,7 +253,8 @@ def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums
 
 def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
     assert context.schedule is not None
-    strategy, models = make_decentralised(context.config), declare(context.transport, PARTY_MODELS)
+    strategy = make_decentralised(context.config)
+    models = declare(context.transport, PARTY_MODELS)
     exchange_context = replace(context.exchange_context(), transport=models)
     consensus = RobustConsensusEvaluator if is_robust(context.config) else ConsensusEvaluator
     with as_trial(context.executors.guard):
@@ -274,7 +279,8 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
 
 
 def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | None) -> StreamingRounds:
-    model, steps = context.model, context.work.steps.steps
+    model = context.model
+    steps = context.work.steps.steps
     if context.config.exchange.secure is not None and context.config.data.local:  # a subclass of DiLoCo
         raise ConfigError(
             "exchange.secure: given with a strategy that streams fragments, whose rounds send each site's "

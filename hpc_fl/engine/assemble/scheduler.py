@@ -46,7 +46,8 @@ def in_virtual_time(config: Config, cohort: Cohort, sizes: Int64Array, transport
     """
     if not config.mode.virtual_time:
         return cohort
-    durations, parties = _durations(config, transport), np.flatnonzero(sizes).tolist()
+    durations = _durations(config, transport)
+    parties = np.flatnonzero(sizes).tolist()
     if config.mode is Mode.VIRTUAL_SSP:
         return VirtualSSP(parties, durations, _ssp_bound(config), **config.sends_apart)
     if config.mode is Mode.VIRTUAL_ASYNCHRONOUS:
@@ -93,7 +94,8 @@ def make_scheduler(
         return scheduler, scheduler, scheduler
     if not isinstance(cohort, ArrivalScheduler):
         return Scheduler(), cohort, executor
-    push, pull = config.sends_apart["push"], config.sends_apart["pull"]
+    push = config.sends_apart["push"]
+    pull = config.sends_apart["pull"]
     if (merge := _merger(config, model, int(np.count_nonzero(context.sizes)))) is not None:
         return cohort, cohort, RepeatingExecutor(_loop(executor), cohort, merge)
     if max(push, pull) > 1:
@@ -104,7 +106,8 @@ def make_scheduler(
 def _real_time(
     context: ExecutorContext, trainer: BackgroundTrainer, model: FlatModel, work: LocalWork
 ) -> RealTimeScheduler:
-    config, hosted = context.config, context.store.party_ids
+    config = context.config
+    hosted = context.store.party_ids
     transport = declare(context.transport, ARRIVALS)
     weights = context.sizes.astype(np.float64)
     if config.training.dp is None:  # a party whose labels are all padding has nothing to learn from

@@ -28,8 +28,10 @@ _NO_BOUND: Final = (
 
 def make_vertical(context: RunContext, shared: dict[str, Any]) -> VerticalRounds:
     """Build the rounds of a vertical run. ``shared`` holds the arguments of :class:`Rounds`."""
-    parties, section = context.parties, context.config.exchange
-    columns, linked = parties.dataset.columns, parties.linked
+    parties = context.parties
+    section = context.config.exchange
+    columns = parties.dataset.columns
+    linked = parties.linked
     assert columns is not None
     assert parties.test is not None
     first = next(rank for rank, hosted in enumerate(parties.placement) if 0 in hosted)
@@ -57,7 +59,8 @@ def make_vertical(context: RunContext, shared: dict[str, Any]) -> VerticalRounds
 
 def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMechanism | None]:
     """Return the transforms of activations, and the mechanism that replaces a final clip and its noise."""
-    config, segments = context.config, context.model.shared_segments
+    config = context.config
+    segments = context.model.shared_segments
     if (noise := config.exchange.noise) is None:
         return make_transforms(context, segments) if config.exchange.transforms else None, None
     require_packages()

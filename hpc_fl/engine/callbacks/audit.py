@@ -41,12 +41,15 @@ class AuditLogging(Callback):
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         noised = {group for group, event in self.record.calls() if event.unit == "sample"}
         sent = {party for party in result.counted if party in self.hosted}
-        self._noisy, self._form = bool(noised & sent if sent else noised), "in the clear"
+        self._noisy = bool(noised & sent if sent else noised)
+        self._form = "in the clear"
         if isinstance(result, ProtectedResult):
-            self._noisy, self._form = self._noisy or result.noisy, result.form
+            self._noisy = self._noisy or result.noisy
+            self._form = result.form
 
     def after_record(self, rounds_done: int, bytes_sent: Mapping[str, int]) -> None:
-        form, admitted = self._form, {}
+        form = self._form
+        admitted = {}
         if self.gate is not None:
             traffic = self.gate.take()
             form = form_of_updates(traffic) or form

@@ -42,7 +42,10 @@ class LoadBalancing(Callback):
         servers: int,
         training_seconds: Callable[[], float],
     ) -> None:
-        self._transport, self._sizes, self._placement, self._servers = transport, sizes, placement, servers
+        self._transport = transport
+        self._sizes = sizes
+        self._placement = placement
+        self._servers = servers
         self._training_seconds = training_seconds
         self._hosted = np.isin(np.arange(len(sizes)), placement[transport.rank])
         self._samples_trained = 0
@@ -56,7 +59,8 @@ class LoadBalancing(Callback):
         speeds = self._speeds()
         if speeds is None:
             return None
-        load, hosted = np.zeros(len(speeds)), [list[int]() for _ in speeds]
+        load = np.zeros(len(speeds))
+        hosted = [list[int]() for _ in speeds]
         for party in np.argsort(-self._sizes, kind="stable").tolist():
             rank = int(((load + self._sizes[party]) / speeds).argmin())
             load[rank] += self._sizes[party]

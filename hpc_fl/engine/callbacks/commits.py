@@ -94,7 +94,8 @@ class RoundCommits(Callback):
             raise DeadRanksError("the group has changed during local training", ())
 
     def after_record(self, rounds_done: int, bytes_sent: Mapping[str, int]) -> None:
-        self._uncommitted, self._recorded = sum(bytes_sent.values()), True
+        self._uncommitted = sum(bytes_sent.values())
+        self._recorded = True
 
     def metrics(self) -> Mapping[str, Any]:
         generation = self.attempt.generation

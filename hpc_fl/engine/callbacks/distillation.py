@@ -107,7 +107,8 @@ class Distillation(Callback):
 
     def _keep_accepted(self, round_: Round) -> None:
         """Drop the teachers whose update did not count, and give the others their accepted update."""
-        start, self._start = self._start, None
+        start = self._start
+        self._start = None
         self._teachers = {party: one for party, one in self._teachers.items() if party in round_.counted}
         for party, (_, teacher) in self._teachers.items():
             if start is not None and party in round_.applied:
@@ -144,7 +145,8 @@ class Distillation(Callback):
     @torch.no_grad()
     def _mean_outputs(self, x: Rows, parties: Sequence[int]) -> Tensor:
         """Return the weighted mean of the teachers' outputs for ``x``."""
-        weight, total = torch.zeros(1, dtype=torch.float64), torch.zeros(0, dtype=torch.float32)
+        weight = torch.zeros(1, dtype=torch.float64)
+        total = torch.zeros(0, dtype=torch.float32)
         for share, model in self._models(parties):
             self._load(model)
             outputs = (
@@ -168,7 +170,8 @@ class Distillation(Callback):
         With shared samples, these are the rank's own parties. Otherwise the model of each of ``parties`` is
         broadcast and yielded in host memory.
         """
-        teachers, self._teachers = self._teachers, {}
+        teachers = self._teachers
+        self._teachers = {}
         if self.shared is not None:
             yield from teachers.values()
             return

@@ -25,7 +25,9 @@ class DualityGap(Callback):
     """
 
     def __init__(self, solver: Cocoa, opened: OpenedSums | None = None, parties: Sequence[int] = ()) -> None:
-        self._solver, self._opened, self._parties = solver, opened or OpenedSums(), parties
+        self._solver = solver
+        self._opened = opened or OpenedSums()
+        self._parties = parties
         self._metrics: dict[str, float] = {}
 
     def after_server_step(self, params: Tensor, round_: Round) -> None:

@@ -96,7 +96,9 @@ class EarlyStopping(Callback):
             raise CheckpointError(
                 f"the checkpoint is damaged: it has goal={state!r}. Remove it to resume from the one before."
             )
-        self.last, self.best, self.idle = state["last"], state["best"], state["idle"]
+        self.last = state["last"]
+        self.best = state["best"]
+        self.idle = state["idle"]
         is_chosen = self.monitor is not None or self.own_models
         if is_chosen and self._watched.key not in (*self.best, state.get("key")):  # It was not watched.
             self.idle = 0

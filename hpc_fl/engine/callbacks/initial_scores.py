@@ -22,7 +22,8 @@ class InitialScores(Callback):
     may_run_late = True
 
     def __init__(self, scores: Scores | None) -> None:
-        self.scores, self._is_first_round = scores, False
+        self.scores = scores
+        self._is_first_round = False
 
     def checkpoint_meta(self) -> Mapping[str, Any]:
         return {} if self.scores is None else {_KEY: self.scores.record()}

@@ -102,7 +102,8 @@ class PrivacyCallback(Callback):
             self._require_same_bound(earlier)
             earlier.calls += self.account.calls
             earlier.no_bound(self.account.unbounded)
-            state, self.account = self.account.party_state, earlier
+            state = self.account.party_state
+            self.account = earlier
             self._carry_state(state)
         if not self.account.unbounded and not self._forecast and not self.account.calls:
             self.account.no_bound(["nothing in this run calls the noise mechanism"])
@@ -159,7 +160,8 @@ class PrivacyCallback(Callback):
             raise PrivacyError(f"round {round_ + 1} could exceed the budget privacy.epsilon={self.budget:g}")
         self.account.releases += 1
         self._store(self._next_reservation())
-        self._rounds, self._stop = self._rounds + 1, None
+        self._rounds = self._rounds + 1
+        self._stop = None
         self._calls_before_round = self._session.total()
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
@@ -268,12 +270,15 @@ class PrivacyCallback(Callback):
             if self._unreserved:
                 self.store.write_unreserved(self.account, self._by_unit(self._unreserved))
             if reservation is not self._reservation:
-                self._reservation, self._allowed = reservation, _comparable(reservation)
-            self._used, self._drawn = Counter(), _comparable(unshared)
+                self._reservation = reservation
+                self._allowed = _comparable(reservation)
+            self._used = Counter()
+            self._drawn = _comparable(unshared)
 
     def _collect(self) -> None:
         """Add the new calls, forecasts and reasons of all ranks (collective)."""
-        calls, forecast = self.record.calls(), self.record.next_round()
+        calls = self.record.calls()
+        forecast = self.record.next_round()
         changed = forecast is not self._shared_forecast
         mine = {
             "calls": encode_calls(calls - self._shared),
@@ -290,7 +295,8 @@ class PrivacyCallback(Callback):
         with self.record.lock:
             if state := [name for rank in ranks for name in rank["party_state"]]:
                 self._carry_state(state)
-            self._shared, self._shared_forecast = calls, forecast
+            self._shared = calls
+            self._shared_forecast = forecast
             if more or less:
                 self._forecast = (
                     self._forecast

@@ -149,7 +149,9 @@ class AccountStore:
     def _read_folder(self) -> dict[str, Any] | None:
         if not self.keeper:
             return None
-        folder, releases, recorded = self.folder, None, 0
+        folder = self.folder
+        releases = None
+        recorded = 0
         with suppress(*_DAMAGED):
             releases = int(folder.releases.read_text())
         copies = map(_read, (folder.privacy, *folder.privacy.parent.glob("privacy.*.json")))

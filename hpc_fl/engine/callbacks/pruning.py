@@ -27,7 +27,8 @@ def _mask_of_largest(scores: Tensor, count: int) -> Tensor:
         return torch.zeros_like(scores, dtype=torch.uint8).index_fill_(0, scores.topk(count).indices, 1)
     # topk would gather most of the model on one device. A threshold does not; ties go to the lower index.
     threshold = scores.kthvalue(len(scores) - count + 1).values
-    above, tied = scores > threshold, scores == threshold
+    above = scores > threshold
+    tied = scores == threshold
     return (above | (tied & (tied.cumsum(0) <= count - above.count_nonzero()))).to(torch.uint8)
 
 
@@ -110,7 +111,8 @@ class Pruning(Callback):
     def _shrink(self, params: Tensor, segments: Sequence[Segment], fraction: float) -> None:
         """Mask all but the largest ``fraction`` of the weights of ``segments``, or of their rows."""
         scores = [self._importance(segment, segment.of(params)) for segment in segments]
-        joined, lengths = concatenate(scores), [len(score) for score in scores]
+        joined = concatenate(scores)
+        lengths = [len(score) for score in scores]
         wanted = max(1, round(fraction * len(joined)))
         if int((joined >= 0).sum()) <= wanted:
             return
@@ -122,9 +124,11 @@ class Pruning(Callback):
     def _importance(self, segment: Segment, values: Tensor) -> Tensor:
         """Return the magnitude of each weight or row, and -1 for those that are already pruned."""
         mask = segment.of(self.mask)
-        alive, scores = mask.flatten(), values.abs().flatten()
+        alive = mask.flatten()
+        scores = values.abs().flatten()
         if self.structured:
-            alive, scores = mask.flatten(1).amax(1), values.flatten(1).square().mean(1).sqrt()
+            alive = mask.flatten(1).amax(1)
+            scores = values.flatten(1).square().mean(1).sqrt()
         return scores.where(alive > 0, -1.0)
 
     def metrics(self) -> Mapping[str, Any]:

@@ -26,7 +26,9 @@ class RecordCopies(Callback):
     """
 
     def __init__(self, transport: Transport, path: Path | None, ledger: Ledger) -> None:
-        self._transport, self._path, self._ledger = declare(transport, RECORDS), path, ledger
+        self._transport = declare(transport, RECORDS)
+        self._path = path
+        self._ledger = ledger
         self._copied = self._unreported = 0
 
     def open(self, after_round: int | None, *, recovering: bool) -> None:
@@ -34,7 +36,9 @@ class RecordCopies(Callback):
 
         See :class:`JsonlSink` for the arguments.
         """
-        transport, path, mine = self._transport, self._path, (-1, 0, 0)
+        transport = self._transport
+        path = self._path
+        mine = (-1, 0, 0)
         if path is not None:
             JsonlSink(path, after_round, recovering=recovering).close()
             mine = _fingerprint(path)
@@ -54,7 +58,9 @@ class RecordCopies(Callback):
             deque(chunks, 0)  # Every rank takes part in all broadcasts, also if it cannot write.
 
     def before_commit(self) -> None:
-        transport, path, lines = self._transport, self._path, b""
+        transport = self._transport
+        path = self._path
+        lines = b""
         if transport.rank == 0 and path is not None:
             with path.open("rb") as file:
                 file.seek(self._copied)
@@ -62,7 +68,8 @@ class RecordCopies(Callback):
             self._ledger.add(REPLICATION, len(lines) * (transport.size - 1))
         lines = broadcast_bytes(transport, lines)
         self._ledger.add(RECOVERY, self._unreported)  # The ledger was cleared when the rounds began.
-        self._copied, self._unreported = self._copied + len(lines), 0
+        self._copied = self._copied + len(lines)
+        self._unreported = 0
         if transport.rank > 0 and path is not None:
             with path.open("ab") as file:
                 file.write(lines)
@@ -70,7 +77,10 @@ class RecordCopies(Callback):
 
 def _fingerprint(path: Path) -> tuple[int, int, int]:
     """Return the number of lines, the length and the checksum of a file."""
-    lines, length, checksum = 0, path.stat().st_size, 0
+    lines = 0
+    length = path.stat().st_size
+    checksum = 0
     for chunk in chunks_of(path, length):
-        lines, checksum = lines + chunk.count(b"\n"), crc32(chunk, checksum)
+        lines = lines + chunk.count(b"\n")
+        checksum = crc32(chunk, checksum)
     return lines, length, checksum

@@ -92,7 +92,8 @@ class _Circle:
 
     def at(self, node: int, beyond: float = 0.0) -> tuple[float, float]:
         """Return the (x, y) position of ``node``, moved outwards by ``beyond`` points."""
-        angle, length = 2 * math.pi * node / self.size, 1 + beyond / self.radius
+        angle = 2 * math.pi * node / self.size
+        length = 1 + beyond / self.radius
         return length * math.sin(angle), length * math.cos(angle)
 
     def named(self) -> list[int]:

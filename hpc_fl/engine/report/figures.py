@@ -188,7 +188,8 @@ def time_by_phase(run: RunRecords) -> Figure | None:
 
 def bytes_by_rank(run: RunRecords) -> Figure | None:
     """Plot the total bytes sent by each rank as bars stacked by kind of traffic."""
-    by_rank, by_kind = run.totals.bytes_by_rank, run.totals.bytes_sent
+    by_rank = run.totals.bytes_by_rank
+    by_kind = run.totals.bytes_sent
     if not any(by_rank):
         return None
     size, unit = byte_unit(max(by_rank))
@@ -225,7 +226,8 @@ def draw_step(axis: Axes, step: Sequence[tuple[int, str, int, float, float]]) ->
     """Draw a pipeline timeline: one row per device, and one bar per task, labelled with its micro-batch."""
     for kind in dict.fromkeys(task[1] for task in step):
         tasks = [task for task in step if task[1] == kind]
-        begins, lengths = [1e3 * t[3] for t in tasks], [1e3 * (t[4] - t[3]) for t in tasks]
+        begins = [1e3 * t[3] for t in tasks]
+        lengths = [1e3 * (t[4] - t[3]) for t in tasks]
         style: dict[str, Any] = {"color": _KINDS[kind], "edgecolor": "white", "label": kind}
         bars = axis.barh([t[0] for t in tasks], lengths, 0.8, begins, **style)
         axis.bar_label(bars, [str(t[2]) for t in tasks], label_type="center", color="white", fontsize=7)

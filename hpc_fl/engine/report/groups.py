@@ -111,7 +111,8 @@ class RunGroup:
         def round_of(point: tuple[Cost, float]) -> float:
             return point[0].round
 
-        series, names = Series(), list(map(str, range(len(self.runs))))
+        series = Series()
+        names = list(map(str, range(len(self.runs))))
         for round_, found in groupby(merge(*map(_accuracies, self.runs), key=round_of), round_of):
             costs, accuracies = zip(*found, strict=True)
             if len(costs) == len(self.runs):

@@ -44,7 +44,8 @@ class Series:
     """Rows of named numbers. If there are many, a stored row is the mean of ``step`` consecutive ones."""
 
     def __init__(self) -> None:
-        self.step, self._count = 1, 0
+        self.step = 1
+        self._count = 0
         self._sums: list[Counter[str]] = []
 
     def __len__(self) -> int:
@@ -84,7 +85,8 @@ class History:
     """
 
     def __init__(self, records: Iterable[Record]) -> None:
-        self.totals, self.end = Totals(), Cost(0.0, 0.0, 0.0)
+        self.totals = Totals()
+        self.end = Cost(0.0, 0.0, 0.0)
         self.first: Record = {}
         self.last: Record = {}
         self.last_with: dict[str, Record] = {}
@@ -93,7 +95,9 @@ class History:
         self.sums = dict.fromkeys(_SUMMED, 0.0)
         self.series: defaultdict[str, Series] = defaultdict(Series)
         for record, cost in with_costs(records):
-            self.first, self.last, self.end = self.first or record, record, cost
+            self.first = self.first or record
+            self.last = record
+            self.end = cost
             self._count(record)
             self._extend_series(record, cost._asdict())
 

@@ -49,10 +49,8 @@ def changes(run: RunRecords) -> list[Change]:
         if recovery := record.get("recovery"):
             now = record.get("members", [])
             earlier = before.get("members", now)
-            lost, joined = (
-                [one for one in earlier if one not in now],
-                [one for one in now if one not in earlier],
-            )
+            lost = [one for one in earlier if one not in now]
+            joined = [one for one in now if one not in earlier]
             facts = recovery["source"], recovery["lost_rounds"], recovery["dropped_residuals"]
             found.append(Change(record["round"], lost, joined, len(now), *facts))
     return found
@@ -80,14 +78,16 @@ def _intervals(stretches: Sequence[_Stretch], worker: str) -> Iterator[tuple[str
     """Yield each of a worker's states with its first and last round."""
     has_joined = False
     for present, group in groupby(stretches, lambda stretch: worker in stretch.members):
-        joined, has_joined = list(group), has_joined or present
+        joined = list(group)
+        has_joined = has_joined or present
         state = "took part" if present else "missing" if has_joined else "not yet joined"
         yield state, joined[0].first, joined[-1].last
 
 
 def timeline(run: RunRecords) -> Figure | None:
     """Plot the rounds in which each worker took part. Return None if the group has never changed."""
-    stretches, recoveries = _stretches(run), [change.round - 0.5 for change in changes(run)]
+    stretches = _stretches(run)
+    recoveries = [change.round - 0.5 for change in changes(run)]
     groups = [stretch.members for stretch in stretches]
     if not groups or (len(groups) == 1 and not recoveries):
         return None

@@ -35,7 +35,9 @@ class RoundCost:
         whole = run.totals.round_seconds
         if not whole > 0:
             return None
-        rounds, phases, sums = run.totals.rounds, run.totals.phase_seconds, run.history.sums
+        rounds = run.totals.rounds
+        phases = run.totals.phase_seconds
+        sums = run.history.sums
         communicate = phases.get("communicate", 0.0)
         # Records of earlier versions do not tell waiting from exchanging.
         exchange = sums["exchange_seconds"] or communicate
@@ -135,7 +137,8 @@ def roofline(run: RunRecords) -> Figure | None:
     bars.grid(visible=False, axis="y")
     if limits.rate is None:
         return figure
-    [axis], fixed = others, limits.round - limits.parts["exchange"]
+    [axis] = others
+    fixed = limits.round - limits.parts["exchange"]
     most = 30 * max(limits.sent, limits.dense)
     size, unit = byte_unit(limits.sent)
     x = [most * 10 ** (-power / 20) for power in range(101)]

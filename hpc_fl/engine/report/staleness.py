@@ -24,7 +24,8 @@ def training_timeline(run: RunRecords) -> Figure | None:
     bars = list(islice(_bars(run), _MOST_BARS + 1))
     if not bars:
         return None
-    complete, virtual = len(bars) <= _MOST_BARS, "virtual_seconds" in run.history.first
+    complete = len(bars) <= _MOST_BARS
+    virtual = "virtual_seconds" in run.history.first
     bars = bars[:_MOST_BARS]
     figure, [[timeline, histogram]] = grid(1, 2, height=3.6)
     size, unit = time_unit(max(end for _, _, end, _ in bars))
@@ -36,7 +37,8 @@ def training_timeline(run: RunRecords) -> Figure | None:
         style: dict[str, Any] = {"color": colour, "edgecolor": "white", "label": label}
         timeline.barh(*rows, 0.8, begins, **style)
     timeline.invert_yaxis()
-    clock, part = "virtual" if virtual else "wall", "" if complete else ", the beginning"
+    clock = "virtual" if virtual else "wall"
+    part = "" if complete else ", the beginning"
     timeline.set(xlabel=f"{clock} time [{unit}]{part}", ylabel="party")
     timeline.legend(loc="upper center", bbox_to_anchor=(0.5, 1.16), ncols=2)
     counts = _staleness_counts(run)
@@ -48,11 +50,15 @@ def training_timeline(run: RunRecords) -> Figure | None:
 
 def advice(run: RunRecords) -> str:
     """Summarise the staleness of updates and the utilisation of parties and servers, as a caption."""
-    seconds, last, parties = 0.0, 0.0, set[int]()
+    seconds = 0.0
+    last = 0.0
+    parties = set[int]()
     for party, begin, end, _ in _bars(run):
-        seconds, last = seconds + end - begin, max(last, end)
+        seconds = seconds + end - begin
+        last = max(last, end)
         parties.add(party)
-    counts, history = _staleness_counts(run), run.history
+    counts = _staleness_counts(run)
+    history = run.history
     most = np.searchsorted(counts.cumsum(), 0.95 * counts.sum())
     summary = (
         f"Updates were {np.average(range(len(counts)), weights=counts):.1f} versions old on average, 95% of "
@@ -71,7 +77,8 @@ def _staleness_counts(run: RunRecords) -> NDArray[np.int64]:
 
 def _bars(run: RunRecords) -> Iterator[tuple[int, float, float, int]]:
     """Yield (party, start, end, staleness) of each update, offsetting the clock that restarts on resume."""
-    last, offset = 0.0, 0.0
+    last = 0.0
+    offset = 0.0
     for previous, record in pairwise(chain([{}], run.records if run.history.counts["spans"] else ())):
         if not (spans := record.get("spans")):
             continue

@@ -43,8 +43,11 @@ class RoundDeadline:
         self, transport: Transport, *, first: int | None = None, within: float | None = None, seed: int = 0
     ) -> None:
         transport = declare(transport, ARRIVALS)
-        self._transport, self._seed, self._round = transport, seed, 0
-        self._first, self._within = first or math.inf, within or math.inf
+        self._transport = transport
+        self._seed = seed
+        self._round = 0
+        self._first = first or math.inf
+        self._within = within or math.inf
         if first is not None:
             require_windows(transport, "Closing a round after its first parties")
         self._counter = None if first is None else transport.window(1)
@@ -79,14 +82,18 @@ class RoundDeadline:
 
         Every rank must exhaust this iterator, because it ends with a collective.
         """
-        end, self.late = time.monotonic() + self._within, ()
-        held, counted, reading = None, list[int](), 0
+        end = time.monotonic() + self._within
+        self.late = ()
+        held = None
+        counted = list[int]()
+        reading = 0
         while held is None and time.monotonic() < end and self._count_arrivals(0) < self._first:
             held = next(training, None)
             if held is None:
                 break
             if time.monotonic() >= end:
-                self.late, held = held.party_ids, None
+                self.late = held.party_ids
+                held = None
                 break
             reading = self._count_arrivals(len(held.party_ids))
             if reading <= self._first:

@@ -95,7 +95,8 @@ class GossipRounds(Rounds):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.strategy = legacy.adapt_gossip_strategy(self.strategy)
-        model, count = self.model, len(self.hosted)
+        model = self.model
+        count = len(self.hosted)
         self._place = {party: place for place, party in enumerate(self.hosted)}
         self.rows = allocate_mixed_buffers(self.strategy, model.values[: model.shared], count)
         statistics = model.values[model.trainable :].expand(count, -1).clone()
@@ -118,7 +119,9 @@ class GossipRounds(Rounds):
             self.mean_model.start_from(self.params, self._models())
 
     def _register_state(self) -> None:
-        registry, model, exchange = self.registry, self.model, self.exchange
+        registry = self.registry
+        model = self.model
+        exchange = self.exchange
         # A checkpoint may be timed, so it must not restart the estimate of the mean.
         saved_mean = partial(self._mean, restart=False)
         registry.add_tensor("params", saved_mean, partial(copy_into, self.params), derived=True)
@@ -196,7 +199,8 @@ class GossipRounds(Rounds):
         """Train and mix one round, waiting only for neighbours. A later :meth:`combine` completes it."""
         cohort = tuple(party for party in self.cohort(round_) if party not in self._gone)
         present = None if len(cohort) == len(self.samples) else frozenset(cohort)
-        equal_weights, parties = np.ones(len(cohort), np.float32), float(len(self.samples))
+        equal_weights = np.ones(len(cohort), np.float32)
+        parties = float(len(self.samples))
         context = round_of(self.work, round_, cohort, self.samples, equal_weights, parties)
         self.transforms.serve(context)
         strategy = with_round(self.strategy, context)
@@ -207,7 +211,8 @@ class GossipRounds(Rounds):
             self.probe.before_mixing(mixed[MODEL], round_)
         in_flight = None if mixed is None else self.exchange.start(mixed, round_, present)
         rates: dict[int, float] = {}
-        sums, left_out = np.zeros(3), list[int]()
+        sums = np.zeros(3)
+        left_out = list[int]()
         self.causes = {}
         for group in self._train(strategy, cohort, round_):
             with self.spans("encode"):
@@ -241,7 +246,8 @@ class GossipRounds(Rounds):
 
     def _describe_step(self, round_: int, present: frozenset[int] | None) -> dict[str, Any]:
         """Return the record's entries about the gossip step of the round."""
-        exchange, mixer = self.exchange, self.exchange.mixers[MODEL]
+        exchange = self.exchange
+        mixer = self.exchange.mixers[MODEL]
         found: dict[str, Any] = {"gossip_method": mixer.method, "gossip_step": mixer.step_size, **self.choice}
         if exchange.transport.size == 1:
             found["bytes_simulated"] = exchange.simulated_bytes(self.rows | self._statistics, round_, present)
@@ -279,7 +285,8 @@ class GossipRounds(Rounds):
 
     def _models(self) -> Tensor:
         """Return the hosted parties' models (B, n). Their personal parameters are kept in ``buffers``."""
-        rows, model = self.rows[MODEL], self.model
+        rows = self.rows[MODEL]
+        model = self.model
         personal = self.params[model.shared : model.trainable].expand(len(rows), -1)
         return concatenate([rows, personal, *self._statistics.values()]) if model.n > model.shared else rows
 
@@ -294,7 +301,8 @@ class GossipRounds(Rounds):
         counted = [party for party, is_finite in zip(trained.party_ids, finite, strict=True) if is_finite]
         self._rollback.end(trained.party_ids, counted)
         for place, party in enumerate(trained.party_ids):
-            update, own = trained.update[place], self._own[party]
+            update = trained.update[place]
+            own = self._own[party]
             if not finite[place]:
                 self.causes[party] = self.model.why_left_out(update)
                 update.zero_()

@@ -24,12 +24,14 @@ class EstimatedMeanModel:
     """
 
     def __init__(self, evaluator: ConsensusEvaluator) -> None:
-        model, transport = evaluator.model, declare(evaluator.transport, CONSENSUS_MODEL)
+        model = evaluator.model
+        transport = declare(evaluator.transport, CONSENSUS_MODEL)
         self._evaluator = evaluator
         self._estimate = MeanEstimate(
             transport, evaluator.ledger, compressed=model.shared, exact=slice(model.trainable, None)
         )
-        self._device, self._is_exact = estimate_device(model.values), False
+        self._device = estimate_device(model.values)
+        self._is_exact = False
         self._own_term = torch.zeros_like(model.values)  # Fresh pages would double an estimate's time.
 
     def start_from(self, mean: Tensor, rows: Tensor) -> None:
@@ -62,7 +64,8 @@ class EstimatedMeanModel:
 
     def _term(self, rows: Tensor) -> Tensor:
         """Return this rank's term of the mean, valid until the next call. Float32 sums are exact enough."""
-        share, term = 1 / self._evaluator.parties, self._own_term
+        share = 1 / self._evaluator.parties
+        term = self._own_term
         if len(rows):
             torch.mul(rows[0], share, out=term)
         for row in rows[1:]:

@@ -70,7 +70,8 @@ def make_monitor(
     Raises:
         ConfigError: If the run has no such score, or its direction is unknown or contradicted.
     """
-    name, mode = section.monitor, section.mode
+    name = section.monitor
+    mode = section.mode
     if name is None:
         if mode is not None:
             raise ConfigError(f"evaluate.mode: got {mode!r} without evaluate.monitor. Name the score.")

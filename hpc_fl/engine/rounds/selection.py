@@ -112,7 +112,8 @@ class _NormBased(Selection):
         The first holds the norm of the party's weighted update. The second says whether its update or loss
         is not finite, in which case the norm is 0.
         """
-        places, found = {party: place for place, party in enumerate(cohort)}, np.zeros((2, len(cohort)))
+        places = {party: place for place, party in enumerate(cohort)}
+        found = np.zeros((2, len(cohort)))
         for one in held:
             rows = torch.cat([buffer for name, buffer in one.buffers.items() if name != STATISTICS], 1)
             valid = finite_rows(rows) & one.losses.isfinite().to(rows.device)
@@ -171,10 +172,8 @@ class Predicted(_NormBased):
     host_state: ClassVar[tuple[str, ...]] = ("persistence",)
 
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
-        held, persistence = (
-            _copy_updates(updates),
-            self.shared.setdefault("persistence", torch.ones(1, dtype=torch.float32)).item(),
-        )
+        held = _copy_updates(updates)
+        persistence = self.shared.setdefault("persistence", torch.ones(1, dtype=torch.float32)).item()
         products = np.zeros(2)
         for one in held:
             for party, row, weight in zip(one.party_ids, one.buffers["update"], one.weights, strict=True):
@@ -229,7 +228,8 @@ class Lazy(Selection):
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
         moved = self.shared.setdefault("moved", torch.zeros(self.memory, dtype=torch.float32))
         limit = np.sqrt(self.threshold * moved.mean().item()) / len(cohort)
-        places, sends = {party: place for place, party in enumerate(cohort)}, np.zeros(len(cohort))
+        places = {party: place for place, party in enumerate(cohort)}
+        sends = np.zeros(len(cohort))
         sends[round_ % len(cohort)] = 1
         for one in updates:
             rows = [places[party] for party in one.party_ids]
@@ -258,7 +258,8 @@ def optimal_probabilities(norms: Numbers, size: int) -> Numbers:
 
     A party whose update is zero is never chosen.
     """
-    count, order = len(norms), np.argsort(norms)
+    count = len(norms)
+    order = np.argsort(norms)
     if size >= np.count_nonzero(norms):
         return (norms > 0).astype(np.float64)
     sums = np.cumsum(norms[order])

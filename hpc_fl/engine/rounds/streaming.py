@@ -59,7 +59,8 @@ class StreamingRounds(Rounds):
         self._register_state()
 
     def _register_state(self) -> None:
-        registry, model = self.registry, self.model
+        registry = self.registry
+        model = self.model
         registry.add_tensor("params", lambda: self.params)
         # Saving the streams waits for the fragments in flight, so it must precede saving their exchanges.
         registry.add_shared("streams", self.streams.shared_state, self.streams.restore_shared)
@@ -82,7 +83,9 @@ class StreamingRounds(Rounds):
         return self.transport
 
     def train_round(self, round_: int) -> TrainedRound:
-        cohort, here, strategy = self.cohort(round_), frozenset(self.hosted), self.streams.strategy
+        cohort = self.cohort(round_)
+        here = frozenset(self.hosted)
+        strategy = self.streams.strategy
         counts = self._amounts_of(range(len(self.samples)), self.samples * self.tokens)
         weights = self.cohort.weights(round_, cohort, strategy.weights(counts[list(cohort)]))
         total_weight = strategy.weights(counts).sum()

@@ -48,7 +48,8 @@ class Samples:
 
 def samples_of_parties(store: PartyStore, sizes: NDArray[np.int64]) -> Samples:
     """Return the samples of all parties in order of party id, given each party's number of samples."""
-    here, first = store.of(store.party_ids), np.cumsum(sizes) - sizes
+    here = store.of(store.party_ids)
+    first = np.cumsum(sizes) - sizes
     mine = np.full(int(sizes.sum()), -1)
     for party, start, count in zip(here.party_ids, here.starts, here.counts, strict=True):
         mine[first[party] : first[party] + count] = np.arange(start, start + count)
@@ -113,7 +114,9 @@ class StudentTrainer:
             answers: The teacher's outputs for ``samples.x``.
             round_: The round, which determines the learning rate and the batches.
         """
-        model, total, optimizer = self.model, len(samples.mine), self.work.optimizer
+        model = self.model
+        total = len(samples.mine)
+        optimizer = self.work.optimizer
         model.module.train()
         self._norms = [
             one for one in model.module.modules() if isinstance(one, nn.BatchNorm1d) and one.training
@@ -163,13 +166,17 @@ class StudentTrainer:
         self, samples: Samples, sizes: NDArray[np.int64], answers: Tensor, stream: int, batch: int
     ) -> Tensor:
         """Return this rank's part of the mean of some parties' gradients, each clipped to the median norm."""
-        eligible, starts = np.flatnonzero(sizes), np.cumsum(sizes) - sizes
+        eligible = np.flatnonzero(sizes)
+        starts = np.cumsum(sizes) - sizes
         order = permutations(np.array([stream], np.uint64), np.array([len(eligible)]))[0]
         parties: list[int] = eligible[order[:_PARTIES_PER_ROBUST_STEP]].tolist()
         each = max(-(-batch // len(parties)), batch if self._norms else 1)  # BatchNorm needs whole batches.
-        gradients, norms = dict[int, Tensor](), np.zeros(len(parties))
-        model, statistics = self.model, self.model.values[self.model.trainable :]
-        before, reports = statistics.clone(), list[Tensor]()
+        gradients = dict[int, Tensor]()
+        norms = np.zeros(len(parties))
+        model = self.model
+        statistics = self.model.values[self.model.trainable :]
+        before = statistics.clone()
+        reports = list[Tensor]()
         for place, party in enumerate(parties):
             if samples.mine[starts[party]] >= 0:
                 chosen = starts[party] + below(int(sizes[party]), key(stream, party), np.arange(1), each)[0]
@@ -179,11 +186,13 @@ class StudentTrainer:
                     reports.append(statistics.cpu().clone())
                     self._set_statistics(before)
                 if gradient.isfinite().all():
-                    gradients[place], norms[place] = gradient.clone(), norm(gradient)
+                    gradients[place] = gradient.clone()
+                    norms[place] = norm(gradient)
         if model.buffer_segments:
             self._set_statistics(self._median_of(reports, len(before)))
         self.measure.reduce(norms, "control")
-        bound, mean = median(norms.tolist()), torch.zeros_like(self.model.params)
+        bound = median(norms.tolist())
+        mean = torch.zeros_like(self.model.params)
         for place, gradient in gradients.items():
             mean.add_(gradient, alpha=min(1.0, bound / (norms[place] or 1.0)) / len(parties))
         return mean

@@ -110,7 +110,8 @@ class VerticalRounds(Rounds):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._results = declare(self.transport, VERTICAL_RESULTS)
-        device, self._towers_model = self.model.device, as_towers(self.model.module)
+        device = self.model.device
+        self._towers_model = as_towers(self.model.module)
         self._towers = {
             party: self._towers_model.tower(party, columns).to(device)
             for party, columns in zip(self.hosted, self.columns, strict=True)
@@ -180,7 +181,8 @@ class VerticalRounds(Rounds):
 
     def _train(self, round_: int) -> float:
         """Train for one round. Return the mean loss on the label owner's rank, and 0 on the others."""
-        work, total = self.work, torch.zeros((), dtype=torch.float64, device=self.model.device)
+        work = self.work
+        total = torch.zeros((), dtype=torch.float64, device=self.model.device)
         samples = len(self._x[0])
         plan = plan_batches(step_count(work), np.array([samples]), [0], work.seed, round_)
         leaves = [one for part in self._local_modules for one in part.parameters() if one.requires_grad]
@@ -209,7 +211,8 @@ class VerticalRounds(Rounds):
             outputs = self._top_outputs(sums.requires_grad_())
             found = batch_loss(self.work.loss, outputs, self.store[self.hosted[0]][1][rows])
             found.backward()  # type: ignore[no-untyped-call]
-            loss, gradients = found.detach(), gradients if sums.grad is None else sums.grad
+            loss = found.detach()
+            gradients = gradients if sums.grad is None else sums.grad
         gradients = self._link.hand_back(gradients, number)
         if own.requires_grad:
             own.backward(gradients)  # type: ignore[no-untyped-call]
@@ -245,7 +248,8 @@ class VerticalRounds(Rounds):
         return None if sums is None else self._top_outputs(sums)
 
     def evaluate(self) -> Scores:
-        outputs, told = self._outputs(self._test_x), None
+        outputs = self._outputs(self._test_x)
+        told = None
         if outputs is not None:
             loss = self.measured_by or self.work.loss
             table = score_terms(loss, outputs, self._test_y).sum(0).cpu().numpy()

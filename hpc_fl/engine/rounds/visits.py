@@ -35,8 +35,11 @@ class Visits:
     def __init__(
         self, division: Division, model: FlatModel, buffers: LocalBuffers, transport: Transport
     ) -> None:
-        self.division, self._buffers, self._transport = division, buffers, transport
-        self._initial, self._device = model.local_state(), model.device
+        self.division = division
+        self._buffers = buffers
+        self._transport = transport
+        self._initial = model.local_state()
+        self._device = model.device
         self._set_aside: PartyStates = {}
         self._mine: list[int] = []
 
@@ -63,7 +66,8 @@ class Visits:
             self._send_counters_home(cohort, hosted)
 
     def _send_counters_home(self, cohort: Sequence[int], hosted: Container[int]) -> None:
-        kept, names = self._buffers.state(), list(self._initial)
+        kept = self._buffers.state()
+        names = list(self._initial)
         trained = {party: kept.pop(party) for party in self._mine if party in kept}
         kept.update(self._set_aside)
         counters = [

@@ -58,7 +58,8 @@ def log_set_up(transport: Transport, config: Config, folder: Path, first: Path) 
     ``first`` is the run folder of rank 0.
     """
     if (gate := gate_of(transport)) is not None:
-        gate.secure, gate.write_ahead = config.exchange.secure is not None, True
+        gate.secure = config.exchange.secure is not None
+        gate.write_ahead = True
         gate.open_log = cache(partial(_audit, RunDir(folder), transport)) if _keeps_log(config) else None
         gate.folder = folder
         if gate.worker is None or gate.worker.generation == 1:  # A later rank 0 does not name its folder.
@@ -97,7 +98,9 @@ def make_audit_log(folder: RunDir, context: RunContext, privacy: Callback | None
     """Return the callback that logs what this rank sends in each round, or None if the run keeps no log."""
     if not _keeps_log(context.config):
         return None
-    names, hosted, gate = context.parties.store.names, context.parties.store.party_ids, gate_of(context.world)
+    names = context.parties.store.names
+    hosted = context.parties.store.party_ids
+    gate = gate_of(context.world)
     parties = ", ".join(names[party] for party in hosted) if names else f"parties: {len(hosted)}"
     log = _audit(folder, context.world, parties)
     if gate is not None:
@@ -110,6 +113,7 @@ def _keeps_log(config: Config) -> bool:
 
 
 def _audit(folder: RunDir, transport: Transport, parties: str = "") -> Audit:
-    facts, worker = {"host": gethostname(), "parties": parties}, worker_of(transport)
+    facts = {"host": gethostname(), "parties": parties}
+    worker = worker_of(transport)
     facts |= {} if worker is None else {"worker": worker.name}
     return Audit(folder.sent(site_number(transport)), facts, KINDS)

@@ -67,7 +67,8 @@ def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals | N
 
     A signal makes only this worker leave, as when its host shuts down. The caller's ``signals`` stop the run.
     """
-    config, worker = request.config, _Worker(request, signals or StopSignals())
+    config = request.config
+    worker = _Worker(request, signals or StopSignals())
     _require_recoverable(request, ulfm=False)
     if config.data.local and ticket.slot is None and request.run_dir is None:
         raise ConfigError(
@@ -115,7 +116,8 @@ class _Worker:
         model = repeatable(request.model) if config.parallel.party_ranks > 1 else request.model
         model = with_initial_values(model) if config.parallel.splits else model
         self._module = KeptModule()
-        self._request, self._signals = replace(request, model=model), signals
+        self._request = replace(request, model=model)
+        self._signals = signals
         self._replicas = Replicas(config.elastic.replicas, private=config.data.local)
         self._folder = None if request.run_dir is None else Path(request.run_dir)
         self._job: tuple[str, int] | None = None
@@ -159,13 +161,15 @@ class _Worker:
         return behind_gate(transport, self._request.config, self._folder, resume=resumes, gate=self._gate)
 
     def _identity(self, attempt: Attempt) -> SiteWorker:
-        ticket, generation = self.ticket, attempt.generation
+        ticket = self.ticket
+        generation = attempt.generation
         is_remote = ticket is not None and bool(ticket.slot) and not is_loopback(ticket.address)
         name = generation.workers[attempt.transport.rank]
         return SiteWorker(name, generation.number, is_forwarded=is_remote)
 
     def _attempt(self, attempt: Attempt) -> Result:
-        request, transport = self._request, attempt.transport
+        request = self._request
+        transport = attempt.transport
         has_folder = repeated = False
         if self._gate is not None:
             self._gate.worker = self._identity(attempt)
@@ -181,7 +185,8 @@ class _Worker:
 
         def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
             elastic = ElasticSession(attempt, self.opened, self._module, repeated, self._resolved)
-            resume, self._job = request.resume or has_folder, elastic.job
+            resume = request.resume or has_folder
+            self._job = elastic.job
             session = request.session(transport, self._folder, resume, placement, held, elastic)
             self._folder = session.folder
             self._resolved = session.context.config
@@ -207,7 +212,8 @@ class _Worker:
 
     def _rescue(self, reason: str) -> None:
         """Write the last commit to the run's folder, unless a checkpoint has it, and unlock the folder."""
-        text, folder = reason, self._folder
+        text = reason
+        folder = self._folder
         if folder is not None and self._replicas.held:
             try:
                 saved = self._save_commit(folder)

@@ -82,7 +82,9 @@ class Recovery:
         private: bool,
         note: Callable[[str], None],
     ) -> None:
-        self._transport, self._elastic, self._note = transport, elastic, note
+        self._transport = transport
+        self._elastic = elastic
+        self._note = note
         self._replicas = replicas = Replicas(private=private) if elastic is None else elastic.attempt.replicas
         if replicas.private != private:
             raise ConfigError("data.local: in an elastic run, set it on every rank or on none")
@@ -95,7 +97,8 @@ class Recovery:
                 replicas.adopt(commit)
         if private and folders:
             self._offer_checkpoint(folders[0])
-        self.found, self._from_folders = Found(None, {}, None), False
+        self.found = Found(None, {}, None)
+        self._from_folders = False
         if elastic is not None or folders is not None:
             self.found = replicas.locate(transport, None if elastic is None else elastic.attempt.generation)
 
@@ -104,7 +107,8 @@ class Recovery:
 
         A site that was lost has older checkpoints and rescue files than the others, and may be rank 0 now.
         """
-        transport, held = declare(self._transport, CHECKPOINTS), self._replicas.held
+        transport = declare(self._transport, CHECKPOINTS)
+        held = self._replicas.held
         store = CheckpointStore(RunDir(folder).checkpoints, warn=self._note)
         mine = self._in_memory, bool(held), max(store.rounds(), default=0)
         in_memory, rescued, newest = allgather_integers(transport, *mine).T
@@ -112,7 +116,8 @@ class Recovery:
         if is_needed and not in_memory.any() and transport.rank == newest.argmax():
             found = store.read(solo(), ())
             if found is not None and found.format in COMMIT_FORMATS:
-                meta, order = found.meta | {UNSAVED: False}, (0, 0, found.round)
+                meta = found.meta | {UNSAVED: False}
+                order = (0, 0, found.round)
                 held.append(Commit(f"checkpoint-{found.round}", order, (), meta, found.tensors, contents=[]))
         held.sort(key=lambda commit: commit.order)
 
@@ -132,7 +137,8 @@ class Recovery:
 
         Hosts may have been replaced or reordered since, so that no folder need hold its ranks' parties.
         """
-        transport, choice = self._transport, self.found.choice
+        transport = self._transport
+        choice = self.found.choice
         if self._replicas.private or (choice is not None and self.repeated):
             return
         mine = store.rounds() if keeps_files else []
@@ -147,10 +153,8 @@ class Recovery:
             }
             if len(ids) == 1 and (found := stored.locate(transport)).choice is not None:
                 self._replicas.held = stored.held
-                self.found, self._from_folders = (
-                    replace(found, newest=max(self.found.newest or 0, round_)),
-                    True,
-                )
+                self.found = replace(found, newest=max(self.found.newest or 0, round_))
+                self._from_folders = True
                 return
             if all(allgather_json(transport, round_ in mine or not keeps_files)):
                 return  # Every folder has this round, so the store itself reads it or explains the problem.
@@ -172,10 +176,12 @@ class Recovery:
 
     def _describe(self, rounds_done: int) -> dict[str, Any] | None:
         """Return the record's entry about this recovery and any that no record has yet, and note it."""
-        choice, newest = self.found.choice, self.found.newest
+        choice = self.found.choice
+        newest = self.found.newest
         if newest is None and not self.repeated:
             return None
-        lost, dropped = max(0, (newest or 0) - rounds_done), [] if choice is None else list(choice.dropped)
+        lost = max(0, (newest or 0) - rounds_done)
+        dropped = [] if choice is None else list(choice.dropped)
         if choice is not None and self._elastic is not None and self.repeated:
             self._note_change(choice.workers, self._elastic.attempt.generation.workers, rounds_done)
         if lost:
@@ -213,7 +219,8 @@ class Recovery:
         recovery = self._describe(rounds_done)
         if self._elastic is None:
             return None
-        attempt, drops = self._elastic.attempt, context.config.elastic.residuals == "drop"
+        attempt = self._elastic.attempt
+        drops = context.config.elastic.residuals == "drop"
         # Replicas of the inner state would undo the savings of a lossy codec.
         drops_inner = context.config.exchange.compresses and not before.replicates_inner_state
 
@@ -229,7 +236,8 @@ class Recovery:
 
 def _interrupt_on_break(attempt: Attempt, module: nn.Module, check: Callable[[], None]) -> None:
     """Make the next forward pass call ``check`` once the generation has ended. Until then it is free."""
-    lock, listeners = threading.Lock(), attempt.membership.on_break
+    lock = threading.Lock()
+    listeners = attempt.membership.on_break
 
     def add_hook() -> None:
         with lock:

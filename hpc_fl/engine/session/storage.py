@@ -59,7 +59,8 @@ def open_storage(
         recovery: Has any state that is newer than the checkpoints.
         resume: Whether to read the newest checkpoint.
     """
-    transport, keep = declare(context.world, FOLDERS), context.config.checkpoint.keep
+    transport = declare(context.world, FOLDERS)
+    keep = context.config.checkpoint.keep
     path, same_folder = common_folder(first, local, transport, note, keep_own=context.config.data.local)
     folder = RunDir(path)
     # A checkpoint holds at least the flat parameters and the model file.

@@ -20,7 +20,8 @@ class SuccessiveRuns:
     """The state of a process that outlasts a call of ``train``."""
 
     def __init__(self) -> None:
-        self._active, self._has_failed = 0, False
+        self._active = 0
+        self._has_failed = False
         self._generators = ExitStack()
         self._run_of: Any = WeakIdKeyDictionary()
 

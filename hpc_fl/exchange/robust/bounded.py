@@ -73,7 +73,8 @@ class NormBound(_Bounded):
         return _clip(rows, self._radii(rows))
 
     def _radii(self, rows: Tensor) -> list[float]:
-        discounts, bound = self._discounts(rows), self.norm
+        discounts = self._discounts(rows)
+        bound = self.norm
         if bound is None:
             bound = median(norm(row) / discount for row, discount in zip(rows, discounts, strict=True))
         return [bound * discount for discount in discounts]
@@ -93,7 +94,8 @@ class CentredClipping(_Bounded):
     steps: int = 3
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
-        estimate, radii = torch.zeros_like(rows[0]), self._radii(rows)
+        estimate = torch.zeros_like(rows[0])
+        radii = self._radii(rows)
         for _ in range(self.steps if len(rows) > 1 else 1):
             estimate = _clipped_mean(rows, estimate, radii)
         return estimate

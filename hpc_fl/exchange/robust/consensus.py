@@ -41,10 +41,12 @@ def median_over_ranks(
         The median (n,) in host memory, bitwise identical on every rank, or None if no rank has a row.
     """
     counts = allgather_integers(transport, len(rows))[:, 0]
-    total, n = int(counts.sum()), rows.shape[1]
+    total = int(counts.sum())
+    n = rows.shape[1]
     if not total:
         return None
-    median, width = torch.empty(n, dtype=rows.dtype), max(1, _GATHERED_ELEMENTS // total)
+    median = torch.empty(n, dtype=rows.dtype)
+    width = max(1, _GATHERED_ELEMENTS // total)
     for start in range(0, n, width):
         mine = rows[:, start : start + width].cpu().contiguous()
         gathered = torch.empty(total, mine.shape[1], dtype=rows.dtype)
@@ -85,9 +87,11 @@ class RobustConsensusEvaluator(ConsensusEvaluator):
     def mean(self, rows: Tensor) -> Tensor:
         """Return the consensus (n,) of all ranks' ``rows`` (B, n). Every rank must call it."""
         models = declare(self.transport, PARTY_MODELS)
-        median, trainable = median_over_ranks(models, rows, self.ledger), self.model.trainable
+        median = median_over_ranks(models, rows, self.ledger)
+        trainable = self.model.trainable
         assert median is not None
-        consensus, hosted = place_like(median, self.model.values), list(self.store.party_ids)
+        consensus = place_like(median, self.model.values)
+        hosted = list(self.store.party_ids)
         distances = np.zeros(self.parties)
         distances[hosted] = [distance(row[:trainable], consensus[:trainable]) for row in rows]
         self._measure.reduce(distances, "control", message=PARTY_MODELS)

@@ -37,7 +37,8 @@ class GeometricMedian:
             next_estimate = torch.zeros_like(estimate)
             for row, pull in zip(rows, pulls, strict=True):
                 next_estimate.add_(row, alpha=pull / sum(pulls))
-            step, estimate = distance(next_estimate, estimate), next_estimate
+            step = distance(next_estimate, estimate)
+            estimate = next_estimate
             if step < tolerance:
                 break
         return estimate

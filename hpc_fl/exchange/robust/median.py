@@ -21,6 +21,7 @@ class Median:
     """The unweighted coordinate-wise median, which tolerates fewer than half Byzantine parties."""
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
-        ordered, parties = rows.sort(0).values, len(rows)
+        ordered = rows.sort(0).values
+        parties = len(rows)
         # Halve before adding, because the sum of two large values can overflow float32.
         return ordered[(parties - 1) // 2] / 2 + ordered[parties // 2] / 2

@@ -81,4 +81,5 @@ class StatisticsMedian:
             self._latest = {party: state[str(party)].cpu() for party in parties}
             self._reports = int(state[_REPORTS])
         else:
-            self._latest, self._reports = {}, 0
+            self._latest = {}
+            self._reports = 0

@@ -67,7 +67,8 @@ def without_heading(lines: Sequence[Line], name: str, size: int | None) -> Seque
     """
     if len(lines) < 2:
         return lines
-    (number, first), rest = lines[0], lines[1:]
+    (number, first) = lines[0]
+    rest = lines[1:]
     nodes = {node for line in rest for node in line.fields[:2]}
     if not any(map(is_number, first)) and nodes.isdisjoint(first):
         has_usual_names = all(_COLUMN_NAMES.fullmatch(field.lower()) for field in first[:2])

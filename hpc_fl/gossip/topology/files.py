@@ -91,7 +91,8 @@ class _GraphFile:
         if self._has_attributes or _is_edge_list(lines):
             return self.edge_list()
         rows = numbers_of(lines, self.name)
-        given, matrix = from_matrix(rows, self.name), np.array(rows)
+        given = from_matrix(rows, self.name)
+        matrix = np.array(rows)
         # A permutation is a mixing matrix too.
         if np.isin(matrix, (0, 1)).all() and (self.directed is False or matrix.sum(1).max() > 1):
             given = self._oriented(sorted(given.graph(0).edges), given.size, may_be_directed=True)
@@ -153,7 +154,8 @@ class _GraphFile:
 
     def _json_edges(self, content: dict[str, Any]) -> Topology:
         """Read the key ``edges``, whose nodes are all numbers or all names."""
-        edges, lines = content["edges"], []
+        edges = content["edges"]
+        lines = []
         are_rows = isinstance(edges, list) and all(isinstance(edge, list) for edge in edges)
         if are_rows and all(isinstance(node, str) for edge in edges for node in edge[:2]):
             lines = [Line(number, list(map(str, edge))) for number, edge in enumerate(edges, 1)]
@@ -222,7 +224,8 @@ def _matrix_labels(lines: Sequence[Line]) -> list[str]:
     """Return the labels of a square matrix that has them above its columns and before its rows."""
     if len(lines) < 3 or any(len(line.fields) != len(lines) for line in lines[1:]):
         return []
-    heading, labels = lines[0].fields, [line.fields[0] for line in lines[1:]]
+    heading = lines[0].fields
+    labels = [line.fields[0] for line in lines[1:]]
     has_corner = heading[1:] == labels and not any(map(is_number, heading))
     return labels if heading == labels or has_corner else []
 

@@ -71,9 +71,11 @@ def _pairs(first: NDArray[np.int64], second: NDArray[np.int64]) -> EdgeArray:
 
 def _hyper_hypercube(nodes: NodeSets, radix: int) -> list[Round]:
     """Arrange the nodes in a box with sides of at most ``radix``, and average along one axis per round."""
-    rounds, step = [], 1
+    rounds = []
+    step = 1
     for side in _sides(nodes.shape[1], radix):
-        lines, (lower, upper) = nodes.reshape(-1, side, step), np.triu_indices(side, 1)
+        lines = nodes.reshape(-1, side, step)
+        (lower, upper) = np.triu_indices(side, 1)
         rounds.append([(_pairs(lines[:, lower], lines[:, upper]), 1 / side)])
         step *= side
     return rounds

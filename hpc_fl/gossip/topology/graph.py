@@ -102,7 +102,8 @@ class Graph:
 
     def components(self) -> tuple[tuple[int, ...], ...]:
         """Return the strongly connected components, each sorted, ordered by their smallest nodes."""
-        left, found = set(range(self.size)), []
+        left = set(range(self.size))
+        found = []
         for node in range(self.size):
             if node in left:
                 component = _reached(node, self._targets) & _reached(node, self._sources)
@@ -124,7 +125,8 @@ def _grouped(pairs: Iterable[Edge]) -> Mapping[int, tuple[int, ...]]:
 
 def _reached(node: int, neighbours: Mapping[int, tuple[int, ...]]) -> set[int]:
     """Return all nodes that are reachable from ``node``, including itself."""
-    seen, frontier = {node}, [node]
+    seen = {node}
+    frontier = [node]
     while frontier:
         new = [other for other in neighbours.get(frontier.pop(), ()) if other not in seen]
         seen.update(new)

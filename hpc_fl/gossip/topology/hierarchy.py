@@ -79,7 +79,8 @@ def expand_to_nodes(between: MixingMatrix, groups: Groups, size: int) -> MixingM
 
 def contract_to_groups(matrix: MixingMatrix, groups: Groups) -> MixingMatrix:
     """Invert :func:`expand_to_nodes`, returning the matrix between groups. Empty groups get identity rows."""
-    group_of, rows = {node: g for g, group in enumerate(groups) for node in group}, []
+    group_of = {node: g for g, group in enumerate(groups) for node in group}
+    rows = []
     for g, group in enumerate(groups):
         sums = {} if group else {g: 1.0}
         for j, weight in sorted(matrix.rows[group[0]].items()) if group else ():

@@ -171,7 +171,8 @@ def without_absent(matrix: MixingMatrix, present: frozenset[int]) -> MixingMatri
 
 def _block_of(matrix: MixingMatrix, rows: Sequence[int], columns: Sequence[int]) -> Array:
     """Return some rows and columns of a matrix as a dense array."""
-    places, block = {j: place for place, j in enumerate(columns)}, np.zeros((len(rows), len(columns)))
+    places = {j: place for place, j in enumerate(columns)}
+    block = np.zeros((len(rows), len(columns)))
     for row, i in zip(block, rows, strict=True):
         for j, weight in matrix.rows[i].items():
             if j in places:

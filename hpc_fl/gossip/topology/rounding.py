@@ -23,7 +23,8 @@ def with_exact_sums(topology: Topology, target: Array | None = None) -> Topology
         topology: Any topology.
         target: Each node's share of the mean to preserve, by default equal.
     """
-    given, size = topology.given, topology.size
+    given = topology.given
+    size = topology.size
     if not isinstance(given, MixingMatrix) or not all(given.rows):
         return topology
     entries = [(i, j, weight) for i, row in enumerate(given.rows) for j, weight in row.items()]
@@ -32,7 +33,8 @@ def with_exact_sums(topology: Topology, target: Array | None = None) -> Topology
         return topology
     from scipy.sparse import csr_array
 
-    ones, entry = np.ones(len(weights)), np.arange(len(weights))
+    ones = np.ones(len(weights))
+    entry = np.arange(len(weights))
     ratios = ones if target is None else target[rows] / target[columns]
     is_uniform = bool((ratios == 1).all())
     # This matrix maps the weights to their row sums, followed by their column sums under the target.

@@ -186,8 +186,10 @@ def _draw_regular(size: int, degree: int, seed: int, stream: int, attempt: int) 
     for first, second in (
         _random_words(2 * count, seed, stream, attempt).reshape(count, 2) >> np.uint64(1)
     ).tolist():
-        one, other = first % len(edges), second % len(edges)
-        (a, b), (c, d) = edges[one], edges[other][:: 1 if second // len(edges) % 2 else -1]
+        one = first % len(edges)
+        other = second % len(edges)
+        (a, b) = edges[one]
+        (c, d) = edges[other][:: 1 if second // len(edges) % 2 else -1]
         new = [(min(a, d), max(a, d)), (min(c, b), max(c, b))]
         if len({a, b, c, d}) == 4 and taken.isdisjoint(new):
             taken -= {edges[one], edges[other]}

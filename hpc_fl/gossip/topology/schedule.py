@@ -59,9 +59,15 @@ class Schedule:
         lazy: bool = False,
         join: bool = False,
     ) -> None:
-        self._topology, self._lazy, self._join = topology, lazy, join
-        self.name, self.size, self.groups = topology.name, topology.size, topology.groups
-        self.period, self.static, self.notes = topology.period, topology.static, topology.notes
+        self._topology = topology
+        self._lazy = lazy
+        self._join = join
+        self.name = topology.name
+        self.size = topology.size
+        self.groups = topology.groups
+        self.period = topology.period
+        self.static = topology.static
+        self.notes = topology.notes
         self._weights = weights
         self._target = _shares(target, topology)
         self._given = self._own_weights() if weights is None else None
@@ -256,7 +262,8 @@ class Schedule:
         if not self.groups:
             return self._rule(self._target.tolist())(graph)
         groups = restrict_groups(self.groups, present)
-        between, sizes = group_graph(graph, groups), list(map(len, groups))
+        between = group_graph(graph, groups)
+        sizes = list(map(len, groups))
         if len(set(sizes)) > 1 and not between.symmetric:
             raise TopologyError(
                 f"{self.name}: groups of {listed(sizes)} nodes over a directed graph; expected "

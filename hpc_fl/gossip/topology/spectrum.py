@@ -53,7 +53,8 @@ def second_eigenvalue_of(steps: Sequence[MixingMatrix]) -> float:
 
 def eigenvalues(matrix: MixingMatrix) -> NDArray[Any]:
     """Return all eigenvalues. A large matrix is made dense unless it is circulant, like a directed ring's."""
-    size, first = matrix.size, matrix.rows[0]
+    size = matrix.size
+    first = matrix.rows[0]
     shifted = ({(j - i) % size: weight for j, weight in row.items()} for i, row in enumerate(matrix.rows))
     if size <= DENSE_UP_TO or any(row != first for row in shifted):
         return np.linalg.eigvals(matrix.dense())
@@ -82,7 +83,9 @@ def _second_modulus(factors: Sequence[Any], left: Array, *, symmetric: bool) -> 
     def apply(x: Array) -> Array:
         return deflated(reduce(lambda vector, factor: factor @ vector, factors, deflated(x)))
 
-    solve, power, size = eigsh if symmetric else eigs, 0.5 if symmetric else 1.0, len(left)
+    solve = eigsh if symmetric else eigs
+    power = 0.5 if symmetric else 1.0
+    size = len(left)
     start = np.random.default_rng(0).standard_normal(size)
     options = {"v0": start, "return_eigenvectors": False, **_ARPACK}
     if np.linalg.norm(apply(start)) < _EXACT:  # ARPACK fails on an operator that is zero.

@@ -47,7 +47,8 @@ def build_deferred(
         The module, and the reason why its weights are in host memory (None if they are not). In both cases
         every initialised dense parameter and large buffer is a :class:`DeferredTensor`.
     """
-    recorder, reason = _Recorder(), None
+    recorder = _Recorder()
+    reason = None
     try:
         with _loading_in_this_thread(), _RawAccess(), recorder:
             module = factory()
@@ -132,10 +133,12 @@ def _defer_weights(module: nn.Module) -> None:
         if is_lazy(weight) or not is_dense(weight.data):
             continue
         if isinstance(weight, DeferredTensor):
-            value, nbytes = weight.deferred_storage.snapshot(copy=False), weight.deferred_storage.nbytes
+            value = weight.deferred_storage.snapshot(copy=False)
+            nbytes = weight.deferred_storage.nbytes
         else:
             data = weight.untyped_storage()
-            value, nbytes = value_of(data, copy=False), data.nbytes()
+            value = value_of(data, copy=False)
+            nbytes = data.nbytes()
         storage = DeferredStorage(value, nbytes, weight.device)
         assign_data(weight, DeferredTensor.over(storage, Geometry.of(weight)))
 

@@ -36,7 +36,8 @@ class Cache:
 
     def add(self, storage: DeferredStorage, data: UntypedStorage) -> None:
         self._storages.pop(storage, None)
-        self._storages[storage], storage.data = None, data
+        self._storages[storage] = None
+        storage.data = data
         self._largest = max(self._largest, storage.nbytes)
 
     def trim(self, keep: Collection[DeferredStorage] = (), size: float = _CACHE_SIZE) -> None:
@@ -63,7 +64,9 @@ def dispatch(
     operator: Operator, args: Sequence[Any], kwargs: dict[str, Any] | None, cache: Cache | None = None
 ) -> Any:
     """Apply an operator. New results are deferred only if a running factory passes its ``cache``."""
-    name, first, kwargs = name_of(operator), args[0] if args else None, kwargs or {}
+    name = name_of(operator)
+    first = args[0] if args else None
+    kwargs = kwargs or {}
     if name in _UNTRACKED_ALIASING:
         return _alias(operator, args, kwargs)
     if name == "lift_fresh" and not isinstance(first, DeferredTensor):
@@ -113,12 +116,14 @@ def _from_file(tensor: Tensor) -> Tensor:
 
 def _cast(tensor: DeferredTensor, options: dict[str, Any]) -> Tensor:
     """Record ``Tensor.to``. The cast is replayed where the source is produced, and transferred on use."""
-    operator, device = torch.ops.aten._to_copy.default, options.get("device") or tensor.device
+    operator = torch.ops.aten._to_copy.default
+    device = options.get("device") or tensor.device
     options = {key: options[key] for key in ("dtype", "memory_format") if key in options}
     result: Tensor = operator(_on_meta(tensor), **options)
     if device == META:
         return result
-    value, geometry = tensor.deferred_storage.snapshot(), Geometry.of(tensor)
+    value = tensor.deferred_storage.snapshot()
+    geometry = Geometry.of(tensor)
     if Geometry.of(result) != geometry or result.nbytes != tensor.deferred_storage.nbytes:
         call = RecordedCall(operator, {"self": Operand(0, geometry), **options}, [Input(value, value.device)])
         value = Value(call, 1, value.device)
@@ -131,7 +136,9 @@ class _Execution:
     """One call: load the deferred operands, run the operator, and record what the operator changed."""
 
     def __init__(self, operator: Operator, arguments: dict[str, Any], cache: Cache | None) -> None:
-        self._operator, self._arguments, self._cache = operator, arguments, cache
+        self._operator = operator
+        self._arguments = arguments
+        self._cache = cache
         self._operands = tensors_in(arguments)
         self._targets = operators.written_by(operator, arguments)
         self._written = {one.deferred_storage for one in self._targets if isinstance(one, DeferredTensor)}

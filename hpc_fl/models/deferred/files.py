@@ -33,7 +33,8 @@ class _OpenFile:
     """A descriptor that all tensors of a file share. It stays valid if the file is renamed or deleted."""
 
     def __init__(self, path: str) -> None:
-        self.path, self.descriptor = path, os.open(path, os.O_RDONLY)
+        self.path = path
+        self.descriptor = os.open(path, os.O_RDONLY)
         weakref.finalize(self, os.close, self.descriptor)
         self.identity = _identity(self.descriptor)
 
@@ -46,10 +47,14 @@ class FileRange(ReplayStep):
 
     def __init__(self, path: str, offset: int, nbytes: int) -> None:
         file = _OpenFile(path)
-        self._file, self._offset, self._nbytes = _OPEN.setdefault(file.identity, file), offset, nbytes
+        self._file = _OPEN.setdefault(file.identity, file)
+        self._offset = offset
+        self._nbytes = nbytes
 
     def run(self, storages: list[UntypedStorage]) -> list[UntypedStorage]:
-        data, done, file = torch.empty(self._nbytes, dtype=torch.uint8, device=CPU), 0, self._file
+        data = torch.empty(self._nbytes, dtype=torch.uint8, device=CPU)
+        done = 0
+        file = self._file
         target = data.numpy().data
         while count := os.preadv(file.descriptor, [target[done:]], self._offset + done):
             done += count
@@ -65,7 +70,8 @@ def file_range(storage: UntypedStorage) -> FileRange | None:
     """Return the range of a file that ``storage`` is an unmodified private mapping of, or None."""
     if storage.device != CPU or storage.resizable() or not storage.nbytes():
         return None
-    start, stop = storage.data_ptr(), storage.data_ptr() + storage.nbytes()
+    start = storage.data_ptr()
+    stop = storage.data_ptr() + storage.nbytes()
     try:
         for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines():
             addresses, permissions, offset, _, inode, *path = line.split(maxsplit=5)
@@ -81,7 +87,8 @@ def file_range(storage: UntypedStorage) -> FileRange | None:
 
 def _modified(start: int, stop: int) -> bool:
     """Return whether a write has replaced any page of the address range with a private copy."""
-    first, last = start // PAGESIZE, (stop - 1) // PAGESIZE
+    first = start // PAGESIZE
+    last = (stop - 1) // PAGESIZE
     with Path("/proc/self/pagemap").open("rb", buffering=0) as pagemap:
         entries = np.frombuffer(os.pread(pagemap.fileno(), 8 * (last - first + 1), 8 * first), np.uint64)
     return bool(((entries & _PRESENT_OR_SWAPPED != 0) & (entries & _FILE_PAGE == 0)).any())

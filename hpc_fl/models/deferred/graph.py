@@ -78,7 +78,8 @@ class Uninitialized(ReplayStep):
     """A storage whose contents are never read."""
 
     def __init__(self, nbytes: int, device: torch.device) -> None:
-        self._nbytes, self._device = nbytes, device
+        self._nbytes = nbytes
+        self._device = device
 
     def run(self, storages: list[UntypedStorage]) -> list[UntypedStorage]:
         return [allocate(self._nbytes, self._device)]
@@ -96,7 +97,8 @@ class HostData(ReplayStep):
 
 def steps_for(values: Iterable[Value]) -> list[ReplayStep]:
     """Return the steps that produce ``values``, each after its inputs."""
-    order, seen = list[ReplayStep](), set[ReplayStep]()
+    order = list[ReplayStep]()
+    seen = set[ReplayStep]()
     stack = [(value.step, False) for value in values]
     while stack:  # An initialiser that writes row by row makes a chain too long for recursion.
         step, expanded = stack.pop()

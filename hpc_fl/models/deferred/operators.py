@@ -75,7 +75,8 @@ def replayable(operator: Operator) -> Operator | None:
     def signature(overload: Operator) -> dict[str, str]:
         return {one.name: str(one.type) for one in overload._schema.arguments}
 
-    wanted, packet = signature(operator) | {"generator": "Optional[Generator]"}, operator.overloadpacket
+    wanted = signature(operator) | {"generator": "Optional[Generator]"}
+    packet = operator.overloadpacket
     overloads = (getattr(packet, name) for name in packet.overloads())
     return next((one for one in overloads if signature(one) == wanted), None)
 

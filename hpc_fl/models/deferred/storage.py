@@ -25,7 +25,9 @@ class DeferredStorage:
     """
 
     def __init__(self, value: Value, nbytes: int, device: torch.device) -> None:
-        self.value, self.nbytes, self.device = value, nbytes, device
+        self.value = value
+        self.nbytes = nbytes
+        self.device = device
         self.data: UntypedStorage | None = None
         self.exposed = False
 
@@ -36,7 +38,8 @@ class DeferredStorage:
 
     def expose(self) -> UntypedStorage:
         """Load the contents and keep them in memory from now on."""
-        self.data, self.exposed = self.load(), True
+        self.data = self.load()
+        self.exposed = True
         return self.data
 
     def evict(self) -> None:

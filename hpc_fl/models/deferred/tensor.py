@@ -121,7 +121,8 @@ def assign_data(tensor: Tensor, value: Tensor) -> None:
             DATA.__set__(tensor, value)
         tensor.deferred_storage = value.deferred_storage
         return
-    is_parameter, trainable = isinstance(tensor, nn.Parameter), tensor.requires_grad
+    is_parameter = isinstance(tensor, nn.Parameter)
+    trainable = tensor.requires_grad
     other = nn.Parameter(value.data, trainable) if is_parameter else value.data.requires_grad_(trainable)
     attributes = {
         key: one for key, one in vars(tensor).items() if key not in ("deferred_storage", "_is_param")

@@ -38,9 +38,11 @@ class Bucket:
     def __init__(
         self, number: int, parameters: Sequence[nn.Parameter], dtype: torch.dtype | None, factor: float
     ) -> None:
-        self.number, self.parameters = number, tuple(parameters)
+        self.number = number
+        self.parameters = tuple(parameters)
         self.sizes = [local_part(parameter).numel() for parameter in parameters]
-        self.n, first = sum(self.sizes), local_part(parameters[0])
+        self.n = sum(self.sizes)
+        first = local_part(parameters[0])
         self.work_in(torch.zeros(self.n, dtype=dtype or first.dtype, device=first.device))
         self._storage_uses = _storage_uses(self.result)
         self.factor = 1.0 if self.flat.itemsize < 4 else factor
@@ -102,7 +104,8 @@ class Bucket:
 
     def _holds_gradient(self, parameter: nn.Parameter) -> bool:
         """Return whether the parameter's gradient is stored at its place in the result."""
-        gradient, view = parameter.grad, self._result_views[parameter]
+        gradient = parameter.grad
+        view = self._result_views[parameter]
         return gradient is not None and not gradient.is_sparse and gradient.data_ptr() == view.data_ptr()
 
     def inputs(self) -> list[Tensor]:
@@ -136,7 +139,8 @@ class Bucket:
 
     def mark_filled(self, kinds: list[str]) -> None:
         """Note that the caller has written all gradients, whose :attr:`kinds` are given, to ``flat``."""
-        self._kinds, self._missing = kinds, set()
+        self._kinds = kinds
+        self._missing = set()
 
     def _reallocate_if_referenced(self) -> None:
         """Allocate a new result buffer if the caller still references gradients of an earlier step."""

@@ -61,13 +61,15 @@ class BucketQueue:
         while len(self._in_flight) < len(self.laid_out):
             self.laid_out[len(self._in_flight)].fill()
             self._send_next()
-        leaving, self._in_flight = self._in_flight, []
+        leaving = self._in_flight
+        self._in_flight = []
         for bucket, wait in zip(self.laid_out, leaving, strict=True):
             yield bucket, wait()
 
     def forget(self) -> None:
         """Reset for a new step, after waiting for any buckets that a failed backward pass has sent."""
-        leaving, self._in_flight = self._in_flight, []
+        leaving = self._in_flight
+        self._in_flight = []
         for wait in leaving:
             wait()
         for bucket in self.laid_out:
@@ -113,7 +115,8 @@ class Buckets(BucketQueue):
 
     def __init__(self, reducer: Reducer, passes: int) -> None:
         super().__init__(reducer.send)
-        self._reducer, self.passes = reducer, passes
+        self._reducer = reducer
+        self.passes = passes
         self.watched: Sequence[nn.Parameter] = ()
         self.parameters: Sequence[nn.Parameter] = ()
         self._order: dict[nn.Parameter, None] = {}
@@ -163,7 +166,8 @@ class Buckets(BucketQueue):
             self._reducer.discard()
         self._order.pop(parameter, None)
         self._order[parameter] = None
-        early, current = self._reducer.may_overlap(), torch._C._current_graph_task_id()
+        early = self._reducer.may_overlap()
+        current = torch._C._current_graph_task_id()
         if current != self._task:
             self._task = current
             self._reducer.follow()
@@ -274,7 +278,8 @@ class BucketSizeTuner:
     def go_on(self, transport: Transport) -> None:
         """Score the current size by the slowest rank and select the next. Every rank must call this."""
         seconds = float(median(np.diff(self._ends[1:]))) if self._ends else 0.0
-        self._tried[self.size], self._ends = max_over_ranks(transport, seconds), []
+        self._tried[self.size] = max_over_ranks(transport, seconds)
+        self._ends = []
         left = [size for size in _SIZES if size not in self._tried]
         self.size = left[0] if left else min(self._tried, key=self._tried.__getitem__)
 
@@ -319,11 +324,13 @@ def split_by_size(parts: Sequence[Sequence[nn.Parameter]], first: int, most: int
     The first group ends at ``first`` bytes, so that communication starts early.
     """
     groups: list[list[nn.Parameter]] = []
-    size, kind = 0, None
+    size = 0
+    kind = None
     for part in parts:
         if (part[0].dtype, part[0].device) != kind or size >= (most if len(groups) > 1 else first):
             groups.append([])
-            size, kind = 0, (part[0].dtype, part[0].device)
+            size = 0
+            kind = (part[0].dtype, part[0].device)
         groups[-1] += part
         size += sum(parameter.numel() * parameter.element_size() for parameter in part)
     return groups

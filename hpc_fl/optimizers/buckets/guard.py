@@ -31,7 +31,8 @@ class BucketGuard:
     sketch: Tensor | None
 
     def __init__(self, interface: str, four_bits: str) -> None:
-        self._interface, self._four_bits = interface, four_bits
+        self._interface = interface
+        self._four_bits = four_bits
         self.restore(None, {})
 
     def restore(self, codec: Codec | Spec | None, state: State, *, has_begun: bool = False) -> None:
@@ -42,7 +43,10 @@ class BucketGuard:
         if own:
             self._guard.restore(own)
         self._is_allowed = bool(own) or not has_begun
-        self.is_wanted, self.is_active, self.halvings, self.sketch = bool(own), False, 0, None
+        self.is_wanted = bool(own)
+        self.is_active = False
+        self.halvings = 0
+        self.sketch = None
 
     @property
     def _guard(self) -> StepGuard:
@@ -64,13 +68,15 @@ class BucketGuard:
     def agree(self, words: Collection[bytes]) -> None:
         """Begin a step, given the words of all ranks' notes."""
         asked = [int(word.removeprefix(_WORD)) for word in words if word.startswith(_WORD)]
-        self.is_active, self.halvings = bool(asked), max(asked, default=0)
+        self.is_active = bool(asked)
+        self.halvings = max(asked, default=0)
         if asked:
             self.is_wanted = self._is_allowed = True
 
     def settle(self) -> None:
         """Count the last step."""
-        sketch, self.sketch = self.sketch, None
+        sketch = self.sketch
+        self.sketch = None
         if sketch is not None:
             self._guard.observe(sketch)
 

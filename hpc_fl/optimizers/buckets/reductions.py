@@ -72,8 +72,12 @@ class BucketReductions:
         route: Route = Route(),  # noqa: B008 - it is immutable
         guard: BucketGuard | None = None,
     ) -> None:
-        self._transport, self._codec, self._mean, self._ledger = transport, codec, mean, ledger or Ledger()
-        self.method, self._route = method, route
+        self._transport = transport
+        self._codec = codec
+        self._mean = mean
+        self._ledger = ledger or Ledger()
+        self.method = method
+        self._route = route
         self.guard = guard or BucketGuard("hpc_fl", "4 bits")
         self._nodes: Nodes | None = None
         self._buckets: Sequence[Bucket] = ()
@@ -107,7 +111,8 @@ class BucketReductions:
         parameters = [one for bucket in buckets for one in bucket.parameters]
         smallest = self.method.smallest(parameters) if self.method else set()
         for bucket in buckets:
-            ranges, start = [], 0
+            ranges = []
+            start = 0
             for one, size in zip(bucket.parameters, bucket.sizes, strict=True):
                 if size and one in smallest:
                     ranges.append(torch.arange(start, start + size))
@@ -118,7 +123,8 @@ class BucketReductions:
     def of(self, bucket: Bucket) -> Compressed:
         """Return the bucket's reduction. The first call for a bucket creates it, and is collective."""
         if bucket.number not in self._reductions:
-            codec, decay = self._codec(bucket.shapes), self.method.decay if self.method else 1.0
+            codec = self._codec(bucket.shapes)
+            decay = self.method.decay if self.method else 1.0
             collective = reduction_class(codec)
             if not collective.carries(codec):
                 raise CodecError(f"collective {collective.name} cannot carry {codec.name}")
@@ -180,8 +186,10 @@ class BucketReductions:
 
     def exchange(self, bucket: Bucket) -> Phases[None]:
         """Run a bucket's reduction up to its delivery, and set :attr:`overflowed` if the host sees a NaN."""
-        call, reduction = self._call, self.of(bucket)
-        own, small = self._begin_damping(bucket), None
+        call = self._call
+        reduction = self.of(bucket)
+        own = self._begin_damping(bucket)
+        small = None
         if (positions := self._small.get(bucket.number)) is not None:
             small = bucket.flat.index_select(0, positions)
             bucket.flat.index_fill_(0, positions, 0.0)
@@ -214,7 +222,8 @@ class BucketReductions:
             return
         measured = values.cpu()
         if self.guard.is_active:  # The shift keeps buckets from sharing the first elements.
-            sketch, earlier = measured[len(norms) :], self.guard.sketch
+            sketch = measured[len(norms) :]
+            earlier = self.guard.sketch
             self.guard.sketch = sketch if earlier is None else earlier.roll(bucket.n) + sketch
         if norms:
             self._compare_norms([bucket], self._gather_norms(float(measured[0])), [float(measured[1])])
@@ -247,10 +256,12 @@ class BucketReductions:
         self, buckets: Sequence[Bucket], own: NDArray[np.float32], results: Sequence[float]
     ) -> None:
         """Set the damping from the norms of the local gradients (ranks, buckets) and of the results."""
-        weights, rank = np.array(self._call.weights), self._transport.rank
+        weights = np.array(self._call.weights)
+        rank = self._transport.rank
         if not weights[rank]:
             return
-        counted, total = weights > 0, 1.0 if self._mean else sum(self._call.weights)
+        counted = weights > 0
+        total = 1.0 if self._mean else sum(self._call.weights)
         as_released = self.method is not None and self.method.as_released
         bounds = own[rank] if as_released else weights[counted] / weights.sum() @ own[counted]
         for bucket, bound, result in zip(buckets, bounds.tolist(), results, strict=True):
@@ -271,7 +282,10 @@ class BucketReductions:
             self._small_reduction.close()
         if self._nodes is not None:
             self._nodes.close()
-        self._small, self._small_reduction, self._undelivered, self._nodes = {}, None, {}, None
+        self._small = {}
+        self._small_reduction = None
+        self._undelivered = {}
+        self._nodes = None
 
 
 def state_of(bucket: Bucket, reduction: Compressed, *, zeroed: bool = False) -> dict[str, Tensor]:

@@ -113,7 +113,10 @@ class AcrossIslands:
     """
 
     def __init__(self, ranks: Transport, island: Island, description: Description, ledger: Ledger) -> None:
-        self._ranks, self.island, self._ledger, self.weight = ranks, island, ledger, 1.0
+        self._ranks = ranks
+        self.island = island
+        self._ledger = ledger
+        self.weight = 1.0
         [name] = island.max(randbits(62))
         table = allgather_integers(ranks, name, island.shard, island.leads, *description).tolist()
         members = [_Member(row[0], row[1], row[2], Description(*row[3:])) for row in table]

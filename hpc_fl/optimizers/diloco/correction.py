@@ -48,7 +48,9 @@ class Correction:
         *,
         was_corrected: bool = False,
     ) -> None:
-        self.server, self._switch, self._was_corrected = server, switch, was_corrected
+        self.server = server
+        self._switch = switch
+        self._was_corrected = was_corrected
         self._delay = FeedbackDelay(codec, codec is not None, SCRIPT)
         has_feedback = bool(getattr(codec, "needs_feedback", False))
         self.is_coarse = self._delay.is_long
@@ -56,12 +58,15 @@ class Correction:
         self._is_on = (switch is None or bool(switch)) and has_feedback
         # torch.distributed.checkpoint refuses an earlier checkpoint that lacks any entry of a new state.
         self._is_saved = self.is_coarse and (has_feedback or was_corrected)
-        self._local_lr, self._is_adaptive = 0.0, False
-        self._has_begun, self._last_warning = False, ""
+        self._local_lr = 0.0
+        self._is_adaptive = False
+        self._has_begun = False
+        self._last_warning = ""
 
     def attach(self, across: AcrossIslands, exchanges: Sequence[Exchange]) -> None:
         """Give the exchange of each fragment a new guard, if it needs one."""
-        self._across, self._exchanges = across, exchanges
+        self._across = across
+        self._exchanges = exchanges
         self._delay = replace(self._delay, has_residuals=across.transport.size > 1)  # One encodes nothing.
         for one in exchanges:
             one.guard = self._new_guard()
@@ -82,7 +87,8 @@ class Correction:
         found = self._across.highest(steps=work.steps, lr=float(work.lr), is_sgd=work.is_sgd)
         if not found["steps"]:
             return
-        self._local_lr, self._is_adaptive = found["lr"], not found["is_sgd"]
+        self._local_lr = found["lr"]
+        self._is_adaptive = not found["is_sgd"]
         if not self._has_begun and self._across.island.first:
             only_averages = isinstance(self.server, FedAvgM) and not self.server.momentum
             name = "fedavg" if only_averages else getattr(self.server, "name", "")
@@ -92,7 +98,8 @@ class Correction:
 
     def serve(self, exchange: Exchange) -> None:
         """Tell the guard of an exchange that is about to begin the learning rate, and which islands count."""
-        islands, lr = set(range(self._across.transport.size)), self._local_lr
+        islands = set(range(self._across.transport.size))
+        lr = self._local_lr
         exchange.serve(Round(), lambda excluded: Round(counted=(*islands - {*excluded},), local_lr=lr))
         exchange.guard = exchange.guard or self._new_guard()  # The script may have set a momentum since.
         if exchange.guard:
@@ -128,7 +135,9 @@ class Correction:
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """Continue from a :meth:`state`, or from a state of an earlier release."""
         saved = state[_STATE].tolist() if _STATE in state else (self._was_corrected, 0.0, False)
-        was_on, self._local_lr, self._is_adaptive = bool(saved[0]), saved[1], bool(saved[2])
+        was_on = bool(saved[0])
+        self._local_lr = saved[1]
+        self._is_adaptive = bool(saved[2])
         if self._switch is None and self.is_coarse:
             if not was_on and _STATE not in state and self._exchanges[0].guard and self._across.island.first:
                 self._warn(

@@ -85,7 +85,8 @@ class ElasticDiLoCo(DiLoCo):
                 "a rank. Make each island one process, or use DiLoCo and resume from checkpoints."
             )
         self._island = Island()
-        self._replicas, self._journal = Replicas(0), Journal()
+        self._replicas = Replicas(0)
+        self._journal = Journal()
         self._ahead = 0
         """The last step that any island had completed at the last recovery."""
         self._attempt: Attempt | None = None
@@ -154,7 +155,8 @@ class ElasticDiLoCo(DiLoCo):
         if self._streams.sends(step):
             self._watch.mark_synchronised()
         self._revertible.accept()
-        self.steps, self._unfinished = step, False
+        self.steps = step
+        self._unfinished = False
         if newcomers:
             self._recover()
         return applied
@@ -230,7 +232,8 @@ class ElasticDiLoCo(DiLoCo):
             self._select_committed(found.meta)
         self._connect_islands(attempt.transport, resumed=found.choice is not None or self.state is not None)
         self._agree_on_options(self._first_strategy)
-        self._attempt, self._islands = attempt, attempt.generation.workers
+        self._attempt = attempt
+        self._islands = attempt.generation.workers
         if found.choice is None and self.state is not None:
             super().load_state_dict(self.state)
         snapshot = self._snapshot(self.steps) if found.choice is None else self._restore(attempt, found)
@@ -249,7 +252,8 @@ class ElasticDiLoCo(DiLoCo):
 
     def _restore(self, attempt: Attempt, found: Found) -> Snapshot:
         """Load the commit, and return it as the state of the new group."""
-        party, streams = digest(self._islands[self.rank]), self._journaled
+        party = digest(self._islands[self.rank])
+        streams = self._journaled
         snapshot = self._replicas.fetch(attempt.transport, found, [party])
         streams.load(snapshot.tensors, found.meta["schedule"])
         residuals = {self.rank: snapshot.parties.get(party, {})}
@@ -258,7 +262,8 @@ class ElasticDiLoCo(DiLoCo):
         is_new = self._islands[self.rank] not in found.meta["islands"]
         if is_new or snapshot.round > self.steps:
             self._revertible.accept()
-            self.steps, self._unfinished = snapshot.round, False
+            self.steps = snapshot.round
+            self._unfinished = False
         self._revertible.revert()
         self._ahead = int(allgather_integers(attempt.transport, self.steps).max())
         if is_new:

@@ -74,7 +74,8 @@ def open_exchange(
     lengths = {"update": n}
     if local:
         assert codec is not None
-        encoders, gather = {"update": Plain(codec)}, Allgather(transport, ledger)
+        encoders = {"update": Plain(codec)}
+        gather = Allgather(transport, ledger)
         return SparseMeanExchange(transport, encoders, gather, lengths=lengths, device=device)
     reductions = {"update": reduction(transport, codec, mean=False, ledger=ledger, **route.arguments(codec))}
     warn_of_small_saving(reductions["update"], n, device)

@@ -45,7 +45,8 @@ class FrozenWatch:
 
     def fingerprints(self, names: Sequence[str]) -> list[int]:
         """Return a 64-bit hash of this rank's part of each named parameter."""
-        tensors, device = self._shard.all_parameters(), self._shard.model_device
+        tensors = self._shard.all_parameters()
+        device = self._shard.model_device
         found = [_fingerprint(local_part(tensors[name])).to(device) for name in names]
         return torch.stack(found).tolist() if found else []
 

@@ -122,7 +122,8 @@ class JournaledStreams(IslandStreams):
         self._send_recorded(number, round_, total)
 
     def _send_recorded(self, number: int, step: int, total: float) -> None:
-        sent, fragment = self._sent.setdefault(number, Sent([], {})), self.fragments[number]
+        sent = self._sent.setdefault(number, Sent([], {}))
+        fragment = self.fragments[number]
         sent.residuals = {name: tensor.clone() for name, tensor in self._residuals(fragment).items()}
         sent.guard = self.correction.guard_state(number)
         self.serve(fragment.exchange)
@@ -140,7 +141,8 @@ class JournaledStreams(IslandStreams):
 
     def committable(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Return the shared state and this island's residuals, without the effects of exchanges in flight."""
-        shared, residuals = {"params": self.agreed, "momentum": self.momentum, **self.correction.state()}, {}
+        shared = {"params": self.agreed, "momentum": self.momentum, **self.correction.state()}
+        residuals = {}
         for number, fragment in enumerate(self.fragments):
             if fragment.due and number in self.in_flight:
                 residuals[f"{number}"] = self._sent[number].residuals
@@ -161,9 +163,12 @@ class JournaledStreams(IslandStreams):
         self.momentum.copy_(shared["momentum"])
         self.correction.restore(shared)
         for number, (fragment, (due, weight)) in enumerate(zip(self.fragments, schedule, strict=True)):
-            fragment.due, fragment.weight, fragment.under_way = int(due), weight, None
+            fragment.due = int(due)
+            fragment.weight = weight
+            fragment.under_way = None
             if (update := shared.get(f"update.{number}")) is not None:
-                fragment.update, fragment.indices = update.to(self.agreed.device), None
+                fragment.update = update.to(self.agreed.device)
+                fragment.indices = None
             elif due:
                 self.in_flight.add(number)
 

@@ -65,7 +65,8 @@ class LocalShard:
             self.statistics = [segment.name for segment in model.buffer_segments]
             others = []  # a FlatModel has a rule for every buffer
         else:
-            self.names, self.parameters = list(named), [name for name in named if named[name].requires_grad]
+            self.names = list(named)
+            self.parameters = [name for name in named if named[name].requires_grad]
             normalisation = running_statistics(module)
             self.statistics = [name for name in floats if name in normalisation]
             others = [name for name in floats if name not in normalisation and _is_saved(module, name)]
@@ -254,7 +255,8 @@ class LocalShard:
         """Yield this rank's part of each named tensor."""
         self._reshard()
         for name in names:
-            tensor, shape = local_part(self._slots[name].tensor), self.shape(name)
+            tensor = local_part(self._slots[name].tensor)
+            shape = self.shape(name)
             if tensor.shape != shape:
                 raise ModelError(
                     f"{self.words.name}: {name} had the shape {tuple(shape)} on this rank and now has "

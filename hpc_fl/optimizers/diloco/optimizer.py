@@ -206,7 +206,8 @@ class DiLoCo(OuterLoop, FixedOptions):
         self._strategy = self._first_strategy = OuterStep(**options)
 
     def _exchange(self, n: int, names: Sequence[str]) -> Exchange:
-        codec, is_named = self._codec, isinstance(self.codec, str)
+        codec = self._codec
+        is_named = isinstance(self.codec, str)
         if (is_named or self._shard.parameters != self._initial) and isinstance(codec, Spec):
             codec = fit_codec(codec, [tuple(self._shard.shape(name)) for name in names] or [(0,)])
         return open_exchange(

@@ -80,9 +80,12 @@ class OuterLoop(ABC):
 
     def _prepare(self, shard: LocalShard, correction: Correction, *, saves_work: bool) -> None:
         """Check the model and begin to observe it, without communication."""
-        self._shard, self._island = shard, island_of(shard.module, set(shard.parameters), shard.words)
-        self._initial, self._correction = shard.parameters, correction
-        self._step_watch, self._saves_work = StepWatch(shard), saves_work
+        self._shard = shard
+        self._island = island_of(shard.module, set(shard.parameters), shard.words)
+        self._initial = shard.parameters
+        self._correction = correction
+        self._step_watch = StepWatch(shard)
+        self._saves_work = saves_work
         self._statistics = shard.read(shard.statistics)
         """The running statistics at the last meeting, which replace a NaN that has reached all islands."""
         self._began_at = 0
@@ -94,7 +97,8 @@ class OuterLoop(ABC):
     def _connect_islands(self, ranks: Transport, *, resumed: bool) -> None:
         """Connect the islands of ``ranks``, and make this rank's model the global model."""
         self._across = AcrossIslands(ranks, self._island, self._describe(resumed=resumed), self.ledger)
-        self._transport, self._on_group = self._across.transport, isinstance(ranks, GroupTransport)
+        self._transport = self._across.transport
+        self._on_group = isinstance(ranks, GroupTransport)
         warn_of_lost_layout(self.model, ranks.rank)
         is_first = not hasattr(self, "_streams")  # ElasticDiLoCo connects again after each fault.
         self._build_streams()
@@ -118,7 +122,8 @@ class OuterLoop(ABC):
 
     def _build_streams(self) -> None:
         """Create the streams of the shard's parameters, with their present values as the global model."""
-        shard, leads = self._shard, self._island.leads
+        shard = self._shard
+        leads = self._island.leads
         names = shard.padded_fragments(self.fragments, shard.parameters)
         bounds = pairwise(accumulate((shard.numel(part) if leads else 0 for part in names), initial=0))
         fragments = [
@@ -206,7 +211,8 @@ class OuterLoop(ABC):
         averaged = self._follow(uses, idle=self._ended_at is not None) if roll.changes else []
         self._watch.known.update(averaged)
         if self._streams.sends(step):
-            work, self._step_watch.work = self._step_watch.work, LocalWork()
+            work = self._step_watch.work
+            self._step_watch.work = LocalWork()
             self._streams.prepare(work)
         return bool(averaged or roll.loaded)
 
@@ -219,7 +225,9 @@ class OuterLoop(ABC):
 
     def _repair(self, roll: Roll) -> None:
         """Replace the buffers and the frozen parameters that a NaN has reached (collective)."""
-        shard, frozen, buffers = self._shard, self._watch.frozen, self._streams.local_buffers()
+        shard = self._shard
+        frozen = self._watch.frozen
+        buffers = self._streams.local_buffers()
         if roll.spoilt:
             names = [*buffers, *filter(shard.can_average, frozen.names())]
             changed = {*shard.statistics, *filter(shard.changed_buffers().get, buffers), *frozen.changed()}
@@ -306,7 +314,8 @@ class OuterLoop(ABC):
 
     def _global_parameters(self) -> Tensor:
         """Return the global values of a FlatModel's parameters, or of all that were ever synchronised."""
-        shard, values = self._shard, self._streams.global_params()
+        shard = self._shard
+        values = self._streams.global_params()
         names = [name for name in shard.names if name in self._watch.known]
         if isinstance(self.model, FlatModel):
             names = [segment.name for segment in self.model.segments]
@@ -356,7 +365,8 @@ class OuterLoop(ABC):
             self._mean_statistics()
         if roll.step:
             return roll.step
-        shard, idle = self._shard, self._ended_at < roll.last
+        shard = self._shard
+        idle = self._ended_at < roll.last
         loaded = not roll.own_model and self._across.are_equal(shard.read(shard.parameters))
         if loaded:
             self._streams.restart_from(shard.read(shard.parameters))
@@ -443,7 +453,9 @@ class OuterLoop(ABC):
             return None
         start = Start(self._streams, warns=False)
         if LOADED in state:
-            start.loaded, start.has_trained, start.has_stepped = state[LOADED].clone(), True, True
+            start.loaded = state[LOADED].clone()
+            start.has_trained = True
+            start.has_stepped = True
         return start
 
     def close(self) -> None:

@@ -49,7 +49,8 @@ class PhasedExchange:
 
     def __init__(self, phases: Phases[ExchangeResult], side: SideStreams, device: torch.device) -> None:
         self._phases: Phases[ExchangeResult] | None = phases
-        self._side, self._device = side, device
+        self._side = side
+        self._device = device
         self._outcome: ExchangeResult | Exception = TransportError(
             "DiLoCo: the exchange of a fragment was interrupted. Resume from a checkpoint."
         )
@@ -96,7 +97,8 @@ class _Input:
     """The input of an exchange of several transfers: a copy of the update, and a savepoint."""
 
     def __init__(self, reduction: Compressed) -> None:
-        self.reduction, self.roll_back = reduction, reduction.savepoint()
+        self.reduction = reduction
+        self.roll_back = reduction.savepoint()
         self.update: Tensor | None = None
 
     def copying(self, updates: Iterable[Updates]) -> Iterator[Updates]:
@@ -120,7 +122,8 @@ class PhasedStreams(IslandStreams):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._side, self._step = SideStreams(), 0
+        self._side = SideStreams()
+        self._step = 0
         self._flight: _Flight | None = None
         self._input: _Input | None = None
         self._transfers = dict.fromkeys(self.fragments, 1)
@@ -146,7 +149,9 @@ class PhasedStreams(IslandStreams):
 
     def make_way(self) -> None:
         if self._flight is not None:
-            (fragment, exchange, _), self._flight, self._input = self._flight, None, None
+            (fragment, exchange, _) = self._flight
+            self._flight = None
+            self._input = None
             exchange.advance_to(torch.inf)
             self._transfers[fragment] = max(1, exchange.transfers)
 
@@ -154,9 +159,11 @@ class PhasedStreams(IslandStreams):
         """See Streams. Nothing is launched, so one rank alone may call this."""
         if self._flight is None or self._input is None or not self._flight.exchange.is_running:
             return super().state()
-        fragment, own = self._flight.fragment, self._input.update
+        fragment = self._flight.fragment
+        own = self._input.update
         self._side.join()
-        in_flight, fragment.under_way = fragment.under_way, None
+        in_flight = fragment.under_way
+        fragment.under_way = None
         try:
             with self._input.reduction.rolled_back(self._input.roll_back):
                 shared, kept = super().state()

@@ -31,7 +31,8 @@ class Start:
     """
 
     def __init__(self, streams: IslandStreams, *, warns: bool) -> None:
-        self.streams, self.warns = streams, warns
+        self.streams = streams
+        self.warns = warns
         self.loaded: Tensor | None = None
         self.has_trained = self.has_stepped = self.is_compared = False
         own = ref(self)  # The model must not keep the outer state alive.
@@ -55,7 +56,8 @@ class Start:
 
     def look(self) -> None:
         """Set ``loaded`` from the model, without communication."""
-        shard, self.loaded = self.streams.shard, None
+        shard = self.streams.shard
+        self.loaded = None
         if self.streams.has_moved():
             held = shard.held_parameters()
             values = torch.cat([local_part(held[name]).flatten().cpu() for name in shard.parameters]).float()
@@ -72,7 +74,8 @@ def adopt_loaded(start: Start | None, streams: IslandStreams) -> bool:
     """Make loaded weights the global model if all islands have the same, and say whether (collective)."""
     if start and not start.has_trained:
         start.look()
-    loaded, across = start.loaded if start else None, streams.across
+    loaded = start.loaded if start else None
+    across = streams.across
     values = streams.agreed if loaded is None else loaded
     if not across.differ([checksum(values)], replicas=False)[0]:
         streams.restart_from(values)

@@ -67,7 +67,8 @@ def check_state(
     Raises:
         CheckpointError: On all ranks, if any state is damaged or does not fit, or if their steps differ.
     """
-    island, words = across.island, shard.words
+    island = across.island
+    words = shard.words
     require_intact_on_all(across, tensor_faults(state))
     if not island.leads:  # such a replica needs only the schedule
         state = {name: one[:0] if name in vectors else one for name, one in state.items() if "." not in name}
@@ -81,7 +82,8 @@ def check_state(
     if misfit or names is None:
         whole = sum(map(prod, shard.whole_shapes(names or shard.parameters)))
         [largest] = across.max(state["params"].numel())
-        saved, shards = -(-whole // (largest or whole or 1)), prod(one.size() for one in island.shard_groups)
+        saved = -(-whole // (largest or whole or 1))
+        shards = prod(one.size() for one in island.shard_groups)
         raise CheckpointError(
             f"{words.name}: this is the state of another model, or of other fragments, or of another rank of "
             f"the {words.island}. Its size suggests that the number of ranks that shard the model was "
@@ -129,7 +131,8 @@ def _fits(
     names: Sequence[str],
     vectors: Sequence[str],
 ) -> bool:
-    identity, n = shard_identity(shard, island, names), shard.numel(names) if island.leads else 0
+    identity = shard_identity(shard, island, names)
+    n = shard.numel(names) if island.leads else 0
     saved = int(state.get(SHARD, identity))  # earlier releases saved none
     return saved == identity and all(state[name].shape == (n,) for name in vectors)
 

@@ -31,7 +31,9 @@ class StepWatch:
     _lock: ClassVar = Lock()
 
     def __init__(self, shard: LocalShard) -> None:
-        self._shard, self._ids, self.work = shard, set(map(id, shard.all_parameters().values())), LocalWork()
+        self._shard = shard
+        self._ids = set(map(id, shard.all_parameters().values()))
+        self.work = LocalWork()
         self.optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self.start: Start | None = None
         # One hook serves all watches and stays, because torch's hooks must not change while a step runs them.

@@ -130,7 +130,8 @@ class IslandStreams(Streams):
         super().restore(shared, kept)
         if UNSENT in shared and self.across.island.leads:
             number, contributes = shared[UNSENT].tolist()
-            fragment, ranks = self.fragments[number], self.across.transport.size
+            fragment = self.fragments[number]
+            ranks = self.across.transport.size
             change = fragment.exchange.workspace("update").copy_(fragment.update)
             updates = [self._as_updates(change)] if contributes else []
             self.serve(fragment.exchange)
@@ -189,7 +190,8 @@ class IslandStreams(Streams):
 
     def _updates(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> Iterator[Updates]:
         island = self.across.island
-        names, change = self.names[fragment], fragment.exchange.workspace("update")
+        names = self.names[fragment]
+        change = fragment.exchange.workspace("update")
         mean = self._mean_of_differing_replicas(names)
         if island.leads:
             self.shard.subtract_written(names, self.agreed[fragment.place], change, mean)
@@ -229,7 +231,8 @@ class IslandStreams(Streams):
 
     def average_buffers(self, weight: float = 1.0) -> None:
         """Average the running statistics and any changed floating-point buffer. Every rank must call this."""
-        shard, others = self.shard, self.shard.changed_buffers()
+        shard = self.shard
+        others = self.shard.changed_buffers()
         anywhere = self.across.max(*map(int, others.values())) if others else []
         names = [
             *shard.statistics,
@@ -247,7 +250,9 @@ class IslandStreams(Streams):
         """Take the outer step, merge its result into the first replica's model, and copy it to the others."""
         fragment.wait()
         fragment.due = 0
-        island, shard, names = self.across.island, self.shard, self.names[fragment]
+        island = self.across.island
+        shard = self.shard
+        names = self.names[fragment]
         keeps_own = self.local or bool(self.strategy.blend and not self.idle)
         if keeps_own and (mean := self._mean_of_differing_replicas(names)) is not None:
             shard.write(names, mean)
@@ -264,7 +269,9 @@ class IslandStreams(Streams):
             tensor.copy_(island.from_leader(tensor))
 
     def _apply_dense(self, fragment: Fragment, *, blends: bool) -> None:
-        shard, names, global_values = self.shard, self.names[fragment], self.agreed[fragment.place]
+        shard = self.shard
+        names = self.names[fragment]
+        global_values = self.agreed[fragment.place]
         if self.strategy.momentum:
             self.strategy = with_round(self.strategy, self.correction.round)
             self.apply_now(fragment.place, fragment.update, {}, counted=fragment.weight > 0)
@@ -278,11 +285,14 @@ class IslandStreams(Streams):
 
     def _apply_sparse(self, fragment: Fragment) -> None:
         """Take the outer step, and change the island's model only where the update is not zero."""
-        strategy, names, global_values = self.strategy, self.names[fragment], self.agreed[fragment.place]
+        strategy = self.strategy
+        names = self.names[fragment]
+        global_values = self.agreed[fragment.place]
         if strategy.momentum:  # The momentum also moves elements of the global model that nobody has sent.
             dense = fragment.expand_update(fragment.exchange.workspace("update"))
             self.apply_now(fragment.place, dense, {}, counted=fragment.weight > 0)
-        indices, values = fragment.indices, fragment.update
+        indices = fragment.indices
+        values = fragment.update
         if indices is None:  # A checkpoint holds the update with all its elements.
             indices = values.nonzero()[:, 0]
             values = values[indices]

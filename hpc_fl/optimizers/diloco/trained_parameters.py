@@ -40,7 +40,8 @@ class TrainingWatch:
     """
 
     def __init__(self, shard: LocalShard, every: int) -> None:
-        self._shard, self._every = shard, every
+        self._shard = shard
+        self._every = every
         self.known = set(shard.parameters)
         self._changed: set[str] = set()
         self._trained_for = dict.fromkeys(shard.parameters, 1)
@@ -71,7 +72,8 @@ class TrainingWatch:
 
     def _update_frozen(self, name: str) -> bool:
         """Record the values of a frozen parameter, and return whether they have changed."""
-        tensor, before = self._tensors[name], self._frozen.get(name)
+        tensor = self._tensors[name]
+        before = self._frozen.get(name)
         if before is not None and before[0] == tensor._version:
             return False
         fingerprint = int(local_part(tensor).float().view(torch.int32).sum(dtype=torch.int32))
@@ -100,11 +102,13 @@ class TrainingWatch:
 
     def forget_values(self) -> None:
         """Do not count the writes before the next step as training, because they load a model."""
-        self._frozen, self._versions = {}, {}
+        self._frozen = {}
+        self._versions = {}
 
     def state(self) -> Tensor:
         """Return a table (4, parameters) of what is synchronised, known, changed and still being trained."""
-        names, groups = self._shard.names, (set(self._shard.parameters), self.known, self._changed)
+        names = self._shard.names
+        groups = (set(self._shard.parameters), self.known, self._changed)
         rows = [[int(name in group) for name in names] for group in groups]
         # A second bit, because torch.distributed.checkpoint could not load earlier tables into a larger one.
         changed = set(self.frozen.changed())
@@ -119,7 +123,8 @@ class TrainingWatch:
             self._trained_for = dict.fromkeys(self._shard.parameters, 1)
             return
         names = self._shard.names
-        self.known, self._changed = set(_flagged(names, state[1])), set(_flagged(names, state[2] % 2))
+        self.known = set(_flagged(names, state[1]))
+        self._changed = set(_flagged(names, state[2] % 2))
         self.frozen = FrozenWatch(self._shard, _flagged(names, state[2] // 2))
         self._trained_for = {name: n for name, n in zip(names, state[3].tolist(), strict=True) if n}
 

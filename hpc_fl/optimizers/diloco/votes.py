@@ -71,7 +71,8 @@ def vote_on_parameters(
         )
     here = across.island.max(*(min(use, Use.CHANGED) if idle else use for use in own.values()))
     anywhere = dict(zip(own, across.vote(*here), strict=True))
-    before, trained = set(synchronised), [name for name in own if anywhere[name] == Use.TRAINED]
+    before = set(synchronised)
+    trained = [name for name in own if anywhere[name] == Use.TRAINED]
     staying = before.intersection(trained)
     averaged = {
         name: name in before or use != Use.FROZEN or anywhere[name] == Use.WRITTEN

@@ -90,7 +90,8 @@ class OneBitLamb(Moments):
             sizes = torch.tensor([layer.stop - layer.start for layer in self._layers])
             magnitudes = self._norms(self.momentum) / sizes.sqrt().to(self.magnitudes)
             self.magnitudes.copy_(torch.where(magnitudes > 0, magnitudes, 1.0))
-        momentum, beta1 = self._local_momentum(), self.betas[0]
+        momentum = self._local_momentum()
+        beta1 = self.betas[0]
         reduced = self._exchange(momentum, weight)
         if reduced.weight > 0:
             self._preserve_unused(momentum)

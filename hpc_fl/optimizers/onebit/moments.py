@@ -90,7 +90,9 @@ class Moments(PerStep):
         self.refreshes = 0
         """The number of variance updates so far."""
         zeros = torch.zeros_like(self.model.params)
-        self.momentum, self.variance, self.denominator = zeros, zeros.clone(), zeros.clone()
+        self.momentum = zeros
+        self.variance = zeros.clone()
+        self.denominator = zeros.clone()
         self._idle: Tensor | None = None
         self.ages = torch.zeros(len(self.model.segments), 2, dtype=torch.int64)
         self._saved: list[tuple[Tensor, Tensor]] = []

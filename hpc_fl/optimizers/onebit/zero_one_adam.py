@@ -99,7 +99,8 @@ class ZeroOneAdam(Moments):
         return reduced
 
     def _exchange_step(self, weight: float, frozen: bool) -> Reduced:
-        params, rate = self.model.params, self._rate
+        params = self.model.params
+        rate = self._rate
         local_steps, rates, product, weights = self._since.tolist()
         gathered = self._local_momentum().mul_(rate)
         if local_steps:
@@ -123,7 +124,8 @@ class ZeroOneAdam(Moments):
         decayed = self.betas[0] ** local_steps or 1.0  # without beta1 there is no m
         for segment, has in zip(self.model.segments, self.model.has_grad, strict=True):
             if not has:
-                gathered, m = segment.of(momentum), segment.of(self.momentum)
+                gathered = segment.of(momentum)
+                m = segment.of(self.momentum)
                 gathered.add_(m, alpha=(rates + self._rate) / decayed - self._rate * self.betas[0])
                 if local_steps:
                     gathered.sub_(segment.of(self.gathered))
@@ -134,7 +136,8 @@ class ZeroOneAdam(Moments):
         The step is counted whatever its weight, so that all ranks count alike. Which parameters had a
         gradient on any rank becomes known only at the next exchange.
         """
-        rate, had = self._rate, zip(self._had_grad, self.model.has_grad, strict=True)
+        rate = self._rate
+        had = zip(self._had_grad, self.model.has_grad, strict=True)
         self._had_grad = [before or now for before, now in had]
         frozen = [segment.of(self.model.params) for segment in self.model.frozen_segments()]
         self._saved = [(part, part.clone()) for part in frozen]

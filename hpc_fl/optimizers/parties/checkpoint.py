@@ -73,7 +73,8 @@ class PartyCheckpoint:
         Raises:
             CheckpointError: In ``dcp.load``, if the checkpoint is of other parties or lacks some ranks.
         """
-        federation, call = self.federation, _dcp_arguments()
+        federation = self.federation
+        call = _dcp_arguments()
         # A tuple is saved whole, so its entries may differ from those of a new object.
         others = tuple((name, one.state_dict()) for name, one in self.others.items())
         unused = [not one.state for one in self.optimizers]
@@ -103,8 +104,10 @@ class PartyCheckpoint:
 
     def _check_layout(self, call: Mapping[str, Any]) -> None:
         """Raise before torch misses a key. Fewer ranks pass, because fewer DDP replicas can resume."""
-        rounds, self._other_layout = self.rounds, ""
-        layouts, is_misfit = _saved_layouts(call["storage_reader"]), False
+        rounds = self.rounds
+        self._other_layout = ""
+        layouts = _saved_layouts(call["storage_reader"])
+        is_misfit = False
         possible = [sizes[rounds.party] for sizes in layouts.values() if max(sizes) < rounds.parties]
         if layouts:
             prefix, sizes = next(iter(layouts.items()))
@@ -139,7 +142,8 @@ class PartyCheckpoint:
             federation.load_state_dict(state["federation"])
         except CheckpointError as error:
             raise CheckpointError(self._other_layout or str(error)) from None
-        before, now = saved.get(_HASHES, {}), self.rounds.frozen_hashes()
+        before = saved.get(_HASHES, {})
+        now = self.rounds.frozen_hashes()
         if wrong := few([key[0] for key in now if key in before and before[key] != now[key]]):
             logging.getLogger(__name__).warning(
                 f"FedAvg: {federation.key} has got another party's values of the frozen {wrong}. Restore "

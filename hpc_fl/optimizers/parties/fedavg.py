@@ -83,7 +83,8 @@ class FedAvg(FixedOptions):
         offload: bool = False,
         state: Mapping[str, Any] | None = None,
     ) -> None:
-        self.model, gossips = model, topology is not None
+        self.model = model
+        gossips = topology is not None
         self._rounds = rounds = PartyRounds(
             model=model,
             comm=comm,
@@ -194,7 +195,8 @@ class FedAvg(FixedOptions):
         own = states.get(self.key, next(iter(states.values()), None))  # Another rank's names the layout too.
         is_state = isinstance(own, tuple) and own and isinstance(own[0], str)
         method, *items = own if is_state else ("another rank or program",)
-        entries, ranks = dict(items), self._rounds.ranks_inside
+        entries = dict(items)
+        ranks = self._rounds.ranks_inside
         saved = int(entries.pop(_RANKS, ranks))  # Earlier releases saved none.
         layout = (
             f" It was saved with {saved} ranks per party, and this run has {ranks}." if saved != ranks else ""

@@ -54,7 +54,9 @@ class GossipStreams(PartyStreams):
         if self.carries_momentum and not self._has_mixed:  # The first round shows which method is stable.
             self._start_gossip(short_rounds=True)
         self._has_mixed = True
-        shard, island, names = self.shard, self.across.island, self.shard.parameters
+        shard = self.shard
+        island = self.across.island
+        names = self.shard.parameters
         values = shard.empty(names if island.leads else ())
         mean = self._mean_of_differing_replicas(names)
         if island.leads:

@@ -63,7 +63,8 @@ def party_mesh(
 
 def _divide(nodes: list[list[int]], ranks_per_party: int | None) -> torch.Tensor:
     """Return the ranks (parties, ranks per party), so that a party has as few nodes as possible."""
-    ranks, sizes = [rank for node in nodes for rank in node], sorted({len(node) for node in nodes})
+    ranks = [rank for node in nodes for rank in node]
+    sizes = sorted({len(node) for node in nodes})
     if ranks_per_party is None and len(sizes) > 1:
         raise ConfigError(
             f"party_mesh: the nodes have {sizes[0]} to {sizes[-1]} ranks. Start as many on each, or pass "
@@ -93,7 +94,8 @@ def _start(backend: str, timeout: timedelta) -> None:
         return
     # The tasks of srun meet without MPI, which may not be built for this Slurm.
     transport = runtime.start(transport="torch" if as_srun_tasks(launch) else "auto")
-    store, place = None, None
+    store = None
+    place = None
     if transport.rank == 0:
         is_local = transport.local_size == transport.size
         address = addresses.loopback() if is_local else addresses.chosen_address(None)

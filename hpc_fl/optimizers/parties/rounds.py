@@ -54,7 +54,10 @@ class PartyRounds(OuterLoop):
     _state_device = "cpu"
 
     def __post_init__(self) -> None:
-        self.every, self.fragments, self.steps, self.ledger = 1, 1, 0, Ledger()
+        self.every = 1
+        self.fragments = 1
+        self.steps = 0
+        self.ledger = Ledger()
         shard = LocalShard(self.model, offload=self.offload, words=FEDAVG)
         server = None if isinstance(self.strategy, Decentralised) else self.strategy
         correction = Correction(server or FedAvg(), self.codec if server else None, was_corrected=True)
@@ -73,7 +76,8 @@ class PartyRounds(OuterLoop):
         return codec
 
     def _exchange(self, n: int, names: Sequence[str]) -> Exchange:
-        codec, device = self._fitted_codec(names), self._shard.device
+        codec = self._fitted_codec(names)
+        device = self._shard.device
         if self.topology is None:
             # As in train, no result may depend on where the ranks run.
             route = Route(1, "exact" if codec and codec.collectives[:1] == ("sparse",) else "auto")
@@ -122,20 +126,23 @@ class PartyRounds(OuterLoop):
         names = self._watch.frozen.names()
         compares = compares and self._across.agree(len(names))
         own = self._differing(names) if compares else self.changed_frozen()
-        tensors, number = self._shard.all_parameters(), self._shard.names.index
+        tensors = self._shard.all_parameters()
+        number = self._shard.names.index
         return {
             number(one): local_part(tensors[one]).to("cpu", copy=True) for one in own if self._island.leads
         }
 
     def frozen_hashes(self) -> dict[tuple[str, str], int]:
         """Return a hash of each frozen shard by its name and its dtype, which a load may convert."""
-        names, tensors = self._watch.frozen.names(), self._shard.all_parameters()
+        names = self._watch.frozen.names()
+        tensors = self._shard.all_parameters()
         keys = ((name, str(tensors[name].dtype)) for name in names)
         return dict(zip(keys, self._watch.frozen.fingerprints(names), strict=True))
 
     def load_frozen(self, saved: Mapping[int, Tensor]) -> None:
         """Load a result of :meth:`own_frozen`. Every rank of the party must call this."""
-        names, tensors = self._shard.names, self._shard.all_parameters()
+        names = self._shard.names
+        tensors = self._shard.all_parameters()
         flags = self._island.from_leader(torch.tensor([int(number in saved) for number in range(len(names))]))
         for number in flags.nonzero()[:, 0].tolist():
             own = local_part(tensors[names[number]])

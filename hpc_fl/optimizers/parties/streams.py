@@ -79,7 +79,8 @@ class PartyStreams(IslandStreams):
         if self.weighting is None and found["weight"] != -found["negated_weight"]:
             raise ConfigError("weight: the parties' weights differ, but gossip has none. Leave weight out.")
         self.across.weight = 1.0 if self.weighting is None else weight
-        self.local_lr, self.carries_momentum = found["lr"], bool(found["carries_momentum"])
+        self.local_lr = found["lr"]
+        self.carries_momentum = bool(found["carries_momentum"])
 
     def server_state(self) -> dict[str, Tensor]:
         return {}

@@ -104,7 +104,9 @@ def align_tables(made: object, transport: Transport, before: ResumeInfo) -> Alig
         )
     transport = declare(transport, VERTICAL_METADATA)
     with_tables = transport.split(int(table is None))  # Other ranks see no ids, not even blinded ones.
-    own, asked, metadata = None, list[str](), dict[str, Any]()
+    own = None
+    asked = list[str]()
+    metadata = dict[str, Any]()
     if table is not None:
         rows, sides = _common_rows(table, with_tables)
         own = table.made(rows, sides, as_preprocessor(before.own(table.name)))
@@ -152,7 +154,8 @@ def _site_metadata(table: VerticalTable, own: AlignedRows) -> dict[str, Any]:
 
 def _overlap_notes(sites: Sequence[dict[str, Any]], target: str) -> Iterator[str]:
     """Yield the numbers of rows that the sites have in common, and a warning if they are few."""
-    common, least = sites[0]["common"], min(site["rows"] for site in sites)
+    common = sites[0]["common"]
+    least = min(site["rows"] for site in sites)
     if common < _LOW_OVERLAP * least:
         yield (
             f"warning: only {common} rows are at all sites, and each has {least} or more. Check that the "
@@ -161,7 +164,8 @@ def _overlap_notes(sites: Sequence[dict[str, Any]], target: str) -> Iterator[str
     for site in sites:
         yield f"{site['name']}: {common} of {site['rows']} rows are at all sites"
         if site["judges"] and site["unlabelled"]:
-            name, rows = site["name"], site["unlabelled"]
+            name = site["name"]
+            rows = site["unlabelled"]
             yield f"{name}: {rows} of them have no {target!r}, and get a score at the end"
 
 

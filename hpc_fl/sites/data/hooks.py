@@ -77,17 +77,20 @@ def read_unlabelled(pattern: str, shape: tuple[int, ...], dtype: Any) -> Array:
 
 def _vertical_parties(found: AlignedTables, name: str, transport: Transport, device: torch.device) -> Parties:
     """Build parties that have different features of the same samples, at most one on each rank."""
-    width, regression = sum(map(len, found.columns)), found.classes is None
+    width = sum(map(len, found.columns))
+    regression = found.classes is None
     kind = np.float32 if regression else np.int64
     sample = data.ArraySource(np.zeros((1, width), np.float32), np.zeros(1, kind))
     hosted = [party for party, rank in enumerate(found.ranks) if rank == transport.rank]
-    x, y = np.zeros((0, width), np.float32), np.zeros(0, kind)
+    x = np.zeros((0, width), np.float32)
+    y = np.zeros(0, kind)
     held_out: data.Source = sample
     if found.own is not None:
         x, rest, _ = found.own.x
         y, of_rest = found.own.y
         if transport.rank != found.judge:  # Only the label owner knows the targets.
-            y, of_rest = np.full(len(x), IGNORED, kind), np.zeros(len(rest), kind)
+            y = np.full(len(x), IGNORED, kind)
+            of_rest = np.zeros(len(rest), kind)
         held_out = data.ArraySource(rest, of_rest, people=found.own.held_out_people)
     samples = torch.from_numpy(x).to(device), torch.from_numpy(y[:, None] if regression else y).to(device)
     store = data.PartyStore(*samples, hosted, [len(x)] * len(hosted), found.names)

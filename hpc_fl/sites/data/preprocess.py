@@ -59,7 +59,8 @@ def preprocess(
     if config.data.local:
         width = _comparable_width(made) if new_run and not is_private(config) else 0
         found = allgather_json(declare(transport, PREPROCESSING_NEED), [need, width])
-        need, widths = max(one for one, _ in found), [one for _, one in found if one is not None]
+        need = max(one for one, _ in found)
+        widths = [one for _, one in found if one is not None]
         if need == _AS_READ and len(widths) > 1 and min(widths) == max(widths) > 0:
             made = _compare_numbers(config, made, transport, widths[0])
     if need == _AS_READ:
@@ -165,7 +166,8 @@ def _preprocess_fitted(
         )
     else:
         options = config.data.options()
-        task, least = options.get("task", "classification"), options.get("least", 1)
+        task = options.get("task", "classification")
+        least = options.get("least", 1)
         tables = RawSiteTables(made.name, {}, task=task, least=least)
     if recipe is not None:
         prepared = tables.prepared(recipe)

@@ -43,7 +43,8 @@ class AnySite:
     """Finds out whether any site sets a flag. Under masks, no rank learns which sites do, or how many."""
 
     def __init__(self, transport: Transport, *, secure: bool) -> None:
-        self._sum, self.secure = statistics_sum(declare(transport, CLASS_FLAGS), secure=secure), secure
+        self._sum = statistics_sum(declare(transport, CLASS_FLAGS), secure=secure)
+        self.secure = secure
 
     def __call__(self, flags: Sequence[bool] | NDArray[np.bool_]) -> NDArray[np.bool_]:
         """Return where any rank's flag is set. Every rank must call this with as many flags."""
@@ -53,7 +54,8 @@ class AnySite:
 
     def maximum(self, number: int) -> int:
         """Return the largest of the ranks' numbers, found digit by digit. Every rank must call this."""
-        found, digits = 0, np.arange(1, 1 << _DIGIT_BITS)
+        found = 0
+        digits = np.arange(1, 1 << _DIGIT_BITS)
         for shift in range(_COUNT_BITS - _DIGIT_BITS, -1, -_DIGIT_BITS):
             found += int(self(number >= found + (digits << shift)).sum()) << shift
         return found
@@ -65,7 +67,10 @@ class SiteComparison:
     def __init__(
         self, config: Config, mine: data.LocalData, transport: Transport, before: ResumeInfo
     ) -> None:
-        self._mine, self._transport, self._before, self._private = mine, transport, before, is_private(config)
+        self._mine = mine
+        self._transport = transport
+        self._before = before
+        self._private = is_private(config)
         self._any_site = AnySite(transport, secure=config.exchange.secure is not None)
 
     def conceal(self, metadata: Metadata) -> Metadata:

@@ -29,7 +29,8 @@ def require_same_reading(first: RunDir, own: RunDir, config: Config) -> None:
         own.path.resolve() == first.path.resolve() and began.train != now.train
     ):
         return
-    was, new = began.model_dump(mode="json"), now.model_dump(mode="json")
+    was = began.model_dump(mode="json")
+    new = now.model_dump(mode="json")
     if key := next((key for key in _FIXED if was[key] != new[key]), None):
         raise ConfigError(
             f"data.{key}: got {new[key]!r}, but this site began the run in {own.path} with {was[key]!r}; "

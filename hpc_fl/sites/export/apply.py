@@ -86,13 +86,16 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
             f"{run.path}: its model was not learned from tables by data.prepare=auto alone; use hpc-fl "
             "export, and make its inputs as the training's were made"
         )
-    recipe, config = Preprocessor.loads(run.recipe.read_text()), run.kept_config()
+    recipe = Preprocessor.loads(run.recipe.read_text())
+    config = run.kept_config()
     options = replace(
         recipe.rules.options(id_, legacy=run.facts().get("format", 3) < _READS_AS_TODAY), exclude=()
     )
     raw, ids = _read(table, recipe, config.data.options().get("decimal"), replace(options, header="optional"))
-    module, rows = _load_model(run, config, recipe, round_), np.arange(len(raw.target.values))
-    step, parts = max(1, _ENCODED_CELLS // len(recipe.columns)), []
+    module = _load_model(run, config, recipe, round_)
+    rows = np.arange(len(raw.target.values))
+    step = max(1, _ENCODED_CELLS // len(recipe.columns))
+    parts = []
     with torch.no_grad():
         for start in range(0, len(rows), step):
             x = torch.from_numpy(recipe.x(raw, rows[start : start + step]))
@@ -156,7 +159,8 @@ def _load_model(run: RunDir, config: Config, recipe: Preprocessor, round_: str |
 
 def to_predictions(outputs: Tensor, recipe: Preprocessor) -> Predictions:
     """Convert a model's outputs (n, ...) to class probabilities, or to values in the target's units."""
-    targets, outputs = recipe.targets, outputs.double()
+    targets = recipe.targets
+    outputs = outputs.double()
     if recipe.task == "regression":
         mean, deviation = (
             torch.tensor([getattr(one, of) for one in targets], dtype=torch.float64)

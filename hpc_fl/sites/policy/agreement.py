@@ -73,8 +73,10 @@ class Agreement(base.Agreement):
             return read()
         # A pattern may match more files than when the run was reviewed.
         require_consent(self.transport, self.site, [*forbidden_files(self.values, self.policy.files)])
-        opened, fewest = read(), self.policy.min_people
-        local, conflicts = as_local(opened), []
+        opened = read()
+        fewest = self.policy.min_people
+        local = as_local(opened)
+        conflicts = []
         has_data = bool(local.parties) or local.waits
         if has_data and fewest is not None and training_people(local) < fewest:
             conflicts.append(Conflict("min_people", f"the training rows are of fewer than {fewest} people"))
@@ -126,8 +128,11 @@ def agree_as_site(application: Application, rules: object, proposal: Proposal | 
         ConfigError: On every rank, if any refuses. No data have been opened.
     """
     assert rules is None or isinstance(rules, SiteRules)
-    rules, transport, resume = rules or SiteRules(), application.transport, application.resume
-    policy, folder = rules.policy or Policy(), None
+    rules = rules or SiteRules()
+    transport = application.transport
+    resume = application.resume
+    policy = rules.policy or Policy()
+    folder = None
     if policy.refuse_undeclared_messages and (gate := gate_of(transport)) is not None:
         gate.refuse_undeclared = True
     # Only the first rank 0 of an elastic run was chosen to lead, so a later one discloses nothing of its own.
@@ -161,7 +166,9 @@ def agree_as_site(application: Application, rules: object, proposal: Proposal | 
 
 def _share(application: Application, *, withholds: bool) -> tuple[RunDir | None, Proposal]:
     """Return rank 0's proposal on every rank, and on rank 0 also its folder (collective)."""
-    config, folder, message = application.config, None, None
+    config = application.config
+    folder = None
+    message = None
     if application.transport.rank == 0:
         folder, made = application.propose(any_data=withholds)
         if withholds:  # A spare names its own folder after this one, if that name is not the site's choice.

@@ -25,7 +25,9 @@ class SiteBudget:
     """
 
     def __init__(self, ledger: BudgetLedger, record: PrivacyRecord, config: Config) -> None:
-        self._ledger, self._record, self._next = ledger, record, record.guard
+        self._ledger = ledger
+        self._record = record
+        self._next = record.guard
         # A party that trains in the background can finish one update and begin another within a round.
         self._updates = config.sends_apart["push"] * (2 if config.in_real_time else 1)
         noise = config.exchange.noise

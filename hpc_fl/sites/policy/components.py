@@ -120,7 +120,8 @@ def is_component(section: str, found: Any, *, imported_by_site: bool) -> bool:
     ``imported_by_site`` says that the site's own module, or an extension, exports it.
      Any ``nn.Module`` class then counts.
     """
-    libraries, module = _LIBRARIES.get(section, ()), getattr(found, "__module__", None) or ""
+    libraries = _LIBRARIES.get(section, ())
+    module = getattr(found, "__module__", None) or ""
     if imported_by_site and _MODULES in libraries and _IS_MODULE(found):
         return True
     return any(library.contains(module) and library.accepts(found) for library in libraries)

@@ -14,7 +14,8 @@ from hpc_fl.sites.policy.schema import Policy
 
 def impose(policy: Policy, tree: dict[str, Any]) -> list[str]:
     """Write the settings that a policy fixes into a nested configuration, and return a warning for each."""
-    data, warnings = tree["data"], []
+    data = tree["data"]
+    warnings = []
     if tree["telemetry"]["audit"] is False:
         warnings.append("telemetry.audit: a site with a policy always keeps its audit log")
         tree["telemetry"]["audit"] = None
@@ -81,7 +82,8 @@ def _too_few_sites(fewest: int, config: Config) -> Iterator[Conflict]:
 
 def _without_own_epsilon(config: Config) -> Iterator[tuple[str, str]]:
     """Yield the keys for which the noise that this site adds would not cover what it sends, with reasons."""
-    noise, data = config.exchange.noise, config.data
+    noise = config.exchange.noise
+    data = config.data
     if noise is None and config.training.dp is None:
         yield "training.dp", "the run adds no noise. It needs training.dp, or clip and local noise."
     if noise is not None and noise.where != "local":

@@ -61,7 +61,8 @@ def references_in(values: Mapping[str, Any]) -> list[Reference]:
         elif key == "evaluate.metrics":
             names = list(value.values())
         elif (key in _FUNCTION_KEYS and value) or (key.endswith(".name") and not args):
-            section, names = key.removesuffix(".name"), [value]
+            section = key.removesuffix(".name")
+            names = [value]
         found += [Reference(section, name) for name in names if ":" in name]
         found += [Reference(section, text, True) for text in arguments_in(key, value) if _names_code(text)]
     return list(dict.fromkeys(found))

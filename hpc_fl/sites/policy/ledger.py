@@ -34,8 +34,11 @@ class BudgetLedger:
     """
 
     def __init__(self, path: Path, epsilon: float, delta: float, run: str = "") -> None:
-        self.path, self.epsilon, self.delta = path, epsilon, delta
-        self._session, self._run = f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(4)}", run
+        self.path = path
+        self.epsilon = epsilon
+        self.delta = delta
+        self._session = f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(4)}"
+        self._run = run
 
     def spent(self) -> float:
         """Return the epsilon of all sessions so far.

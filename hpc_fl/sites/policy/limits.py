@@ -34,7 +34,10 @@ class SiteLimits(Callback):
     def __init__(
         self, context: RunContext, site: str, budget: SiteBudget | None, *, any_budget: bool
     ) -> None:
-        self._context, self._site, self._budget, self._any_budget = context, site, budget, any_budget
+        self._context = context
+        self._site = site
+        self._budget = budget
+        self._any_budget = any_budget
         self._hosts = {party: rank for rank, ids in enumerate(context.parties.placement) for party in ids}
         self._stop: str | None = None
         self._failure: str | None = None
@@ -48,7 +51,8 @@ class SiteLimits(Callback):
         """
         if not self._any_budget:
             return
-        budget, reason = self._budget, ""
+        budget = self._budget
+        reason = ""
         if budget is not None and budget.unbounded:
             reason = f"no epsilon holds, because {'; and '.join(budget.unbounded)}"
         elif budget is not None and rounds_done < self._context.config.rounds and not budget.reserve_round():
@@ -68,7 +72,8 @@ class SiteLimits(Callback):
             raise PrivacyError(f"the max_epsilon of this site's policy cannot be kept, because {why}")
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
-        world, fewest = self._context.world, self._context.min_sites
+        world = self._context.world
+        fewest = self._context.min_sites
         if 0 < (sites := len({self._hosts.get(party) for party in result.counted})) < fewest:
             self._failure = (
                 f"only {sites} sites contributed to round {round_ + 1}, but a site's policy has min_sites: "

@@ -42,7 +42,8 @@ def _locations(module: str) -> list[Path] | None:
     """Return a module's file or folders, [] if it is built in, or None if it is not found."""
     if module == "__main__" and getattr(sys.modules[module], "__spec__", None) is None:
         return [Path.cwd() / module]  # the user's script or notebook
-    spec, parts = None, module.split(".")
+    spec = None
+    parts = module.split(".")
     for end in range(1, len(parts) + 1):
         folders = None if spec is None else list(spec.submodule_search_locations or ())
         if (spec := _find_spec(".".join(parts[:end]), folders)) is None:

@@ -64,7 +64,8 @@ def _columns(data: Files) -> Iterator[str]:
 
 
 def _messages(config: Config) -> Iterator[str]:
-    secure, data = config.exchange.secure, config.data
+    secure = config.exchange.secure
+    data = config.data
     form = "UNMASKED" if secure is None else "masked" if secure.by == "masks" else f"encrypted ({secure.by})"
     sums = "UNMASKED" if secure is None else "masked"
     yield "the names of parties and columns, and the numbers of samples: unmasked"
@@ -80,7 +81,9 @@ def _messages(config: Config) -> Iterator[str]:
 
 
 def _noise(config: Config) -> str:
-    dp, noise, budget = config.training.dp, config.exchange.noise, config.privacy
+    dp = config.training.dp
+    noise = config.exchange.noise
+    budget = config.privacy
     limit = (
         ""
         if budget.epsilon is None

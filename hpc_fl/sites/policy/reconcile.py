@@ -36,7 +36,8 @@ def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
     except ConfigError as error:
         conflicts = [Conflict(_own_key(line, site), _misfit(line)) for line in str(error).splitlines()]
         return Reconciled(tree, {}, conflicts)
-    chosen, own = site.chosen(wanted), wanted.model_dump(mode="json")
+    chosen = site.chosen(wanted)
+    own = wanted.model_dump(mode="json")
     result = Reconciled(tree | {"data": own["data"]}, chosen, [*weakened_requests(wanted, offered)])
     for key, value in leaves(own).items():
         if scope_of(key) in (Scope.LOCAL, Scope.OWN):
@@ -51,7 +52,8 @@ def _compare_shared(result: Reconciled, offered: Mapping[str, Any], replaced: Co
     """Add a conflict for each setting that all ranks must share, and that differs from the lead's."""
     weakened = bool(result.conflicts)
     for key in differing_keys(result.chosen, offered):
-        scope, own = scope_of(key), result.chosen[key]
+        scope = scope_of(key)
+        own = result.chosen[key]
         if key in replaced or own == "auto":
             continue
         if scope is Scope.SHARED or (scope is Scope.PRIVACY and own in (None, [])):

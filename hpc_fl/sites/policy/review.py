@@ -81,9 +81,11 @@ def review(
         for key, value in leaves(config.model_dump(mode="json")).items()
         if key.partition(".")[0] not in given
     }
-    conflicts, unchecked = result.conflicts, []
+    conflicts = result.conflicts
+    unchecked = []
     if config.data.local:
-        references, patterns = functions.references_in(values), None if policy is None else policy.functions
+        references = functions.references_in(values)
+        patterns = None if policy is None else policy.functions
         unchecked = functions.untrusted(references, functions.references_in(result.chosen), patterns or ())
         conflicts += [*functions.unlisted(references, patterns)] or functions.refused_names(unchecked)
     if policy is not None and not own.data.local:

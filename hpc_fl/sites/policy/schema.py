@@ -86,7 +86,8 @@ def load_policy(path: Path | str) -> Policy:
         ```
     """
     path = Path(path)
-    tree, folder = read_yaml(path, unique_keys=True), path.absolute().parent
+    tree = read_yaml(path, unique_keys=True)
+    folder = path.absolute().parent
     if not tree:
         raise ConfigError(f"{path}: the policy is empty; give it a condition, or leave the policy out")
     if blank := [key for key, value in tree.items() if value is None]:

@@ -63,7 +63,8 @@ class SiteSettings:
 
     def _check_data_keys(self) -> None:
         """Raise ConfigError if the ``data`` settings fit no data set that the lead may name."""
-        own, errors = {key: value for key, value in self.values.items() if key.startswith("data.")}, []
+        own = {key: value for key, value in self.values.items() if key.startswith("data.")}
+        errors = []
         for kind in (*FILE_DATA, *([] if self.data else ["own:function"])):
             try:
                 tree = SiteSettings(self.name, self.data, own).applied_to({"data": {"name": kind}})

@@ -26,7 +26,8 @@ def own_keys(tree: Mapping[str, Any]) -> list[str]:
 
 def withhold(tree: Mapping[str, Any]) -> dict[str, Any]:
     """Return a configuration without its data and its :func:`own_keys`, which :func:`complete` fills in."""
-    shared, keys = deepcopy(dict(tree)), own_keys(tree)
+    shared = deepcopy(dict(tree))
+    keys = own_keys(tree)
     for key in keys:
         put(shared, key, None)
     return {"shared": shared | {"data": {"online": tree["data"]["online"]}}, "withheld": keys}
@@ -34,7 +35,8 @@ def withhold(tree: Mapping[str, Any]) -> dict[str, Any]:
 
 def complete(shared: Mapping[str, Any], withheld: Iterable[str], own: Mapping[str, Any]) -> dict[str, Any]:
     """Return rank 0's configuration with this site's values in place of those that rank 0 has withheld."""
-    tree, values = deepcopy(dict(shared)), leaves(own)
+    tree = deepcopy(dict(shared))
+    values = leaves(own)
     for key in withheld:
         put(tree, key, values.get(key))
     return tree | {"data": own["data"] | shared["data"]}

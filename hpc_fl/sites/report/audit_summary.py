@@ -52,15 +52,14 @@ def _read_audit_log(path: Path) -> list[dict[str, Any]]:
 
 def lines(folders: list[Path]) -> tuple[list[str], bool]:
     """Return a summary of each site, and whether all audit logs agree with rank 0's metrics."""
-    logs, recorded = read_audit_logs(folders), _recorded_bytes(folders)
+    logs = read_audit_logs(folders)
+    recorded = _recorded_bytes(folders)
     # Without a gate, an elastic run's logs are those of its ranks.
     by_worker = any("worker" in entry for entries in logs.values() for entry in entries)
     sent = {site: rounds for (site, is_worker), rounds in recorded.items() if is_worker == by_worker}
     absent = sorted(sent.keys() - logs.keys())
-    agrees, named = (
-        not absent,
-        ", ".join(f"worker{one}" for one in absent) if by_worker else format_ranks(absent),
-    )
+    agrees = not absent
+    named = ", ".join(f"worker{one}" for one in absent) if by_worker else format_ranks(absent)
     texts = [f"{named}: no audit log in these folders"] * bool(absent)
     missing_noise = next(filter(None, (RunDir(folder).missing_noise() for folder in folders)), None)
     for site, entries in logs.items():
@@ -103,7 +102,8 @@ def _recorded_bytes(folders: list[Path]) -> dict[tuple[int, bool], dict[int, dic
 def _rounds_summary(rounds: list[dict[str, Any]], *, with_epsilon: bool) -> str:
     if not rounds:
         return "no round was completed"
-    total, last = Counter[str](), rounds[-1]
+    total = Counter[str]()
+    last = rounds[-1]
     for entry in rounds:
         total.update(entry["bytes"])
     epsilon = last.get("epsilon") if with_epsilon else None

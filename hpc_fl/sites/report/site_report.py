@@ -29,7 +29,8 @@ class SiteReport(OwnReport):
     """
 
     def __init__(self, folder: Path, context: RunContext, after_round: int | None) -> None:
-        self._folder, self._config = folder, context.config
+        self._folder = folder
+        self._config = context.config
         store = context.parties.store
         self._names = [store.names[party] for party in store.party_ids]
         self._sink = JsonlSink(folder / SITE_FILE, after_round)
@@ -45,7 +46,8 @@ class SiteReport(OwnReport):
         return scores
 
     def after_record(self, rounds_done: int, bytes_sent: Mapping[str, int]) -> None:
-        scores, self._scores = self._scores, None
+        scores = self._scores
+        self._scores = None
         if scores is None:
             return
         record = {
@@ -60,7 +62,8 @@ class SiteReport(OwnReport):
     def _own(self, scores: Scores) -> dict[str, dict[str, Any]]:
         """Return the scores of this site's parties by name. Gossip and ensembles have only one for each."""
         if scores.local is None:
-            key, found = "loss" if scores.accuracy is None else "accuracy", scores.by_party or {}
+            key = "loss" if scores.accuracy is None else "accuracy"
+            found = scores.by_party or {}
             return {name: {key: found[name]} for name in self._names if name in found}
         return {
             party.name: {"people": len(party.people), "loss": party.loss}

@@ -98,7 +98,8 @@ def _divide(rows: BinaryRows, census: Census, add: Sum, quota: int) -> list[_Ran
     first = np.unique(rows.people, return_index=True)[1]
     counts = np.stack([np.bincount(bins, minlength=BINS) for bins in (rows.bins[first], rows.bins)], 1)
     below = np.concatenate([np.zeros((1, 2), np.int64), counts.cumsum(0)])
-    pending, done = [_Range(0, BINS, census.people, census.rows)], []
+    pending = [_Range(0, BINS, census.people, census.rows)]
+    done = []
     while pending:
         parts: list[tuple[int, int]] = []
         for one in pending:
@@ -117,12 +118,15 @@ def _divide(rows: BinaryRows, census: Census, add: Sum, quota: int) -> list[_Ran
 
 def _merge(ranges: list[_Range], least: int) -> Integers:
     """Join neighbouring ranges into groups of at least ``least`` people, and return each range's group."""
-    groups, group, people = [], 0, 0
+    groups = []
+    group = 0
+    people = 0
     for one in ranges:
         groups.append(group)
         people += one.people
         if people >= least:
-            group, people = group + 1, 0
+            group = group + 1
+            people = 0
     return np.minimum(groups, max(0, group - 1))  # What remains at the top joins the last complete group.
 
 
@@ -135,7 +139,8 @@ def _outcome_sums(
         Each group's positive rows and sum of probabilities, the confusion matrix (2, 2), and each class's sum
         of ranks.
     """
-    group, groups = group_of_bin[rows.bins], int(group_of_bin[-1]) + 1
+    group = group_of_bin[rows.bins]
+    groups = int(group_of_bin[-1]) + 1
     parts = [
         np.bincount(group, rows.labels, groups),
         np.bincount(group, _PROBABILITY_STEPS * PROBABILITIES[rows.bins], groups),

@@ -151,7 +151,8 @@ class ScoreSharing(Callback):
 
     def _shared(self, party: PartyScores, local: LocalScores, hidden: set[str]) -> dict[str, Any]:
         """Return all that a party with enough people sends."""
-        score, reasons = party.accuracy if self.classifies else party.loss, []
+        score = party.accuracy if self.classifies else party.loss
+        reasons = []
         if party.name in hidden:
             score = None
             reasons.append(

@@ -116,7 +116,8 @@ def new_key_file(name: str, authority: Path | None, valid: timedelta, lead_gener
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    key = ec.generate_private_key(ec.SECP256R1())
+    now = datetime.now(UTC)
     subject = [x509.NameAttribute(x509.NameOID.COMMON_NAME, name)]
     if lead_generation:
         subject.append(x509.NameAttribute(x509.NameOID.GENERATION_QUALIFIER, str(lead_generation)))

@@ -29,7 +29,8 @@ class Backlog:
     """Counts the memory that a peer's messages occupy. Only the connection thread may reserve."""
 
     def __init__(self, limit: int) -> None:
-        self._limit, self._used = limit, 0
+        self._limit = limit
+        self._used = 0
         self.released: deque[int] = deque()
 
     def reserve(self, size: int) -> None:
@@ -45,7 +46,8 @@ class Reservation:
     """One message's share of a backlog, which is released when nothing refers to the reservation any more."""
 
     def __init__(self, backlog: Backlog) -> None:
-        self._backlog, self._size = backlog, 0
+        self._backlog = backlog
+        self._size = 0
 
     def grow(self, size: int) -> None:
         """Reserve ``size`` more bytes. Raises ProtocolError if the backlog is full."""
@@ -70,10 +72,12 @@ async def read_message(
         ProtocolError: If a frame or the message is too long, or the reservation cannot grow.
         EOFError: If the stream ends first.
     """
-    message, continues = bytearray(), True
+    message = bytearray()
+    continues = True
     while continues:
         head = int.from_bytes(await reader.readexactly(_LENGTH_BYTES))
-        continues, size = head >= _CONTINUES, head % _CONTINUES
+        continues = head >= _CONTINUES
+        size = head % _CONTINUES
         if size > (most := min(MAX_FRAME, limit)):
             raise ProtocolError(f"a frame of {size:,} bytes, above the limit of {most:,}")
         if len(message) + size > limit:
@@ -96,7 +100,8 @@ class Connection:
     """
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self._writer = reader, writer
+        self.reader = reader
+        self._writer = writer
         self.peer = Certificate.from_der(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
         self._queue: deque[tuple[bytes | bytearray, Reservation | None]] = deque()
         self._sending: asyncio.Task[None] | None = None
@@ -135,7 +140,8 @@ class Connection:
         after ``patience`` seconds without progress.
         """
         self.send(last)
-        self.closing, frames = True, -1
+        self.closing = True
+        frames = -1
         while frames != self._frames_sent and not self._ended.is_set():
             frames = self._frames_sent
             with suppress(TimeoutError):

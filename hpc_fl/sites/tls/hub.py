@@ -138,7 +138,8 @@ class RemoteHub(Hub, ABC):
         except DeadRanksError as error:
             if key[0] in self.revoked:
                 raise
-            members, posted = self.members[key[0]], self.messages[key]
+            members = self.members[key[0]]
+            posted = self.messages[key]
             gone = next(members[rank] for rank in ranks if rank in error.ranks and rank not in posted)
             raise TransportError(f"{self._left[gone]} has ended before the others") from None
 
@@ -186,7 +187,8 @@ class RemoteHub(Hub, ABC):
 
     def _deliver(self, fields: dict[str, Any], reservation: Reservation) -> None:
         """Put a checked data message into the mailbox."""
-        key, rank = fields["key"], fields["rank"]
+        key = fields["key"]
+        rank = fields["rank"]
         with self.changed:
             if key[0] not in self.revoked:
                 if rank in self.messages[key]:

@@ -137,7 +137,8 @@ def _issue(folder: Path, names: Sequence[str], keys: dict[str, IssuedKey]) -> li
                 f"--sites: {name!r} differs only in case from {other!r}, which has a key in {folder}; "
                 f"write {other}, or choose another name"
             )
-    authority, lead = _authority(folder, names, keys), _file(folder, LEAD)
+    authority = _authority(folder, names, keys)
+    lead = _file(folder, LEAD)
     for name in names:
         generation = read_certificate(lead).lead_generation if lead.exists() else 0
         if name == LEAD:  # The time exceeds the generation of a lead's key whose file is gone.

@@ -74,9 +74,14 @@ class LeadHub(RemoteHub):
         fewest: int = 2,
         returned: Say = lambda _: None,
     ) -> None:
-        self._tls, self.who = tls_context(key, leads=True, checks_dates=False), "the lead"
-        self._folder, self._own = key.parent, read_certificate(key)
-        self._sites, self._welcome, self._say, self._returned = sites, told.encode(), say, returned
+        self._tls = tls_context(key, leads=True, checks_dates=False)
+        self.who = "the lead"
+        self._folder = key.parent
+        self._own = read_certificate(key)
+        self._sites = sites
+        self._welcome = told.encode()
+        self._say = say
+        self._returned = returned
         self._check_keys(key)
         if len(self._welcome) > MAX_WELCOME - MAX_HEADER:
             raise ConfigError(f"the configuration is too long to be sent: {len(self._welcome):,} bytes")
@@ -229,7 +234,8 @@ class LeadHub(RemoteHub):
             await connection.close(0 if self.closed else CONNECT_TIMEOUT)
 
     def _admit(self, site: _Site) -> None:
-        name, earlier = site.name, self._connected.get(site.name)
+        name = site.name
+        earlier = self._connected.get(site.name)
         self._connected[name] = site
         if name in self.names:
             self._fail_all(f"{name} stopped answering and has reconnected", lost=True)

@@ -41,7 +41,10 @@ class Listener:
         greeted: Callable[[Connection, str, float], object],
         say: Callable[[str], object],
     ) -> None:
-        self._tls, self._patience, self._greeted, self._say = tls, patience, greeted, say
+        self._tls = tls
+        self._patience = patience
+        self._greeted = greeted
+        self._say = say
         self._sockets = _listen(*address)
         self.port: int = self._sockets[0].getsockname()[1]
         self._handshakes: dict[asyncio.Task[None], None] = {}  # An ordered set.
@@ -64,7 +67,9 @@ class Listener:
             await asyncio.sleep(0)  # A flood of connections must not starve the others.
 
     async def _shake_hands(self, accepted: socket.socket) -> None:
-        loop, reader, connection = asyncio.get_running_loop(), asyncio.StreamReader(MAX_FRAME), None
+        loop = asyncio.get_running_loop()
+        reader = asyncio.StreamReader(MAX_FRAME)
+        connection = None
         protocol = asyncio.StreamReaderProtocol(reader)
         try:
             async with asyncio.timeout(self._patience):

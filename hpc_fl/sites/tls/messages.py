@@ -100,7 +100,9 @@ def check_data(fields: dict[str, Any], size: int) -> int:
     Raises:
         ProtocolError: If the key, the rank, the addressees or the body do not fit each other.
     """
-    key, rank, body = fields["key"], fields["rank"], fields["body"]
+    key = fields["key"]
+    rank = fields["rank"]
+    body = fields["body"]
     if not (isinstance(key, tuple) and key and _is_plain(key)):
         raise ProtocolError("a malformed key")
     members = _members(key[0], size)

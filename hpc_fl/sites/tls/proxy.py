@@ -57,9 +57,11 @@ def proxy_for(host: str, port: int) -> Proxy | None:
     scheme, credentials, place = _URL.fullmatch(url).groups()  # type: ignore[union-attr]  # All text matches.
     try:
         parts = urlsplit(f"//{place}")
-        proxy_host, proxy_port = _ascii_host(parts.hostname or ""), parts.port or 80
+        proxy_host = _ascii_host(parts.hostname or "")
+        proxy_port = parts.port or 80
     except ValueError:
-        proxy_host, proxy_port = "", 0
+        proxy_host = ""
+        proxy_port = 0
     if _is_loopback(host) and not _is_loopback(proxy_host):
         return None
     if scheme and scheme.lower() != "http":
@@ -91,7 +93,8 @@ def _ascii_host(host: str) -> str:
 
 def _matches(entry: str, host: str, port: int) -> bool:
     """Whether an entry of NO_PROXY (*, a domain, an address or a network) covers this host and port."""
-    entry, host = entry.lower().removesuffix(f":{port}").strip("[]"), host.lower().rstrip(".")
+    entry = entry.lower().removesuffix(f":{port}").strip("[]")
+    host = host.lower().rstrip(".")
     with suppress(ValueError):
         address = ipaddress.ip_address(host)
         with suppress(ValueError):

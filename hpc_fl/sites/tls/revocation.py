@@ -63,7 +63,8 @@ def key_problem(folder: Path, certificate: Certificate) -> str | None:
     A name without an entry, as in the read-only folder of an earlier release, is compared with its key file.
     Raises ConfigError if the record or that file is damaged.
     """
-    name, file = certificate.name, folder / f"{certificate.name}.key"
+    name = certificate.name
+    file = folder / f"{certificate.name}.key"
     newest = read_record(folder).get(name)
     if newest is None:
         newest = IssuedKey.of(read_certificate(file) if file.exists() else certificate)

@@ -83,7 +83,8 @@ class _Reader:
     def _take(self, size: int) -> memoryview:
         if not 0 <= size <= len(self.rest):
             raise ProtocolError("a size that does not fit the message")
-        taken, self.rest = self.rest[:size], self.rest[size:]
+        taken = self.rest[:size]
+        self.rest = self.rest[size:]
         return taken
 
     def read(self, value: Any, depth: int) -> Any:

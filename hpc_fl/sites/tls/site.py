@@ -51,7 +51,8 @@ class SiteHub(RemoteHub):
 
     def __init__(self, address: tuple[str, int], key: Path, say: Say, timeout: float | None = None) -> None:
         self._tls = tls_context(key, leads=False, checks_dates=False)
-        self._own, self._proxy = read_certificate(key), proxy_for(*address)
+        self._own = read_certificate(key)
+        self._proxy = proxy_for(*address)
         self._address, self._say, self.who, self.told = address, say, self._own.name, ""
         self._where = host_and_port(*address) + (f" through {self._proxy}" if self._proxy else "")
         self._connection: Connection | None = None

@@ -78,10 +78,12 @@ def missing_codes(
 
 def _is_missing_code(at: int, distinct: NDArray[np.float32], counts: NDArray[np.intp]) -> bool:
     """Return whether ``distinct[at]`` stands apart from a column's other sorted values."""
-    code, repeats = float(distinct[at]), counts[at]
+    code = float(distinct[at])
+    repeats = counts[at]
     # A column may have several codes, such as 998 and 999, or -8 and -9.
     others = distinct != 0 if code == 0 else ~(np.isin(distinct, _CODES) & (distinct / code > 0.7))
-    rest, rest_counts = distinct[others].astype(np.float64), counts[others]
+    rest = distinct[others].astype(np.float64)
+    rest_counts = counts[others]
     if not len(rest):
         return False
     if code == 0:
@@ -92,7 +94,8 @@ def _is_missing_code(at: int, distinct: NDArray[np.float32], counts: NDArray[np.
         )
     if code < 0 <= rest[0]:
         return bool(code < -1 or rest[0] > 1)  # -1, 0 and 1 are ordinary values.
-    gap, spread = max(code - rest[-1], rest[0] - code), rest[-1] - rest[0]
+    gap = max(code - rest[-1], rest[0] - code)
+    spread = rest[-1] - rest[0]
     if abs(code) < 10:
         return bool(gap > spread and repeats >= _MIN_REPEATS)
     spike = repeats >= 5 and repeats > 3 * rest_counts[-5:].max()
@@ -124,8 +127,10 @@ def telling_gaps(
 
 def _gives_away(among_empty: NDArray[np.intp], sizes: NDArray[np.intp], surprise: float) -> bool:
     """Return whether emptiness nearly equals a class, or nearly implies one that is not the rule anyway."""
-    rows, empty = float(sizes.sum()), float(among_empty.sum())
-    groups, margins = np.array([empty, rows - empty]), np.stack([sizes, rows - sizes], 1)
+    rows = float(sizes.sum())
+    empty = float(among_empty.sum())
+    groups = np.array([empty, rows - empty])
+    margins = np.stack([sizes, rows - sizes], 1)
     if not groups.all():
         return False
     in_class = np.stack([among_empty, sizes - among_empty], 1)
@@ -145,7 +150,8 @@ def leaking_inputs(names: Sequence[str], x: NDArray[Any], target: str, y: NDArra
     if y.dtype.kind == "f":
         leaks = np.abs(_correlations(x, y.astype(np.float64))) > _LEAKAGE_CORRELATION
     else:
-        no, yes = (y == 0)[:, None], (y == 1)[:, None]
+        no = (y == 0)[:, None]
+        yes = (y == 1)[:, None]
         orders = lgamma(len(y) + 1) - lgamma(no.sum() + 1) - lgamma(yes.sum() + 1)
         if not (no | yes).all() or orders < required_surprise(2 * len(names)):
             return

@@ -77,7 +77,8 @@ def find_identifiers(
     others = _ComparedColumns(targets[:1], columns[:_COMPARED_COLUMNS])
     found = []
     for column in filter(_may_identify, columns):
-        groups, hint = _Groups(column), name_hint(column.name)
+        groups = _Groups(column)
+        hint = name_hint(column.name)
         declared = column_key(column.name) in categorical
         if role := _role(groups, hint, others, declared=declared):
             confirmed = hint in ("person", "id") or is_counter_name(column.name) or groups.long_serials
@@ -90,7 +91,8 @@ def find_identifiers(
 
 def names_people(column: RawColumn) -> bool:
     """Return whether a column's name or its long serial numbers alone show that it identifies people."""
-    groups, hint = _Groups(column), name_hint(column.name)
+    groups = _Groups(column)
+    hint = name_hint(column.name)
     if hint == "attribute" or not len(groups.distinct):
         return False
     serials = column.kind == "text" and len(groups.distinct) >= _MIN_VALUES and groups.long_serials
@@ -146,7 +148,8 @@ class _Groups:
     def pairs(self) -> tuple[Int64Array, Int64Array, Int64Array]:
         """Pairs of rows that have the same value, as two arrays, and one row of each value in order."""
         order = np.argsort(self.values, kind="stable")
-        rows, same = self.rows[order], np.diff(self.values[order]) == 0
+        rows = self.rows[order]
+        same = np.diff(self.values[order]) == 0
         at = np.flatnonzero(same)
         at = at[:: len(at) // _COMPARED_PAIRS + 1]
         return rows[at], rows[at + 1], rows[np.append(True, ~same)]
@@ -156,7 +159,8 @@ class _ComparedColumns:
     """The columns whose constancy within a candidate's values is evidence. They are encoded on first use."""
 
     def __init__(self, targets: Sequence[RawColumn], features: Sequence[RawColumn]) -> None:
-        self.targets, self.columns = len(targets), (*targets, *features)
+        self.targets = len(targets)
+        self.columns = (*targets, *features)
 
     @cached_property
     def _encoded(self) -> tuple[NDArray[np.int32], NDArray[np.float64]]:
@@ -170,11 +174,13 @@ class _ComparedColumns:
         ``turns`` is how often the column must change direction along the groups' values. It rules out columns
         that are derived from a measurement, such as an age group.
         """
-        (ranks, chance), (one, other, first) = self._encoded, groups.pairs
+        (ranks, chance) = self._encoded
+        (one, other, first) = groups.pairs
         agreement = (ranks[:, one] == ranks[:, other]).mean(1)
         constant = np.zeros(len(self.columns), bool)
         for index in np.flatnonzero(agreement >= _CONSTANT):
-            column, steps = self.columns[index], np.diff(ranks[index, first])
+            column = self.columns[index]
+            steps = np.diff(ranks[index, first])
             renames = column.kind == "text" and len(np.unique(ranks[index, first])) == len(first)
             constant[index] = (
                 column is not groups.column
@@ -193,7 +199,8 @@ def _divergence(seen: float, chance: float) -> float:
 
 
 def _role(groups: _Groups, hint: NameHint, others: _ComparedColumns, *, declared: bool) -> Role | None:
-    distinct, text = len(groups.distinct), groups.column.kind == "text"
+    distinct = len(groups.distinct)
+    text = groups.column.kind == "text"
     if hint == "attribute" and not groups.long_serials:
         # An unrounded age or weight is no identifier, but can still show which rows are one person's.
         repeats = (groups.distinct % 1).any() and _MIN_VALUES_UNNAMED <= distinct < len(groups.rows)
@@ -213,7 +220,8 @@ def _role(groups: _Groups, hint: NameHint, others: _ComparedColumns, *, declared
 
 def _counts_rows(groups: _Groups) -> bool:
     """Return whether distinct numbers count the rows, possibly shuffled or with some rows removed."""
-    values, steps = groups.values, np.diff(groups.values)
+    values = groups.values
+    steps = np.diff(groups.values)
     if len(values) < _MIN_VALUES or (values % 1).any():
         return False
     ascending = (steps > 0).all() and values[-1] - values[0] < 2 * len(values)
@@ -242,7 +250,8 @@ def _text_evidence(groups: _Groups, hint: NameHint, others: _ComparedColumns) ->
 
 def _role_of_numbers(groups: _Groups, hint: NameHint, others: _ComparedColumns) -> Role | None:
     """Tell a numeric identifier, which is a serial number, from a measurement that is constant per person."""
-    distinct, adjacent = groups.distinct, groups.adjacent
+    distinct = groups.distinct
+    adjacent = groups.adjacent
     outcome, attribute = others.constant_within(groups, turns=2 if adjacent else 4)
     if not (distinct % 1).any():
         ascending = bool((np.diff(groups.values) >= 0).all())

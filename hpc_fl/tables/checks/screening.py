@@ -71,7 +71,8 @@ class Screening:
         """
         categorical = {*map(column_key, self.categorical)}
         found = find_identifiers([*columns, *unused], targets, categorical)
-        used, warnings = {id(column) for column in columns}, []
+        used = {id(column) for column in columns}
+        warnings = []
         if ids is not None:
             people = person_codes(ids)
             found = _besides_subject([one for one in found if id(one.column) in used], people)
@@ -84,7 +85,8 @@ class Screening:
             people = None
         found = [one for one in found if id(one.column) in used and one.role != "suspected"]
         fates: dict[tuple[str, str], list[str]] = {}
-        dropped, avoidable = set(), False
+        dropped = set()
+        avoidable = False
         for one in found:
             stays, why = self._fate(one, no_others=len(found) == len(columns))
             avoidable |= why == _AS_THEY_ARE and one.confirmed
@@ -148,7 +150,8 @@ def _suggest_subject(person: Finding, rows: int) -> str:
         seen = f"rows with the same {name!r} have the same outcome, as if they were one person's"
         advice = "name the column that identifies a person as data.subject"
     else:
-        seen, advice = f"{name!r} has {person.distinct} values in {rows} rows", f"set data.subject={name!r}"
+        seen = f"{name!r} has {person.distinct} values in {rows} rows"
+        advice = f"set data.subject={name!r}"
     return (
         f"{seen}. If a person has several rows, {advice}; otherwise one person's rows are both trained on "
         "and held out, and the scores are too good"

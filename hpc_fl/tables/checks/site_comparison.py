@@ -31,7 +31,8 @@ _NOT_RECORDED: Final = "if it was not recorded here, declare the value in data.m
 def unlike_the_others(names: Sequence[str], own: Profile, pooled: Moments) -> Iterator[Finding]:
     """Find numeric columns that seem to be in another unit, or are constant or empty only in this table."""
     others = pooled.without(own)
-    distance, surprise = np.abs(own.mean - others.mean), required_surprise(len(names))
+    distance = np.abs(own.mean - others.mean)
+    surprise = required_surprise(len(names))
     varies_elsewhere = (others.count >= _MIN_VALUES) & (others.deviation > 0)
     with np.errstate(divide="ignore", invalid="ignore"):
         # By Cantelli's inequality, the other tables have one value at most with this probability.
@@ -101,7 +102,8 @@ def unlike_categories(
         rows: The shared numbers of rows, summed over all tables.
         tables: The number of tables that share each category.
     """
-    shared, absent = own > 0, own < 0
+    shared = own > 0
+    absent = own < 0
     if not shared.any() or not absent.any():
         return
     # A table that has one of the absent categories must then lack one of this table's.

@@ -93,12 +93,14 @@ class _BloomTable:
 
     def _hashes(self, items: Iterable[bytes]) -> NDArray[np.int64]:
         """Return each item's checksum and cell hashes, of shape (n, 1 + _HASHES)."""
-        size, salt = 4 * (1 + _HASHES), bytes([self.salt])
+        size = 4 * (1 + _HASHES)
+        salt = bytes([self.salt])
         digests = b"".join(blake2b(item, digest_size=size, salt=salt).digest() for item in items)
         return np.frombuffer(digests, "<u4").reshape(-1, 1 + _HASHES).astype(np.int64)
 
     def add(self, counts: Mapping[bytes, int], sign: int) -> None:
-        hashes, part = self._hashes(counts), len(self.cells) // _HASHES
+        hashes = self._hashes(counts)
+        part = len(self.cells) // _HASHES
         words = np.frombuffer(b"".join(counts), "<u4").reshape(len(counts), self.cells.shape[1] - 2)
         rows = np.column_stack([np.ones(len(counts), np.int64), hashes[:, 0], words])
         rows *= sign * np.array([*counts.values()], np.int64)[:, None]

@@ -54,7 +54,8 @@ def same_category(declared: str, cell: str) -> bool:
     Numbers match by value. A yes/no answer matches in any language, but a single letter only stands for an
     answer that is declared as a word.
     """
-    declared, cell = normalise_name(declared), normalise_name(cell)
+    declared = normalise_name(declared)
+    cell = normalise_name(cell)
     if declared == cell:
         return True
     try:

@@ -52,7 +52,8 @@ class ColumnSummary:
         column. ``people`` is the person of each row, or None if every row is a person.
         """
         filled = ~column.gaps
-        present, people = column.values[filled], None if people is None else people[filled]
+        present = column.values[filled]
+        people = None if people is None else people[filled]
         distinct, counts = people_per_value(present, people)
         words: tuple[str, ...] = ()
         if column.kind == "text" and len(distinct) < max(_MIN_FREE_TEXT_VALUES, 0.9 * len(present)):

@@ -76,7 +76,8 @@ def declared_preprocessor(
             "data.ranges, data.categories: only the target is declared; declare every feature too, or, for "
             "a table of numbers that needs no scaling, give only data.classes"
         )
-    chosen, values = tuple(declared[column_key(name)] for name in features), tuple[str, ...]()
+    chosen = tuple(declared[column_key(name)] for name in features)
+    values = tuple[str, ...]()
     if rules.positive:
         values = _target_values([declared.get(column_key(name)) for name in targets], rules)
         declared |= {column_key(name): Feature(name, "text", words=rules.outcomes) for name in targets}
@@ -113,8 +114,10 @@ def read_declared(
     Raises:
         DataError: If a column is missing, or a cell does not have its declared type.
     """
-    described, rules = (*recipe.features, *recipe.more, recipe.target), recipe.rules
-    names, decimal = [one.name for one in described], decimal or "."
+    described = (*recipe.features, *recipe.more, recipe.target)
+    rules = recipe.rules
+    names = [one.name for one in described]
+    decimal = decimal or "."
     as_text = dict.fromkeys(names, KnownType("text"))
     table = open_table(
         path, names[-1], names[:-1], decimal, as_text, blank_rows=True, options=rules.options(subject)

@@ -58,7 +58,8 @@ def agree_on_rules(
         items += [("negative", "")] * bool((rules.outcome(column).values == 0).any())
     found = joint.sites.union(items)
     declared = {str(text): count for (what, text), count in found.items() if what == "declared"}
-    everywhere, target = sum(declared.values()) == joint.tables, joint.common[0]
+    everywhere = sum(declared.values()) == joint.tables
+    target = joint.common[0]
     unmatched = tuple(value for value in rules.positive if tables and ("positive", value) not in found)
     if tables:
         columns = {str(key) for what, key in found if what == "column"}
@@ -150,7 +151,8 @@ def _feature(column: ColumnSummary) -> Feature:
 
 
 def _target(column: ColumnSummary, task: Task, outcomes: Outcomes, targets: int) -> Feature:
-    name, words = column.name, sorted_categories(column.words)
+    name = column.name
+    words = sorted_categories(column.words)
     if task == "regression":
         if column.kinds != ("number",):
             several = "; of several targets all are numbers, or all yes and no" * (targets > 1)

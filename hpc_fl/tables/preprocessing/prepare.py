@@ -135,7 +135,8 @@ class RawSiteTables:
         if self.task != "classification" or self.rules.positive:
             return
         for party, table in self.tables.items():
-            rows, people = ~table.unlabelled, self.people.get(party)
+            rows = ~table.unlabelled
+            people = self.people.get(party)
             for target in table.targets:
                 _, counts = people_per_value(target.values[rows], None if people is None else people[rows])
                 rare = np.count_nonzero(counts < self.least)
@@ -221,7 +222,8 @@ class RawSiteTables:
 
     def _checked_samples(self, recipe: Preprocessor) -> tuple[LocalData, dict[str, list[Finding]]]:
         """Return the samples, and what each party's table shows without communication."""
-        data, findings = self._samples(recipe), {}
+        data = self._samples(recipe)
+        findings = {}
         for party, table in self.training_tables().items():
             train = data.parties[party].train
             findings[party] = [*table.findings(recipe, *train.rows(np.arange(len(train))))]
@@ -275,7 +277,8 @@ def fit_preprocessing(
         tables = tables.with_words(text_columns)
         described = tables.describe()
         summaries = joint.types(described)
-    summaries, training = joint.with_categories(summaries, described), tables.training_tables()
+    summaries = joint.with_categories(summaries, described)
+    training = tables.training_tables()
     rows = max((len(table.target.values) for table in (*tables.tables.values(), *tables.shared)), default=0)
     for one in summaries:
         require_one_hot_fits(one.name, len(one.words) * (not one.target), rows)

@@ -102,7 +102,8 @@ class Feature:
 
     def codes(self, raw: RawColumn) -> Array:
         """Return each cell's index in ``words``, or -1 for an unknown or missing value."""
-        raw, normalise = raw.as_text(), category_normaliser(self.words)
+        raw = raw.as_text()
+        normalise = category_normaliser(self.words)
         known = {normalise(word): index for index, word in enumerate(self.words)}
         indices = np.array([*(known.get(normalise(word), -1) for word in raw.words), -1])
         found: Array = indices[raw.values.astype(np.int64)]
@@ -163,7 +164,8 @@ class Preprocessor:
         Raises:
             DataError: If the site declares a positive outcome, and the classes are not negative and positive.
         """
-        own, words = replace(self, rules=rules), self.target.words
+        own = replace(self, rules=rules)
+        words = self.target.words
         declared = len(words) == 2 and (words[0] == f"not {words[1]}" or words == GENERIC_OUTCOMES)
         if own.has_positive and not (declared or are_outcomes(words)):
             raise DataError(
@@ -195,7 +197,8 @@ class Preprocessor:
         shape = len(table.target.values if rows is None else rows), len(self.columns)
         advice = "exclude columns with many categories (data.exclude), or use a machine with more memory"
         require_memory(f"{shape[0]:,} rows of {shape[1]:,} inputs", 8 * shape[0] * shape[1], advice)
-        x, start = np.zeros(shape, np.float32), 0
+        x = np.zeros(shape, np.float32)
+        start = 0
         for feature, column in zip(self.features, self._columns_of(table), strict=True):
             start += feature.encode(column if rows is None else column.rows(rows), x[:, start:])
         return x
@@ -264,13 +267,13 @@ class Preprocessor:
     def loads(cls, text: str) -> Self:
         """Rebuild a preprocessing from the JSON that :meth:`dumps` wrote."""
         tree: dict[str, Any] = json.loads(text)
-        features, target = (
-            tuple(map(_feature_from_json, tree["features"])),
-            _feature_from_json(tree["target"]),
-        )
+        features = tuple(map(_feature_from_json, tree["features"]))
+        target = _feature_from_json(tree["target"])
         more = tuple(map(_feature_from_json, tree.get("more", ())))
-        declared, rules = tree.get("declared", False), ColumnRules.from_options(tree.get("rules", {}))
-        remarks, keeps_bands = tuple(tree["remarks"]), tree.get("keeps_bands", False)
+        declared = tree.get("declared", False)
+        rules = ColumnRules.from_options(tree.get("rules", {}))
+        remarks = tuple(tree["remarks"])
+        keeps_bands = tree.get("keeps_bands", False)
         return cls(features, target, tree["task"], remarks, more, declared, rules, keeps_bands=keeps_bands)
 
 

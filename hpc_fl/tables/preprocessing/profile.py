@@ -93,7 +93,8 @@ def _statistics(block: Floats) -> list[NDArray[Any]]:
     """Return the statistics of each row of ``block``, in the order of Profile's fields. Sorts ``block``."""
     block.sort(1)  # NaN comes last.
     count = (~np.isnan(block)).sum(1)
-    low, high = block[:, 0], block[np.arange(len(block)), count - 1]
+    low = block[:, 0]
+    high = block[np.arange(len(block)), count - 1]
     mean = np.where(low == high, low, np.nansum(block, 1) / np.maximum(count, 1))
     squares = np.nansum((block - mean[:, None]) ** 2, 1)
     distinct = (block[:, 1:] > block[:, :-1]).sum(1) + (count > 0)

@@ -55,7 +55,8 @@ class TrainingTable:
     def findings(self, recipe: Preprocessor, x: Array, y: Array) -> Iterator[Finding]:
         """Check the table without communication, given the samples that ``recipe`` makes of its rows."""
         described = (*recipe.features, *recipe.targets)
-        names, profile = [one.name for one in described], self.profile(recipe.features, targets=True)
+        names = [one.name for one in described]
+        profile = self.profile(recipe.features, targets=True)
         yield from missing_codes(names, self._numbers(recipe.features), profile)
         yield from unlike_the_others(names, profile, _moments(described))
         columns = zip(recipe.features, self.columns(recipe.features), strict=False)
@@ -115,7 +116,8 @@ def compare_tables(
     rows, sharing = sites.sum(totals)
     for party, counts in own.items():
         for index, start, stop in zip(texts, starts, starts[1:], strict=False):
-            part, one = slice(start, stop), columns[index]
+            part = slice(start, stop)
+            one = columns[index]
             unlike = unlike_categories(one.name, one.words, counts[part], rows[part], sharing[part])
             found += ((party, finding) for finding in unlike)
     return found
@@ -126,10 +128,12 @@ def _category_rows(
 ) -> NDArray[np.int64]:
     """Return ``own`` of :func:`unlike_categories` for the columns ``texts``, concatenated."""
     shared = {column_key(one.name): one.words for one in described}
-    encodings, columns = (*recipe.features, *recipe.targets), table.columns(recipe.features)
+    encodings = (*recipe.features, *recipe.targets)
+    columns = table.columns(recipe.features)
     parts = [np.zeros(0, np.int64)]
     for index in texts:
-        feature, column = encodings[index], columns[index]
+        feature = encodings[index]
+        column = columns[index]
         words = shared[column_key(column.name)]
         named = np.zeros(len(feature.words) + 1, bool)
         named[feature.codes(RawColumn(column.name, "text", np.arange(float(len(words))), words))] = True

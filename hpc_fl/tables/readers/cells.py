@@ -57,7 +57,8 @@ def decimal_mark(cell: str, *, legacy: bool = False) -> tuple[str, bool]:
     """
     if "." not in cell and "," not in cell:
         return "", False
-    cell, currency = _clean(cell), ""
+    cell = _clean(cell)
+    currency = ""
     if not legacy and not cell.replace(".", "").replace(",", "").isdigit():
         cell, currency = ("", "") if has_month_name(cell) else split_currency(cell)
     found = _DIGITS.match(cell.replace(" ", "").replace("'", ""))

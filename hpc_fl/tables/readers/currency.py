@@ -39,11 +39,13 @@ def split_currency(cell: str) -> tuple[str, str]:
         before, after = (part.strip("\"'") for part in (cell[: found.start()], cell[found.end() :]))
         if any(map(str.isdigit, before)) and any(map(str.isdigit, after)):  # a range, such as 5$-10
             return cell, ""
-        currency, rest = _SYNONYMS.get(found[0], found[0]), " ".join((before + after).split())
+        currency = _SYNONYMS.get(found[0], found[0])
+        rest = " ".join((before + after).split())
         if rest == "-":  # zero in Excel's accounting format
             return "0", currency
     elif ("(" in cell or cell.endswith("-")) and ("." in cell or "," in cell):
-        currency, rest = "", cell.strip()
+        currency = ""
+        rest = cell.strip()
     else:
         return cell, ""
     if (amount := _AMOUNT.fullmatch(rest)) is None:
@@ -56,7 +58,8 @@ def split_currency(cell: str) -> tuple[str, str]:
 def strip_currencies(words: Sequence[str]) -> Amounts:
     """Apply :func:`split_currency` to a column's cells, and warn if they are in several currencies."""
     split = [*map(split_currency, words)]
-    bare, currencies = [word for word, _ in split], sorted({currency for _, currency in split} - {""})
+    bare = [word for word, _ in split]
+    currencies = sorted({currency for _, currency in split} - {""})
     if len(currencies) > 1:
         warning = f"mixes the currencies {few(currencies)}, which are not converted: use one currency"
         return Amounts(bare, warning=warning)

@@ -80,7 +80,8 @@ def _month(name: str) -> int:
 
 def parse_named_dates(words: Sequence[str], *, legacy: bool = False) -> Dates:
     """Parse the cells whose month is written as a name. A month without a day means its first day."""
-    days, warning = {}, ""
+    days = {}
+    warning = ""
     for word in words:
         if legacy:
             if match := _LEGACY_NAMED.fullmatch(word):

@@ -92,7 +92,9 @@ def _read(
     legacy: bool,
 ) -> tuple[Columns, Sequence[str]]:
     """Read the selected columns of a file whose layout is known."""
-    path, chosen, (nbytes, lines, _) = text.path, selection.chosen, text.extent
+    path = text.path
+    chosen = selection.chosen
+    (nbytes, lines, _) = text.extent
     if not form.sample:
         raise DataError(f"{path} has no rows")
     rows = min(lines - form.start, nbytes // len(form.names))
@@ -110,7 +112,8 @@ def _read(
     ids = None
     if (column := selection.id) is not None:
         cells = _parse(text, form, [column], ".", [column]).column(0)
-        cells, rounded = cells if kept is None else cells.filter(kept), column in text.rounded
+        cells = cells if kept is None else cells.filter(kept)
+        rounded = column in text.rounded
         ids = read_identifiers(path, form.names[column], cells, selection.id_codes[column], rounded=rounded)
 
     def place(row: int, column: int) -> tuple[str, str]:
@@ -180,7 +183,8 @@ class _Utf8Stream:
     closed = False
 
     def __init__(self, file: TextIO, mark: str) -> None:
-        self._file, self._aligned = file, mark == " "
+        self._file = file
+        self._aligned = mark == " "
 
     def read(self, size: int) -> bytes:
         characters = size // 4  # Each takes up to four bytes.

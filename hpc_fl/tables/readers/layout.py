@@ -62,10 +62,8 @@ def detect_layout(text: TextFile, target: str, options: ReadOptions = DEFAULTS) 
     """
     with text.open() as file:
         beginning = file.read(_SAMPLE_CHARACTERS)
-    declared, lines = (
-        _DECLARED.fullmatch(beginning.partition("\n")[0]),
-        max(_MIN_LINES, beginning.count("\n")),
-    )
+    declared = _DECLARED.fullmatch(beginning.partition("\n")[0])
+    lines = max(_MIN_LINES, beginning.count("\n"))
     mark = declared[1] if declared else _detect_delimiter(text, lines)
     rows = _sample(text, mark, lines)[bool(declared) :]
     if not rows:
@@ -75,7 +73,8 @@ def detect_layout(text: TextFile, target: str, options: ReadOptions = DEFAULTS) 
         names, body = found
         return TableLayout(mark, names, body[0][0] - 1, body, separated)
     top = _header_index(rows, target)
-    (line, header), below = rows[top], rows[top + 1 :]
+    (line, header) = rows[top]
+    below = rows[top + 1 :]
     if not options.legacy and is_data(header, [row for _, row in below], target):
         raise DataError(
             f"{text.path} seems to have no header, since {target!r} is a value in line {line} and below: "
@@ -110,7 +109,8 @@ def _without_header(
     """Return the declared names and the data rows, or None if the file has a header and may have one."""
     names = display_names(options.columns)
     body = [(line, row) for line, row in rows if not is_blank_or_comment(row, len(names))] or rows
-    (line, first), below = body[0], [row for _, row in body[1:]]
+    (line, first) = body[0]
+    below = [row for _, row in body[1:]]
     width = Counter(len(row) for _, row in body).most_common(1)[0][0]
     has_header = is_header(first, below, names, codes_by_column(text.path, names, options))
     fits = width >= len(names) and all(is_blank(row[len(names) :]) for _, row in body if len(row) == width)
@@ -178,7 +178,8 @@ def _has_row_names(text: TextFile, mark: str, body: Sequence[Row]) -> bool:
     """
     if mark != ",":
         return True
-    lines, numbered = [line for line, _ in body], [row[0] for _, row in body]
+    lines = [line for line, _ in body]
+    numbered = [row[0] for _, row in body]
     with text.open() as file:
         written = list(islice(file, lines[-1]))
     quoted = all(written[line - 1].startswith('"') for line in lines)

@@ -54,7 +54,8 @@ def open_parquet(
 
     try:
         with parquet.ParquetFile(path) as file:
-            metadata, schema = file.metadata, file.schema_arrow
+            metadata = file.metadata
+            schema = file.schema_arrow
         require_width(path, len(schema))
         names = display_names(schema.names, legacy=options.legacy)
         _check_declared_names(path, names, options)
@@ -105,7 +106,8 @@ def _read_columns(path: Path, metadata: Any, schema: pa.Schema, wanted: Sequence
         )
     # The metadata of single columns are not consulted: if they are damaged, Arrow aborts the process.
     groups = [metadata.row_group(number) for number in range(metadata.num_row_groups)]
-    rows, unpacked = sum(group.num_rows for group in groups), sum(group.total_byte_size for group in groups)
+    rows = sum(group.num_rows for group in groups)
+    unpacked = sum(group.total_byte_size for group in groups)
     require_cells(path, rows, len(wanted), unpacked * len(wanted) / len(schema))
     # Columns of one name can be told apart by position only.
     names = [schema[one].name for one in wanted] if len({*schema.names}) == len(schema) else None
@@ -132,7 +134,8 @@ def _read_in_batches(path: Path, metadata: Any, names: Sequence[str] | None) -> 
     import pyarrow as pa
     from pyarrow import parquet
 
-    batches, nbytes = [], 0
+    batches = []
+    nbytes = 0
     with parquet.ParquetFile(path, metadata=metadata, pre_buffer=False) as file:
         for batch in file.iter_batches(_BATCH_ROWS, columns=names):
             batches.append(batch)

@@ -101,7 +101,8 @@ class RawTable:
 
     def with_numbers(self, names: Collection[str]) -> RawTable:
         """Return the table with the named columns' :attr:`RawColumn.numbers`, also when it is read again."""
-        keys, again = {*map(column_key, names)}, self.again
+        keys = {*map(column_key, names)}
+        again = self.again
 
         def read(column: RawColumn) -> RawColumn:
             return column.numbers if column.numbers and column_key(column.name) in keys else column

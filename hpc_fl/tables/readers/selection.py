@@ -41,7 +41,8 @@ class _Header:
     """A file's column names, indexed by exact name and by ever looser normalisations."""
 
     def __init__(self, path: Path, names: Sequence[str]) -> None:
-        self._path, self._names = path, names
+        self._path = path
+        self._names = names
         self._indices: dict[Callable[[str], str], dict[str, list[int]]] = {}
 
     def matches(self, name: str, key: Callable[[str], str] = column_key) -> list[int]:
@@ -74,7 +75,8 @@ def select_columns(path: Path, present: Sequence[str], target: str, features: Se
 
     If ``features`` is empty or :data:`ALL`, every column but the target is a feature.
     """
-    named, header = () if tuple(features) == ALL else features, _Header(path, present)
+    named = () if tuple(features) == ALL else features
+    header = _Header(path, present)
     wanted = [header.index(name) for name in (*named, target)]
     return wanted if named else [index for index in range(len(present)) if index != wanted[-1]] + wanted
 
@@ -87,7 +89,8 @@ def select(
     Raises:
         DataError: If a column is absent or ambiguous, or is both excluded and asked for.
     """
-    header, named = _Header(path, names), bool(features) and tuple(features) != ALL
+    header = _Header(path, names)
+    named = bool(features) and tuple(features) != ALL
     *others, last = select_columns(path, names, target, features)
     id_ = None if options.id_column is None else header.index(options.id_column)
     excluded = {place for name in options.exclude for place in header.matches(name)}

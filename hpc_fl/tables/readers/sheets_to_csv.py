@@ -42,7 +42,8 @@ def _fill_merged(rows: list[list[Any]], ranges: Iterable[Range]) -> None:
     for (top, left), (bottom, right) in ranges:
         if top >= len(rows) or left >= width:
             continue
-        value, others = rows[top][left], rows[top][:left] + rows[top][right + 1 :]
+        value = rows[top][left]
+        others = rows[top][:left] + rows[top][right + 1 :]
         among_numbers = any(type(cell) in (int, float) for cell in others)
         columns = range(left, min(right + 1, width)) if among_numbers else [left]
         for row in rows[top : bottom + 1]:
@@ -82,7 +83,8 @@ def _spans(table: ElementTree.Element) -> Iterable[Range]:
     for row in table.iter(f"{_ODS}table-row"):
         left = 0
         for cell in row:
-            height, width = count(cell, "rows-spanned"), count(cell, "columns-spanned")
+            height = count(cell, "rows-spanned")
+            width = count(cell, "columns-spanned")
             if height * width > 1:
                 yield (top, left), (top + height - 1, left + width - 1)
             left += count(cell, "columns-repeated")
@@ -91,7 +93,9 @@ def _spans(table: ElementTree.Element) -> Iterable[Range]:
 
 def _convert(name: str, rows: list[list[Any]]) -> dict[str, object]:
     """Return a sheet's CSV text, its number of filled cells, and the columns with rounded numbers."""
-    text, filled, rounded = io.StringIO(), 0, set[int]()
+    text = io.StringIO()
+    filled = 0
+    rounded = set[int]()
     writer = csv.writer(text, lineterminator="\n")
     for row in rows:
         if cells := len(row) - row.count(""):

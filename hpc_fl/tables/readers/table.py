@@ -125,9 +125,11 @@ class Columns:
             DataError: If a cell is not a finite number, there is no row or feature, or the last row holds
                 totals.
         """
-        rows, (*others, target) = len(self.content), range(len(self.chosen))
+        rows = len(self.content)
+        (*others, target) = range(len(self.chosen))
         x = np.empty((rows, len(others)), np.float32)
-        notes, names = list(remarks), list[str]()
+        notes = list(remarks)
+        names = list[str]()
         for column in others:
             if not self.asked and (reason := self.no_feature(column)):
                 notes += [f"{self.name(column)} {reason}"] * bool(
@@ -191,7 +193,8 @@ class Columns:
             names_rows = names_rows and len(content.unique()) == len(content)
             return "has another text in each row and is no feature" if names_rows else ""
         if is_text(content):
-            first, last = content[0].as_py() or "", content[-1].as_py() or ""
+            first = content[0].as_py() or ""
+            last = content[-1].as_py() or ""
             if first.isdigit() and not last.isdigit():
                 where, _ = self.place(len(content) - 1, self.chosen[column])
                 raise DataError(f"{self.path}, {where} is called {last!r}, others are numbered: a total?")
@@ -203,15 +206,14 @@ class Columns:
         """Return a column as numbers, and notes on it. Raise DataError unless all are finite as float32."""
         from pyarrow import types
 
-        content, notes = self.cells(column), []
+        content = self.cells(column)
+        notes = []
         if is_text(content):
             words, places = distinct_text(content)
             amounts = Amounts(words) if self.legacy else strip_currencies(words)
             parsed, remark = parse_numbers(amounts.words, self.sign(column))
-            values, notes = (
-                np.array(parsed)[places],
-                self.notes(column, remark or amounts.remark, amounts.warning),
-            )
+            values = np.array(parsed)[places]
+            notes = self.notes(column, remark or amounts.remark, amounts.warning)
         elif types.is_temporal(content.type):
             values = np.full(len(content), np.nan)
         else:

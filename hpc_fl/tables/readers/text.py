@@ -93,7 +93,9 @@ def _measure(path: Path, file: BinaryIO) -> Extent:
                 "bytes: is the file a table with one row per line?"
             )
         line_start = nbytes + max(ends) + 1 if ends else line_start
-        nbytes, feeds, returns = nbytes + len(block), feeds + block.count(b"\n"), returns + block.count(b"\r")
+        nbytes = nbytes + len(block)
+        feeds = feeds + block.count(b"\n")
+        returns = returns + block.count(b"\r")
     return Extent(nbytes, max(feeds, returns) + (line_start < nbytes), longest)
 
 

@@ -73,7 +73,8 @@ class UntypedColumn:
         return LEGACY_SPELLINGS if self.legacy else SPELLINGS
 
     def _parse(self, known: KnownType | None) -> RawColumn:
-        kind, missing = None if known is None else known.kind, self._missing.in_numbers
+        kind = None if known is None else known.kind
+        missing = self._missing.in_numbers
         present = [word for word in self.words if word.casefold() not in missing]
         if kind == "text" or (kind is None and not present and self.is_target):
             return self._text()
@@ -117,11 +118,13 @@ class UntypedColumn:
         found, remarks, warning = self._parse_numbers(present)
         if remarks[0].endswith(" as 1"):  # yes/no stays categorical, because sites use different languages
             return None
-        values, filled = self._values(dict(zip(present, found, strict=True))), self._filled(present)
+        values = self._values(dict(zip(present, found, strict=True)))
+        filled = self._filled(present)
         if not self.legacy:
             values[np.isinf(values)] = np.nan
         unparsed = filled & np.isnan(values)
-        count, word = unparsed.sum(), self._first(unparsed)
+        count = unparsed.sum()
+        word = self._first(unparsed)
         if not count or (not self.is_target and count <= _MAX_UNPARSED * filled.sum()) or required:
             remarks += [f"{count} cells without a number, as {word!r}, count as missing"] * bool(count)
             remark = ", ".join(filter(None, remarks))

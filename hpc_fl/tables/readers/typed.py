@@ -110,7 +110,8 @@ def _to_raw_table(
     ``known`` gives types by :func:`column_key`, and ``again`` is :attr:`RawTable.again`. Raise DataError
     for an ambiguous cell, a duplicate column name, or a row of totals.
     """
-    notes, features = list(remarks), list[RawColumn]()
+    notes = list(remarks)
+    features = list[RawColumn]()
     *others, target = range(len(columns.chosen))
     for column in others:
         if not columns.asked and (reason := columns.no_feature(column)):
@@ -156,10 +157,12 @@ def _to_raw_column(
     """Convert one Arrow column to numbers, dates or text, using its ``known`` type if there is one."""
     from pyarrow import ArrowInvalid, compute, types
 
-    name, place = columns.title(column), columns.chosen[column]
+    name = columns.title(column)
+    place = columns.chosen[column]
     declared = known.get(column_key(name))
     if declared is not None and declared.verbatim:
-        written, missing = columns.content.column(column), columns.selection.id_codes[place]
+        written = columns.content.column(column)
+        missing = columns.selection.id_codes[place]
         return read_identifiers(columns.path, name, written, missing, rounded=place in columns.rounded)
     content = columns.cells(column)
     if declared is not None and declared.kind == "text" and not is_text(content):

@@ -68,7 +68,8 @@ def read_sheet(path: Path, target: str, *, fill_merged: bool = True) -> tuple[Sh
 
 
 def _contains(sheet: Sheet, name: str) -> bool:
-    key, rows = column_key(name), csv.reader(io.StringIO(sheet.text))
+    key = column_key(name)
+    rows = csv.reader(io.StringIO(sheet.text))
     with suppress(csv.Error):  # A cell is too long. The table reader reports it if this sheet is chosen.
         return any(column_key(cell) == key for row in rows for cell in row if cell)
     return False
@@ -90,10 +91,8 @@ def _convert(path: Path, fill_merged: bool) -> list[Sheet]:
             f"{format_bytes(MAX_UNPACKED_BYTES)}: {_AS_CSV}"
         )
     require_memory(f"{path}, which unpacks to {format_bytes(size)},", 4 * size, _AS_CSV)
-    nbytes, cells = (
-        min(memory_limit(), 1_000_000_000 + 40 * size),
-        min(max(MAX_SPARSE_CELLS, size), MAX_SHEET_CELLS),
-    )
+    nbytes = min(memory_limit(), 1_000_000_000 + 40 * size)
+    cells = min(max(MAX_SPARSE_CELLS, size), MAX_SHEET_CELLS)
     limits = map(str, (nbytes, 20 + size // 1_000_000, cells, int(fill_merged)))
     command = [sys.executable, "-P", str(_CONVERTER), str(path), *limits]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)

@@ -134,7 +134,8 @@ def _plan_template(work: LocalSteps, packed_counts: bytes) -> tuple[int, NDArray
         the flattened permutations of all parties and epochs.
     """
     counts = np.frombuffer(packed_counts, dtype=np.int64)
-    per_epoch, steps = work.per_epoch(counts), work.total(counts, range(len(counts)))
+    per_epoch = work.per_epoch(counts)
+    steps = work.total(counts, range(len(counts)))
     longest = int(counts.max(initial=0))
     epochs = max(1, int((-(-steps // np.maximum(per_epoch, 1))).max(initial=0)))
     most = int(steps.max(initial=0))

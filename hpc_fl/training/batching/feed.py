@@ -119,7 +119,8 @@ class BatchFeed(TensorFeed):
             plan = self.plan(party)
             for step in range(int(plan.steps[0]))[self.part]:
                 rows: NDArray[np.int64] = plan.rows[step, 0, : plan.sizes[step, 0]]
-                seed, parts = key(self.seed, Stream.AUGMENT, self.round_, party, step), self._parts(len(rows))
+                seed = key(self.seed, Stream.AUGMENT, self.round_, party, step)
+                parts = self._parts(len(rows))
                 if parts == 1:
                     yield Request(party, rows, seed)
                     continue

@@ -21,7 +21,8 @@ class OnDemandRows:
     """
 
     def __init__(self, store: PartyStore) -> None:
-        self._store, self.device = store, store.device
+        self._store = store
+        self.device = store.device
 
     def __len__(self) -> int:
         return int(self._store.counts.sum())

@@ -48,7 +48,8 @@ def row_interval(area: float, negatives: float, positives: float) -> list[float]
     """Return Hanley and McNeil's interval, given the number of independent rows in each class."""
     if area in (0, 1):
         return _separated_interval(area, min(negatives, positives))
-    one, other = area / (2 - area), 2 * area**2 / (1 + area)
+    one = area / (2 - area)
+    other = 2 * area**2 / (1 + area)
     variance = area * (1 - area) + (positives - 1) * (one - area**2) + (negatives - 1) * (other - area**2)
     margin = _Z * sqrt(max(0.0, variance) / (negatives * positives))
     return [max(0.0, area - margin), min(1.0, area + margin)]

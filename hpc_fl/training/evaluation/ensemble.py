@@ -58,11 +58,9 @@ class EnsembleEvaluator(Evaluator):
 
     @torch.no_grad()
     def __call__(self) -> Scores:
-        total, members, scores = (
-            torch.zeros(0, dtype=torch.float32),
-            self._members(),
-            list[tuple[float, float | None]](),
-        )
+        total = torch.zeros(0, dtype=torch.float32)
+        members = self._members()
+        scores = list[tuple[float, float | None]]()
         hosted = [party for party in self.store.party_ids if members[party]]
         for party in hosted or [-1]:  # -1 is the common model that all begin with.
             with loading_weights(self.model.module):
@@ -109,7 +107,8 @@ class EnsembleEvaluator(Evaluator):
 
         The ledger counts the bytes as "measuring".
         """
-        members, hosts = self._members(), {p: rank for rank, ids in enumerate(self.placement) for p in ids}
+        members = self._members()
+        hosts = {p: rank for rank, ids in enumerate(self.placement) for p in ids}
         made = {}
         for party in np.flatnonzero(members).tolist():
             with loading_weights(self.model.module):

@@ -135,7 +135,9 @@ class Evaluator:
     def _marked(self, scores: Scores) -> Scores:
         """Return ``scores`` with the names of those that come from a sample, and the outputs' range."""
         scores = replace(scores, in_unit_range=self._measure.in_unit_range)
-        sample, test, names = self.sample, self.own_test, list[str]()
+        sample = self.sample
+        test = self.own_test
+        names = list[str]()
         if sample is not None and sample.of_own_samples:
             names += ["party_accuracy", "by_party"]
         if sample is not None and sample.of_test_set:
@@ -174,7 +176,8 @@ class Evaluator:
         clustered = np.array([int(first and Census.of(people).clustered)])
         if not self.targets or not self.pooling.add(clustered)[0]:
             return self._share, np.arange(int(self._share.counts.sum()))
-        whole, rows = self._all_held_out, slice(None if first else 0)
+        whole = self._all_held_out
+        rows = slice(None if first else 0)
         return PartyStore(whole.x[rows], whole.y[rows], (0,), [len(people[rows])]), people[rows]
 
     def _people_of(self, party: int, store: PartyStore) -> Integers:
@@ -308,7 +311,8 @@ class Evaluator:
         """Score the model on this rank's samples, and sum no score over the ranks (collective)."""
         with loading_weights(self.model.module):
             self.buffers.enter_mean(self.transport)
-        sums, self._by_party = self._measure.total(self._share, self._part), None
+        sums = self._measure.total(self._share, self._part)
+        self._by_party = None
         rows, _, parties = self._own_scores(None)
         scores = Scores(float("nan"), None, None, repeated=True, in_unit_range=self._measure.in_unit_range)
         return self._with_local(scores, sums, rows, parties)
@@ -397,7 +401,8 @@ class Evaluator:
 
     def _own_table(self) -> Values:
         """Return the sums (B, 3, 2) of each hosted party that has samples, with its own model."""
-        store, occupied = self._scored, self._scored.counts > 0
+        store = self._scored
+        occupied = self._scored.counts > 0
         if not (self.model.has_local_state or self.own) and occupied.any():
             if self._by_party is not None and self._tests_each_party:
                 return self._by_party[occupied]
@@ -426,7 +431,9 @@ class ConsensusEvaluator(Evaluator):
         if not self.spread or self.test is None or self._all_held_out.on_demand:
             return super()._held_out_share()
         # The spread needs all test samples on every rank, so this rank's share is a view of them.
-        whole, ranks, rank = self._all_held_out, self.transport.size, self.transport.rank
+        whole = self._all_held_out
+        ranks = self.transport.size
+        rank = self.transport.rank
         x, y = (part.tensor_split(ranks)[rank] for part in (whole.x, whole.y))
         return PartyStore(x, y, (0,), [len(x)], held_out=True), (0, 1)
 
@@ -528,7 +535,10 @@ class ConsensusEvaluator(Evaluator):
         """
         own, groups = np.zeros((0, 2)), ([], [])  # type: tuple[Values, tuple[list[float], list[float]]]
         which = int(self.loss.classifies)
-        sample, store, test, parts = self.sample, self._scored, self._all_held_out if self.spread else None, 1
+        sample = self.sample
+        store = self._scored
+        test = self._all_held_out if self.spread else None
+        parts = 1
         if test is not None and sample is not None and sample.of_test_set:
             parts = max(1, -(-int(test.counts.sum()) // sample.size))
         for party, count, row in zip(store.party_ids, store.counts, rows, strict=True):

@@ -94,8 +94,11 @@ class Measure:
     def __init__(
         self, model: FlatModel, loss: Loss, transport: Transport, ledger: Ledger, fits: int = 1
     ) -> None:
-        self._model, self._loss, self._fits = model, loss, fits
-        self._transport, self._ledger = transport, ledger
+        self._model = model
+        self._loss = loss
+        self._fits = fits
+        self._transport = transport
+        self._ledger = ledger
         self._activation_bytes: int | None = None
         self.in_unit_range: bool | None = None
 
@@ -137,7 +140,8 @@ class Measure:
 
     def _add_terms(self, sums: Tensor, batch: Batch, observe: Observer | None) -> None:
         """Add a batch to ``sums`` (3, 2). Every label counts equally, however long its batch is padded."""
-        call, loss = self._model.call, self._loss
+        call = self._model.call
+        loss = self._loss
         with call.scoring(self._model.module):
             returned = self._model.run(batch.inputs, batch.targets)
         if weight := loss_weight(call, loss, batch):
@@ -162,7 +166,8 @@ class Measure:
         self._model.share.gather()
         if not len(x):
             return np.zeros((0, 3, 2))
-        found, first = [], 0
+        found = []
+        first = 0
         for outputs in self.outputs(x):
             targets = y[first : first + len(outputs)]
             found.append(score_terms(self._loss, outputs, targets))
@@ -241,7 +246,8 @@ class Measure:
 
         Only rank 0 receives the values, ``most[i]`` from each rank.
         """
-        transport, tails = self._transport, np.zeros((len(groups), 2))
+        transport = self._transport
+        tails = np.zeros((len(groups), 2))
         mine = [np.sort(v)[:n] for v, n in zip(groups, most, strict=True)]
         message = np.concatenate(
             [np.append(v, np.full(n - len(v), np.inf)) for v, n in zip(mine, most, strict=True)]
@@ -316,8 +322,10 @@ def _accuracy_and_f1_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tens
         columns = [right, counted, torch.zeros_like(right), torch.zeros_like(right)]
     else:
         threshold = 0.5 if loss.scores_probabilities else 0.0
-        predicted, actual = outputs.reshape(targets.shape) > threshold, targets > 0.5
-        both, either = 2 * (predicted & actual), predicted.int() + actual.int()
+        predicted = outputs.reshape(targets.shape) > threshold
+        actual = targets > 0.5
+        both = 2 * (predicted & actual)
+        either = predicted.int() + actual.int()
         columns = [predicted == actual, torch.ones_like(actual), both, either]
     parts = [column.double().reshape(len(targets), -1).mean(1) for column in columns]
     return torch.stack(parts, 1).view(-1, 2, 2)

@@ -47,10 +47,13 @@ class OwnModelScores:
     def __init__(
         self, test: OwnTest | None, measure: Measure, pooling: Pooling, metrics: UserMetrics | None
     ) -> None:
-        self._is_recorded, self._test = test is not None, test or OwnTest(shared=True)
-        self._measure, self._pooling = measure, pooling
+        self._is_recorded = test is not None
+        self._test = test or OwnTest(shared=True)
+        self._measure = measure
+        self._pooling = pooling
         self._metrics = metrics if self._is_recorded and not pooling.withheld else None
-        self._sums, self._by_model = np.zeros((3, 2)), list[dict[str, float]]()
+        self._sums = np.zeros((3, 2))
+        self._by_model = list[dict[str, float]]()
 
     def on_own_samples(self, store: PartyStore, party: int) -> Values:
         """Return the loaded model's sums (3, 2) on its party's samples. They count if these are the test."""
@@ -65,7 +68,8 @@ class OwnModelScores:
 
         The test set has at least ``parts`` parts.
         """
-        counts, parts = self._test.shared, max(parts, self._test.parts)
+        counts = self._test.shared
+        parts = max(parts, self._test.parts)
         metrics = self._metrics.alone() if counts and self._metrics is not None else None
         own_part = part_of_test_set(test, party % parts, parts)
         sums = self._measure.total(own_part, observe=None if metrics is None else metrics.observe)
@@ -76,7 +80,8 @@ class OwnModelScores:
 
     def add_to(self, scores: Scores) -> Scores:
         """Return ``scores`` with those of all own models since the last call. Every rank must call this."""
-        sums, self._sums = self._sums, np.zeros((3, 2))
+        sums = self._sums
+        self._sums = np.zeros((3, 2))
         if not self._is_recorded or self._pooling.withholds_all:
             return scores
         loss, accuracy, _ = scores_of(self._pooling.add(sums))
@@ -97,7 +102,8 @@ class OwnModelScores:
             return None
 
     def _mean_over_models(self, names: tuple[str, ...]) -> dict[str, float]:
-        by_model, self._by_model = self._by_model, []
+        by_model = self._by_model
+        self._by_model = []
         values = [[one[name] for one in by_model if isfinite(one.get(name, np.nan))] for name in names]
         totals = self._pooling.add(np.array([[sum(found), len(found)] for found in values], np.float64))
         return {

@@ -75,7 +75,8 @@ class Pooling:
 
     def __post_init__(self) -> None:
         self.add = self.measure.sum if self.masking is None else self.masking.add
-        self.census, self.censuses = Census(0, 0), list[Census]()
+        self.census = Census(0, 0)
+        self.censuses = list[Census]()
 
     def count(self, share: PartyStore, people: Integers) -> None:
         """Count the test samples of all ranks, given this rank's and their people."""

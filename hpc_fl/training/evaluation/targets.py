@@ -46,7 +46,8 @@ def target_rows(
     """
     if not targets:
         return []
-    outputs, y = outputs.cpu(), y.cpu()
+    outputs = outputs.cpu()
+    y = y.cpu()
     if len(targets) == 1 and targets[0].positive:
         return [BinaryRows.of(outputs[:, 1] - outputs[:, 0], y.flatten(), people)]
     shape = len(y), len(targets)
@@ -85,7 +86,8 @@ def score_targets(
 ) -> dict[str, Any]:
     """Return the record entries for predictions that are all at hand; see :func:`target_rows`."""
     people = np.arange(len(y)) if people is None else people
-    rows, censuses = target_rows(targets, outputs, y, people), target_censuses(targets, y, people)
+    rows = target_rows(targets, outputs, y, people)
+    censuses = target_censuses(targets, y, people)
     return target_record(targets, [*map(exact_scores, targets, rows, censuses)])
 
 

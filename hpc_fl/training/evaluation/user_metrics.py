@@ -139,7 +139,8 @@ class UserMetrics:
     ) -> None:
         self._metrics = {name: _pristine(name, metric) for name, metric in metrics.items()}
         self._sums = {name: found for name, one in self._metrics.items() if (found := _summable_names(one))}
-        self._transport, self._ledger = declare(transport, METRIC_RESULTS), ledger
+        self._transport = declare(transport, METRIC_RESULTS)
+        self._ledger = ledger
         self._add = secure_sum or self._plain_sum
         self.unsummable = [name for name in metrics if name not in self._sums]
         self.replicated = self.classes_first = False
@@ -156,7 +157,8 @@ class UserMetrics:
     def alone(self) -> UserMetrics:
         """Return these metrics for predictions that this rank scores by itself, without any message."""
         local = UserMetrics(self._metrics, solo(), Ledger())
-        local.classes_first, local._flat = self.classes_first, self._flat
+        local.classes_first = self.classes_first
+        local._flat = self._flat
         return local
 
     def higher_is_better(self, name: str) -> bool | None:
@@ -214,7 +216,8 @@ class UserMetrics:
             self._warn_of_detail(most)
             names = list(self._scores()) if self._observed else []
             # A metric can be undefined for one site's samples, such as a recall without positives.
-            failure, self._failure = self._failure, None
+            failure = self._failure
+            self._failure = None
             if not (found := [one for one in self._agree(None if failure else names) if one]):
                 self._failure = failure
                 self._agree(None)

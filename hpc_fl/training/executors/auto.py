@@ -117,7 +117,8 @@ def measure_fastest_executor(
             "measuring which executor is faster here: some seconds, minutes for a large model; once",
         )
     threads = _ThreadTrial(transport, torch.get_num_threads(), sparing)
-    received, local_state = model.values.clone(), model.local_state()
+    received = model.values.clone()
+    local_state = model.local_state()
     with restored_generators():
         choice = _measure(model, received, store, work, threads, cohort, rounds, other_masks)
     model.load_local_state(local_state)
@@ -189,10 +190,8 @@ class _ThreadTrial:
             torch.set_num_threads(1)
             one_thread = trial()
             torch.set_num_threads(self.most)
-        all_threads, one_thread = (
-            max_over_ranks(self.transport, seconds),
-            max_over_ranks(self.transport, one_thread),
-        )
+        all_threads = max_over_ranks(self.transport, seconds)
+        one_thread = max_over_ranks(self.transport, one_thread)
         return (one_thread, 1) if one_thread <= _ONE_THREAD_TOLERANCE * all_threads else (all_threads, None)
 
 
@@ -220,7 +219,8 @@ def _measure(
     if loop_seconds < WORTH_MEASURING:
         reason = f"local training takes about {loop_seconds:.1f} s in all: little to gain from vmap"
         return ExecutorChoice("loop", reason, loop_threads)
-    preparation, problem = math.inf, "the model cannot be batched on another rank"
+    preparation = math.inf
+    problem = "the model cannot be batched on another rank"
     try:
         vmap = _promising_vmap(model, store, trial)
         parties = parties[: vmap.side_by_side]
@@ -246,7 +246,8 @@ def _with_steps(work: LocalWork, steps: int) -> LocalWork:
 
 def measure_steps_per_second(model: FlatModel, store: PartyStore, work: LocalWork) -> float:
     """Measure this rank's local steps per second with the loop executor, or infinity if it hosts no party."""
-    received, local_state = model.values.clone(), model.local_state()
+    received = model.values.clone()
+    local_state = model.local_state()
     executor = LoopExecutor(model, store, _with_steps(work, _TRIAL_STEPS), LocalBuffers(model))
     with restored_generators():
         seconds = _time_executor(executor, store.party_ids[:_TRIAL_PARTIES], received)[1]

@@ -101,7 +101,8 @@ class VmapExecutor:
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
     ) -> Iterator[Trained]:
         if (attributes := self._constants()) != self._traced_with:
-            self._traced_with, self._sgd = attributes, None
+            self._traced_with = attributes
+            self._sgd = None
             self._steps = PartySteps(self._model, self._work.loss)
         store = self._store.of(party_ids)
         starts, counts = store.extents(party_ids)
@@ -126,7 +127,9 @@ class VmapExecutor:
         round_: int,
         hook: StepHook | None,
     ) -> Trained:
-        (starts, counts), parties, device = extents, len(ids), received.device
+        (starts, counts) = extents
+        parties = len(ids)
+        device = received.device
         plan = plan_batches(step_count(self._work, round_), counts, ids, self._work.seed, round_)
         has_dropout = plan.rows.size and self._steps.draws(store.x, plan.rows.shape[2])
         keys = self._seed(ids, round_) if has_dropout else None
@@ -206,7 +209,8 @@ def fixed_group_size(elements: int) -> int:
 
 def _extreme_batch_sizes(store: PartyStore, work: LocalWork) -> list[int]:
     """Return the sizes of the smallest and the largest batch of the store's parties, if there are any."""
-    counts, full = store.counts[store.counts > 0], batch_size_of(store, work)
+    counts = store.counts[store.counts > 0]
+    full = batch_size_of(store, work)
     if not full:
         return []
     last = np.minimum(counts, full) if work.steps.drop_last else (counts - 1) % full + 1

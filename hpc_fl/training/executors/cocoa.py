@@ -48,7 +48,11 @@ class Cocoa:
         measure: Measure,
         secure_sum: Sum | None = None,
     ) -> None:
-        self._model, self._store, self._sizes, self._l2, self._measure = model, store, sizes, l2, measure
+        self._model = model
+        self._store = store
+        self._sizes = sizes
+        self._l2 = l2
+        self._measure = measure
         self._secure_sum = secure_sum
         self._biased = len(model.segments) > 1
         self._outputs = model.segments[0].shape[0]
@@ -59,7 +63,8 @@ class Cocoa:
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
     ) -> Iterator[Trained]:
         assert isinstance(received, Tensor)
-        store, weights = self._store.of(party_ids), self._matrix(received)
+        store = self._store.of(party_ids)
+        weights = self._matrix(received)
         for party in party_ids:
             x, y = self._samples(store, party)
             dual = self._dual(party, y)
@@ -82,7 +87,8 @@ class Cocoa:
 
     def gap(self, params: Tensor) -> float:
         """Return the duality gap P(w) - D(alpha), which bounds the error. Every rank must call this."""
-        weights, store = self._matrix(params), self._store.of(self._store.party_ids)
+        weights = self._matrix(params)
+        store = self._store.of(self._store.party_ids)
         sums = torch.zeros(2, dtype=torch.float64, device=weights.device)
         moment = torch.zeros_like(weights)
         for party in store.party_ids:

@@ -47,7 +47,8 @@ class _Interception(TorchDispatchMode):
         if func is _aten.bernoulli.p:  # A copy, because dropout scales its mask in place.
             return self._next_mask(*args).to(args[0].dtype, copy=True)
         if func is _aten.native_dropout.default and args[2] is not False:
-            x, keep = args[0], 1 - args[1]
+            x = args[0]
+            keep = 1 - args[1]
             mask = self._next_mask(x, keep).bool()
             # The backward operation computes x * mask * scale in one kernel.
             return _aten.native_dropout_backward(x, mask, 1 / keep if keep else 0.0), mask
@@ -84,7 +85,10 @@ class GroupMasks:
     def __init__(
         self, draws: Callable[[int], tuple[Draw, ...]], keys: Words, sizes: Int64Array, x: Tensor
     ) -> None:
-        self._draws, self._padded, self._sizes, self._device = draws, draws(x.shape[1]), sizes, x.device
+        self._draws = draws
+        self._padded = draws(x.shape[1])
+        self._sizes = sizes
+        self._device = x.device
         self._masks = [x.new_ones((len(x), *draw.shape), dtype=torch.float32) for draw in self._padded]
         if x.is_cpu:
             self._generators = [torch.Generator().manual_seed(seed) for seed in keys.tolist()]

@@ -80,8 +80,13 @@ class Batches:
     def __init__(
         self, feed: TensorFeed, party: int, before_step: Callable[[], object], opened: ExitStack
     ) -> None:
-        self._feed, self._party, self._before_step, self._opened = feed, party, before_step, opened
-        self._length, self._passes, self.taken = int(replace(feed).plan(party).steps[0]), 0, 0
+        self._feed = feed
+        self._party = party
+        self._before_step = before_step
+        self._opened = opened
+        self._length = int(replace(feed).plan(party).steps[0])
+        self._passes = 0
+        self.taken = 0
         self.dataset: Sized = SampleCount(feed.store.samples(party))
         self.batch_size = feed.work.steps.batch_size or len(self.dataset)
 
@@ -121,7 +126,8 @@ class FunctionExecutor(LoopExecutor):
         function: LocalFunction,
     ) -> None:
         super().__init__(model, store, work, buffers)
-        self._function, self._isolation = function, Isolation()
+        self._function = function
+        self._isolation = Isolation()
         self._parameters = dict(model.module.named_parameters())
         self._frozen = {name for name, one in self._parameters.items() if not one.requires_grad}
 
@@ -139,7 +145,9 @@ class FunctionExecutor(LoopExecutor):
                 "training.local: the strategy or a callback changes each local step, which your function "
                 "takes itself. Make that change in the function, or remove training.local."
             )
-        model, buffers, optimizer = self._model, self._buffers, self._work.optimizer
+        model = self._model
+        buffers = self._buffers
+        optimizer = self._work.optimizer
         seed_generators(key(feed.seed, Stream.LOCAL, feed.round_, party_id), model.devices)
         model.load(received)
         buffers.enter(party_id)
@@ -164,10 +172,8 @@ class FunctionExecutor(LoopExecutor):
         buffers.function_metrics[party_id] = metrics
         if packed is not None and isfinite(loss) and update.isfinite().all():
             buffers.function_state[party_id] = packed
-        losses, samples = (
-            torch.full((1,), loss, dtype=torch.float32, device=model.device),
-            self._weight(feed.store, party_id),
-        )
+        losses = torch.full((1,), loss, dtype=torch.float32, device=model.device)
+        samples = self._weight(feed.store, party_id)
         return Trained((party_id,), update.unsqueeze(0), losses, samples, np.array([batches.taken]))
 
     def _call(self, batches: Batches, context: LocalContext) -> dict[str, float]:
@@ -179,7 +185,8 @@ class FunctionExecutor(LoopExecutor):
         finally:
             for name, parameter in model.module.named_parameters():
                 parameter.requires_grad_(name not in self._frozen).grad = None
-        now, before = dict(model.module.named_parameters()), self._parameters
+        now = dict(model.module.named_parameters())
+        before = self._parameters
         if replaced := [name for name in now | before if now.get(name) is not before.get(name)]:
             raise ModelError(
                 f"training.local: the function has replaced, added or removed {few(replaced)}. Change the "

@@ -199,7 +199,9 @@ class PartySteps:
         """Return a group's loss terms and parameter gradients for one batch. This is the traced function."""
         names = [segment.name for segment in self._model.segments]
         first_mask = -len(names) - len(self._draws.get(x.shape[1], ()))
-        targets, masks, parameters = rest[:first_mask], rest[first_mask : -len(names)], rest[-len(names) :]
+        targets = rest[:first_mask]
+        masks = rest[first_mask : -len(names)]
+        parameters = rest[-len(names) :]
 
         def outputs_of(one: tuple[Tensor, ...], samples: Tensor) -> Any:
             values = dict(zip(names, one, strict=True))
@@ -281,22 +283,27 @@ def _matches_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyS
     rows = torch.arange(CHECKED_SAMPLES, device=store.x.device) % len(store.x)
     real = rows[:_SAMPLES]
     filled = torch.stack([rows, rows, torch.cat([real, real[:1].expand(_FILLERS)])])
-    x, weights = store.x[filled], torch.zeros(filled.shape, dtype=torch.float32, device=rows.device)
+    x = store.x[filled]
+    weights = torch.zeros(filled.shape, dtype=torch.float32, device=rows.device)
     if x.is_floating_point():
         x[1, _SAMPLES:] *= 10  # larger than any sample, to expose a maximum over the batch
     weights[:, :_SAMPLES] = 1 / _SAMPLES
-    targets, values = steps.targets(store.y[filled], weights), model.params.repeat(len(filled), 1)
+    targets = steps.targets(store.y[filled], weights)
+    values = model.params.repeat(len(filled), 1)
     views = [segment.of(values) for segment in model.segments]
-    masks, own = list[Tensor](), list[Tensor]()
+    masks = list[Tensor]()
+    own = list[Tensor]()
     if draws := steps.draws(store.x, _SAMPLES):
-        keys, sizes = np.full(len(x), _MASK_SEED, np.uint64), np.full((1, len(x)), _SAMPLES)
+        keys = np.full(len(x), _MASK_SEED, np.uint64)
+        sizes = np.full((1, len(x)), _SAMPLES)
         masks = steps.masks(store.x, keys, sizes, x).draw(0, len(x))
         own = [without_padding(mask[0], draw.shape) for mask, draw in zip(masks, draws, strict=True)]
     expected = _reference_step(model, loss, store.x[real], store.y[real], own)
     kept, gradients = steps.gradients(views, x, (*targets, *masks))
     losses = steps.losses([kept], [target.unsqueeze(0) for target in targets])
     found = torch.cat([losses.unsqueeze(1), *flattened(gradients, views)], 1)
-    by_filler, by_executor = (found - found[0]).abs().max(), (found - expected).abs().max()
+    by_filler = (found - found[0]).abs().max()
+    by_executor = (found - expected).abs().max()
     return not (
         by_filler > _PADDING_TOLERANCE * expected.abs().max()
         or by_executor > _EXECUTOR_TOLERANCE * expected.abs().max()

@@ -54,13 +54,15 @@ class GroupBatches:
         width: int,
         keys: Words | None = None,
     ) -> None:
-        self._store, self._width = store, width
+        self._store = store
+        self._width = width
         self.steps = len(plan.rows)
         self._active = plan.active
         # An empty party at the end of the store would start past the last row.
         first = np.minimum(starts, len(store.x) - 1)[:, None]
         rows, weights = _padded(first, plan, width)
-        device, b = store.x.device, rows.shape[2]
+        device = store.x.device
+        b = rows.shape[2]
         indices = upload(torch.from_numpy(rows.reshape(-1)), device)
         y = store.y.index_select(0, indices).view(*rows.shape, *store.y.shape[1:])
         self._targets = steps.targets(y, upload(torch.from_numpy(weights), device))
@@ -128,7 +130,8 @@ class SgdGroup:
     """
 
     def __init__(self, model: FlatModel, steps: PartySteps, capacity: int) -> None:
-        self._steps, self._segments = steps, model.segments
+        self._steps = steps
+        self._segments = model.segments
         self.capacity = self.width = capacity
         self._sizes = [segment.stop - segment.start for segment in self._segments]
         self._buffers = [model.params.new_empty(capacity, size) for size in self._sizes]
@@ -147,7 +150,8 @@ class SgdGroup:
     def begin(self, received: Tensor, width: int, lr: float) -> Self:
         """Start a group of ``width`` rows from ``received`` (B, n), and return self."""
         if lr != self._lr:
-            self._lr, self._bound = lr, {}
+            self._lr = lr
+            self._bound = {}
         self._received = received.split_with_sizes(self._sizes, 1)
         for rows, start in zip(self._rows(width), self._received, strict=True):
             rows.copy_(_pad_rows(start, width))
@@ -156,7 +160,8 @@ class SgdGroup:
 
     def narrow(self, width: int) -> None:
         """Continue with only the first ``width`` rows, because the others have finished."""
-        self.width, self._step = width, None
+        self.width = width
+        self._step = None
 
     def step(self, batch: Batch) -> Tensor:
         """Take one local step for all rows, and return the input for :meth:`PartySteps.losses`."""
@@ -173,7 +178,8 @@ class SgdGroup:
 
     def update(self, parties: int) -> Tensor:
         """End the group, and return the updates (parties, n) of the first rows as a new tensor."""
-        received, self._received = self._received, ()
+        received = self._received
+        self._received = ()
         update = received[0].new_empty(parties, self._segments[-1].stop)
         parts = zip(self._rows(parties), received, update.split_with_sizes(self._sizes, 1), strict=True)
         for rows, start, columns in parts:
@@ -198,7 +204,8 @@ class RowGroup:
     hook: StepHook | None
 
     def __post_init__(self) -> None:
-        self._lr, self._steps_taken = self.work.optimizer.learning_rate(self.round_), 0
+        self._lr = self.work.optimizer.learning_rate(self.round_)
+        self._steps_taken = 0
         self.values = _pad_rows(self.received, self.width).clone(memory_format=torch.contiguous_format)
         self.grads = torch.zeros_like(self.values)
         self._bind(None)
@@ -268,10 +275,13 @@ class Losses:
     """Accumulates each row's loss over the steps. ``sums`` (width,) is complete after :meth:`add_up`."""
 
     def __init__(self, steps: PartySteps, batches: GroupBatches, width: int, device: torch.device) -> None:
-        self._steps, self._batches, self._width = steps, batches, width
+        self._steps = steps
+        self._batches = batches
+        self._width = width
         self.sums = torch.zeros(width, dtype=torch.float32, device=device)
         self._kept: list[Tensor] = []
-        self._first, self._max_pending = 0, 1
+        self._first = 0
+        self._max_pending = 1
 
     def add(self, kept: Tensor) -> None:
         """Buffer the next step's intermediate loss tensor; see :class:`PartySteps`."""
@@ -285,7 +295,8 @@ class Losses:
         """Reduce the buffered tensors to losses and add them to ``sums``."""
         if not self._kept:
             return
-        last, width = self._first + len(self._kept), self._kept[0].shape[0]
+        last = self._first + len(self._kept)
+        width = self._kept[0].shape[0]
         targets = self._batches.targets(self._first, last, width)
         sums = self.sums if width == self._width else self.sums[:width]
         sums.add_(self._steps.losses(self._kept, targets))

@@ -33,13 +33,16 @@ class HogwildExecutor(LoopExecutor):
     name = "hogwild"
 
     def _train_one(self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None) -> Trained:
-        model, work, round_ = self._model, self._work, feed.round_
+        model = self._model
+        work = self._work
+        round_ = feed.round_
         seed_generators(key(work.seed, Stream.LOCAL, round_, party_id), model.devices)
         plan = feed.plan(party_id)
         model.load(received)
         self._buffers.enter(party_id)
         steps = range(int(plan.steps[0]))
-        batch_of, lock = feed.steps(party_id, plan), Lock()
+        batch_of = feed.steps(party_id, plan)
+        lock = Lock()
         pending = ((batch_of(step), work.optimizer.learning_rate(round_, step)) for step in steps)
         ids, shared = (party_id,), slice(model.shared)
         params, start = model.params[shared].unsqueeze(0), received[shared].unsqueeze(0)
@@ -86,7 +89,8 @@ class HogwildExecutor(LoopExecutor):
 
     def _loss(self, samples: StepBatch) -> Tensor | None:
         """Return the loss of a step's samples, or None if a model's own loss has no label to average."""
-        model, loss = self._model, self._work.loss
+        model = self._model
+        loss = self._work.loss
         if not self._batched:
             return batch_loss(loss, model(samples[0]), samples[1])
         ((batch,),) = samples

@@ -71,7 +71,8 @@ class Isolation:
         _wrap(DistributedDataParallel, "__init__", _refuse_ddp)
         for name in _ADAPTERS.keys() & sys.modules.keys():
             _adapt(sys.modules[name])
-        finder, _party.device = _AdaptOnImport(), device
+        finder = _AdaptOnImport()
+        _party.device = device
         sys.meta_path.insert(0, finder)
         try:
             with self._own_accelerate_state(device):

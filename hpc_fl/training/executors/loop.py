@@ -108,7 +108,9 @@ class LoopExecutor:
                 yield trained
 
     def _train_one(self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None) -> Trained:
-        model, work, round_ = self._model, self._work, feed.round_
+        model = self._model
+        work = self._work
+        round_ = feed.round_
         part = [self.part.start] if self.part.start else []
         seed_generators(key(feed.seed, Stream.LOCAL, round_, party_id, *part), model.devices)
         plan = feed.plan(party_id)
@@ -138,7 +140,8 @@ class LoopExecutor:
             valid = model.share.together(invalid.float()).item() == 0
         if not valid:
             total.fill_(nan)
-        loss, samples = (total / max(1, len(steps))).reshape(1), self._weight(feed.store, party_id)
+        loss = (total / max(1, len(steps))).reshape(1)
+        samples = self._weight(feed.store, party_id)
         return Trained((party_id,), update.unsqueeze(0), loss, samples, np.array([len(steps)]))
 
     def _steps_of(self, feed: TensorFeed, party_id: int, plan: BatchPlan) -> Step:
@@ -180,7 +183,8 @@ def _backward(model: FlatModel, work: LocalWork, x: Tensor, y: Tensor) -> Tensor
         found = batch_loss(work.loss, model(x), y)
         found.backward()  # type: ignore[no-untyped-call]
         return found.detach()
-    total, weight = torch.zeros((), dtype=torch.float32, device=y.device), batch_weight(work.loss, y)
+    total = torch.zeros((), dtype=torch.float32, device=y.device)
+    weight = batch_weight(work.loss, y)
     for samples, targets in zip(x.tensor_split(parts), y.tensor_split(parts), strict=True):
         found = work.loss.per_sample(model(samples), targets).sum() / weight
         found.backward()  # type: ignore[no-untyped-call]
@@ -203,7 +207,8 @@ class LocalStepper:
 
     @torch.no_grad()
     def __post_init__(self) -> None:
-        model, work = self.model, self.work
+        model = self.model
+        work = self.work
         # The flat gradient costs one more pass over memory, so it is gathered only if something needs it.
         plain = self.hook is None and work.clip_norm is None and not work.gradient_only and model.plain
         self._gathers = not plain
@@ -271,7 +276,8 @@ class LocalStepper:
         """Apply the hook and clipping to the flat gradient, if one is used, and pass it to the optimiser."""
         if not self._gathers:
             return
-        model, work = self.model, self.work
+        model = self.model
+        work = self.work
         grads = model.collect_grads()
         if self.hook is not None:
             rows = self._row(model.params), self._row(grads), self._row(self.received)

@@ -115,7 +115,8 @@ def _update_in_place(
 ) -> None:
     """Replace the gradient outputs with in-place SGD updates. ``changing`` inputs alias the parameters."""
     nodes = graph.graph
-    minus_lr, output = next(iter(nodes.nodes)), next(iter(reversed(nodes.nodes)))
+    minus_lr = next(iter(nodes.nodes))
+    output = next(iter(reversed(nodes.nodes)))
     kept, *grads = output.args[0]
     with nodes.inserting_before(output):
         # A gradient that is (part of) a parameter would change with it.
@@ -220,7 +221,8 @@ def _squeezed_sum(node: fx.Node) -> fx.Node | None:
     total = node.args[0] if node.target is _aten.view.default else None
     if not isinstance(total, fx.Node) or total.target is not _aten.sum.dim_IntList or len(total.users) > 1:
         return None
-    (source, dims, *keepdim), shape = total.args, _shape(total)
+    (source, dims, *keepdim) = total.args
+    shape = _shape(total)
     if keepdim != [True] or total.kwargs or not shape or not isinstance(dims, list):
         return None
     summed = {dim % len(shape) for dim in dims if isinstance(dim, int)}

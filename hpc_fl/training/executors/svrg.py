@@ -25,8 +25,10 @@ class VarianceReduced:
     def __init__(
         self, model: FlatModel, backward: Callable[..., Tensor], epoch: Iterable[tuple[StepBatch, float]]
     ) -> None:
-        self._model, self._backward = model, backward
-        self._anchor, self._full_gradient = model.params.clone(), torch.zeros_like(model.params)
+        self._model = model
+        self._backward = backward
+        self._anchor = model.params.clone()
+        self._full_gradient = torch.zeros_like(model.params)
         for batch, share in epoch:
             backward(*batch)
             self._full_gradient.add_(model.collect_grads(), alpha=share)

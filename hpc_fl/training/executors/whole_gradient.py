@@ -25,20 +25,24 @@ class WholeGradients(StepHook):
     """
 
     def __init__(self, executor: Executor, work: LocalWork, samples: NDArray[np.int64]) -> None:
-        self._executor, self._work, self._samples = executor, work, samples
+        self._executor = executor
+        self._work = work
+        self._samples = samples
         self._sums: dict[int, Tensor] = {}
         self._seen: dict[int, int] = {}
 
     def __call__(self, party_ids: Sequence[int], received: Received, round_: int) -> dict[int, Tensor]:
         """Return each party's mean gradient (trainable,) over all its samples at ``received``."""
-        self._sums, self._seen = {}, dict.fromkeys(party_ids, 0)
+        self._sums = {}
+        self._seen = dict.fromkeys(party_ids, 0)
         for _ in self._executor.train(party_ids, received, round_, self):
             pass
         return self._sums
 
     def gradient(self, party_ids: Sequence[int], params: Tensor, grads: Tensor, received: Tensor) -> None:
         for party, row in zip(party_ids, grads, strict=True):
-            samples, before = int(self._samples[party]), self._seen[party]
+            samples = int(self._samples[party])
+            before = self._seen[party]
             size = self._work.steps.batch_size or samples
             left = samples - before
             now = left if left < size + self._work.steps.smallest else size

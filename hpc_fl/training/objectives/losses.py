@@ -85,7 +85,8 @@ _SMALLEST_SHARE: Final = 1e-12
 
 def batch_loss(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
     """Return a batch's mean loss over all positions that are not ignored, as torch reduces it."""
-    losses, shares = loss.per_sample(outputs, targets), loss.shares(targets)
+    losses = loss.per_sample(outputs, targets)
+    shares = loss.shares(targets)
     return losses.mean() if shares is None else losses.sum() / batch_weight(loss, targets)
 
 

@@ -36,13 +36,15 @@ class _Watch(TorchFunctionMode):
 
     def __init__(self, sources: tuple[str, ...]) -> None:
         super().__init__()
-        self._sources, self.followed = sources, WeakValueDictionary[int, Tensor]()
+        self._sources = sources
+        self.followed = WeakValueDictionary[int, Tensor]()
         self.reached_bce = False
 
     def __torch_function__(
         self, func: Any, types: Any, args: Any = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        result, name = func(*args, **(kwargs or {})), getattr(func, "__name__", "").strip("_")
+        result = func(*args, **(kwargs or {}))
+        name = getattr(func, "__name__", "").strip("_")
         is_followed = bool(args) and all(id(one) in self.followed for one in pytree.tree_leaves(args[0]))
         self.reached_bce |= is_followed and name == "binary_cross_entropy"
         # Cubic interpolation overshoots.
@@ -74,7 +76,8 @@ def with_probabilities(trial: TrialResult, module: nn.Module, batch: Batch) -> T
 
 def calls_bce(loss: CustomLoss, outputs: Tensor, targets: Tensor) -> bool:
     """Return whether a user's loss hands the outputs to ``binary_cross_entropy``, as ``nn.BCELoss`` does."""
-    watch, outputs = _Watch(()), outputs.clone()
+    watch = _Watch(())
+    outputs = outputs.clone()
     watch.followed[id(outputs)] = outputs
     with suppress(Exception), trying(outputs), watch:  # check_outputs reports a loss that fails.
         loss.per_sample(outputs, targets.clone())

@@ -119,9 +119,11 @@ def _parameters(module: nn.Module) -> list[Parameter]:
 
 def _candidates(module: nn.Module, batch: Batch) -> Iterator[ModelCall]:
     """Yield the conventions that the signature of ``forward`` allows, the most likely first."""
-    parameters, labelled = _parameters(module), batch.targets is not None
+    parameters = _parameters(module)
+    labelled = batch.targets is not None
     if isinstance(batch.inputs, Labelled):
-        batch, labelled = replace(batch, inputs=batch.inputs.inputs), True
+        batch = replace(batch, inputs=batch.inputs.inputs)
+        labelled = True
     for call, taken in _ways_to_pass_inputs(parameters, batch):
         if labelled and (key := _label_key(parameters, batch, call, taken)) is not None:
             yield replace(call, label_key=key, flat_labels=batch.flat_targets)
@@ -299,7 +301,9 @@ class _LossProbe:
     """Describes the own loss of a module that is in evaluation mode."""
 
     def __init__(self, module: nn.Module, call: ModelCall, batch: Batch) -> None:
-        self._module, self._call, self._batch = module, call, replace(batch, size=batch.rows)
+        self._module = module
+        self._call = call
+        self._batch = replace(batch, size=batch.rows)
         self._has_sample_rows = batch.rows == len(batch) and not batch.has_objects
         self._output = attempt(module, call, batch)
         dtypes = {p.dtype for p in module.parameters() if p.is_floating_point()} or {torch.float32}
@@ -307,7 +311,8 @@ class _LossProbe:
 
     def described(self) -> ModelCall:
         """Return the convention with the task, the shift and the weighting of the loss."""
-        call, targets = self._call, self._batch.targets
+        call = self._call
+        targets = self._batch.targets
         if targets is None or call.label_key is None:
             return replace(call, additive=self._is_mean(targets, [1, len(self._batch) - 1]))
         call = replace(call, task=self._task(targets))
@@ -353,14 +358,17 @@ class _LossProbe:
         logits = self._output.logits
         if targets.shape[1] < 2:
             return False
-        first, rest = torch.full_like(targets, IGNORED), targets.clone()
-        first[:, 0], rest[:, 0] = targets[:, 0].clamp(min=0), IGNORED
+        first = torch.full_like(targets, IGNORED)
+        rest = targets.clone()
+        first[:, 0] = targets[:, 0].clamp(min=0)
+        rest[:, 0] = IGNORED
         if isfinite(self._loss(rest)):
             return not self._loss(first) > 0  # A mean over no labels is NaN, or 0 if it is guarded.
         if logits is None or logits.shape[:-1] != targets.shape or self._call.classes_first:
             return False
         # The module cannot ignore labels, so its loss is compared with both readings.
-        own, loss = self._loss(targets), LOSSES["cross_entropy"]
+        own = self._loss(targets)
+        loss = LOSSES["cross_entropy"]
         readings = (replace(self._call, shifted=one).align(logits, targets) for one in (False, True))
         as_given, shifted = (abs(float(batch_loss(loss, *reading)) - own) for reading in readings)
         return shifted < as_given

@@ -102,7 +102,8 @@ def with_target_shape(loss: CustomLoss, outputs: Tensor, targets: Tensor, *, fla
     Raises:
         ModelError: If the loss broadcasts the outputs against the targets in every shape.
     """
-    as_stored, as_flat = loss.per_sample, replace(loss, flat_targets=True).per_sample
+    as_stored = loss.per_sample
+    as_flat = replace(loss, flat_targets=True).per_sample
     with trying(outputs):
         if not is_column(targets):
             _refuse_broadcast(_problem(as_stored, outputs, targets))
@@ -172,10 +173,12 @@ def trying(outputs: Tensor) -> Iterator[None]:
 
 def _problem(function: Compare, outputs: Tensor, targets: Tensor) -> _Problem | None:
     """Return why the function cannot take these samples, repeated to several batch sizes, or None."""
-    broadcasts, failure = [], None
+    broadcasts = []
+    failure = None
     for size in _SIZES:
         rows = torch.arange(size, device=outputs.device) % len(outputs)
-        some, watch = outputs[rows], BroadcastWatch(own := targets[rows])
+        some = outputs[rows]
+        watch = BroadcastWatch(own := targets[rows])
         try:
             with watch:
                 function(some, own)
@@ -209,7 +212,8 @@ def _same(one: Any, other: Any) -> bool:
 
 def _mixes_samples(loss: Compare, like: Tensor) -> bool:
     """Return whether a sample's loss depends on the other samples of its batch."""
-    whole, half = _on_made_up(loss, like), _on_made_up(loss, like, slice(2, None))
+    whole = _on_made_up(loss, like)
+    half = _on_made_up(loss, like, slice(2, None))
     return whole is not None and not _same(whole[2:], half)
 
 

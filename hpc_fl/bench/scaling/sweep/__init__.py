@@ -43,7 +43,8 @@ def run(opts: BenchmarkOptions, settings: Mapping[str, str] | None = None) -> It
         HpcFlError: If a point's job fails. The finished points stay in the CSV file.
     """
     table = Path(opts["csv"])
-    figures, predicts = display.figure_paths(opts["plot"], table), opts.number("predict", 0)
+    figures = display.figure_paths(opts["plot"], table)
+    predicts = opts.number("predict", 0)
     if not opts.number("measure", 0):
         if idle := [*(settings or ()), *sorted(opts.given - {"csv", "plot", "predict", "measure"})]:
             raise ConfigError(f"{idle[0]}: has no effect with measure=0; remove it")
@@ -57,9 +58,13 @@ def run(opts: BenchmarkOptions, settings: Mapping[str, str] | None = None) -> It
 def _measure(
     opts: BenchmarkOptions, settings: Mapping[str, str], table: Path, *, predicts: bool
 ) -> Generator[list[Record], None, list[Curve]]:
-    results, began, keys = SweepResults(table), datetime.now(UTC).isoformat(), {}
+    results = SweepResults(table)
+    began = datetime.now(UTC).isoformat()
+    keys = {}
     machine = Machine.load(Path(opts["machine"])) if opts["machine"] else None
-    rounds, accuracy, turns = opts.number("rounds", 2), opts.number("accuracy", 0), opts.number("turns")
+    rounds = opts.number("rounds", 2)
+    accuracy = opts.number("accuracy", 0)
+    turns = opts.number("turns")
     workload, series = plan_series(opts, SweepWorkload.load(opts["config"], settings))
 
     curves = [Curve(label, points[0].scaling) for label, points in series]
@@ -119,6 +124,7 @@ def _show(curves: Sequence[Curve], table: Path, figures: Sequence[Path]) -> None
 
 
 def _record(curve: Curve, time: RoundTime, threads: int | None) -> Record:
-    ideal, baseline = time.seconds * curve.efficiency(time), f"perfect scaling from {curve.baseline}"
+    ideal = time.seconds * curve.efficiency(time)
+    baseline = f"perfect scaling from {curve.baseline}"
     fields = {"n": int(time.row["n"]), "ranks": time.point.ranks, "bytes": round(time.nbytes)}
     return Record.of(curve.title, time.seconds, baseline, ideal, None, threads=threads, **fields)

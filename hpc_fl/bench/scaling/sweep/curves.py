@@ -112,10 +112,8 @@ class Curve:
         except ConfigError as error:
             self.note = f"No prediction for {self.label}: {error}"
             return
-        nodes, bandwidth = (
-            ranks_in_words(_ranks_per_node(anchor.point, anchor.row)),
-            machine.between.bandwidth,
-        )
+        nodes = ranks_in_words(_ranks_per_node(anchor.point, anchor.row))
+        bandwidth = machine.between.bandwidth
         link = f"the {bandwidth.source} link between them"
         if bandwidth.source == "assumed":
             link = f"an assumed link of {8e-9 * bandwidth.value:g} Gbit/s"
@@ -198,10 +196,12 @@ def _model(
     anchor: RoundTime, point: Point, workload: SweepWorkload, machine: Machine
 ) -> tuple[forecast.RoundForecast, float, float]:
     """Return the cost model's round, and the work of the mean and of the busiest rank, in mean parties."""
-    config, per_node = workload.config(point), _ranks_per_node(anchor.point, anchor.row)
+    config = workload.config(point)
+    per_node = _ranks_per_node(anchor.point, anchor.row)
     # The ranks that share a model and a node act as one rank, which sends their part of the model.
     group = config.parallel.party_ranks
-    together, replicas = min(group, per_node), point.ranks // group
+    together = min(group, per_node)
+    replicas = point.ranks // group
     n = int(anchor.row["n"]) * together // group
     # With a number of steps and of parameters, the cost model builds neither the data nor the model.
     changes = {

@@ -58,7 +58,8 @@ def facts(curves: Sequence[Curve]) -> list[str]:
     """Return sentences on where the points were measured, and on what the predictions assume."""
     times = [time for curve in curves for time in curve.measured]
     largest = max(times, key=lambda time: time.point.ranks)
-    hosts, devices = int(largest.row["hosts"]), "GPUs" if largest.row["device"] == "cuda" else "CPUs"
+    hosts = int(largest.row["hosts"])
+    devices = "GPUs" if largest.row["device"] == "cuda" else "CPUs"
     place = "one node" if hosts == 1 else f"up to {hosts} nodes"
     if rates := sorted({time.point.link for time in times} - {NONE}):
         place = f"one machine, divided into virtual hosts with links of {' or '.join(rates)}"
@@ -181,7 +182,8 @@ def _workload_title(curves: Sequence[Curve]) -> str:
 
 
 def _draw_speed_up(axis: Axes, curves: Sequence[Curve], styles: Mapping[str, Style]) -> None:
-    ranks, is_weak = _draw_curves(axis, curves, styles, Curve.speed_up), curves[0].scaling == "weak"
+    ranks = _draw_curves(axis, curves, styles, Curve.speed_up)
+    is_weak = curves[0].scaling == "weak"
     for first in {curve.measured[0].point.ranks for curve in curves}:
         axis.plot([first, ranks[-1]], [1, ranks[-1] / first], **_IDEAL)
     axis.set(
@@ -243,10 +245,8 @@ def _draw_parts(axis: Axes, curves: Sequence[Curve], title: str) -> None:
     longest = max(max(time.seconds, time.extremes[1]) for _, time in bars)
     scale, unit = (1e3, "ms") if longest < 2 else (1.0, "s")
     for index, (height, time) in enumerate(bars):
-        is_predicted, widths = (
-            time.source not in (MEASURED, SHARED_CORES),
-            [scale * one for one in time.parts],
-        )
+        is_predicted = time.source not in (MEASURED, SHARED_CORES)
+        widths = [scale * one for one in time.parts]
         starts = [sum(widths[:before]) for before in range(len(widths))]
         look: Style = {"hatch": "////", "edgecolor": "white", "linewidth": 0} if is_predicted else {}
         labels = list(PARTS) if index == 0 else None

@@ -79,17 +79,21 @@ def measure(config: Config, transport: Transport, folder: Path, rounds: int, acc
         ``largest_party`` is that party's share of a round's samples.
     """
     config = config.model_copy(update={"rounds": max(config.rounds, rounds)})
-    before, clock = resident()["VmRSS"], RoundClock()
+    before = resident()["VmRSS"]
+    clock = RoundClock()
     with closing(Session(config, clock.timed(transport), run_dir=folder / "run")) as session:
-        model, sizes = session.context.model, np.asarray(session.parties.sizes)
-        n, device = int(model.share.together(torch.tensor([model.n]))), model.devices[0].type
+        model = session.context.model
+        sizes = np.asarray(session.parties.sizes)
+        n = int(model.share.together(torch.tensor([model.n])))
+        device = model.devices[0].type
         timed_run = session.context.config.model_copy(update={"rounds": rounds})
         loads = RankLoads(timed_run, sizes, session.context.training_placement.obstacle)
         clock.watch(session.context.spans, model.devices)
         session.federation.begin()
         timings = [_time_round(session, transport, clock) for _ in range(rounds)][1:]
         memory = max_over_ranks(transport, resident()["VmHWM"] - before)
-    hosts, links = len(set(host_names(transport))), measure_links(transport)
+    hosts = len(set(host_names(transport)))
+    links = measure_links(transport)
     learned = _seconds_to(accuracy, Session(config, transport, run_dir=folder / "again")) if accuracy else nan
     if transport.rank:
         return {}
@@ -121,7 +125,8 @@ def _time_round(session: Session, transport: Transport, clock: RoundClock) -> di
     transport.barrier()
     began = time.perf_counter()
     cohort, mixed = session.federation.train_round()
-    own, by_rank = np.array([time.perf_counter() - began, *clock.read()]), np.zeros((transport.size, 3))
+    own = np.array([time.perf_counter() - began, *clock.read()])
+    by_rank = np.zeros((transport.size, 3))
     if mixed.left_out:  # Their updates are neither encoded nor sent, so the round would look too fast.
         raise ConfigError(
             f"training diverged: {len(mixed.left_out)} of {len(cohort)} parties have updates that are not "

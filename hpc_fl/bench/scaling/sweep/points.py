@@ -32,7 +32,8 @@ def plan_series(opts: BenchmarkOptions, workload: SweepWorkload) -> tuple[SweepW
     ranks = _rank_counts(opts, workload.base)
     # With more threads for fewer ranks, every job would use all cores, and none could show a speed-up.
     workload = replace(workload, threads=_given_threads() or max(1, available_cores() // ranks[-1]))
-    combinations, series = _combinations(opts, workload, ranks[-1]), list[Series]()
+    combinations = _combinations(opts, workload, ranks[-1])
+    series = list[Series]()
     for one in combinations:
         wanted = [replace(one, ranks=count) for count in ranks]
         if points := _valid_points(workload, wanted, allow_idle="ranks" in opts.given):
@@ -65,7 +66,8 @@ def _rank_counts(opts: BenchmarkOptions, config: Config) -> list[int]:
 
 def _combinations(opts: BenchmarkOptions, workload: SweepWorkload, most_ranks: int) -> list[Point]:
     """Return every combination of the options, at ``most_ranks``."""
-    base, per_rank = workload.base, opts.numbers("parties")
+    base = workload.base
+    per_rank = opts.numbers("parties")
     total = base.parties
     if workload.is_built_in:
         total = max(total, _STRONG_PARTIES * most_ranks // base.parallel.party_ranks)
@@ -93,7 +95,8 @@ def _combinations(opts: BenchmarkOptions, workload: SweepWorkload, most_ranks: i
 
 def _valid_points(workload: SweepWorkload, points: Sequence[Point], *, allow_idle: bool) -> list[Point]:
     """Return the points of a series that can run, and print why the others cannot."""
-    valid, skipped = [], dict[str, list[str]]()
+    valid = []
+    skipped = dict[str, list[str]]()
     for point in points:
         try:
             config = workload.config(point)
@@ -110,7 +113,8 @@ def _valid_points(workload: SweepWorkload, points: Sequence[Point], *, allow_idl
 
 def _label(point: Point, config: Config, combinations: Sequence[Point]) -> str:
     """Name a series by its exchange, and by the other options in which the series of its scaling differ."""
-    exchange, codec = config.exchange, _CODECS.get(point.codec, point.codec)
+    exchange = config.exchange
+    codec = _CODECS.get(point.codec, point.codec)
     if ratio := getattr(exchange.codec, "ratio", None):
         codec += f" {100 * ratio:g}%"
     words = ["allreduce" if point.topology == NONE else f"gossip ({point.topology})", codec]

@@ -24,7 +24,9 @@ DOUBLINGS: Final = 4
 """The prediction ends at 16 times the measured ranks."""
 SCHEME_KEYS: Final = ("collective", "levels", "sparse", "dense", "gossip", "error_feedback")
 """The keys of ``exchange`` that suit only some codecs or topologies. A point takes those that it can."""
-_FEATURES, _CLASSES, _PARTY_SAMPLES = 64, 10, 64
+_FEATURES = 64
+_CLASSES = 10
+_PARTY_SAMPLES = 64
 _UNMEASURED: Final[Mapping[str, Any]] = {
     "evaluate": {"parties": False},
     "checkpoint": {"every": None},
@@ -129,11 +131,13 @@ class SweepWorkload:
         tree = self._tree_of(point)
         with suppress(ConfigError):
             return _validated(tree | {"exchange": self.scheme | tree["exchange"]}), {}
-        config, rejected = _validated(tree), {}
+        config = _validated(tree)
+        rejected = {}
         for key, value in self.scheme.items():
             extended = tree | {"exchange": {key: value} | tree["exchange"]}
             try:
-                config, tree = _validated(extended), extended
+                config = _validated(extended)
+                tree = extended
             except ConfigError as error:
                 rejected[key] = str(error)
         return config, rejected

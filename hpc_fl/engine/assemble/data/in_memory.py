@@ -33,7 +33,8 @@ def options_needing_tensors(config: Config) -> list[str]:
 
 def options_needing_random_access(config: Config) -> list[str]:
     """Return the configured options that read all of a party's samples or chosen ones, unlike a stream."""
-    training, strategy = config.training, _strategy(config)
+    training = config.training
+    strategy = _strategy(config)
     return _chosen(
         {
             "training.dp": training.dp is not None,

@@ -54,7 +54,8 @@ def check_overlap(
     Raises:
         DataError: On every rank, if one trains on a sample that another tests on.
     """
-    pool, assumed = _Pool(), " Epsilon assumes that no two parties share a sample." * private
+    pool = _Pool()
+    assumed = " Epsilon assumes that no two parties share a sample." * private
     unproved = (f"from_torch: the ranks' data sets may differ.{assumed} {SEED_THE_SPLIT}",)
     if not _all_agree(partial(pool.fill, named, hosted), transport):
         return unproved
@@ -79,7 +80,9 @@ class _Pool:
 
     def fill(self, named: NamedParties, hosted: Collection[str]) -> int:
         """Look at all samples, and return a checksum that does not depend on their order or division."""
-        uses, own, wholes = Counter[int](), {"train": set[int](), "test": set[int]()}, {}
+        uses = Counter[int]()
+        own = {"train": set[int](), "test": set[int]()}
+        wholes = {}
         for owner, sets in named.datasets.items():
             for role, part in ((role, part) for role, one in sets.items() for part in parts_of(one)):
                 wholes[id(part.dataset)] = part

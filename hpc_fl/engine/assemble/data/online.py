@@ -64,7 +64,8 @@ class Online:
         return self._reload(round_ - round_ % every)
 
     def _reload(self, round_: int) -> Cohort:
-        parties, made = self.parties, self.read(round_)
+        parties = self.parties
+        made = self.read(round_)
         before = ResumeInfo(parties.recipe, legacy_split=parties.legacy_split, resumed=True)
         found = make_parties(
             self.config, made, self.transport, self.device, parties.placement, before, parties.stores

@@ -185,7 +185,8 @@ class Parties:
     def become(self, found: Parties) -> None:
         """Replace the samples by those of ``found``, a later reading of the same parties."""
         self.sizes[:] = found.sizes
-        self.people.of_train, self.people.of_judged = found.people.of_train, found.people.of_judged
+        self.people.of_train = found.people.of_train
+        self.people.of_judged = found.people.of_judged
         self.store.become(found.store)
         if self.judged is not self.store:
             self.judged.become(found.judged)

@@ -189,7 +189,8 @@ def _load_parties(
     partition, tested = _with_party_tests(config, dataset, partition)
     names = () if config.exchange.topology is None else natural_names(config, dataset)
     placement = placement or place_parties(config, partition.sizes, names, transport, before)
-    hosted, seldom = placement[transport.rank], is_seldom_needed(config, dataset.train, partition)
+    hosted = placement[transport.rank]
+    seldom = is_seldom_needed(config, dataset.train, partition)
     store = judged = stores.of_partition("training", dataset.train, partition, hosted, seldom=seldom)
     if tested is not None:
         judged = stores.of_partition("test", *tested, hosted, seldom=seldom)

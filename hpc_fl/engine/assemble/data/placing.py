@@ -29,7 +29,9 @@ def place_parties(
     Raises:
         ConfigError: If there are too many servers, or the topology does not suit the parties.
     """
-    servers, ranks, topology = config.comm.servers, transport.size, config.exchange.topology
+    servers = config.comm.servers
+    ranks = transport.size
+    topology = config.exchange.topology
     if 2 * servers > ranks:
         raise ConfigError(f"comm.servers: got {servers}, expected at most half of {ranks} ranks")
     balanced = data.place(sizes, ranks - servers) + ((),) * servers
@@ -45,7 +47,8 @@ def place_parties(
 
 def round_loads(config: Config, sizes: Sequence[int] | Int64Array) -> Int64Array:
     """Return each party's work in a round: its samples, unless all take the same steps on batches."""
-    samples, training = np.asarray(sizes, np.int64), config.training
+    samples = np.asarray(sizes, np.int64)
+    training = config.training
     if training.steps is None or training.step_size is None or training.local is not None:
         return samples
     return np.minimum(samples, training.step_size)

@@ -79,7 +79,8 @@ def pooling_warnings(config: Config, made: Dataset | LocalData, unset: Collectio
 
 
 def _pooled(config: Config, sources: int, kind: str) -> tuple[str, ...]:
-    partition, remedy = config.partition.name, f"set partition: natural and parties: {sources}"
+    partition = config.partition.name
+    remedy = f"set partition: natural and parties: {sources}"
     if sources < 2 or (partition == "natural" and config.parties == sources):
         return ()
     if partition == "natural":

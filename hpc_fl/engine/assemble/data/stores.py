@@ -61,7 +61,9 @@ class Stores:
     def __init__(
         self, config: Config, loading: data.LoaderOptions, transport: Transport, device: torch.device
     ) -> None:
-        self._config, self._transport, self.device = config, transport, device
+        self._config = config
+        self._transport = transport
+        self.device = device
         if config.mode.trains_in_background:
             # Two threads would otherwise share the global generators, one for dropout and one for reading.
             loading = replace(loading, workers=max(1, loading.workers))
@@ -122,10 +124,8 @@ class Stores:
     ) -> data.PartyStore:
         """Return the store of hosted parties with a source or None each. ``example`` gives the shapes."""
         present = {party: source for party, source in sources.items() if source is not None}
-        counts, held_out = (
-            [0 if source is None else len(source) for source in sources.values()],
-            role == "test",
-        )
+        counts = [0 if source is None else len(source) for source in sources.values()]
+        held_out = role == "test"
         if not self.on_demand(role, [*present.values()]):
             self._require_fit(example, sum(counts))
             joined = data.ConcatSource([*present.values(), example])
@@ -204,7 +204,8 @@ class Stores:
 
     def _require_fit(self, source: data.Source, samples: int) -> None:
         """Raise DataError if an option forces more samples into memory than fit."""
-        options, needed = _needing_tensors(self._config), samples * _sample_bytes(source)
+        options = _needing_tensors(self._config)
+        needed = samples * _sample_bytes(source)
         if options and needed > _IN_MEMORY_BYTES and needed > (free := free_bytes(_CPU)):
             raise DataError(
                 f"{', '.join(options)} needs the samples in memory, but this rank's take "

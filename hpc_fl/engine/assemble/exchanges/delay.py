@@ -21,7 +21,8 @@ def codec_is_idle(config: Config, ranks: int) -> bool:
 
 
 def delay_of(config: Config, ranks: int) -> FeedbackDelay:
-    section, codec = config.exchange, declared_codec(config.exchange.codec)
+    section = config.exchange
+    codec = declared_codec(config.exchange.codec)
     is_in_use = section.topology is None and not codec_is_idle(config, ranks)
     return FeedbackDelay(codec, is_in_use and uses_feedback(section, codec), TRAIN)
 
@@ -48,7 +49,8 @@ def compensation_options(
         tracked: Whether the parties' state relies on every residual being sent in full.
         bounds_extrapolation: Whether an adaptive local optimiser gets no longer extrapolation than SGD.
     """
-    config, transport = context.config, context.transport
+    config = context.config
+    transport = context.transport
     if config.exchange.delay_compensation is False:
         return {}
 

@@ -161,7 +161,9 @@ def _dense(request: _Request, options: dict[str, Any]) -> Exchange:
 
 
 def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
-    context, config, codec = request.context, request.context.config, request.codec()
+    context = request.context
+    config = request.context.config
+    codec = request.codec()
     encoders = {
         name: exchange.Plain(compression.Identity())
         if name in _UNCOMPRESSED
@@ -179,7 +181,8 @@ def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
 
 
 def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
-    context, codec = request.context, request.codec()
+    context = request.context
+    codec = request.codec()
     if isinstance(context.config.exchange.codec, CustomCodec):
         _require_collective(context.config.exchange, codec)
     _require_levels(context, request.strategy)
@@ -205,7 +208,8 @@ def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
 
 def _require_levels(context: ExchangeContext, strategy: Strategy) -> None:
     """Raise :class:`ConfigError` if two levels are set, but a node's residual would be misplaced or lost."""
-    config, got = context.config, "exchange.levels: got 2"
+    config = context.config
+    got = "exchange.levels: got 2"
     if config.exchange.levels == 1:
         return
     if paired_buffers(config, strategy):
@@ -235,7 +239,8 @@ def _require_collective(section: ExchangeSection, codec: Codec) -> None:
 
 def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> collectives.Reduction:
     """Build the configured reduction, with its float32 warm-up. A ``paired`` one records its whole error."""
-    section, servers = context.config.exchange, context.config.comm.servers
+    section = context.config.exchange
+    servers = context.config.comm.servers
     options = section.sparse.model_dump() if section.carrier == "sparse" else {}
     if options:
         options["scheme"] = sparse_scheme(section)
@@ -270,7 +275,9 @@ def _plain_sum(context: ExchangeContext) -> collectives.Compressed:
 
 def _float_sum(context: ExchangeContext) -> SumOverRanks:
     """Return an in-place float32 sum over the ranks, through the servers if there are any."""
-    transport, ledger, servers = context.transport, context.ledger, context.config.comm.servers
+    transport = context.transport
+    ledger = context.ledger
+    servers = context.config.comm.servers
     if not servers:
         return cast(SumOverRanks, DENSE[context.config.dense_algorithm](transport, ledger).allreduce)
     sharded = collectives.reduction(

@@ -47,7 +47,9 @@ def make_gossip_exchange(
         ConfigError: If the codec or the clipping radius does not fit the method or the weights, or if
             pairwise averaging is configured and a rank does not host exactly one party.
     """
-    config, model, placement = context.config, context.model, context.placement
+    config = context.config
+    model = context.model
+    placement = context.placement
     if strategy.pairwise and any(len(ids) != 1 for ids in placement):
         raise ConfigError(
             f"strategy.name: got {config.strategy.name!r} with {config.parties} parties on {len(placement)} "
@@ -74,7 +76,8 @@ def _mixer_of(
     context: ExchangeContext, strategy: Decentralised, schedule: Schedule, name: str, length: int
 ) -> MakeMixer:
     """Choose a buffer's mixer. Statistics and single numbers are never encoded."""
-    config, section = context.config, context.config.exchange
+    config = context.config
+    section = context.config.exchange
     encoded = length > 1 and name != STATISTICS
     codec = make_codec(section.codec, context.model, config.seed) if encoded else Identity()
     clipped = encoded or name == STATISTICS or (length == context.model.shared == 1 and name != MASS)
@@ -91,7 +94,8 @@ def _mixer_of(
 
 
 def _run_of(config: Config, codec: Codec, n: int, schedule: Schedule, *, is_earlier: bool) -> GossipRun:
-    steps, optimizer = config.training.steps, config.training.optimizer
+    steps = config.training.steps
+    optimizer = config.training.optimizer
     if is_earlier := is_earlier or config.exchange.gossip.method == "lookahead":
         lasts = config.keeps_optimizer and (steps or FEW_STEPS) < FEW_STEPS
     else:

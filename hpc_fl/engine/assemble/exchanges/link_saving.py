@@ -49,7 +49,9 @@ def warn_of_full_link(context: ExchangeContext, *, prints: bool) -> None:
         context: The model and the ranks of an exchange that has been built.
         prints: Whether this rank shows the warning.
     """
-    config, model, transport = context.config, context.model, context.transport
+    config = context.config
+    model = context.model
+    transport = context.transport
     if transport.local_size == transport.size or not config.exchange.compresses:
         return
     counts = {transport.local_size}
@@ -114,7 +116,9 @@ class _Estimate:
 
     def _share(self, config: Config) -> float:
         """Return the link's bytes as a share of those that the run would send without a codec."""
-        section, codec, n = config.exchange, self._codec(config), self.context.model.shared
+        section = config.exchange
+        codec = self._codec(config)
+        n = self.context.model.shared
         if not self._replaces_ring(config):
             return codec.nbytes(n) / (4 * n)
         if section.carrier == "allgather":  # Each party has a payload of its own.

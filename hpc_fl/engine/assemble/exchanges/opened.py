@@ -28,7 +28,9 @@ def make_opened_sums(context: RunContext) -> OpenedSums:
     Raises:
         PrivacyError: On every rank, if an elastic run has lost so many sites that masks would hide none.
     """
-    config, sites, names = context.config, _sites_with_data(context), context.parties.store.names
+    config = context.config
+    sites = _sites_with_data(context)
+    names = context.parties.store.names
     if config.exchange.secure is None or not config.data.local:
         return OpenedSums()
     hosted = {party for ids in context.parties.placement for party in ids}
@@ -45,7 +47,8 @@ def make_opened_sums(context: RunContext) -> OpenedSums:
 
 def warn_of_few_sites(context: RunContext) -> None:
     """Warn at every site if the run has too few sites for secure aggregation to hide each one."""
-    config, sites = context.config, _sites_with_data(context)
+    config = context.config
+    sites = _sites_with_data(context)
     applies = config.exchange.secure is not None and config.data.local and context.transport.size > 1
     if applies and sites < MIN_SECURE_SITES:
         print_and_log(

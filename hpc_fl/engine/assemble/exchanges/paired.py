@@ -34,7 +34,8 @@ def tracked_buffers(config: Config, strategy: Strategy) -> tuple[str, ...]:
     altered = bool(section.transforms) or section.aggregator.name != "mean"
     if strategy.is_of_family("distillation"):  # The teachers are the models that the server has accepted.
         return ("update",) if altered or config.attack is not None else ()
-    feedback, secure = section.error_feedback, section.secure
+    feedback = section.error_feedback
+    secure = section.secure
     delivers_all = not section.compresses or (section.keeps and feedback.decay == 1 and not feedback.momentum)
     rounded = secure is not None and secure.bits < 32
     return paired_buffers(config, strategy) if altered or rounded or not delivers_all else ()

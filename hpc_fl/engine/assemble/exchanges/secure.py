@@ -61,7 +61,8 @@ def make_private_exchange(
         ConfigError: If a package is missing, or no rank can add up encrypted updates.
     """
     require_packages()
-    section, transport = context.config.exchange, context.transport
+    section = context.config.exchange
+    transport = context.transport
     exact = None if section.secure is None else _secure_sum(context, section.secure, 32)
     in_sum = _sums_integers(context.config)
     with_transforms = options | {"transforms": make_transforms(context, segments, exact, in_sum=in_sum)}
@@ -89,7 +90,8 @@ def make_private_exchange(
 
 def _sums_integers(config: Config) -> bool:
     """Return whether the noise is added to an integer sum. Simulated attacks need every party's update."""
-    noise, attack = config.exchange.noise, config.attack
+    noise = config.exchange.noise
+    attack = config.attack
     return (
         noise is not None
         and noise.where != "local"
@@ -185,7 +187,8 @@ def _integer_sum(context: ExchangeContext, float_sum: Callable[[], SumOverRanks]
 def _secure_sum(context: ExchangeContext, section: Secure, bits: int) -> SecureSum:
     from hpc_fl.privacy.secure_sum import SecureSum  # needs the privacy extra
 
-    seed, threshold = context.config.seed, section.threshold
+    seed = context.config.seed
+    threshold = section.threshold
     if section.by == "masks":
         return SecureSum(context.transport, context.ledger, threshold=threshold, bits=bits, seed=seed)
     if find_spec("gmpy2") is None or (section.by == "ckks" and find_spec("tenseal") is None):

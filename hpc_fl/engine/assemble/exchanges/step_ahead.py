@@ -87,5 +87,6 @@ def start_ahead(exchange: Exchange) -> Compressed:
     """Return the reduction by whose residual the parties start ahead, and relax the exchange's guard."""
     assert isinstance(exchange, ReducedExchange)
     if exchange.guard is not None:
-        exchange.guard.growth, exchange.guard.is_bounded = _GUARDED_GROWTH, False
+        exchange.guard.growth = _GUARDED_GROWTH
+        exchange.guard.is_bounded = False
     return compressed_part(exchange.reductions["update"])

@@ -48,7 +48,8 @@ def make_transforms(
     Raises:
         ConfigError: If noise is configured and a part of the model would be published without it.
     """
-    section, attack = context.config.exchange, context.config.attack
+    section = context.config.exchange
+    attack = context.config.attack
     arguments: dict[str, Any] = {
         "counts": context.counts,
         "segments": [segment.stop - segment.start for segment in segments],
@@ -81,7 +82,8 @@ def make_transforms(
 
 
 def _check_noise_covers_all(context: ExchangeContext) -> None:
-    config, model = context.config, context.model
+    config = context.config
+    model = context.model
     if any(isinstance(one, AdaptiveClipSection) for one in config.exchange.transforms[:-2]):
         context.record.no_bound(
             "an adaptive_clip that is not directly before the noise also reads the updates"
@@ -102,7 +104,9 @@ def _amplifying(context: ExchangeContext) -> SecretCohort | None:
 
     The accountant also withdraws the amplification of a cohort of fixed size if parties carry state.
     """
-    cohort, config, noise = context.cohort, context.config, context.config.exchange.noise
+    cohort = context.cohort
+    config = context.config
+    noise = context.config.exchange.noise
     # Local noise shows the size of the cohort, and a codec's random choices can show its members.
     if not isinstance(cohort, SecretCohort) or noise is None or noise.where == "local":
         return None

@@ -33,7 +33,8 @@ def main_device(config: Config, local_rank: int) -> torch.device:
 
 def why_unsharded(config: Config, local_rank: int) -> str | None:
     """Return why ``parallel.shards`` cannot act on a model of one stage, or None if it can."""
-    section, gpus = config.parallel, usable_gpus()
+    section = config.parallel
+    gpus = usable_gpus()
     if section.total > 1 or section.shards == 1:
         return None
     devices = _devices(config, local_rank) if gpus else []
@@ -47,7 +48,8 @@ def why_unsharded(config: Config, local_rank: int) -> str | None:
 
 def _devices(config: Config, local_rank: int) -> list[torch.device]:
     """Resolve ``parallel.devices``; GPUs without a number are dealt to the ranks of a host in order."""
-    section, gpus = config.parallel, usable_gpus()
+    section = config.parallel
+    gpus = usable_gpus()
     stages = -(-section.total // section.party_ranks)
     on_gpus = config.device.startswith("cuda") or (config.device == "auto" and gpus > 0)
     groups = max(1, gpus // section.shards)

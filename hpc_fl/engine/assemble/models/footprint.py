@@ -98,8 +98,10 @@ class RunBuffers:
 
     def footprint(self) -> Footprint:
         """Return the copies in each phase, from which the peak of any device follows."""
-        config, needs = self.config, self.needs()
-        per_rank, per_party = sum(need.rank for need in needs) - 2, sum(need.party for need in needs)
+        config = self.config
+        needs = self.needs()
+        per_rank = sum(need.rank for need in needs) - 2
+        per_party = sum(need.party for need in needs)
         seen = self.hosted if self._gossip else min(self.hosted, self._active * config.rounds)
         resident = per_rank + seen * per_party + self._feature_state()
         idle = resident - (0 if config.keeps_optimizer else self._optimizer_state)
@@ -146,12 +148,14 @@ class RunBuffers:
 
     def batched_copies(self) -> float:
         """Count the copies for each party of a vmap group, besides the gradients of its backward pass."""
-        state, temporaries = self._optimizer_state, sum(self._step_temporaries())
+        state = self._optimizer_state
+        temporaries = sum(self._step_temporaries())
         return 2 + state + temporaries  # The two are the values, and the update or the flat gradient.
 
     def _step_temporaries(self) -> tuple[float, float]:
         """Count an optimiser step's temporary copies of all parameters, and those of the largest one."""
-        training, options = self.config.training, self.config.training.optimizer.options()
+        training = self.config.training
+        options = self.config.training.optimizer.options()
         name = training.optimizer.name
         if options.get("fused"):
             return 0, 0
@@ -185,7 +189,9 @@ class RunBuffers:
         )
 
     def _global_model_needs(self) -> list[Need]:
-        config, exchange, strategy = self.config, self.config.exchange, make_strategy(self.config)
+        config = self.config
+        exchange = self.config.exchange
+        strategy = make_strategy(self.config)
         sums = len(strategy.travels)
         feedback = 0 if exchange.carrier in ("dense", "halves") or not exchange.keeps else sums
         per_party = feedback * (1 + bool(exchange.error_feedback.momentum))
@@ -224,7 +230,8 @@ class RunBuffers:
 
     def _feature_state(self) -> float:
         """Count further buffers that last from round to round, whose number or use is not certain."""
-        config, exchange = self.config, self.config.exchange
+        config = self.config
+        exchange = self.config.exchange
         copies = 0.0
         if self._gossip:
             encodes = exchange.method == "squeeze" or (exchange.method == "choco" and not self._on_cpu)
@@ -274,11 +281,13 @@ class RunBuffers:
 
     def _per_sample_gradients(self) -> float:
         """Count the gradients that DP-SGD computes together, and their clipped sum."""
-        training, together = self.config.training, samples_at_once(self._elements)
+        training = self.config.training
+        together = samples_at_once(self._elements)
         return 0 if training.dp is None else 1 + min(together, training.batch_size or together)
 
     def _round_temporaries(self) -> float:
-        config, exchange = self.config, self.config.exchange
+        config = self.config
+        exchange = self.config.exchange
         pairs = config.strategy.spec.temporaries, _COHORT_TEMPORARIES.get(config.cohort.name, (0, 0))
         local = sum(per_rank + self._active * per_party for per_rank, per_party in pairs)
         prune = config.training.prune
@@ -287,7 +296,8 @@ class RunBuffers:
             return max(local, 2 * self.hosted + 3)  # The payloads, the rows before mixing, and differences.
         if self._gossip:
             return max(local, 0 if exchange.method == "dense" else self._payload * (self.hosted + 2))
-        updates, exchanging = config.expected_updates, 0.0
+        updates = config.expected_updates
+        exchanging = 0.0
         if self._secure_sparse:
             exchanging = self._active  # New residuals wait until the sum has succeeded.
         elif exchange.own_elements:
@@ -426,7 +436,8 @@ class RunBuffers:
     @cached_property
     def _links(self) -> int:
         """The number of times that a mixer holds its public copies: once for each round of the period."""
-        config, section = self.config, self.config.exchange.topology
+        config = self.config
+        section = self.config.exchange.topology
         if section is None or config.exchange.method not in ("choco", "lookahead"):
             return 1
         if config.parties > _MOST_NODES and (section.name in CHANGING or isinstance(section, Custom)):
@@ -447,7 +458,8 @@ class RunBuffers:
     @cached_property
     def _codec(self) -> Codec | None:
         """The built-in codec, or None for a user's own and for one that does not fit the model."""
-        section, shapes = self.compression.codec, self.built.shared_shapes
+        section = self.compression.codec
+        shapes = self.built.shared_shapes
         if section.name not in CODECS:
             return None
         lengths = tuple(map(prod, shapes))

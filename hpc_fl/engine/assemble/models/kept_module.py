@@ -36,5 +36,6 @@ class KeptModule:
 
     def keep_frozen(self, built: BuiltModule) -> None:
         """Also copy the frozen parameters that training will change, for the next :meth:`get`."""
-        parameters, changing = built.module.named_parameters(), built.trial.changing
+        parameters = built.module.named_parameters()
+        changing = built.trial.changing
         self._frozen = {name: one.to("cpu", copy=True) for name, one in parameters if name in changing}

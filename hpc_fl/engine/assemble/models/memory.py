@@ -87,7 +87,8 @@ class MemoryPlan:
         config, made = read_divided(config)
         self.ranks = ranks or config.parallel.party_ranks * max(1, 2 * config.comm.servers)
         require_party_size(config, self.ranks)
-        self._device, self._workers = main_device(config, 0), make_workers(config, 0)
+        self._device = main_device(config, 0)
+        self._workers = make_workers(config, 0)
         alone = config.model_copy(update={"comm": config.comm.model_copy(update={"servers": 0})})
         self._parties = make_parties(alone, made, solo(), _CPU)
         self._config = config.model_copy(update={"parties": len(self._parties.sizes)})
@@ -112,10 +113,8 @@ class MemoryPlan:
     def elements(self) -> int:
         """The number of trainable parameters and averaged buffers."""
         module = self._built.module
-        rules, personal = (
-            self._config.training.buffers,
-            personal_names(personal_patterns(self._config), module),
-        )
+        rules = self._config.training.buffers
+        personal = personal_names(personal_patterns(self._config), module)
         buffers = dict(module.named_buffers())
         averaged = buffers_by_rule(buffers, rules, self._built.trial.changing, personal)["mean"]
         trained = (one for one in module.parameters() if one.requires_grad)
@@ -131,7 +130,8 @@ class MemoryPlan:
 
     def unsplit_seconds(self) -> float:
         """Return the time that a batch would take on one device: the sum over the layers."""
-        module, layers = self._built.module, [cost.layer for cost in self.stages.costs]
+        module = self._built.module
+        layers = [cost.layer for cost in self.stages.costs]
         example = example_batch(self._config, self._built, self._parties)
         with single_layers_fit(self._device):
             costs = measure_layers(self.stages.capture, layers, module, example, self.stages.capture.device)
@@ -154,7 +154,8 @@ class MemoryPlan:
 
     def _other_data_bytes(self) -> int:
         """Return the bytes of a rank's share of the test set, and of the batches that are read ahead."""
-        parties, test = self._parties, self._parties.test
+        parties = self._parties
+        test = self._parties.test
         sample = sum(tensor.nbytes for tensor in example_of(parties.dataset.train, 1, _CPU).tensors())
         held_out = 0 if test is None or isinstance(test, LoadedSource) else len(test) // self.buffers.ranks
         if not parties.store.on_demand or parties.stores is None:
@@ -211,7 +212,8 @@ class MemoryPlan:
 
     def _forward(self, count: int) -> tuple[object, Tensor | None]:
         """Return what the module returns for ``count`` training samples, and their targets."""
-        module, cast = self._built.module, self._config.training.autocast
+        module = self._built.module
+        cast = self._config.training.autocast
         device = next(module.parameters()).device
         batch = example_of(self._parties.dataset.train, count, device)
         with nullcontext() if cast is None else torch.autocast(device.type, getattr(torch, cast)):
@@ -223,7 +225,8 @@ class MemoryPlan:
         with single_layers_fit(self._device):
             per_sample = evaluation_memory(self._built.module.eval(), self._forward, stages)
         self._built.module.train()
-        test, own = self._parties.test, int(self._parties.sizes.sum())
+        test = self._parties.test
+        own = int(self._parties.sizes.sum())
         samples = own if test is None else max(len(test), own * self._config.evaluate.parties)
         most = max(self._batch_size, BATCH_BYTES // max(1, per_sample.widest))
         return [peak * min(most, samples / self.buffers.ranks) for peak in per_sample.peaks]
@@ -233,13 +236,16 @@ class MemoryPlan:
 
     def _group_bytes(self, step: int) -> int:
         """Return the peak of a vmap group, given that of one party's backward pass, with all ranks here."""
-        store, config, hosted = self._parties.store, self._config, self.buffers.hosted
+        store = self._parties.store
+        config = self._config
+        hosted = self.buffers.hosted
         group = GroupMemory(self.buffers, sample_bytes(store) * hosted // config.parties, self.ranks)
         training = ceil(config.expected_updates * hosted / config.parties)
         return min(training, group.planned_size(step)) * group.party_bytes(step)
 
     def _unsplit_peak(self) -> int:
-        module, dataset = self._built.module.train(), self._parties.dataset
+        module = self._built.module.train()
+        dataset = self._parties.dataset
         sizes = tensor_sizes(module)
         if not self._config.calls_model:  # Only the user's functions know the activations.
             return self.buffers.footprint().peak(list(sizes.values()), 0)

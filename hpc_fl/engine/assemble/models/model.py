@@ -93,9 +93,11 @@ class BuiltModule:
 
     def flatten(self, config: Config, share: ModelShare | None = None) -> FlatModel:
         """Lay out the module, or this rank's ``share`` of it, in a flat buffer."""
-        section, personal = config.training, personal_patterns(config)
+        section = config.training
+        personal = personal_patterns(config)
         cast = None if section.autocast is None else getattr(torch, section.autocast)
-        changing, call = self.trial.changing, self.trial.call
+        changing = self.trial.changing
+        call = self.trial.call
         return FlatModel(self.module, section.buffers, changing, share, personal, cast, self.matrices, call)
 
 
@@ -158,12 +160,14 @@ def make_module(
         )
     with GLOBAL_GENERATORS:
         torch.manual_seed(key(config.seed, Stream.MODEL))
-        factory, dtype = partial(_call_factory, config, dataset, user, device), config.training.dtype
+        factory = partial(_call_factory, config, dataset, user, device)
+        dtype = config.training.dtype
         if deferred:
             module, fallback = build_deferred(factory, device, dtype and getattr(torch, dtype))
             module.to(device := planning_device(module, device, sharded))
         else:
-            module, fallback = CASTS[dtype](factory().to(device)), None
+            module = CASTS[dtype](factory().to(device))
+            fallback = None
         _check_complex_parameters(config, module)
         silence_cudnn_warning(module)  # The trials run on copies and on deferred weights.
         if not before.trains_all_norms:

@@ -39,7 +39,10 @@ class OwnLossCheck:
     """
 
     def __init__(self, model: FlatModel, stages: Split, loss: OwnLoss) -> None:
-        self._model, self._stages, self._loss, self._steps = model, stages, loss, 0
+        self._model = model
+        self._stages = stages
+        self._loss = loss
+        self._steps = 0
         dtypes = {one.dtype for one in model.module.parameters() if one.is_floating_point()}
         epsilon = max(torch.finfo(one).eps for one in (*dtypes, model.autocast or torch.float32))
         self._tolerance = max(_TOLERANCE if model.device.type == "cpu" else _GPU_TOLERANCE, 2 * epsilon)
@@ -104,7 +107,8 @@ def own_class_weights(model: FlatModel, batch: Batch) -> Tensor | None:
     """
     if model.call.task != "cross_entropy" or model.share.ranks > 1:
         return None
-    batch, losses = batch.map(torch.clone), _CrossEntropies()
+    batch = batch.map(torch.clone)
+    losses = _CrossEntropies()
     with _probing(model, training=False), losses:
         model.run(batch.inputs, batch.targets)
     given = losses.calls[0] if len(losses.calls) == 1 else {}

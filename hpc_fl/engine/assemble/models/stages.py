@@ -121,7 +121,8 @@ def make_stages(
         ModelError: If the module cannot be traced or does not fit.
         ConfigError: If the model has fewer trainable tensors than a party has ranks.
     """
-    module, groups = built.module, [declare(group, MACHINE) for group in (peers, party) if group is not None]
+    module = built.module
+    groups = [declare(group, MACHINE) for group in (peers, party) if group is not None]
     plan = plan_split(config, built, parties, workers, footprint, world=world, groups=groups)
     plan.require_fit(module, 0 if party is None else party.rank, world)
     stages = Split(module, plan, workers, party)
@@ -162,7 +163,8 @@ def plan_split(
     groups: Sequence[Transport] = (),
 ) -> Plan:
     """Choose cuts that suit the free memory of every party's devices. Every rank must call this."""
-    module, collated = built.module, parties.store.collated or not built.trial.call.plain
+    module = built.module
+    collated = parties.store.collated or not built.trial.call.plain
     options = replace(_options(config, workers), footprint=footprint, collated=collated)
     by_rank = allgather_json(world, free_per_group(module, workers, world))
     if world.size == 1:  # A process that plans alone stands for every rank of a party.
@@ -212,14 +214,16 @@ def _batch_size(config: Config, parties: Parties) -> int:
 
 def pipeline_notice(config: Config, parties: Parties, stages: Split) -> str | None:
     """Return what to change if the stages will often wait for each other, and otherwise None."""
-    options, samples = stages.plan.options, min(_batch_size(config, parties), int(parties.sizes.max()))
+    options = stages.plan.options
+    samples = min(_batch_size(config, parties), int(parties.sizes.max()))
     if options.schedule == "zero_bubble":  # It fills the waits with weight gradients.
         return None
     return idle_notice(stages.module, samples, options.microbatches, options.stages, len(options.devices))
 
 
 def _options(config: Config, workers: Workers) -> PipelineOptions:
-    section, devices = config.parallel, workers.devices * config.parallel.party_ranks
+    section = config.parallel
+    devices = workers.devices * config.parallel.party_ranks
     names = {field.name for field in fields(PipelineOptions)} & type(section).model_fields.keys()
     given = {name: getattr(section, name) for name in names - {"stages", "devices"}}
     # A single stage never waits for another.
@@ -259,7 +263,8 @@ def _is_own_mean(model: FlatModel, dataset: Dataset) -> bool:
 @torch.no_grad()
 def _scores_each_sample(model: FlatModel, loss: Loss, dataset: Dataset) -> bool:
     """Return whether two samples have the losses that they have alone, or else share only targets."""
-    batch, training = example_of(dataset.train, 2, model.device), model.module.training
+    batch = example_of(dataset.train, 2, model.device)
+    training = model.module.training
     assert batch.targets is not None, "only a model's own loss needs no targets"
     model.module.eval()
     logits, targets = model.call.align(logits_of(model.run(batch.inputs, batch.targets)), batch.targets)
@@ -283,7 +288,8 @@ def pipeline_backward(
     With ``batched``, it takes a list of batches instead of (x, y). With ``by_size``, the micro-batches of a
     user's loss are weighted by their sizes, as in runs of earlier releases.
     """
-    loss, is_divided = work.loss, stages.plan.options.microbatches > 1
+    loss = work.loss
+    is_divided = stages.plan.options.microbatches > 1
     given = model, stages, loss, work.steps.smallest
     if is_divided and isinstance(loss, CustomLoss) and not by_size:
         return partial(_backward_custom_batches if batched else _backward_custom, *given)

@@ -36,10 +36,13 @@ def load_stored_frozen(
         warn: Receives a sentence that names the replaced tensors.
         built: The module, before it is placed.
     """
-    stored, buffers, replaced = StoredFrozen(root, meta), dict(built.module.named_buffers()), []
+    stored = StoredFrozen(root, meta)
+    buffers = dict(built.module.named_buffers())
+    replaced = []
     tensors = named_tensors(built.module)
     for key, name in first_names(built.module).items():
-        tensor, is_buffer = tensors[name], name in buffers
+        tensor = tensors[name]
+        is_buffer = name in buffers
         changes = name in built.trial.changing or any(fnmatchcase(name, rule) for rule in rules)
         if tensor.requires_grad or (is_buffer and changes):
             continue

@@ -88,7 +88,8 @@ def with_calibrated_noise(
     Raises:
         ConfigError: If there is no ``privacy.epsilon``, or no noise can meet it.
     """
-    section, budget = config.training.dp, config.privacy
+    section = config.training.dp
+    budget = config.privacy
     if section is None or section.multiplier is not None:
         return config
     if budget.epsilon is None:
@@ -97,7 +98,8 @@ def with_calibrated_noise(
             "Set one of the two."
         )
     require_packages()
-    spent, planned = _spent(record, transport), _planned_rounds(config, sizes, cohort)
+    spent = _spent(record, transport)
+    planned = _planned_rounds(config, sizes, cohort)
     unit = dp_sgd_of(_with_multiplier(config, 1.0), sizes)
     # Among parties with the same event and the same earlier costs, only the largest count matters.
     counts: dict[tuple[Event, frozenset[tuple[Event, int]]], int] = defaultdict(int)

@@ -46,7 +46,8 @@ def make_metrics(context: RunContext, given: Mapping[str, Metric] | None) -> Use
     Raises:
         ConfigError: If a metric cannot be loaded or used, or would send predictions that must stay private.
     """
-    config, named = context.config, context.config.evaluate.metrics
+    config = context.config
+    named = context.config.evaluate.metrics
     if not isinstance(given, Mapping | None) or not all(isinstance(name, str) for name in given or ()):
         raise ConfigError(f"metrics: got {given!r:.60}; expected a dictionary such as {{'f1': function}}")
     if given and context.scorer is not None:
@@ -109,7 +110,8 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
     parties = context.parties
     scoring = plan_party_scoring(context)
     has_metrics = metrics is not None or context.scorer is not None
-    spread, sampled = scoring.enabled, None if scoring.sample is None else scoring.sample.size
+    spread = scoring.enabled
+    sampled = None if scoring.sample is None else scoring.sample.size
     evaluator = kind(
         context.model,
         evaluation_loss(context.work.loss),
@@ -163,7 +165,8 @@ def _require_auroc(config: Config, metrics: Collection[str], targets: Sequence[T
 
 def _require_watched_score(config: Config, evaluator: Evaluator) -> None:
     """Raise :class:`ConfigError` if early stopping or the monitor depends on a score that is withheld."""
-    monitor, own = config.evaluate.monitor, () if evaluator.metrics is None else evaluator.metrics.names
+    monitor = config.evaluate.monitor
+    own = () if evaluator.metrics is None else evaluator.metrics.names
     by_class = monitor in own or monitor not in (None, "accuracy", "loss", "own_accuracy", "own_loss")
     if by_class or (evaluator.pooling.withholds_all and (monitor or config.stop)):
         raise ConfigError(
@@ -200,13 +203,15 @@ def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: User
         raise ConfigError(
             "strategy: ensemble is measured on held-out samples that all ranks have: set data.test"
         )
-    loss, combine = standard_loss(evaluation_loss(context.work.loss)), cast(Ensemble, strategy).combine
+    loss = standard_loss(evaluation_loss(context.work.loss))
+    combine = cast(Ensemble, strategy).combine
     if combine == "vote" and loss is not LOSSES["cross_entropy"]:
         raise ConfigError(
             "strategy.combine: got 'vote', which needs cross-entropy over classes in the logits' last "
             "dimension; expected mean"
         )
-    ranks, memory = context.world.local_size, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    ranks = context.world.local_size
+    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     needed = 4 * context.model.n * context.config.parties * ranks
     if needed > memory:
         raise ConfigError(
@@ -223,7 +228,9 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
 
     Every rank must exhaust the iterator.
     """
-    config, call, loss = context.config, context.model.call, context.work.loss
+    config = context.config
+    call = context.model.call
+    loss = context.work.loss
     if not config.calls_model:
         return
     if call.dropped:
@@ -250,7 +257,9 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
 
 
 def _party_score_notices(context: RunContext) -> Iterator[str]:
-    config, judged, scoring = context.config, context.parties.judged, plan_party_scoring(context)
+    config = context.config
+    judged = context.parties.judged
+    scoring = plan_party_scoring(context)
     # Unnamed parties of a regression have no score, unless they have models of their own.
     has_scores = context.work.loss.classifies or judged.names or config.mode is Mode.GOSSIP
     if config.evaluate.parties and judged.on_demand and not scoring.enabled:

@@ -111,7 +111,8 @@ def choose_executor(
     Raises:
         ConfigError: If the configuration names an executor that cannot run it.
     """
-    name, needs_loop = config.training.executor, _needs_loop(config, sizes, split)
+    name = config.training.executor
+    needs_loop = _needs_loop(config, sizes, split)
     if name == "auto" and needs_loop is None and reads_batches(model, store):
         needs_loop = "samples are read on demand" if store.on_demand else "the model takes its targets"
     if needs_loop is not None and name not in ("auto", _LOOP):
@@ -173,7 +174,8 @@ def make_executor(
         ConfigError: If the solver does not suit the loss.
         ModelError: If the executor or the solver cannot train this model.
     """
-    training, store = context.config.training, context.store
+    training = context.config.training
+    store = context.store
     assert training.executor != "auto", "choose_executor resolves auto"
     context.forecast(work)
     if context.function is not None:
@@ -202,7 +204,8 @@ def _gradient_executor(
     context: ExecutorContext, model: FlatModel, work: LocalWork, buffers: LocalBuffers
 ) -> LoopExecutor | VmapExecutor:
     """Build an executor that takes the local steps itself, by calling the module."""
-    training, store = context.config.training, context.store
+    training = context.config.training
+    store = context.store
     if training.dp is not None:
         require_packages()
         settings = dp_sgd_of(context.config, context.sizes)

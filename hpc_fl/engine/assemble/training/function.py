@@ -73,7 +73,8 @@ def trained_by_function(built: BuiltModule, before: ResumeInfo) -> BuiltModule:
     A scalar from ``forward`` is the model's loss even if the data have labels. Normalisation layers that
     ``forward`` does not call may still be trained, so their running statistics are averaged.
     """
-    module, trial = built.module.train(), built.trial
+    module = built.module.train()
+    trial = built.trial
     if not trial.outputs.dim():
         trial = replace(
             trial, outputs=torch.zeros(0, dtype=torch.float32), call=replace(trial.call, own_loss=True)

@@ -56,7 +56,8 @@ class GroupMemory:
 
     def planned_size(self, step: int) -> int:
         """Return the most parties of a group. It follows from the total memory, so every run agrees."""
-        buffers, fixed = self.buffers, fixed_group_size(self._elements)
+        buffers = self.buffers
+        fixed = fixed_group_size(self._elements)
         if buffers.device.type != "cuda":
             return fixed
         total = torch.cuda.get_device_properties(buffers.device).total_memory / self._sharing_ranks
@@ -68,7 +69,8 @@ class GroupMemory:
 
     def size(self, step: int) -> int:
         """Return the planned size, or a smaller one with a warning if something else occupies the GPU."""
-        planned, device = self.planned_size(step), self.buffers.device
+        planned = self.planned_size(step)
+        device = self.buffers.device
         fitting = self._fitting(2 * _SHARE * free_bytes(device) / self._sharing_ranks, step)
         if fitting >= min(planned, self.buffers.config.parties):
             return planned

@@ -118,12 +118,14 @@ def output_notices(trial: TrialResult, loss: Loss, parties: Parties) -> Iterator
             "warning: in evaluation mode alone, the model returns probabilities and no logits, so its scores "
             "are wrong. Apply the sigmoid in both modes, or in neither."
         )
-    targets, dim = trial.targets, 1 if loss.classes_first else -1
+    targets = trial.targets
+    dim = 1 if loss.classes_first else -1
     if targets is None or not loss.classifies or not scores_classes(trial.outputs, targets, dim):
         return
     widths = [one.shape[dim] for one in trial.other_outputs if scores_classes(one, targets, dim)]
     widths += [2 for one in trial.other_outputs if one_output_each(one, targets)]  # a binary logit
-    width, classes = _width(trial.outputs, loss), parties.dataset.classes
+    width = _width(trial.outputs, loss)
+    classes = parties.dataset.classes
     if width != classes and classes in widths:
         yield (
             f"warning: the scored tensor has {width} outputs and does not fit the {classes} classes, while a "
@@ -141,7 +143,8 @@ def _task(dataset: data.Dataset, targets: Tensor) -> str:
 
 
 def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Loss:
-    outputs, targets = trial.outputs, trial.targets
+    outputs = trial.outputs
+    targets = trial.targets
     if targets is None:
         raise ModelError(
             f"training.loss: {name} has nothing to compare the model's outputs with, because the batches of "
@@ -196,7 +199,8 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
     Raises:
         ModelError: If the shapes do not match, or the loss changes its targets in place.
     """
-    classes, given = dataset.classes, f"the model gives outputs of shape {tuple(trial.outputs.shape[1:])}"
+    classes = dataset.classes
+    given = f"the model gives outputs of shape {tuple(trial.outputs.shape[1:])}"
     single = trial.targets is not None and one_output_each(trial.outputs, trial.targets)
     by_class = loss.classifies and (not single or isinstance(standard_loss(loss), CrossEntropy | Hinge))
     if by_class and classes is not None and (1 if single else _width(trial.outputs, loss)) < classes:
@@ -250,7 +254,8 @@ def check_shift(call: ModelCall, store: PartyStore) -> None:
 
 def balanced(loss: Loss, parties: Parties, transport: Transport) -> Loss:
     """Return the class-balanced loss, from the exact class counts of all ranks. Every rank must call this."""
-    store, classes = parties.store, parties.dataset.classes
+    store = parties.store
+    classes = parties.dataset.classes
     if store.on_demand:
         labels = [store.labels(party) for party in store.party_ids]
     else:
@@ -264,7 +269,8 @@ def balanced(loss: Loss, parties: Parties, transport: Transport) -> Loss:
         )
     every = torch.from_numpy(np.concatenate([np.empty(0, np.int64), *known]))
     counts = torch.bincount(every[every != IGNORED], minlength=classes)
-    gate, values = gate_of(transport), counts.numpy()
+    gate = gate_of(transport)
+    values = counts.numpy()
     add = statistics_sum(declare(transport, CLASS_COUNTS), secure=gate is not None and gate.secure)
     # A run that resumes with other sites keeps its first counts: the difference would be one site's.
     present = [party for party in store.party_ids if parties.sizes[party]]
@@ -280,7 +286,9 @@ def check_targets(loss: Loss, parties: Parties, transport: Transport, outputs: T
     Of samples that are read on demand, only the labels that are known without reading them are checked.
     ``outputs`` are those of a trial, and give the number of classes if the data do not.
     """
-    dataset, store, classes = parties.dataset, parties.store, parties.dataset.classes
+    dataset = parties.dataset
+    store = parties.store
+    classes = parties.dataset.classes
     binary = loss is LOSSES["bce"] or isinstance(loss, ProbabilityCrossEntropy)
     if classes is None and outputs is not None and isinstance(loss, CrossEntropy):
         classes = _width(outputs, loss)

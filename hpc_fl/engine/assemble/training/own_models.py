@@ -42,8 +42,10 @@ def choose_own_test(
         scores_parties: Whether each party is scored on its own samples anyway.
         sampled: The most samples on which a party is scored there, if that is limited.
     """
-    config, parties = context.config, context.parties
-    monitor, gossips = config.evaluate.monitor or "", config.mode is Mode.GOSSIP
+    config = context.config
+    parties = context.parties
+    monitor = config.evaluate.monitor or ""
+    gossips = config.mode is Mode.GOSSIP
     # Plain gossip has `model_accuracy` and `model_loss` already, and saves the further message.
     wanted = is_personalised(context) or (gossips and (has_metrics or monitor.startswith(OWN)))
     if not wanted or not (scores_parties if gossips else config.evaluate.parties):
@@ -55,7 +57,8 @@ def choose_own_test(
         return OwnTest(shared=False, monitored=monitored)
     if parties.test is None:
         return None
-    samples, budget = len(parties.test), max(_CHEAP_PREDICTIONS, int(parties.sizes.sum()))
+    samples = len(parties.test)
+    budget = max(_CHEAP_PREDICTIONS, int(parties.sizes.sum()))
     parts = min(ceil(config.parties * samples / budget), max(1, samples // _SMALLEST_PART))
     if sampled is not None:  # Together, the models still see the whole test set.
         parts = min(ceil(samples / sampled), config.parties)
@@ -76,7 +79,8 @@ def judges_by_own_models(context: RunContext, test: OwnTest | None) -> bool:
 
 def own_model_notices(context: RunContext, test: OwnTest | None) -> Iterator[str]:
     """Yield what a personalised run is judged by."""
-    config, monitor = context.config, context.config.evaluate.monitor
+    config = context.config
+    monitor = context.config.evaluate.monitor
     if not is_personalised(context) or (monitor or "").startswith(OWN):
         return
     mean = "early stopping and the best checkpoint use the global or mean model, and not the parties' own"

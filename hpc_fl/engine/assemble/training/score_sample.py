@@ -43,7 +43,9 @@ class PartyScoring:
 
 def plan_party_scoring(context: RunContext) -> PartyScoring:
     """Return how the parties are scored. It depends on no clock. Every rank must call this."""
-    config, parties, judged = context.config, context.parties, context.parties.judged
+    config = context.config
+    parties = context.parties
+    judged = context.parties.judged
     if context.scorer is not None:  # The function gets whole test sets.
         return PartyScoring(config.evaluate.parties)
     is_readable = judged.whole or (judged.on_demand and (judged.held_out or not parties.store.sequential))
@@ -58,14 +60,17 @@ def plan_party_scoring(context: RunContext) -> PartyScoring:
 
 
 def _sample(context: RunContext) -> ScoreSample | None:
-    config, parties, sizes = context.config, context.parties, context.parties.sizes
+    config = context.config
+    parties = context.parties
+    sizes = context.parties.sizes
     # The parties' test samples are scored whole if there is no other test set, or if they judge own models.
     is_test_set = parties.judged.held_out and (parties.test is None or is_personalised(context))
     # Only its rank knows the number of a party's test samples, which the training samples then stand for.
     own = np.zeros_like(sizes) if is_test_set else sizes
     gossips = config.mode is Mode.GOSSIP
     tested = 0 if not gossips else int(sizes.sum()) if parties.test is None else len(parties.test)
-    size, chosen = config.evaluate.samples, None
+    size = config.evaluate.samples
+    chosen = None
     if not isinstance(size, int):
         budget = _SHARE_OF_TRAINED * _trained_per_round(context) * (config.evaluate.every or 1)
         passes = int(own.sum()) + config.parties * tested
@@ -73,7 +78,8 @@ def _sample(context: RunContext) -> ScoreSample | None:
             return None
         for_each_set = int(budget / (bool(own.any()) + bool(tested)))
         least = _LEAST_AT_SITES if config.data.local else _LEAST_SAMPLES
-        size, scored = max(least, for_each_set // config.parties), max(_LEAST_PARTIES, for_each_set // least)
+        size = max(least, for_each_set // config.parties)
+        scored = max(_LEAST_PARTIES, for_each_set // least)
         if scored < config.parties and not (parties.store.names or is_test_set):
             chosen = frozenset(
                 np.random.default_rng(0).choice(config.parties, scored, replace=False).tolist()
@@ -86,7 +92,8 @@ def _sample(context: RunContext) -> ScoreSample | None:
 
 def _trained_per_round(context: RunContext) -> float:
     """Return the expected number of samples that pass through training in a round."""
-    sizes, steps = context.parties.sizes, context.work.steps
+    sizes = context.parties.sizes
+    steps = context.work.steps
     if context.work.gradient_only or steps.steps is not None:
         batches = np.minimum(sizes, steps.batch_size or sizes)
         each = batches * (1 if context.work.gradient_only else steps.steps or 1)
@@ -109,8 +116,10 @@ def _is_cheap(context: RunContext, passes: int) -> bool:
 
 
 def _scored_by_format_6(context: RunContext) -> bool:
-    config, parties = context.config, context.parties
-    steps, total = context.work.steps, int(parties.sizes.sum())
+    config = context.config
+    parties = context.parties
+    steps = context.work.steps
+    total = int(parties.sizes.sum())
     read = total if steps.steps is None else steps.steps * (steps.batch_size or total) * config.parties
     if 2 * min(read, total) * context.drawn.expected() >= total * config.parties:
         return True

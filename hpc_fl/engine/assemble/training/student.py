@@ -43,7 +43,8 @@ class Student:
     @classmethod
     def of(cls, context: RunContext, section: StudentSection) -> Student:
         """Build the student, or raise :class:`ModelError` if its module cannot take the data."""
-        config, dataset = context.config.model_copy(update={"model": section.model}), context.parties.dataset
+        config = context.config.model_copy(update={"model": section.model})
+        dataset = context.parties.dataset
         model, trial = make_model(config, dataset, context.world, context.model.device, None)
         check_outputs(trial, standard_loss(context.work.loss), dataset)
         return cls(context, section, model)
@@ -55,7 +56,8 @@ class Student:
             The student's scores on the held-out samples.
         """
         context, model, opened = self.context, self.model, make_opened_sums(self.context)
-        purpose, parties = self._purpose(), present_parties(context)
+        purpose = self._purpose()
+        parties = present_parties(context)
         claim = opened.claim(purpose, parties, {"values": (model.n,)})
         if claim.repeated:
             model.load(torch.from_numpy(claim.result["values"]).to(model.device))
@@ -78,11 +80,10 @@ class Student:
         return f"student {sha256(self.context.model.values.detach().cpu().numpy().data).hexdigest()[:8]}"
 
     def _trainer(self, min_sites: int) -> StudentTrainer:
-        context, parties = self.context, self.context.parties
-        transport, hosts = (
-            declare(context.transport, STUDENT_GRADIENTS),
-            np.zeros(len(parties.sizes), np.int64),
-        )
+        context = self.context
+        parties = self.context.parties
+        transport = declare(context.transport, STUDENT_GRADIENTS)
+        hosts = np.zeros(len(parties.sizes), np.int64)
         for rank, hosted in enumerate(parties.placement):
             hosts[list(hosted)] = rank
         trainer = StudentTrainer(
@@ -102,7 +103,8 @@ class Student:
         return trainer
 
     def _distil(self, teacher: nn.Module, trainer: StudentTrainer) -> None:
-        context, model = self.context, self.model
+        context = self.context
+        model = self.model
         samples = samples_of_parties(context.parties.store, context.parties.sizes)
         forward = DeviceDispatcher(teacher.eval()) if len(context.model.devices) > 1 else teacher.eval()
         with torch.no_grad():

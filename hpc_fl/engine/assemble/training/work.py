@@ -137,10 +137,12 @@ def optimizer_of(section: Training) -> OptimizerSpec:
 
 def _with_schedule(optimizer: OptimizerSpec, config: Config, own: ScheduleSection | None) -> OptimizerSpec:
     """Add ``training.schedule`` to the optimiser. Functions from Python are taken from ``own``."""
-    schedule, per_round = config.training.schedule, config.training.rates
+    schedule = config.training.schedule
+    per_round = config.training.rates
     if schedule is None:
         return optimizer
-    run, options = config.rounds * per_round, schedule.options()
+    run = config.rounds * per_round
+    options = schedule.options()
     if schedule.name == WARMUP_COSINE:
         options.setdefault("total_steps", run)
     if schedule.cycles_momentum and config.forbids_momentum:  # The run warns of this.

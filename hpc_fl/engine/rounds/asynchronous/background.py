@@ -44,7 +44,8 @@ class BackgroundTrainer:
         self.loop = executor
         self.executor: Executor = executor
         self.stopped = False
-        self._thread_buffers, self._buffers = thread_buffers, buffers
+        self._thread_buffers = thread_buffers
+        self._buffers = buffers
         executor.before_step = self._check
 
     def _check(self) -> None:
@@ -63,7 +64,8 @@ class BackgroundTrainer:
         """Train the parties from ``params``, in the background thread. May raise :class:`Interrupted`."""
         for trained in self.executor.train(parties, params, round_, hook):
             trained.update = trained.update.clone()  # the next party reuses this memory
-            own, (party,) = self._thread_buffers, trained.party_ids
+            own = self._thread_buffers
+            (party,) = trained.party_ids
             of_function = own.function_state.get(party), own.function_metrics.pop(party, None)
             yield BackgroundResult(trained, own.state().get(party), *of_function)
 

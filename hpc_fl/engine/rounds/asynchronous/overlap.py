@@ -48,7 +48,10 @@ class OverlapScheduler(ArrivalScheduler):
 
     def __init__(self, trainer: BackgroundTrainer, cohort: Cohort, hosted: Sequence[int], last: int) -> None:
         super().__init__()
-        self._trainer, self._cohort, self._hosted, self._last = trainer, cohort, frozenset(hosted), last
+        self._trainer = trainer
+        self._cohort = cohort
+        self._hosted = frozenset(hosted)
+        self._last = last
         self._thread = ThreadPoolExecutor(1, "hpc_fl parties")
         self._results: dict[int, Future[dict[int, BackgroundResult]]] = {}
         self.optimizers: PartyStates = {}

@@ -47,7 +47,9 @@ class PushPullExecutor:
     side_by_side = 1
 
     def __init__(self, executor: LoopExecutor, pulls: Pulls, keep_models: bool) -> None:
-        self._executor, self._pulls, self._keep_models = executor, pulls, keep_models
+        self._executor = executor
+        self._pulls = pulls
+        self._keep_models = keep_models
         self.optimizers: PartyStates = {}
 
     def train(
@@ -60,7 +62,8 @@ class PushPullExecutor:
 
     def _train(self, party: int, received: Tensor, round_: int, hook: StepHook | None) -> Trained:
         # A party whose last update was excluded has no local model, and continues from its last pull.
-        local, unsent = self.optimizers.get(party, {}).get(_LOCAL_MODEL, received), None
+        local = self.optimizers.get(party, {}).get(_LOCAL_MODEL, received)
+        unsent = None
         results: list[Trained] = []
         for leg, pulled in enumerate(self._pulls(party, round_)):
             start = local if pulled is None else pulled if unsent is None else pulled + unsent
@@ -72,5 +75,6 @@ class PushPullExecutor:
         assert unsent is not None
         if self._keep_models:
             self.optimizers[party] = {_LOCAL_MODEL: local}
-        loss, steps = torch.stack([one.loss for one in results]).mean(0), [one.steps for one in results]
+        loss = torch.stack([one.loss for one in results]).mean(0)
+        steps = [one.steps for one in results]
         return replace(trained, update=unsent[None], loss=loss, steps=np.sum(steps, axis=0))

@@ -97,11 +97,19 @@ class RealTimeScheduler(ArrivalScheduler):
         merge: UpdateMerger | None = None,
     ) -> None:
         super().__init__()
-        self.additive, self.from_start = bound is not None, keep_late
+        self.additive = bound is not None
+        self.from_start = keep_late
         self.optimizers: PartyStates = {}
-        self._trainer, self._transport, self._ledger = trainer, transport, ledger
-        self._hosted, self._parties = hosted, list(parties)
-        self._buffer, self._bound, self._push, self._pull, self._merge = buffer, bound, push, pull, merge
+        self._trainer = trainer
+        self._transport = transport
+        self._ledger = ledger
+        self._hosted = hosted
+        self._parties = list(parties)
+        self._buffer = buffer
+        self._bound = bound
+        self._push = push
+        self._pull = pull
+        self._merge = merge
         if max(push, pull) > 1:
             trainer.executor = PushPullExecutor(trainer.loop, self._pulls, push % pull != 0)
         self._local_rounds = dict.fromkeys(hosted, 0)

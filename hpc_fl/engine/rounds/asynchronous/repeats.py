@@ -35,9 +35,11 @@ class UpdateMerger:
         The merged update appears to start from the first model, and the strategy discounts it by the first
         staleness. Its averaged buffers are those of the last update.
         """
-        remaining, n = iter(updates), self.trainable
+        remaining = iter(updates)
+        n = self.trainable
         first_staleness, first_start, first = next(remaining)
-        total, losses = first.update.clone(), [first.loss]
+        total = first.update.clone()
+        losses = [first.loss]
         for staleness, start, trained in remaining:
             factor = self.discount(staleness) / self.discount(first_staleness)
             total[:, :n].add_(trained.update[:, :n], alpha=factor)
@@ -60,7 +62,9 @@ class RepeatingExecutor:
     side_by_side = 1
 
     def __init__(self, executor: LoopExecutor, scheduler: ArrivalScheduler, merge: UpdateMerger) -> None:
-        self._executor, self._scheduler, self._merge = executor, scheduler, merge
+        self._executor = executor
+        self._scheduler = scheduler
+        self._merge = merge
         self.optimizers = executor.optimizers
 
     def train(

@@ -165,7 +165,8 @@ class ArrivalScheduler(Scheduler, ABC):
 
     def end_round(self, round_: int, params: Tensor, make_hook: MakeHook) -> None:
         arrivals = self.arrivals(round_)
-        self._ended, self._published = (round_, arrivals), round_ + 1
+        self._ended = (round_, arrivals)
+        self._published = round_ + 1
         self._publish(round_ + 1, params, make_hook, arrivals)
 
     def _publish(self, version: int, params: Tensor, make_hook: MakeHook, used: Arrivals | None) -> None:

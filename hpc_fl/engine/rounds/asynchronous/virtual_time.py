@@ -59,9 +59,13 @@ class VirtualSynchronous(ArrivalScheduler):
         keep_late: bool = False,
     ) -> None:
         super().__init__()
-        self._cohort, self._durations, self._first, self._within = cohort, durations, first, within
+        self._cohort = cohort
+        self._durations = durations
+        self._first = first
+        self._within = within
         self.from_start = self._keep_late = keep_late
-        self._now, self._turns = 0.0, dict[int, int]()
+        self._now = 0.0
+        self._turns = dict[int, int]()
         self._late: dict[int, tuple[float, int]] = {}
         """The arrival time and start version of each late party."""
 
@@ -95,16 +99,19 @@ class VirtualSynchronous(ArrivalScheduler):
         tie_breaks = extend_keys(stream, np.array(parties, np.int64)).tolist()
         jobs = []
         for party, tie_break in zip(parties, tie_breaks, strict=True):
-            start, (arrival, version) = self._now, self._late.get(party, (self._now, round_))
+            start = self._now
+            (arrival, version) = self._late.get(party, (self._now, round_))
             if not self._keep_late or version == round_:
-                start, version = max(arrival, self._now), round_
+                start = max(arrival, self._now)
+                version = round_
                 arrival = start + self._durations.of(party, self._turns.get(party, 0))
             jobs.append(_Job(arrival, tie_break, party, start, version))
         return sorted(jobs)
 
     def weights(self, round_: int, parties: Sequence[int], base: NDArray[np.float32]) -> NDArray[np.float32]:
         """Return the weights that the cohort gave the parties in the rounds in which they were drawn."""
-        started, drawn = self.arrivals(round_).started, base.copy()
+        started = self.arrivals(round_).started
+        drawn = base.copy()
         for row, party in enumerate(parties):
             drawn[row] = self._cohort.weights(started[party], [party], base[row : row + 1])[0]
         return super().weights(round_, parties, drawn)
@@ -154,7 +161,8 @@ class _EventQueue(ArrivalScheduler):
         if pulls:
             self._pulled[party] = version
         if party not in self._pulls:
-            self._pulls[party], self._since[party] = [], now
+            self._pulls[party] = []
+            self._since[party] = now
         self._pulls[party].append(version if pulls else None)
         heappush(self._queue, (now + self.durations.of(party, turn), party))
 
