@@ -75,9 +75,10 @@ class ModelIdentity:
             if not tensor.is_meta and (name not in buffers or _plain(name) in plain_saved)
         }
         trained = {one.name: list(one.shape) for one in (*model.segments, *model.buffer_segments)}
-        for of_rank in [] if party is None else allgather_json(party, (trained, frozen)):
-            trained = trained | of_rank[0]
-            frozen = frozen | of_rank[1]
+        if party is not None:
+            for of_rank in allgather_json(party, (trained, frozen)):
+                trained = trained | of_rank[0]
+                frozen = frozen | of_rank[1]
         in_order = {_plain(name): trained[name] for name in named_tensors(model.module) if name in trained}
         return cls(in_order, dict(sorted(frozen.items())), frozenset(frozen) & set(map(_plain, buffers)))
 
@@ -116,11 +117,14 @@ class StoredFrozen:
         # Up to format 6 there are no digests, and the model file says which values the run had.
         self._digests = _stored_identity(meta[_KEY], round_).frozen if _KEY in meta else None
         self._tensors: dict[str, list[Tensor]] = {}
-        for file in files if meta else ():
-            with suppress(DamagedError):  # The resume is then refused, unless it needs nothing of the file.
-                for key, tensor in open_tensors(file).items():
-                    for alias in {key, _MEMBER.sub("", key)}:
-                        self._tensors.setdefault(_plain(alias), []).append(tensor)
+        if meta:
+            for file in files:
+                with suppress(
+                    DamagedError
+                ):  # The resume is then refused, unless it needs nothing of the file.
+                    for key, tensor in open_tensors(file).items():
+                        for alias in {key, _MEMBER.sub("", key)}:
+                            self._tensors.setdefault(_plain(alias), []).append(tensor)
 
     def replacement(self, name: str, key: str, present: Tensor, *, is_buffer: bool) -> Tensor | None:
         """Return the tensor ``name``, stored under ``key``, if it differs from the ``present`` one."""

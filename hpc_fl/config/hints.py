@@ -58,9 +58,10 @@ def key_hint(root: type[BaseModel], path: str, known: Collection[str] = ()) -> s
         return key.path != path, bool(key.needs), not key.path.startswith(path.partition(".")[0] + ".")
 
     found: dict[str, str] = {}
-    for key in sorted(keys, key=distance) if word not in known else ():
-        if word in key.words and (key.needs or key.path != path):
-            found.setdefault(key.path, repr(key.path) + f" (with {key.needs})" * bool(key.needs))
+    if word not in known:
+        for key in sorted(keys, key=distance):
+            if word in key.words and (key.needs or key.path != path):
+                found.setdefault(key.path, repr(key.path) + f" (with {key.needs})" * bool(key.needs))
     if not found:
         return did_you_mean(word if word in known else name, known)
     return f"; did you mean {' or '.join([*found.values()][:3])}?"

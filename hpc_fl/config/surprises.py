@@ -60,8 +60,9 @@ def _other_rates(training: Training) -> dict[str, float]:
 def _scaled_groups(training: Training) -> Iterator[str]:
     options = {} if training.schedule is None else training.schedule.options()
     absolute = " and ".join(f"{key}={options[key]}" for key in _ABSOLUTE_RATES if options.get(key))
-    for group, rate in _other_rates(training).items() if absolute else ():
-        yield (
-            f"training.schedule: {group} always trains at {rate / training.optimizer.lr:g} times the "
-            f"scheduled rate, which also scales {absolute}. In torch, all groups would share that value."
-        )
+    if absolute:
+        for group, rate in _other_rates(training).items():
+            yield (
+                f"training.schedule: {group} always trains at {rate / training.optimizer.lr:g} times the "
+                f"scheduled rate, which also scales {absolute}. In torch, all groups would share that value."
+            )

@@ -93,8 +93,9 @@ def replace_tensors(module: nn.Module, tensors: Mapping[str, Tensor]) -> None:
         old = Slot(module, name).tensor
         wrap = isinstance(old, nn.Parameter) and not isinstance(tensor, nn.Parameter)
         replacements[id(old)] = nn.Parameter(tensor, old.requires_grad) if wrap else tensor
-        for hook in (old._backward_hooks or {}).values() if wrap and old.requires_grad else ():
-            replacements[id(old)].register_hook(hook)  # type: ignore[no-untyped-call]
+        if wrap and old.requires_grad:
+            for hook in (old._backward_hooks or {}).values():
+                replacements[id(old)].register_hook(hook)  # type: ignore[no-untyped-call]
     for layer in module.modules():
         registries: tuple[dict[str, Any], ...] = layer._parameters, layer._buffers
         for registry in registries:

@@ -173,9 +173,10 @@ class StepReductions(BucketReductions):
             roll_back()
         self._roll_backs = []
         self._delivery = []
-        for bucket in self._buckets if self.disposable else ():
-            self.of(bucket).clear_residuals()
-            bucket.carry = {}
+        if self.disposable:
+            for bucket in self._buckets:
+                self.of(bucket).clear_residuals()
+                bucket.carry = {}
 
     def deliver(self) -> None:
         """Write the results of a finite step, which can then no longer roll back. Nothing is sent."""

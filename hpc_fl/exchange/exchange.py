@@ -263,9 +263,10 @@ class Exchange(ABC):
     def _note_reported(self, updates: Updates, feedback: PartyStates) -> None:
         """Copy the tracked rows and their residuals before the exchange changes either."""
         self._tracker.report(updates.party_ids, updates.buffers)
-        for party in updates.party_ids if feedback else ():
-            residuals = self._residuals(feedback.get(party, {}))
-            self._state_before[party] = {name: residual.clone() for name, residual in residuals.items()}
+        if feedback:
+            for party in updates.party_ids:
+                residuals = self._residuals(feedback.get(party, {}))
+                self._state_before[party] = {name: residual.clone() for name, residual in residuals.items()}
 
     def _prepared(self, updates: Updates) -> Updates:
         for name, factor in self.damping.items():

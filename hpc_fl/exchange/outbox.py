@@ -61,8 +61,9 @@ class Outbox:
 
     def clear_if_stale(self) -> None:
         """Zero the buffers, unless they have been zeroed or added to since :meth:`open`."""
-        for buffer in self.buffers.values() if self._stale else ():
-            buffer.zero_()
+        if self._stale:
+            for buffer in self.buffers.values():
+                buffer.zero_()
         self._stale = False
 
     def add(self, updates: Updates) -> list[int]:

@@ -134,11 +134,12 @@ class SumExchange(Exchange):
         self._claim = claim = self.opened.claim(UPDATES_SUM, parties, shapes, optional=optional, once=once)
         for one in sums:
             one.before_opening = claim.record
-        for name, buffer in self._buffers.items() if claim.repeated else ():
-            if claim.result:
-                buffer.copy_(torch.from_numpy(claim.result[f"buffer {name}"]))
-            else:
-                buffer.zero_()
+        if claim.repeated:
+            for name, buffer in self._buffers.items():
+                if claim.result:
+                    buffer.copy_(torch.from_numpy(claim.result[f"buffer {name}"]))
+                else:
+                    buffer.zero_()
         return not claim.repeated
 
     def _keep_round(self, **numbers: float) -> None:

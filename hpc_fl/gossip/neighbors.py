@@ -185,11 +185,12 @@ class NeighborAllreduce:
                 before = row.clone()
                 row *= routes.own[0] if finite else 1
                 for receivers, reading in arrivals.readings():
-                    for _, weight in receivers if finite else ():
-                        if reading is None:
-                            row += weight * before
-                        else:
-                            reading.add(weight, as_array(row))
+                    if finite:
+                        for _, weight in receivers:
+                            if reading is None:
+                                row += weight * before
+                            else:
+                                reading.add(weight, as_array(row))
             wait_all(*sends)
         if isinstance(whole, MultiDeviceTensor):
             whole.copy_(row.view(whole.shape))

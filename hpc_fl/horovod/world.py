@@ -154,8 +154,9 @@ class HorovodWorld:
         """Wait for the other ranks, unless one has failed, and free the engines and the transport."""
         group, error = self.group, getattr(sys, "last_value", None)  # Python keeps an uncaught exception.
         with suppress(HorovodInternalError, TransportError):  # a rank has died: there is nobody to wait for
-            for engine in self.engines.values() if group is None or not (error or group.broken) else ():
-                engine.close()
+            if group is None or not (error or group.broken):
+                for engine in self.engines.values():
+                    engine.close()
             if group is None:
                 self.transport.close()
         if group is not None:
@@ -259,8 +260,9 @@ def begin(
     _Current.world = HorovodWorld(transport, group)
     global_process_set.ranks = list(range(transport.size))
     _Current.world.add(global_process_set)
-    for members in () if isinstance(process_sets, str) else process_sets:
-        _Current.world.add(members)
+    if not isinstance(process_sets, str):
+        for members in process_sets:
+            _Current.world.add(members)
     if path := os.environ.get("HOROVOD_TIMELINE"):
         start_timeline(path)
 

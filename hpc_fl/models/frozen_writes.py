@@ -140,9 +140,10 @@ class FrozenWatch:
         before = self._samples(round_)
         yield
         after = self._samples(round_)
-        for device in self._model.devices if after else ():
-            if device.type == "cuda":
-                torch.cuda.current_stream(device).synchronize()
+        if after:
+            for device in self._model.devices:
+                if device.type == "cuda":
+                    torch.cuda.current_stream(device).synchronize()
         names = [
             slot.name
             for slot, old, new in zip(self._slots, before, after, strict=True)

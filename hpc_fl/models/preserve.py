@@ -61,8 +61,9 @@ def state_tensors(module: nn.Module) -> dict[str, Tensor]:
 def digest(tensor: Tensor) -> Digest:
     """Summarise a tensor's values. Unlike its version counter, this shows writes through ``.data`` too."""
     checksum = 0
-    for part in parts_of(tensor) if _has_values(tensor) else ():
-        checksum = zlib.crc32(_bytes_on_host(part).numpy().data, checksum)
+    if _has_values(tensor):
+        for part in parts_of(tensor):
+            checksum = zlib.crc32(_bytes_on_host(part).numpy().data, checksum)
     return tuple(tensor.shape), tensor.dtype, checksum
 
 

@@ -132,9 +132,10 @@ PATHS: Final[dict[str, str]] = {
 def current_path(name: str) -> str:
     """Return the current name of the module ``name``, by the longest of its prefixes that has moved."""
     top, *parts = name.split(".")
-    for end in range(len(parts), 0, -1) if top == "hpc_fl" else ():
-        if (new := PATHS.get(".".join(parts[:end]))) is not None:
-            return ".".join([top, new, *parts[end:]])
+    if top == "hpc_fl":
+        for end in range(len(parts), 0, -1):
+            if (new := PATHS.get(".".join(parts[:end]))) is not None:
+                return ".".join([top, new, *parts[end:]])
     return name
 
 

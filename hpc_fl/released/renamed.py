@@ -325,10 +325,11 @@ class MovedModules:
         successors = MOVED[module.__name__.removeprefix("hpc_fl.")]
 
         def find(name: str) -> Any:
-            for path, renamed in () if name.startswith("__") else successors.items():
-                current = dict(pair.split("=") for pair in renamed.split()).get(name, name)
-                if hasattr(successor := import_module(f"hpc_fl.{path}"), current):
-                    return getattr(successor, current)
+            if not name.startswith("__"):
+                for path, renamed in successors.items():
+                    current = dict(pair.split("=") for pair in renamed.split()).get(name, name)
+                    if hasattr(successor := import_module(f"hpc_fl.{path}"), current):
+                        return getattr(successor, current)
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
         vars(module)["__getattr__"] = find

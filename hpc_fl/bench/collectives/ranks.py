@@ -218,8 +218,9 @@ def measure(transport: Transport, series: Series) -> list[Timing]:
                     timer.call(subject, record=False)
         for turn in range(series.times):
             # Shutting down a thread can delay the next call by 40 ms, so absorb that in an untimed call.
-            for subject in others[:1] if isolated and turn else ():
-                timer.call(subject, record=False)
+            if isolated and turn:
+                for subject in others[:1]:
+                    timer.call(subject, record=False)
             for subject in others:
                 timer.call(subject)
             for subject in isolated:

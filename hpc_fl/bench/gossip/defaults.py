@@ -223,15 +223,16 @@ def compare(case: Case, results: Mapping[Case, Accuracy]) -> list[Record]:
 
 def paired_differences(case: Case, by_seed: Mapping[Case, Sequence[Accuracy]]) -> Iterator[Record]:
     """Yield the mean model's gain over each dense baseline, with its standard error over the seeds."""
-    for name in (DENSE, WITH_MOMENTUM.get(case.codec, "")) if case.codec != DENSE else ():
-        ours, theirs = (
-            [one.mean_model for one in by_seed.get(key, ())] for key in (case, case._replace(codec=name))
-        )
-        if len(theirs) > 1:
-            gains = np.subtract(ours, theirs)
-            error = gains.std(ddof=1) / len(gains) ** 0.5
-            title = f"{', '.join(case)}: mean model, {gains.mean():+.1f} ± {error:.1f} points"
-            yield Record.accuracy(title, mean(ours), name, mean(theirs), None)
+    if case.codec != DENSE:
+        for name in (DENSE, WITH_MOMENTUM.get(case.codec, "")):
+            ours, theirs = (
+                [one.mean_model for one in by_seed.get(key, ())] for key in (case, case._replace(codec=name))
+            )
+            if len(theirs) > 1:
+                gains = np.subtract(ours, theirs)
+                error = gains.std(ddof=1) / len(gains) ** 0.5
+                title = f"{', '.join(case)}: mean model, {gains.mean():+.1f} ± {error:.1f} points"
+                yield Record.accuracy(title, mean(ours), name, mean(theirs), None)
 
 
 def _train(grid: Grid, case: Case, seed: int) -> Accuracy:

@@ -89,9 +89,10 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
         codec = candidate.made(n, job.shapes)
         if codec is not None and (codec, candidate.collective) != (first, how):
             yield forecast(codec, candidate.collective, work_of(world, codec, n))
-    for gossip in job.compared if ranks > 2 else ():
-        if (gossip.schedule.name, Identity()) != (how, first):
-            yield gossip_forecast(Identity(), gossip)
+    if ranks > 2:
+        for gossip in job.compared:
+            if (gossip.schedule.name, Identity()) != (how, first):
+                yield gossip_forecast(Identity(), gossip)
 
 
 def _masked(machine: Machine, world: ClusterModel, codec: Codec, n: int) -> Work:

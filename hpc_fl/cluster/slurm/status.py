@@ -95,6 +95,7 @@ def _current_job(
 def _latest_metrics(metrics: Path) -> dict[str, Any]:
     """Return the latest value of every key in a metrics file."""
     newest: dict[str, Any] = {}
-    for record in JsonlFile(metrics) if metrics.exists() else ():
-        newest |= record
+    if metrics.exists():
+        for record in JsonlFile(metrics):
+            newest |= record
     return newest

@@ -162,9 +162,10 @@ class SplitScheme(SparseScheme):
         arrivals = {rank: peers.expect(rank, len(own), load.counts[rank]) for rank in sources}
         cut = mine.cut(pieces)
         sends: list[Request] = []
-        for rank in peers.others if load.counts[peers.rank] else []:
-            sends += peers.send(cut[rank], [rank] if len(pieces[rank]) else [])
-            progress(sends)
+        if load.counts[peers.rank]:
+            for rank in peers.others:
+                sends += peers.send(cut[rank], [rank] if len(pieces[rank]) else [])
+                progress(sends)
 
         def merge() -> SparseVector | None:
             found = {rank: peers.receive(arrival, mine.values) for rank, arrival in arrivals.items()}

@@ -59,9 +59,10 @@ class Gather(SparseScheme):
         ]
         cut = mine.cut(pieces)
         sends = []
-        for part in cut if load.counts[peers.rank] else []:
-            sends += peers.send(part, peers.others)
-            progress(sends)
+        if load.counts[peers.rank]:
+            for part in cut:
+                sends += peers.send(part, peers.others)
+                progress(sends)
         yield from peers.fence()
         count_union = load.keep is not None or load.number % _COUNT_EVERY == 0
         sums: list[SparseVector] = []

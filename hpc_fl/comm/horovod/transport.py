@@ -228,12 +228,13 @@ class HorovodTransport:
             groups.setdefault(theirs, []).append((order, rank))
         members = {c: tuple(self._members[r] for _, r in sorted(groups[c])) for c in sorted(groups)}
         whole = len(self._members) == self._hvd.size()
-        for ranks in members.values() if whole else ():
-            try:
-                if ranks not in self._sets and list(ranks) == sorted(ranks):
-                    self._sets[ranks] = self._hvd.add_process_set(list(ranks))
-            except ValueError as error:
-                raise horovod_error(f"rank {self.rank}: split", error) from None
+        if whole:
+            for ranks in members.values():
+                try:
+                    if ranks not in self._sets and list(ranks) == sorted(ranks):
+                        self._sets[ranks] = self._hvd.add_process_set(list(ranks))
+                except ValueError as error:
+                    raise horovod_error(f"rank {self.rank}: split", error) from None
         mpi = self._mpi.split(color, key)
         return self._child(mpi, members[color]) if members[color] in self._sets else mpi
 

@@ -175,14 +175,15 @@ class Monitor:
         selector = selectors.DefaultSelector()
         selector.register(self.channel.connection, selectors.EVENT_READ)
         while not self.channel.closed:
-            for message in self.channel.receive() if selector.select(stalls.CHECK_INTERVAL) else ():
-                if "failed" in message:
-                    self.first = tuple(message["failed"])
-                    self.decided.set()
-                    continue
-                self.released.set()
-                if self.first is None:
-                    return
+            if selector.select(stalls.CHECK_INTERVAL):
+                for message in self.channel.receive():
+                    if "failed" in message:
+                        self.first = tuple(message["failed"])
+                        self.decided.set()
+                        continue
+                    self.released.set()
+                    if self.first is None:
+                        return
             if self._parent is not None:
                 stalls.exit_if_orphaned(self._parent)
             self.report()

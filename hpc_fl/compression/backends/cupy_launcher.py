@@ -145,9 +145,10 @@ class CupyLauncher:
         )
         folder = _cache_folder()
         with suppress(OSError):
-            for path in folder.glob(f"{name}-*.cubin") if folder else ():
-                if path.stem.endswith(_digest(binary := path.read_bytes())):
-                    return binary
+            if folder:
+                for path in folder.glob(f"{name}-*.cubin"):
+                    if path.stem.endswith(_digest(binary := path.read_bytes())):
+                        return binary
         # CuPy takes the binary's last byte, a zero, for the end of a string and drops it.
         binary = bytes(cuda.compiler.compile_using_nvrtc(text, OPTIONS)[0]) + b"\0"
         if folder is not None:

@@ -132,8 +132,9 @@ class LookaheadKernels:
         for place, term in enumerate(map(slice, starts, stops)):
             inside = (indices[term] >= 0) & (indices[term] < len(x))
             (others if place else sent)[indices[term][inside]] += weights[place] * values[term][inside]
-        for decoded in () if flips is None else (sent, others):
-            RotationKernels().rotate_blocks(decoded, flips, 1, decoded)
+        if flips is not None:
+            for decoded in (sent, others):
+                RotationKernels().rotate_blocks(decoded, flips, 1, decoded)
         rest = residual - sent
         own = np.float32(weight)
         public += sent

@@ -82,8 +82,9 @@ def mix_sparse(
         at = indices[term].long().clamp(-1, len(x)) + 1
         padded[min(place, 1)].index_add_(0, at, weights[place] * values[term])
     sent, others = padded[:, 1:-1]
-    for decoded in () if flips is None else (sent, others):
-        rotate_blocks(decoded, flips, 1, decoded)
+    if flips is not None:
+        for decoded in (sent, others):
+            rotate_blocks(decoded, flips, 1, decoded)
     pull.add_(float(torch.tensor(weight, dtype=torch.float32, device="cpu") - 1) * sent).add_(others)
     trend.mul_(0.5).add_(weight * sent).add_(others)
     x.copy_(public.add_(sent)).add_(step * pull).add_(gain * trend).add_(in_model * residual.sub_(sent))

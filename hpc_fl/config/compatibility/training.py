@@ -53,8 +53,9 @@ def check_executor(config: RunSchema) -> Iterator[str]:
     """Yield an error if ``vmap`` or ``hogwild`` cannot train this model with these settings."""
     executor = config.training.executor
     obstacles = {"vmap": _vmap_obstacles, "hogwild": _hogwild_obstacles}.get(executor)
-    for obstacle in obstacles(config) if obstacles else ():
-        yield f"training.executor: got {executor!r}, which cannot be used: {obstacle}. Use loop or auto."
+    if obstacles:
+        for obstacle in obstacles(config):
+            yield f"training.executor: got {executor!r}, which cannot be used: {obstacle}. Use loop or auto."
 
 
 def _vmap_obstacles(config: RunSchema) -> Iterator[str]:

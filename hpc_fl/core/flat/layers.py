@@ -44,10 +44,11 @@ class _Saver:
 
     def save(self, layer: nn.Module, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
         type(layer)._save_to_state_dict(layer, destination, prefix, keep_vars)
-        for name, tensor in () if keep_vars else (*layer._parameters.items(), *layer._buffers.items()):
-            alias = self._unshifted(tensor)
-            if alias is not tensor and _is_same_view(destination.get(prefix + name), alias):
-                destination[prefix + name] = alias
+        if not keep_vars:
+            for name, tensor in (*layer._parameters.items(), *layer._buffers.items()):
+                alias = self._unshifted(tensor)
+                if alias is not tensor and _is_same_view(destination.get(prefix + name), alias):
+                    destination[prefix + name] = alias
 
     def reduce(self, layer: nn.Module, protocol: int) -> Any:
         return self._plain(type(layer).__reduce_ex__(layer, protocol))

@@ -75,8 +75,9 @@ class Takeover:
         """Call ``callback`` with a module and its reduce-scattered gradients, in place of the allreduce."""
         for unit, groups in self._groups.items():
             unit.set_all_reduce_hook(_AllReduceHook(unit, groups, self._replica.group.size(), callback))
-            for group in groups if self._replica.mesh.ndim == 2 else ():
-                group.mesh_info.replicate_process_group = _Alone()
+            if self._replica.mesh.ndim == 2:
+                for group in groups:
+                    group.mesh_info.replicate_process_group = _Alone()
             _TAKEN.add(unit)
 
     def release(self) -> None:

@@ -100,8 +100,9 @@ def share_proposal(transport: Transport, proposal: bytes | None, *, limited: boo
     try:
         match json.loads(broadcast_bytes(declare(transport, CONFIGURATION), proposal, limit=limit)):
             case [str(path), dict(offered), dict(requested)] if "\0" not in path:
-                for tree in (offered, requested) if limited else ():
-                    check_tree(tree)
+                if limited:
+                    for tree in (offered, requested):
+                        check_tree(tree)
                 return Proposal(path, offered, requested)
         problem = "it is malformed"
     except RecursionError:

@@ -66,11 +66,12 @@ class _Stretch(NamedTuple):
 
 def _stretches(run: RunRecords) -> list[_Stretch]:
     found: list[_Stretch] = []
-    for record in run.records if run.history.counts["members"] else ():
-        if found and found[-1].members == record.get("members"):
-            found[-1] = found[-1]._replace(last=record["round"])
-        elif record.get("members"):
-            found.append(_Stretch(record["members"], record["round"], record["round"]))
+    if run.history.counts["members"]:
+        for record in run.records:
+            if found and found[-1].members == record.get("members"):
+                found[-1] = found[-1]._replace(last=record["round"])
+            elif record.get("members"):
+                found.append(_Stretch(record["members"], record["round"], record["round"]))
     return found
 
 

@@ -42,25 +42,27 @@ class PartyStateRollback:
     def writes(self, parties: Sequence[int]) -> None:
         """Replace the remembered tensors that these parties still hold by copies, which they may change."""
         for states, before, _ in self._tracked:
-            for party in parties if before else ():
-                current = states.get(party, {})
-                for name, tensor in before.get(party, {}).items():
-                    if current.get(name) is tensor:
-                        current[name] = tensor.clone()
+            if before:
+                for party in parties:
+                    current = states.get(party, {})
+                    for name, tensor in before.get(party, {}).items():
+                        if current.get(name) is tensor:
+                            current[name] = tensor.clone()
 
     def end(self, parties: Sequence[int], counted: Container[int]) -> None:
         """Revert the state of the parties that are not in ``counted``, and commit that of the others."""
         for states, before, from_host in self._tracked:
-            for party in parties if states or before else ():
-                previous: dict[str, Tensor] | None = before.pop(party, None)
-                if party in counted:
-                    continue
-                if previous is None:
-                    states.pop(party, None)
-                else:
-                    current = states.setdefault(party, {})
-                    current.clear()
-                    current.update(previous if from_host is None else from_host(previous))
+            if states or before:
+                for party in parties:
+                    previous: dict[str, Tensor] | None = before.pop(party, None)
+                    if party in counted:
+                        continue
+                    if previous is None:
+                        states.pop(party, None)
+                    else:
+                        current = states.setdefault(party, {})
+                        current.clear()
+                        current.update(previous if from_host is None else from_host(previous))
 
     def guard(self, hook: StepHook | None) -> StepHook | None:
         """Wrap a strategy's hook so that the hook may change party state in place."""

@@ -90,11 +90,12 @@ class Recovery:
             raise ConfigError("data.local: in an elastic run, set it on every rank or on none")
         self._in_memory = any(commit.order[0] and commit.contents is not None for commit in replicas.held)
         folders = folders and (folders[-1:] if private else folders)  # A site reads no other site's state.
-        for folder in () if replicas.held else dict.fromkeys(folders or ()):
-            newest = max(layout.rounds(RunDir(folder).checkpoints), default=0)
-            for commit in read_rescues(folder, newest, note):
-                commit.meta[UNSAVED] = bool(commit.meta.get(UNSAVED))
-                replicas.adopt(commit)
+        if not replicas.held:
+            for folder in dict.fromkeys(folders or ()):
+                newest = max(layout.rounds(RunDir(folder).checkpoints), default=0)
+                for commit in read_rescues(folder, newest, note):
+                    commit.meta[UNSAVED] = bool(commit.meta.get(UNSAVED))
+                    replicas.adopt(commit)
         if private and folders:
             self._offer_checkpoint(folders[0])
         self.found = Found(None, {}, None)

@@ -83,8 +83,9 @@ def contract_to_groups(matrix: MixingMatrix, groups: Groups) -> MixingMatrix:
     rows = []
     for g, group in enumerate(groups):
         sums = {} if group else {g: 1.0}
-        for j, weight in sorted(matrix.rows[group[0]].items()) if group else ():
-            if j in group_of:
-                sums[group_of[j]] = sums.get(group_of[j], 0.0) + weight
+        if group:
+            for j, weight in sorted(matrix.rows[group[0]].items()):
+                if j in group_of:
+                    sums[group_of[j]] = sums.get(group_of[j], 0.0) + weight
         rows.append(dict(sorted(sums.items())))
     return MixingMatrix(tuple(rows))

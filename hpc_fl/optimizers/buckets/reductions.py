@@ -269,10 +269,11 @@ class BucketReductions:
 
     def _damp(self, buckets: Sequence[Bucket]) -> None:
         """Shrink the residuals by each bucket's damping or the guard's, if this rank has taken part."""
-        for bucket in buckets if self._call.weights[self._transport.rank] else ():
-            bucket.damping = min(bucket.damping, self.guard.damping)
-            if bucket.damping < 1:
-                self.of(bucket).scale_residuals(bucket.damping)
+        if self._call.weights[self._transport.rank]:
+            for bucket in buckets:
+                bucket.damping = min(bucket.damping, self.guard.damping)
+                if bucket.damping < 1:
+                    self.of(bucket).scale_residuals(bucket.damping)
 
     def close(self) -> None:
         """Free the reductions."""

@@ -116,10 +116,11 @@ class Island:
 
     def _broadcast(self, values: Tensor, groups: Sequence[dist.ProcessGroup]) -> Tensor:
         home = values.device
-        for group in groups if values.numel() else ():
-            values = values.to(self.device)
-            with _transport_errors("broadcast", self.words):
-                dist.broadcast(values, group=group, group_src=0)
+        if values.numel():
+            for group in groups:
+                values = values.to(self.device)
+                with _transport_errors("broadcast", self.words):
+                    dist.broadcast(values, group=group, group_src=0)
         return values.to(home)
 
 

@@ -27,13 +27,14 @@ def reset_optimizers(optimizers: Collection[Optimizer], shard: LocalShard, islan
     parameters = shard.all_parameters().values()
     own = [any(not _are_finite(one.state.get(p, {}).values()) for one in optimizers) for p in parameters]
     for parameter, is_spoilt in zip(parameters, island.max(*map(int, own)), strict=True):
-        for optimizer in optimizers if is_spoilt else ():
-            state = optimizer.state.get(parameter, {})
-            if state.keys() <= _ZERO_AT_FIRST and all(map(torch.is_tensor, state.values())):
-                for tensor in state.values():
-                    tensor.zero_()
-            else:  # Only the optimiser knows the first values, and sets them in its next step.
-                optimizer.state.clear()
+        if is_spoilt:
+            for optimizer in optimizers:
+                state = optimizer.state.get(parameter, {})
+                if state.keys() <= _ZERO_AT_FIRST and all(map(torch.is_tensor, state.values())):
+                    for tensor in state.values():
+                        tensor.zero_()
+                else:  # Only the optimiser knows the first values, and sets them in its next step.
+                    optimizer.state.clear()
 
 
 def replace_non_finite(

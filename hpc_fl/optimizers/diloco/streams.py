@@ -140,16 +140,17 @@ class IslandStreams(Streams):
     def outer_states(self) -> dict[str, OuterState]:
         """Return views of the state by parameter. Only the first replica of a shard has any."""
         states: dict[str, OuterState] = {}
-        for fragment, names in self.names.items() if self.across.island.leads else ():
-            values = self.shard.split(names, self.agreed[fragment.place])
-            server = {
-                key: self.shard.split(names, x[fragment.place]) for key, x in self.server_state().items()
-            }
-            residual = self._whole_residual(fragment)
-            residuals = {} if residual is None else self.shard.split(names, residual)
-            for name in names:
-                own = {key: parts[name] for key, parts in server.items()}
-                states[name] = OuterState(values[name], own, residuals.get(name))
+        if self.across.island.leads:
+            for fragment, names in self.names.items():
+                values = self.shard.split(names, self.agreed[fragment.place])
+                server = {
+                    key: self.shard.split(names, x[fragment.place]) for key, x in self.server_state().items()
+                }
+                residual = self._whole_residual(fragment)
+                residuals = {} if residual is None else self.shard.split(names, residual)
+                for name in names:
+                    own = {key: parts[name] for key, parts in server.items()}
+                    states[name] = OuterState(values[name], own, residuals.get(name))
         return states
 
     def _whole_residual(self, fragment: Fragment) -> Tensor | None:
@@ -265,8 +266,9 @@ class IslandStreams(Streams):
             finite = island.all_finite(shard.extremes(names if island.leads else ()))
             if island.leads and not finite:
                 shard.write(names, self.agreed[fragment.place])
-        for tensor in shard.edit(names, whole=True) if island.replica_groups else ():
-            tensor.copy_(island.from_leader(tensor))
+        if island.replica_groups:
+            for tensor in shard.edit(names, whole=True):
+                tensor.copy_(island.from_leader(tensor))
 
     def _apply_dense(self, fragment: Fragment, *, blends: bool) -> None:
         shard = self.shard

@@ -78,9 +78,10 @@ def _names_code(text: str) -> bool:
 
 def unlisted(references: Iterable[Reference], patterns: Sequence[str] | None) -> Iterator[Conflict]:
     """Yield a conflict for each function that a policy's ``functions`` do not include."""
-    for one in references if patterns is not None else ():
-        if not any(fnmatchcase(one.name, pattern) for pattern in patterns or ()):
-            yield Conflict(one.section, f"the policy's functions do not include {one.name}")
+    if patterns is not None:
+        for one in references:
+            if not any(fnmatchcase(one.name, pattern) for pattern in patterns or ()):
+                yield Conflict(one.section, f"the policy's functions do not include {one.name}")
 
 
 def untrusted(

@@ -67,12 +67,13 @@ class TrainingTable:
 
     def outcome_notes(self, recipe: Preprocessor) -> Iterator[str]:
         """Say which values of the targets count as positive and as negative, if that is declared."""
-        for target in self.table.targets if recipe.has_positive else ():
-            by_outcome: dict[bool, list[str]] = {True: [], False: []}
-            for word in target.as_text().words:
-                by_outcome[recipe.rules.is_positive(word)].append(word)
-            yes, no = (few(words) or "no row" for words in by_outcome.values())
-            yield f"{target.name!r} is positive for {yes}, and negative for {no}"
+        if recipe.has_positive:
+            for target in self.table.targets:
+                by_outcome: dict[bool, list[str]] = {True: [], False: []}
+                for word in target.as_text().words:
+                    by_outcome[recipe.rules.is_positive(word)].append(word)
+                yes, no = (few(words) or "no row" for words in by_outcome.values())
+                yield f"{target.name!r} is positive for {yes}, and negative for {no}"
 
 
 def _moments(described: Sequence[Feature]) -> Moments:

@@ -350,12 +350,11 @@ class Evaluator:
     def _party_scores(self, table: Values) -> list[PartyScores]:
         """Score each hosted party that has a name and samples with its own model, given its sums."""
         found = []
-        for party, sums in (
-            zip(self._each_own_model(self._scored), table, strict=True) if self.store.names else ()
-        ):
-            people = self._people_of(party, self.store)
-            rows = self._rows(*self.store[party], people) if self.targets else []
-            found.append(PartyScores.of(self.store.names[party], sums, self.targets, rows, people))
+        if self.store.names:
+            for party, sums in zip(self._each_own_model(self._scored), table, strict=True):
+                people = self._people_of(party, self.store)
+                rows = self._rows(*self.store[party], people) if self.targets else []
+                found.append(PartyScores.of(self.store.names[party], sums, self.targets, rows, people))
         return found
 
     def _site_scores(self, sums: Values, rows: Sequence[TargetRows]) -> list[PartyScores]:

@@ -223,11 +223,12 @@ class RowGroup:
         leaf = values.detach().requires_grad_()
         leaf.grad = self.grads[: self.width]
         self._optimizer = self.work.optimizer.make([leaf], self._lr)
-        for state in [] if old is None else list(old.state.values()):
-            self._optimizer.state[leaf] = {
-                k: v[: self.width] if isinstance(v, Tensor) and v.dim() == leaf.dim() else v
-                for k, v in state.items()
-            }
+        if old is not None:
+            for state in list(old.state.values()):
+                self._optimizer.state[leaf] = {
+                    k: v[: self.width] if isinstance(v, Tensor) and v.dim() == leaf.dim() else v
+                    for k, v in state.items()
+                }
 
     def narrow(self, width: int) -> None:
         self.width = width

@@ -347,10 +347,11 @@ class _LossProbe:
             return None
         if any(scores_classes(logits, targets, dim) for dim in (1, -1)):
             return "cross_entropy"
-        for name in ("mse", "bce") if logits.numel() == targets.numel() else ():
-            standard = batch_loss(LOSSES[name], logits.float(), targets.reshape(logits.shape).float())
-            if isclose(float(standard), float(loss), rel_tol=self._tolerance):
-                return name
+        if logits.numel() == targets.numel():
+            for name in ("mse", "bce"):
+                standard = batch_loss(LOSSES[name], logits.float(), targets.reshape(logits.shape).float())
+                if isclose(float(standard), float(loss), rel_tol=self._tolerance):
+                    return name
         return None
 
     def _shifts(self, targets: Tensor) -> bool:

@@ -93,17 +93,19 @@ def _measure(
             keys[point] = key
             yield [_record(curve, time, config.comm.threads)]
 
-    for curve in curves if predicts else ():
-        curve.predict(workload, machine)
-        results.add(keys[curve.anchor.point], {"prediction": curve.stored_prediction()})
+    if predicts:
+        for curve in curves:
+            curve.predict(workload, machine)
+            results.add(keys[curve.anchor.point], {"prediction": curve.stored_prediction()})
     return curves
 
 
 def _stored_curves(table: Path, *, predicts: bool) -> list[Curve]:
     try:
         curves = curves_of(SweepResults(table, writes=False).last_sweep())
-        for curve in curves if predicts else ():
-            curve.load_prediction()
+        if predicts:
+            for curve in curves:
+                curve.load_prediction()
     except (KeyError, ValueError, TypeError) as error:
         raise ConfigError(f"csv: {table} is damaged ({error!r:.80}); copy it again") from error
     if not curves:

@@ -77,7 +77,8 @@ def with_all_named(
 def _why_stateful(config: Config, sources: Sequence[data.Source], stores: Stores) -> str | None:
     """Return why the ranks' copies of a data set would repeat each other's draws or cache all samples."""
     with_workers = stores.loader.options.workers > 0
-    for source in () if config.comm.move_parties else sources:
-        if isinstance(source, MapSource) and (kept := source.kept_in_process(with_workers=with_workers)):
-            return needs_consent(f"a data set with {kept}")
+    if not config.comm.move_parties:
+        for source in sources:
+            if isinstance(source, MapSource) and (kept := source.kept_in_process(with_workers=with_workers)):
+                return needs_consent(f"a data set with {kept}")
     return None
