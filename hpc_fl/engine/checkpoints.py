@@ -117,7 +117,8 @@ class RoundCheckpoints:
     ) -> str | None:
         def prepare_commit() -> tuple[Snapshot, int]:
             self._callbacks.before_commit()
-            meta, (_, bytes_sent) = self.meta(), self._records.cost()
+            meta = self.meta()
+            _, bytes_sent = self._records.cost()
             return self._checkpointer.state(rounds_done, meta), bytes_sent
 
         pending = PendingCheckpoint(
@@ -125,7 +126,8 @@ class RoundCheckpoints:
         )
         with self._callbacks.around_checkpoint(pending):
             stop = pending.stop if continues else None
-            best = self._update_best(scores) if pending.due and not (due or stops) else best
+            if pending.due and not (due or stops):  # Only a callback has asked for this checkpoint.
+                best = self._update_best(scores)
             pending.due = due or pending.due or stops or stop is not None
             if pending.due:
                 # Until a checkpoint has competed, a stop's stands in, so that the best one can be exported.
@@ -140,10 +142,11 @@ class RoundCheckpoints:
         """Return whether the round's checkpoint is the best so far, and if so remember its score."""
         score = None if scores is None or scores.estimated else self._monitor.value(scores)
         value = None if score is None else self._monitor.sign * score
-        before = -math.inf if self._best is None else self._best  # NaN never becomes the best
-        best = self._settings.best and value is not None and value > before
-        self._best = value if best else self._best
-        return best
+        best_so_far = -math.inf if self._best is None else self._best  # NaN never becomes the best
+        is_best = self._settings.best and value is not None and value > best_so_far
+        if is_best:
+            self._best = value
+        return is_best
 
     def _write(self, rounds_done: int, *, best: bool, timed: bool = False) -> None:
         began = time.perf_counter()

@@ -50,13 +50,14 @@ def why_barrier(context: RunContext, callbacks: Iterable[Callback]) -> str | Non
     if (reason := barrier_reason(context.config)) is not None:
         return reason
     for callback in callbacks:
-        for hook in ("around_checkpoint", *(() if callback.may_run_late else _READS_EACH_ROUND)):
+        round_hooks = () if callback.may_run_late else _READS_EACH_ROUND
+        for hook in ("around_checkpoint", *round_hooks):
             method = getattr(callback, hook)
             if getattr(method, "__func__", None) is not getattr(Callback, hook):
                 return f"the callback {type(callback).__name__} has the hook {hook}"
-    return (
-        None if context.world.concurrent else f"{context.world.name} was started without support for threads"
-    )
+    if not context.world.concurrent:
+        return f"{context.world.name} was started without support for threads"
+    return None
 
 
 def barrier_fact(reason: str | None, rounds: Rounds) -> str:
@@ -92,8 +93,9 @@ class Meetings:
         self._wake = threading.Event()
         self._undecided = self._furthest = self._slowest = rounds_done + 1
         """The first round after which this rank can still meet, and the latest and earliest of all ranks."""
-        self._clock, self._horizon = clock or RoundClock(transport, None), self._undecided + 1
-        """The horizon is the last round that a rank may begin."""
+        self._clock = clock or RoundClock(transport, None)
+        self._horizon = self._undecided + 1
+        """The last round that a rank may begin."""
         self._called = 0
         """The round of the last meeting that a rank has called."""
         self._calls = self._holds_back = self._closes = self._abandons = False
@@ -184,18 +186,21 @@ class Meetings:
         """Learn whether any rank calls a meeting, and fix its round. Return whether any rank still trains."""
         with self._changed:
             is_signalled = self._signals.requested is not None and self._called < self._undecided
-            mine = self._calls or is_signalled, not self._closes, self._undecided, -self._undecided
+            # The maximum of negated values gives their minimum.
+            status = self._calls or is_signalled, not self._closes, self._undecided, -self._undecided
             horizon = self._undecided + self._clock.allowed_lead()
         is_called, is_open, self._furthest, minus_slowest, minus_horizon = self._maxima(
-            polls, *mine, -horizon
+            polls, *status, -horizon
         )
         with self._changed:
             self._slowest = -minus_slowest
             self._horizon = -minus_horizon
             self._changed.notify_all()
+
         if is_called:
             with self._changed:
-                self._holds_back, undecided = True, self._undecided
+                self._holds_back = True
+                undecided = self._undecided
             # An earlier call stands until every rank has reached its round: some may have already.
             ahead = self._called if self._called >= undecided else 0
             called, pending = self._maxima(polls, undecided, ahead)

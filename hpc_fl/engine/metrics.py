@@ -159,7 +159,7 @@ class RoundRecords:
         self.of_round = sent
         self.trained += seconds["train"]
         counted = self._counts.take()
-        worked = self._worked
+        worked_before = self._worked
         self._worked = time.process_time()
         values = [
             *[seconds[phase] for phase in PHASES],
@@ -172,7 +172,7 @@ class RoundRecords:
         now = time.perf_counter()
         wall = now - self._round_began
         self._round_began = now
-        return Measurement(values, sent, self._worked - worked, wall, self.elapsed, time.time())
+        return Measurement(values, sent, self._worked - worked_before, wall, self.elapsed, time.time())
 
     def gather(
         self,
@@ -187,24 +187,25 @@ class RoundRecords:
             rounds: The cohort, the result and this rank's measurement of each round.
             scores: The evaluation of the last round, if any.
         """
-        mine = np.array(
+        local_rows = np.array(
             [
-                [*own.values, mixed.payload_bytes, mixed.plain_bytes, mixed.dense_bytes, own.worked]
-                for _, mixed, own in rounds
+                [*measured.values, mixed.payload_bytes, mixed.plain_bytes, mixed.dense_bytes, measured.worked]
+                for _, mixed, measured in rounds
             ]
         )
-        tables = mine[None]
+        tables = local_rows[None]  # (ranks, rounds, values)
         if self._transport.size > 1:
-            tables = np.zeros((self._transport.size, *mine.shape))
+            tables = np.zeros((self._transport.size, *local_rows.shape))
             self._transport.gather(
-                mine.reshape(-1), tables.reshape(-1) if self._transport.rank == 0 else None
+                local_rows.reshape(-1), tables.reshape(-1) if self._transport.rank == 0 else None
             )
         if self._transport.rank:
             return [None] * len(rounds)
+
         first = last + 1 - len(rounds)
         return [
-            self._record(number, *one, scores if number == last else None, tables[:, number - first])
-            for number, one in enumerate(rounds, first)
+            self._record(number, *finished, scores if number == last else None, tables[:, number - first])
+            for number, finished in enumerate(rounds, first)
         ]
 
     def _record(
@@ -218,10 +219,10 @@ class RoundRecords:
     ) -> dict[str, Any]:
         # The table has few numbers, for which lists are faster than NumPy's reductions.
         seconds: list[list[float]] = table.T[: len(PHASES)].tolist()
-        whole: list[list[int]] = table.T[len(PHASES) : -1].astype(np.int64).tolist()  # by kind and rank
+        counts: list[list[int]] = table.T[len(PHASES) : -1].astype(np.int64).tolist()  # by kind and rank
         communicate = seconds[PHASES.index("communicate")]
-        sums = list(map(sum, whole))
-        sent = whole[: len(self._kinds)]
+        sums = list(map(sum, counts))
+        sent = counts[: len(self._kinds)]
         totals = sums[: len(self._kinds)]
         exchanging = min(communicate)
         counted = dict(zip(COUNTS, sums[len(self._kinds) : -_SIZES], strict=True))
@@ -229,12 +230,14 @@ class RoundRecords:
         payload, plain, dense = sums[-_SIZES:]
         payload = payload // self._peers
         plain = plain // self._peers
+
         self._updates += payload
         self._plain += plain
         self._exchanged += sum(totals[:_EXCHANGED])
         self._dense += dense
         self.sent += sum(totals)
         self._cost[:] = own.elapsed, self.sent
+
         return {
             "round": round_,
             "world_size": self._transport.size,
@@ -263,7 +266,7 @@ class RoundRecords:
             "seconds": dict(zip(PHASES, map(max, seconds), strict=True)),
             # The last rank to arrive does not wait, so the others' extra time is waiting.
             "exchange_seconds": exchanging,
-            "wait_seconds": sum([one - exchanging for one in communicate]) / len(communicate),
+            "wait_seconds": sum([duration - exchanging for duration in communicate]) / len(communicate),
             "round_seconds": own.wall,
             "elapsed": own.elapsed,
             "bytes_so_far": self.sent,
@@ -272,14 +275,14 @@ class RoundRecords:
 
     def savings(self) -> dict[str, str]:
         """Return the rows of the final table on what compression and gossip saved. Only rank 0 has them."""
-        found = {}
+        rows = {}
         if self._updates != self._plain:
-            found["encoded updates"] = f"{100 * self._updates / self._plain:.3g} % of float32"
+            rows["encoded updates"] = f"{100 * self._updates / self._plain:.3g} % of float32"
         times = self._exchanged / self._dense if self._dense else 1.0
         if f"{100 * times:.3g}" != "100":
             share = f"{100 * times:.3g} % of" if times < 10 else f"{times:.3g} times"
-            found["exchange sent"] = f"{share} what a dense allreduce sends, headers included"
-        return found
+            rows["exchange sent"] = f"{share} what a dense allreduce sends, headers included"
+        return rows
 
 
 def make_records(context: RunContext) -> RoundRecords:
@@ -313,8 +316,8 @@ def _simulated_bytes(context: RunContext, mixed: ExchangeResult) -> int:
     others = context.config.parties - 1
     if context.config.exchange.carrier == "allgather":
         return others * mixed.payload_bytes
-    update = mixed.plain_bytes // mixed.parties if mixed.plain_bytes else 4 * context.model.n
-    return 2 * others * update  # A ring allreduce among N ranks sends 2 (N - 1) buffers.
+    update_bytes = mixed.plain_bytes // mixed.parties if mixed.plain_bytes else 4 * context.model.n
+    return 2 * others * update_bytes  # A ring allreduce among N ranks sends 2 (N - 1) buffers.
 
 
 def peak_megabytes(transport: Transport) -> float:

@@ -103,12 +103,16 @@ def _disagreement(record: Mapping[str, Any]) -> str:
     """Describe how the own models of an evaluated round differ from their mean, or return "" if hardly."""
     if "model_loss" not in record:  # They are not scored.
         return f"their distance from the mean model is {record['consensus_distance']:.3g}"
-    key, gap = ("accuracy", _ACCURACY_GAP) if "accuracy" in record else ("loss", _LOSS_GAP * record["loss"])
-    own = record[f"model_{key}"]["mean"]
-    mean = record[key]
+
+    if "accuracy" in record:
+        key, gap = "accuracy", _ACCURACY_GAP
+    else:
+        key, gap = "loss", _LOSS_GAP * record["loss"]
+    party_score = record[f"model_{key}"]["mean"]
+    mean_model_score = record[key]
     about = "about " if "estimated" in record else ""
-    text = f"their {key} is {own:.4f}, and the mean model's {about}{mean:.4f}"
-    return text if abs(own - mean) > abs(gap) else ""
+    text = f"their {key} is {party_score:.4f}, and the mean model's {about}{mean_model_score:.4f}"
+    return text if abs(party_score - mean_model_score) > abs(gap) else ""
 
 
 class ReplicationWatch:
@@ -118,8 +122,11 @@ class ReplicationWatch:
         self._rounds = self._replicated = self._exchanged = 0
         self._has_warned = regrouped
         elastic = elastic or Elastic()
-        self._advice = "lower elastic.replicas, or " * (elastic.replicas > 1)
-        self._advice += "set elastic.residuals=drop, or " * (elastic.residuals != "drop")
+        self._advice = ""
+        if elastic.replicas > 1:
+            self._advice += "lower elastic.replicas, or "
+        if elastic.residuals != "drop":
+            self._advice += "set elastic.residuals=drop, or "
 
     def notices(self, record: Mapping[str, Any]) -> Iterator[Notice]:
         """Count a round's record, and yield the warning when it is due."""
@@ -157,9 +164,10 @@ class CheckpointWatch:
         is_slow = self._writing > max(_SLOW_CHECKPOINTS, _CHECKPOINT_SHARE * elapsed)
         if is_typical and is_slow and not self._has_warned:
             self._has_warned = True
-            remedy = (
-                "checkpoint.seconds" if timed else "checkpoint.every, or set it to null for timed ones only"
-            )
+            if timed:
+                remedy = "checkpoint.seconds"
+            else:
+                remedy = "checkpoint.every, or set it to null for timed ones only"
             yield Notice(
                 f"warning: checkpoints have taken {format_seconds(self._writing)}, which is "
                 f"{self._writing / elapsed:.0%} of the time. Raise {remedy}."
@@ -184,12 +192,17 @@ class EvaluationWatch:
         if self._has_warned or "loss" not in record or record["round"] == self._last_round:
             return
         self._evaluations += 1
-        each = self._evaluating / self._evaluations
-        round_ = self._training / self._rounds
-        if round_ and each >= _SLOW_EVALUATION and self._evaluating > max(self._training, _SLOW_EVALUATIONS):
+        evaluation_seconds = self._evaluating / self._evaluations
+        round_seconds = self._training / self._rounds
+        if (
+            round_seconds
+            and evaluation_seconds >= _SLOW_EVALUATION
+            and self._evaluating > max(self._training, _SLOW_EVALUATIONS)
+        ):
             self._has_warned = True
+            every = ceil(4 * evaluation_seconds / round_seconds)
             yield Notice(
-                f"an evaluation takes {format_seconds(each)}, and a round's training "
-                f"{format_seconds(round_)}. With evaluate.every={ceil(4 * each / round_)} it would cost a "
+                f"an evaluation takes {format_seconds(evaluation_seconds)}, and a round's training "
+                f"{format_seconds(round_seconds)}. With evaluate.every={every} it would cost a "
                 "quarter of the training. A smaller test set helps too, and so may evaluate.parties=false."
             )

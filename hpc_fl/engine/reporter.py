@@ -62,19 +62,26 @@ class RoundReporter:
         self, rounds_done: int, finished: FinishedRound, scores: Scores | None, *, is_last: bool
     ) -> None:
         """Record the round that has just ended."""
-        own = self._records.measure()
-        (record,) = self._records.gather(rounds_done, [(finished.cohort, finished.result, own)], scores)
+        measurement = self._records.measure()
+        (record,) = self._records.gather(
+            rounds_done, [(finished.cohort, finished.result, measurement)], scores
+        )
         if is_last and scores is not None and self._scores_logits:
             self._rounds.warnings += logit_warnings(self._transport, scores, is_local=self._config.data.local)
-        self._emit(rounds_done, finished, own, record, is_newest=True)
+        self._emit(rounds_done, finished, measurement, record, is_newest=True)
 
     def report_late(self, first: int, rounds: Sequence[FinishedRound], own: Sequence[Measurement]) -> None:
         """Tell the callbacks about the gossip ``rounds`` from number ``first`` on, and record them."""
-        measured = [(one.cohort, one.result, mine) for one, mine in zip(rounds, own, strict=True)]
+        measured = [
+            (finished.cohort, finished.result, measurement)
+            for finished, measurement in zip(rounds, own, strict=True)
+        ]
         records = self._records.gather(first + len(rounds), measured, None)
-        for round_, (one, mine, record) in enumerate(zip(rounds, own, records, strict=True), first):
-            self._callbacks.after_round(round_, one.cohort, one.result)
-            self._emit(round_ + 1, one, mine, record, is_newest=False)
+        for round_, (finished, measurement, record) in enumerate(
+            zip(rounds, own, records, strict=True), first
+        ):
+            self._callbacks.after_round(round_, finished.cohort, finished.result)
+            self._emit(round_ + 1, finished, measurement, record, is_newest=False)
 
     def _emit(
         self,
@@ -90,11 +97,13 @@ class RoundReporter:
         causes = gather_causes(self._transport, finished.causes) if finished.result.left_out else {}
         if record is None:
             return
+
         for name, value in finished.measured.items():
             record.setdefault(name, value)  # A strategy's own names must not replace standard entries.
         record |= self._callbacks.metrics()
         if is_newest and (reached := self._callbacks.stop_reason()) is not None:
             record["reached"] = reached
+
         while self._rounds.warnings:
             self._recorder.emit(Notice(f"warning: {self._rounds.warnings.pop(0)}"))
         watched = [notice for watch in self._watches for notice in watch.notices(record)]

@@ -135,8 +135,12 @@ class RunDir:
         except ConfigError as error:
             reasons = "; ".join(str(error).splitlines())
             raise ConfigError(f"the run in {self.path} cannot be resumed: {reasons}") from error
-        whole = yaml_text(self.config).endswith("\n")
-        if missing := ", ".join(_unset_keys(config)) or ("" if whole else "the end of its last line"):
+
+        ends_with_newline = yaml_text(self.config).endswith("\n")
+        missing = ", ".join(_unset_keys(config))
+        if not missing and not ends_with_newline:
+            missing = "the end of its last line"
+        if missing:
             raise ConfigError(
                 f"{self.config}: it lacks {missing}, and resuming needs every stored key; restore the file "
                 "from a copy, write into it what is missing, or start a new run"
@@ -200,15 +204,15 @@ class RunDir:
         """
         from hpc_fl.checkpoint.files import replace_durably  # imports torch, which the launcher avoids
 
-        found = versions() | facts | {"format": FORMAT, _MODEL_GUARD: True}
+        metadata = versions() | facts | {"format": FORMAT, _MODEL_GUARD: True}
         if self.versions.exists():
             first = self.facts()
             _require_same_data(self.versions, first.get(DATA), facts[DATA])
-            found = first | {"resumed": [*first.get("resumed", []), found]}
+            metadata = first | {"resumed": [*first.get("resumed", []), metadata]}
         try:
             self.path.mkdir(parents=True, exist_ok=True)
             # Write config.yaml last, so that its presence implies versions.json even after a kill.
-            replace_durably(self.versions, json.dumps(found, indent=2).encode())
+            replace_durably(self.versions, json.dumps(metadata, indent=2).encode())
             replace_durably(self.config, f"format: {FORMAT}\n{dump_config(config)}".encode())
         except OSError as error:
             raise _unwritable(self.path, error) from error
@@ -221,14 +225,14 @@ def _unwritable(path: Path, error: OSError) -> HpcFlError:
 
 def _unset_keys(section: BaseModel, prefix: str = "") -> list[str]:
     """Return the dotted keys of a configuration section that were not set explicitly."""
-    found = []
+    unset = []
     for key in type(section).model_fields:
         value = getattr(section, key)
         if key not in section.model_fields_set:
-            found.append(f"{prefix}{key}")
+            unset.append(f"{prefix}{key}")
         elif isinstance(value, BaseModel):
-            found += _unset_keys(value, f"{prefix}{key}.")
-    return found
+            unset += _unset_keys(value, f"{prefix}{key}.")
+    return unset
 
 
 def new_folder(config: Config) -> RunDir:
@@ -258,19 +262,19 @@ def newest_run(runs: Path, name: str | None = None) -> RunDir:
     Raises:
         ConfigError: If there is no such run.
     """
-    found = [
+    candidates = [
         path
         for path in runs.glob("*")
         if RunDir(path).holds_run() and (name is None or _TIMESTAMP_SUFFIX.sub("", path.name) == name)
     ]
-    if not found:
+    if not candidates:
         which = "run" if name is None else f"run named {name!r}"
         raise ConfigError(f"--resume: no {which} in {runs}; give its folder with --run-dir")
-    return RunDir(max(found, key=lambda path: (path.stat().st_mtime, path.name)))
+    return RunDir(max(candidates, key=lambda path: (path.stat().st_mtime, path.name)))
 
 
 def as_begun(folder: RunDir, config: Config) -> Config:
-    """Return ``config`` as the release that began the run in ``folder`` read it, with a warning if other."""
+    """Return ``config`` as the release that began the run in ``folder`` read it. Warn of each change."""
     if not folder.holds_run():
         return config
     earlier = earlier_reading(config, folder.kept_config(), folder.facts().get("format", 3))
@@ -305,6 +309,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
             f"now {_describe_given(given)}; "
             "resume it by calling hpc_fl.train(..., run_dir=..., resume=True) with the same objects"
         )
+
     config = as_begun(folder, config)
     stored = folder.kept_config().model_dump(mode="json")
     requested = config.model_dump(mode="json")
@@ -312,6 +317,8 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
         was, new = (reduce(getitem, path[:-1], tree) for tree in (stored, requested))
         if new.get(path[-1], legacy_value) in (None, []) and was.get(path[-1]) == legacy_value:
             new[path[-1]] = legacy_value
+
+    # Settings that the request leaves open keep the values that the run has chosen.
     requested["evaluate"]["every"] = config.evaluate.every or _kept_exact(stored["evaluate"]["every"])
     splits = config.parallel.total > 1 or config.parallel.shards > stored["parallel"]["shards"]
     if config.training.executor == "loop" or (config.training.executor == "auto" and splits):
@@ -327,12 +334,16 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
         requested["training"]["dp"]["multiplier"] = stored["training"]["dp"]["multiplier"]  # calibrated once
     requested["exchange"] |= _chosen_exchange(config, stored["exchange"])
     keep_earlier_defaults(requested["exchange"], stored["exchange"])
+
     if config.data.local:  # files may be renamed
         requested["data"] |= {key: stored["data"][key] for key in ("train", "test") if key in stored["data"]}
-    named = isinstance(data := folder.facts().get(DATA), dict) and NAMED_PARTIES in data
-    if config.data.local or named or counts_parties(config):
+    fingerprint = folder.facts().get(DATA)
+    has_named_parties = isinstance(fingerprint, dict) and NAMED_PARTIES in fingerprint
+    if config.data.local or has_named_parties or counts_parties(config):
         requested["parties"] = stored["parties"]  # from the data
     requested |= _chosen_division(config, stored, predates_account=folder.predates_account())
+
+    # Whatever decides the result must equal its stored value.
     fixed = {key: (stored[key], requested[key]) for key in requested if key not in _CHANGEABLE_ON_RESUME}
     fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")
     fixed["evaluate.function"] = stored["evaluate"].get("function"), requested["evaluate"].get("function")
@@ -354,9 +365,9 @@ def _chosen_division(config: Config, stored: dict[str, Any], *, predates_account
         return {key: stored[key] for key in unset}
     # Older releases defaulted to dirichlet under DP-SGD too.
     under_dp = config.training.dp is not None and (was, config.partition.name) == ("dirichlet", "shuffle")
-    return (
-        {"partition": stored["partition"]} if under_dp and (predates_account or "partition" in unset) else {}
-    )
+    if under_dp and (predates_account or "partition" in unset):
+        return {"partition": stored["partition"]}
+    return {}
 
 
 def _kept_exact(stored_every: int | None) -> int | None:
@@ -426,8 +437,10 @@ def unfinished_run(config: Config) -> RunDir | None:
     with suppress(HpcFlError, OSError):  # There is no such run, or its files are damaged.
         folder = newest_run(config.runs, config.name)
         events = JsonlFile(folder.path / EVENTS_FILE)
-        ends = [one.get("reason", "") for one in events if one.get("event") in ("RunStarted", "RunFinished")]
-        if ends and not ends[-1].startswith("completed") and folder.kept_config().data.local:
+        reasons = [
+            event.get("reason", "") for event in events if event.get("event") in ("RunStarted", "RunFinished")
+        ]
+        if reasons and not reasons[-1].startswith("completed") and folder.kept_config().data.local:
             return folder
     return None
 
@@ -445,10 +458,10 @@ def resume_hint(config: Config, run_dir: Path | None, options: Sequence[str], be
     from hpc_fl.checkpoint.layout import rounds  # with torch
 
     folder = started_since(config, run_dir, began)
-    if folder is None or not (found := rounds(folder.checkpoints)):
+    if folder is None or not (saved_rounds := rounds(folder.checkpoints)):
         return ""
     command = resume_command(folder, options)
-    return f"hpc-fl: to resume from round {found[-1]}, once the cause is fixed: {command}\n"
+    return f"hpc-fl: to resume from round {saved_rounds[-1]}, once the cause is fixed: {command}\n"
 
 
 def _require_same_data(versions: Path, before: Any, now: Mapping[str, Any] | None) -> None:
