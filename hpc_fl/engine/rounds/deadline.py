@@ -102,6 +102,7 @@ class RoundDeadline:
                 held = None  # its memory is free before the next parties train
         if not self.early:
             return
+
         waiting = () if held is None else held.party_ids
         self.came = self._settle_counted(counted, reading, waiting)
         chosen = [party in self.came for party in waiting]
@@ -121,17 +122,19 @@ class RoundDeadline:
 
     def _settle_counted(self, counted: Sequence[int], reading: int, waiting: Sequence[int]) -> frozenset[int]:
         """Fill the free places with held parties, reset the counters, return all that count (collective)."""
-        mine = [
+        local_held = [
             (reading, draw, party) for draw, party in zip(self._start_keys(waiting), waiting, strict=True)
         ]
-        found = allgather_json(self._transport, [list(counted), mine])
-        certain = [party for parties, _ in found for party in parties]
-        held = sorted(tuple(one) for _, ones in found for one in ones)
+        by_rank = allgather_json(self._transport, [list(counted), local_held])
+        certain = [party for parties, _ in by_rank for party in parties]
+        held = sorted(tuple(entry) for _, entries in by_rank for entry in entries)
+
         if self._counter is not None:
             with self._counter.locked() as memory:
                 memory[0] -= len(certain) + len(held)
-        places = min(self._first - len(certain), len(held))
-        return frozenset([*certain, *(party for *_, party in held[: int(places)])])
+
+        free_places = min(self._first - len(certain), len(held))
+        return frozenset([*certain, *(party for *_, party in held[: int(free_places)])])
 
     def close(self) -> None:
         """Free the arrival counter (collective)."""

@@ -144,27 +144,27 @@ class GlobalModelRounds(Rounds):
         cohort = self.selection.before(cohort, self.params)
         weights = self._weights(round_, cohort, self.samples[list(cohort)])
         total = float(weights.sum())
-        mine = self._parties_to_train(cohort, round_)
+        local_parties = self._parties_to_train(cohort, round_)
         self.causes = {}
         context = self._round_context(round_, cohort, weights)
         strategy = with_round(self.strategy, context)
         self.exchange.serve(
             context, lambda excluded: context.ended(self._senders(cohort), frozenset(excluded))
         )
-        before = self._tracked_states(mine)
+        before = self._tracked_states(local_parties)
 
         # 2. Train this rank's parties, as a stream. These iterators are lazy, so nothing trains yet: a party
         # (or a batch of parties that train side by side) trains when the exchange asks for the next update.
         # The exchange sums or compresses that update and frees it before it asks again. A list here would
         # hold one dense copy of the model for every party of the rank.
-        trained = self._local_training(strategy, mine, round_, total)
+        trained = self._local_training(strategy, local_parties, round_, total)
         updates = self.selection.after(self._as_updates(strategy, trained, round_), cohort, round_)
 
         # 3. Exchange. This drains the stream, so local training runs inside this call, and then communicates.
         # With a codec, the exchange is a ReducedExchange.
         mixed = self.exchange(updates, round_, total=total)
         # A party that the selection did not ask to send has trained all the same.
-        self._rollback.end(mine, frozenset(mixed.counted) | self.selection.silent(cohort))
+        self._rollback.end(local_parties, frozenset(mixed.counted) | self.selection.silent(cohort))
         self._reconcile(strategy, before, mixed.deliveries)
         if self.visits is not None:
             self.visits.end(cohort, self._hosted, self._party_state)
@@ -173,7 +173,7 @@ class GlobalModelRounds(Rounds):
         # 4. Apply the aggregate to the global model.
         if mixed.changes:  # a step with zeros would still move a server optimiser that has momentum
             self._server_step(strategy, context, mixed, total)
-            self.local_models.take([party for party in mine if party in mixed.counted])
+            self.local_models.take([party for party in local_parties if party in mixed.counted])
         if (restart := self.callbacks.find(StateRestart)) is not None:
             restart.end_round(round_, self._server_state, self._party_state, replayed=bool(mixed.replayed))
         self.scheduler.end_round(round_, self.params, self._background_hook)
@@ -213,8 +213,8 @@ class GlobalModelRounds(Rounds):
             if delivery.forged:  # A simulated attacker keeps the state of its true update.
                 continue
             if strategy.paired:
-                own = self._party_state.setdefault(party, {})
-                own.update(strategy.reconcile(before[party], delivery, self._server_state))
+                party_state = self._party_state.setdefault(party, {})
+                party_state.update(strategy.reconcile(before[party], delivery, self._server_state))
             self.selection.reconcile(party, delivery)
 
     def _server_step(self, strategy: Strategy, context: Round, mixed: ExchangeResult, total: float) -> None:
@@ -226,6 +226,7 @@ class GlobalModelRounds(Rounds):
         shared = self.params
         if self.model.shared != self.model.n:
             shared = self.params[: self.model.shared]
+
         with ExitStack() as around:
             if (noise := self.callbacks.find(CodecNoise)) is not None:
                 around.enter_context(noise.around_server_step(self.params))
@@ -287,11 +288,12 @@ class GlobalModelRounds(Rounds):
         """Return the training of ``mine``, with step-ahead error feedback if the run has it (collective)."""
         if self.ahead_by is None:
             return train(None)
-        own = 0.0
+
+        rank_weight = 0.0
         if mine:
-            own = float(self._weights(round_, mine, self.samples[list(mine)]).sum())
+            rank_weight = float(self._weights(round_, mine, self.samples[list(mine)]).sum())
         # A rank with little weight in this round may hold the residual of heavier parties.
-        share = max(own / (total or 1.0), 1 / self.exchange.transport.size)
+        share = max(rank_weight / (total or 1.0), 1 / self.exchange.transport.size)
         ahead = StartAhead(
             reduction=self.ahead_by,
             shift=self.shift,
@@ -369,6 +371,7 @@ class GlobalModelRounds(Rounds):
                 else:
                     drift[:, : model.trainable] = 0
             trained.update -= drift
+
         self._rollback.writes(trained.party_ids)
         whole = trained.update
         if model.shared != model.n:

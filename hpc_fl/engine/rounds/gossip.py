@@ -139,7 +139,9 @@ class GossipRounds(Rounds):
             registry.add_shared("groups", lambda: {"numbers": group_numbers(groups)}, self._restore_groups)
         registry.add_parties("exchange", exchange.state, self._restore_exchange)
         registry.add_parties(
-            "drift", lambda: {party: one.state() for party, one in self._drift.items()}, self._restore_drift
+            "drift",
+            lambda: {party: watch.state() for party, watch in self._drift.items()},
+            self._restore_drift,
         )
 
     def _restore_drift(self, states: PartyStates) -> None:
@@ -149,7 +151,10 @@ class GossipRounds(Rounds):
     def _report_drift(self, text: str) -> None:
         """Warn once for all hosted parties. Only rank 0 writes the run's events."""
         if sum(watch.has_warned for watch in self._drift.values()) == 1:
-            (warn_of_drift if self.exchange.transport.rank else self.warnings.append)(text)
+            if self.exchange.transport.rank:
+                warn_of_drift(text)
+            else:
+                self.warnings.append(text)
 
     def restore(self, state: RoundState) -> None:
         super().restore(state)
@@ -204,14 +209,17 @@ class GossipRounds(Rounds):
         context = round_of(self.work, round_, cohort, self.samples, equal_weights, parties)
         self.transforms.serve(context)
         strategy = with_round(self.strategy, context)
+
+        # With overlap, copies of the buffers are mixed while the parties train.
         mixed = {name: rows.clone() for name, rows in self.rows.items()} if self.strategy.overlap else None
         if self.mean_model is not None:
             self.mean_model.models_changed()
         if mixed is not None and self.probe is not None:
             self.probe.before_mixing(mixed[MODEL], round_)
         in_flight = None if mixed is None else self.exchange.start(mixed, round_, present)
+
         rates: dict[int, float] = {}
-        sums = np.zeros(3)
+        sums = np.zeros(3)  # The weight, the loss and the number of the parties that count.
         left_out = list[int]()
         self.causes = {}
         for group in self._train(strategy, cohort, round_):
@@ -224,16 +232,21 @@ class GossipRounds(Rounds):
                         sums += (1.0, loss, 1.0)
                     else:
                         left_out.append(party)
+
         with self.spans("communicate"):
             self.transforms.adapt()
             if mixed is None and self.probe is not None:
                 self.probe.before_mixing(self.rows[MODEL], round_)
-            left = self.exchange.mix(self.rows, round_, present) if in_flight is None else in_flight.wait()
+            if in_flight is None:
+                left_out_by_mixing = self.exchange.mix(self.rows, round_, present)
+            else:
+                left_out_by_mixing = in_flight.wait()
             if self._statistics:
-                left += self.exchange.mix(self._statistics, round_, present)
+                left_out_by_mixing += self.exchange.mix(self._statistics, round_, present)
             model = (self.rows if mixed is None else mixed)[MODEL]
             matrix = self.exchange.schedule.matrix(round_, present)
             mixing = None if self.probe is None else self.probe.measure(model, matrix, round_)
+
         with self.spans("decode"):
             for party, rate in rates.items():
                 own = self._own[party]
@@ -241,34 +254,42 @@ class GossipRounds(Rounds):
                 self._drift[party].after_mixing(own.model)
                 for statistics in self._statistics.values():
                     statistics[self._place[party]].div_(strategy.mass(own))
-        totals = self.exchange.totals(sums, sorted({*left_out, *left}))
+
+        totals = self.exchange.totals(sums, sorted({*left_out, *left_out_by_mixing}))
         return LocalRound(cohort, totals, self.causes, self._describe_step(round_, present), mixing)
 
     def _describe_step(self, round_: int, present: frozenset[int] | None) -> dict[str, Any]:
         """Return the record's entries about the gossip step of the round."""
         exchange = self.exchange
         mixer = self.exchange.mixers[MODEL]
-        found: dict[str, Any] = {"gossip_method": mixer.method, "gossip_step": mixer.step_size, **self.choice}
+        entries: dict[str, Any] = {
+            "gossip_method": mixer.method,
+            "gossip_step": mixer.step_size,
+            **self.choice,
+        }
         if exchange.transport.size == 1:
-            found["bytes_simulated"] = exchange.simulated_bytes(self.rows | self._statistics, round_, present)
-        return found
+            entries["bytes_simulated"] = exchange.simulated_bytes(
+                self.rows | self._statistics, round_, present
+            )
+        return entries
 
     def combine(self, rounds: Sequence[LocalRound], *, stop: bool = False) -> list[FinishedRound]:
         """Complete the ``rounds`` since the last call with all ranks' statistics (collective)."""
         with self.spans("communicate"):
-            results = self.exchange.combine([one.totals for one in rounds], stop)
+            results = self.exchange.combine([local.totals for local in rounds], stop)
             self.exchange.settle(self.rows)
-            terms = [one.mixing for one in rounds]
+            terms = [local.mixing for local in rounds]
             shares = [None] * len(rounds) if self.probe is None else self.probe.shares(terms)
         for watch in self._drift.values():
             watch.check()
+
         finished = []
-        for one, result, share in zip(rounds, results, shares, strict=True):
-            counted = tuple(party for party in one.cohort if party not in result.left_out)
-            entries = {**one.measured, "mixing_share": share}
+        for local, result, share in zip(rounds, results, shares, strict=True):
+            counted = tuple(party for party in local.cohort if party not in result.left_out)
+            entries = {**local.measured, "mixing_share": share}
             self._measured = {key: value for key, value in entries.items() if value is not None}
             finished.append(
-                FinishedRound(one.cohort, replace(result, counted=counted), one.causes, self._measured)
+                FinishedRound(local.cohort, replace(result, counted=counted), local.causes, self._measured)
             )
         return finished
 
@@ -277,11 +298,11 @@ class GossipRounds(Rounds):
 
     def _train(self, strategy: Decentralised, cohort: tuple[int, ...], round_: int) -> Iterator[Trained]:
         hook = self._rollback.guard(strategy.hook({party: own.kept for party, own in self._own.items()}))
-        mine = [party for party in cohort if party in self._place]
-        self._rollback.begin(mine)
+        local_parties = [party for party in cohort if party in self._place]
+        self._rollback.begin(local_parties)
         hosted_models = self._models()
-        models = [hosted_models[self._place[party]] for party in mine]
-        return self.spans.each("train", self.executor.train(mine, models, round_, hook))
+        models = [hosted_models[self._place[party]] for party in local_parties]
+        return self.spans.each("train", self.executor.train(local_parties, models, round_, hook))
 
     def _models(self) -> Tensor:
         """Return the hosted parties' models (B, n). Their personal parameters are kept in ``buffers``."""
@@ -300,6 +321,7 @@ class GossipRounds(Rounds):
         steps = (trained.steps * finite).tolist()
         counted = [party for party, is_finite in zip(trained.party_ids, finite, strict=True) if is_finite]
         self._rollback.end(trained.party_ids, counted)
+
         for place, party in enumerate(trained.party_ids):
             update = trained.update[place]
             own = self._own[party]

@@ -33,7 +33,8 @@ class Monitor:
     @classmethod
     def built_in(cls, name: str, *, own: bool = False) -> Monitor:
         """Return the monitor of ``accuracy``, ``loss`` or ``auroc``, with ``own`` that of the own models."""
-        return cls(OWN * own + name, SIGNS[name])
+        prefix = OWN if own else ""
+        return cls(prefix + name, SIGNS[name])
 
     @property
     def name(self) -> str:
@@ -44,8 +45,8 @@ class Monitor:
         """Return the score of an evaluation, or None if the evaluation lacks it."""
         holder, _, metric = self.key.partition("/")
         value = scores.record().get(holder)
-        found: float | None = (value or {}).get(metric) if metric else value
-        return found
+        score: float | None = (value or {}).get(metric) if metric else value
+        return score
 
 
 def make_monitor(
@@ -76,26 +77,30 @@ def make_monitor(
         if mode is not None:
             raise ConfigError(f"evaluate.mode: got {mode!r} without evaluate.monitor. Name the score.")
         return None
-    of_user = () if metrics is None else metrics.names
-    known = [*(["accuracy"] if classifies else []), "loss", *of_user]
-    own = own_models and name not in known and name in [OWN + one for one in known]
+
+    user_names = () if metrics is None else metrics.names
+    built_in_names = ["accuracy", "loss"] if classifies else ["loss"]
+    known = [*built_in_names, *user_names]
+    own = own_models and name not in known and name in [OWN + known_name for known_name in known]
     if own and private:
         raise ConfigError(
             f"evaluate.monitor: got {name!r}, but the parties' own models have no noise, so choosing a round "
             f"by their scores would void epsilon. Monitor {name.removeprefix(OWN)!r} instead."
         )
     if not own and name not in known and name != "auroc":  # assemble.evaluation checks for an AUROC.
-        known += [OWN + one for one in known if own_models]
+        known += [OWN + known_name for known_name in known if own_models]
         raise ConfigError(f"evaluate.monitor: got {name!r}, expected one of {', '.join(known)}")
+
     score = name.removeprefix(OWN) if own else name
-    if metrics is not None and score in of_user:
+    if metrics is not None and score in user_names:
         higher = metrics.higher_is_better(score) if mode is None else mode == "max"
         if higher is None:
             raise ConfigError(
                 f"evaluate.monitor: the metric {name!r} does not say whether higher is better. Set "
                 "evaluate.mode to max or min."
             )
-        return Monitor(OWN * own + METRICS + score, 1 if higher else -1)
+        prefix = OWN if own else ""
+        return Monitor(prefix + METRICS + score, 1 if higher else -1)
     if mode not in (None, "max" if SIGNS[name] > 0 else "min"):
         raise ConfigError(f"evaluate.mode: got {mode!r}, which would prefer a worse {name}. Remove it.")
     return Monitor.built_in(score, own=own)

@@ -134,7 +134,8 @@ class StateRegistry:
             load: Receives the restored tensor, which may be lazy. By default it is copied into ``save()``.
             derived: Whether the tensor is computed from other state, and the next round does not need it.
         """
-        self._derived |= {name} if derived else set()
+        if derived:
+            self._derived.add(name)
         _add(self._tensors, name, _Entry(save, load or (lambda tensor: copy_into(save(), tensor))))
 
     def add_shared(
@@ -187,7 +188,8 @@ class StateRegistry:
             placement: Assigns the restored tensors their devices.
             optional: Whether the component is registered even in runs in which it stays empty.
         """
-        self._expected |= set() if optional else {prefix}
+        if not optional:
+            self._expected.add(prefix)
         entry = _Entry[PartyStates](
             lambda: _marked(save(), placement),
             lambda states: load({party: placement.apply(state) for party, state in states.items()}),

@@ -47,16 +47,17 @@ def has_outdated_copies(
         return False
     # A site shows its values only to its neighbours, so sites compare only which parties have a copy.
     count = _SAMPLED if recorded is None and gate_of(exchange.transport) is None else 0
-    mine = [(party, _samples_of(state, count)) for party, state in stored.items()]
-    samples = {party: one for part in allgather_json(exchange.transport, mine) for party, one in part if one}
+    local_samples = [(party, _samples_of(state, count)) for party, state in stored.items()]
+    by_rank = allgather_json(exchange.transport, local_samples)
+    samples = {party: sampled for pairs in by_rank for party, sampled in pairs if sampled}
     return bool(samples) and (recorded is not None or not _fit(samples, exchange.schedule, present))
 
 
 def _samples_of(state: State, count: int) -> dict[str, list[float]]:
     """Return ``count`` evenly spaced elements of each public copy and pull in a party's state."""
-    copies = {name: one for name, one in state.items() if name.endswith(("public", "pull"))}
+    copies = {name: tensor for name, tensor in state.items() if name.endswith(("public", "pull"))}
     return {
-        name: one[np.linspace(0, len(one) - 1, count, dtype=int)].tolist() for name, one in copies.items()
+        name: copy[np.linspace(0, len(copy) - 1, count, dtype=int)].tolist() for name, copy in copies.items()
     }
 
 
@@ -68,7 +69,7 @@ def _fit(samples: Samples, schedule: Schedule, present: Present) -> bool:
     weights = [schedule.between(round_, present).dense() for round_ in range(schedule.period or 1)]
     for buffer in (name.removesuffix("public") for name in samples[leaders[0]] if name.endswith("public")):
         public, pull = (
-            np.array([samples[one][buffer + part] for one in leaders]) for part in ("public", "pull")
+            np.array([samples[leader][buffer + part] for leader in leaders]) for part in ("public", "pull")
         )
         errors = [np.abs(matrix @ public - public - pull).max(initial=0) for matrix in weights]
         if min(errors) > _ROUNDING * np.abs(public).max(initial=0):  # Each round of a period has own copies.

@@ -85,9 +85,9 @@ class HighestLoss(Selection):
     @torch.no_grad()
     def before(self, drawn: tuple[int, ...], params: Tensor) -> tuple[int, ...]:
         losses = np.zeros(len(drawn))
-        mine = {place: party for place, party in enumerate(drawn) if party in self._here}
-        store = self.store.of(list(mine.values()))
-        for place, party in mine.items():
+        hosted_by_place = {place: party for place, party in enumerate(drawn) if party in self._here}
+        store = self.store.of(list(hosted_by_place.values()))
+        for place, party in hosted_by_place.items():
             with loading_weights(self.model.module):
                 self.model.load(params)
                 self.buffers.enter(party)
@@ -113,18 +113,21 @@ class _NormBased(Selection):
         is not finite, in which case the norm is 0.
         """
         places = {party: place for place, party in enumerate(cohort)}
-        found = np.zeros((2, len(cohort)))
-        for one in held:
-            rows = torch.cat([buffer for name, buffer in one.buffers.items() if name != STATISTICS], 1)
-            valid = finite_rows(rows) & one.losses.isfinite().to(rows.device)
-            lengths = l2_norm(rows, dim=1).where(valid, 0.0).cpu().numpy() * one.weights
-            found[:, [places[party] for party in one.party_ids]] = lengths, ~valid.cpu().numpy()
-        self.measure.reduce(found, "control")
-        return places, found[0], found[1] > 0
+        table = np.zeros((2, len(cohort)))  # The norms, and below them 1 for a party that is not finite.
+        for group in held:
+            rows = torch.cat([buffer for name, buffer in group.buffers.items() if name != STATISTICS], 1)
+            valid = finite_rows(rows) & group.losses.isfinite().to(rows.device)
+            lengths = l2_norm(rows, dim=1).where(valid, 0.0).cpu().numpy() * group.weights
+            table[:, [places[party] for party in group.party_ids]] = lengths, ~valid.cpu().numpy()
+        self.measure.reduce(table, "control")
+        return places, table[0], table[1] > 0
 
 
 def _copy_updates(updates: Iterable[Updates]) -> list[Updates]:
-    return [replace(one, buffers={k: v.clone() for k, v in one.buffers.items()}) for one in updates]
+    return [
+        replace(group, buffers={name: buffer.clone() for name, buffer in group.buffers.items()})
+        for group in updates
+    ]
 
 
 @dataclass(kw_only=True)
@@ -141,15 +144,18 @@ class ByNorm(_NormBased):
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
         held = _copy_updates(updates)
         places, norms, invalid = self._update_norms(held, cohort)
-        probabilities = np.maximum(
-            optimal_probabilities(norms, self.size), invalid
-        )  # The exchange reports non-finite ones.
-        names = extend_keys(np.array(key(self.seed, Stream.SELECTION, round_), np.uint64), np.array(cohort))
-        sends = names.astype(np.float64) * 2.0**-64 < probabilities
+        # An update that is not finite is always sent, so that the exchange reports it.
+        probabilities = np.maximum(optimal_probabilities(norms, self.size), invalid)
+
+        round_key = np.array(key(self.seed, Stream.SELECTION, round_), np.uint64)
+        party_keys = extend_keys(round_key, np.array(cohort))
+        uniform_draws = party_keys.astype(np.float64) * 2.0**-64
+        sends = uniform_draws < probabilities
         self.sent = frozenset(party for party, yes in zip(cohort, sends.tolist(), strict=True) if yes)
-        for one in held:
-            rows = np.array([places[party] for party in one.party_ids])
-            yield from _select_rows(one, sends[rows], probabilities[rows])
+
+        for group in held:
+            rows = np.array([places[party] for party in group.party_ids])
+            yield from _select_rows(group, sends[rows], probabilities[rows])
 
     def complete(self, means: Mapping[str, Tensor], share: float) -> None:
         for mean in means.values():
@@ -174,9 +180,13 @@ class Predicted(_NormBased):
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
         held = _copy_updates(updates)
         persistence = self.shared.setdefault("persistence", torch.ones(1, dtype=torch.float32)).item()
+
+        # Turn each update into its prediction error, and fit persistence = <update, kept> / <kept, kept>.
         products = np.zeros(2)
-        for one in held:
-            for party, row, weight in zip(one.party_ids, one.buffers["update"], one.weights, strict=True):
+        for group in held:
+            for party, row, weight in zip(
+                group.party_ids, group.buffers["update"], group.weights, strict=True
+            ):
                 kept = self.parties.setdefault(party, {"update": torch.zeros_like(row)})["update"]
                 if row.isfinite().all():
                     products += float(weight) ** 2 * np.array([float(dot(row, kept)), float(dot(kept, kept))])
@@ -184,18 +194,20 @@ class Predicted(_NormBased):
         self.measure.reduce(products, "control")
         if products[1] > 0:
             self.shared["persistence"].fill_(min(1.0, max(0.0, products[0] / products[1])))
+
         places, errors, invalid = self._update_norms(held, cohort)
         sends = invalid.copy()
         sends[np.argsort(-errors, kind="stable")[: self.size]] = True
         self.sent = frozenset(party for party, yes in zip(cohort, sends.tolist(), strict=True) if yes)
+
         if "mean" in self.shared:
             self.shared["mean"].mul_(persistence)
-        for one in held:
-            rows = np.array([places[party] for party in one.party_ids])
-            for party, row, place in zip(one.party_ids, one.buffers["update"], rows, strict=True):
+        for group in held:
+            rows = np.array([places[party] for party in group.party_ids])
+            for party, row, place in zip(group.party_ids, group.buffers["update"], rows, strict=True):
                 if sends[place] and not invalid[place]:
                     self.parties[party]["update"] += row
-            yield from _select_rows(one, sends[rows], np.ones(len(rows)))
+            yield from _select_rows(group, sends[rows], np.ones(len(rows)))
 
     def complete(self, means: Mapping[str, Tensor], share: float) -> None:
         differences = means["update"]
@@ -231,9 +243,10 @@ class Lazy(Selection):
         places = {party: place for place, party in enumerate(cohort)}
         sends = np.zeros(len(cohort))
         sends[round_ % len(cohort)] = 1
-        for one in updates:
-            rows = [places[party] for party in one.party_ids]
-            entering = zip(one.party_ids, rows, one.buffers["update"], one.losses, strict=True)
+
+        for group in updates:
+            rows = [places[party] for party in group.party_ids]
+            entering = zip(group.party_ids, rows, group.buffers["update"], group.losses, strict=True)
             for party, place, row, loss in entering:
                 known = self.parties.setdefault(party, {"update": torch.zeros_like(row)})["update"]
                 # If either is not finite, the party sends, and the exchange excludes and reports it.
@@ -241,7 +254,8 @@ class Lazy(Selection):
                 if sends[place] or not self.shares[party] * length <= limit:
                     sends[place] = 1
                     known += row if np.isfinite(length) else 0
-            yield from _select_rows(one, sends[rows] > 0, np.ones(len(rows)))
+            yield from _select_rows(group, sends[rows] > 0, np.ones(len(rows)))
+
         self.measure.reduce(sends, "control")
         self.sent = frozenset(party for party, place in places.items() if sends[place])
 
@@ -266,8 +280,8 @@ def optimal_probabilities(norms: Numbers, size: int) -> Numbers:
     left = size - count + np.arange(1, count + 1)  # the senders left for the smallest 1, 2, ... norms
     fits = (left > 0) & (left * norms[order] <= sums)
     last = int(np.flatnonzero(fits)[-1])
-    found: Numbers = np.minimum(1.0, norms * left[last] / sums[last])
-    return found
+    probabilities: Numbers = np.minimum(1.0, norms * left[last] / sums[last])
+    return probabilities
 
 
 def _select_rows(updates: Updates, chosen: NDArray[np.bool_], probabilities: Numbers) -> Iterator[Updates]:

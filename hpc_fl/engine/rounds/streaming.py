@@ -84,22 +84,27 @@ class StreamingRounds(Rounds):
 
     def train_round(self, round_: int) -> TrainedRound:
         cohort = self.cohort(round_)
-        here = frozenset(self.hosted)
+        hosted = frozenset(self.hosted)
         strategy = self.streams.strategy
         counts = self._amounts_of(range(len(self.samples)), self.samples * self.tokens)
         weights = self.cohort.weights(round_, cohort, strategy.weights(counts[list(cohort)]))
         total_weight = strategy.weights(counts).sum()
         context = round_of(self.work, round_, cohort, self.samples, weights, float(total_weight))
-        came, total = frozenset(cohort), float(weights.sum())
+        senders = frozenset(cohort)
+        total = float(weights.sum())
 
         def serve(exchange: Exchange) -> None:
-            exchange.serve(context, lambda left_out: context.ended(came, frozenset(left_out)))
+            exchange.serve(context, lambda left_out: context.ended(senders, frozenset(left_out)))
 
         self.streams.serve = serve
         models = {party: own.model for party, own in self._own.items()}
-        mine = [party for party in cohort if party in here]
-        self._own = {party: PartyModel(models.get(party, self.params).clone()) for party in mine}
-        self.causes, every, done, losses = {}, self.streams.every, 0, dict.fromkeys(mine, 0.0)
+        local_parties = [party for party in cohort if party in hosted]
+        self._own = {party: PartyModel(models.get(party, self.params).clone()) for party in local_parties}
+        self.causes = {}
+
+        every = self.streams.every
+        done = 0
+        losses = dict.fromkeys(local_parties, 0.0)
         for step in range(1, every + 1):
             now = round_ * every + step
             if self.streams.meets(now) or step == every:
@@ -110,6 +115,7 @@ class StreamingRounds(Rounds):
                 done = step
                 with self.spans("communicate"):
                     self.streams.meet(now, self._own, round_, total)
+
         if round_ + 1 == self.last:
             self.streams.finish(now, self._own, round_, total)
         return cohort, self._round_result(context, losses)
@@ -138,9 +144,9 @@ class StreamingRounds(Rounds):
             if party not in self.causes:
                 weight = float(own.weights[0])
                 sums += weight, weight * losses[party], 1
-        facts = gather_round_totals(self.transport, self.ledger, sums, len(self.causes))
-        left_out = gather_party_ids(self.transport, [*self.causes]) if facts.left_out else ()
-        weight, loss, parties = facts.sums.sum(0).tolist()
+        totals = gather_round_totals(self.transport, self.ledger, sums, len(self.causes))
+        left_out = gather_party_ids(self.transport, [*self.causes]) if totals.left_out else ()
+        weight, loss, parties = totals.sums.sum(0).tolist()
         return ExchangeResult(
             buffers={},
             weight=weight,

@@ -50,10 +50,10 @@ def samples_of_parties(store: PartyStore, sizes: NDArray[np.int64]) -> Samples:
     """Return the samples of all parties in order of party id, given each party's number of samples."""
     here = store.of(store.party_ids)
     first = np.cumsum(sizes) - sizes
-    mine = np.full(int(sizes.sum()), -1)
+    local_rows = np.full(int(sizes.sum()), -1)
     for party, start, count in zip(here.party_ids, here.starts, here.counts, strict=True):
-        mine[first[party] : first[party] + count] = np.arange(start, start + count)
-    return Samples(OnDemandRows(here) if here.on_demand else here.x, mine, sizes)
+        local_rows[first[party] : first[party] + count] = np.arange(start, start + count)
+    return Samples(OnDemandRows(here) if here.on_demand else here.x, local_rows, sizes)
 
 
 def widened_to_sites(
@@ -119,16 +119,21 @@ class StudentTrainer:
         optimizer = self.work.optimizer
         model.module.train()
         self._norms = [
-            one for one in model.module.modules() if isinstance(one, nn.BatchNorm1d) and one.training
+            layer for layer in model.module.modules() if isinstance(layer, nn.BatchNorm1d) and layer.training
         ]
         # The index of this rank's first sample gives each rank dropout masks of its own.
         first = int(np.argmax(samples.mine >= 0))
         seed_generators(key(key(self.work.seed, first), Stream.DISTIL, round_), model.devices)
+
         leaves = [segment.of(model.params).detach().requires_grad_() for segment in model.segments]
         stepper = optimizer.stepper(
-            leaves, optimizer.learning_rate(round_), model.hidden, (one.name for one in model.segments)
+            leaves,
+            optimizer.learning_rate(round_),
+            model.hidden,
+            (segment.name for segment in model.segments),
         )
         optimizer.set_momentum(stepper, round_)
+
         batch = min(self.work.steps.batch_size or total, total)
         for step in range(self.steps):
             stream = key(self.work.seed, Stream.DISTIL, round_, step)
@@ -153,8 +158,8 @@ class StudentTrainer:
 
     def _gradient(self, samples: Samples, answers: Tensor, chosen: NDArray[np.int64]) -> Tensor:
         """Return this rank's part of the mean gradient over the ``chosen`` samples, in the model's buffer."""
-        mine = samples.mine[chosen]
-        rows = upload(torch.from_numpy(mine[mine >= 0]), samples.x.device)
+        local_rows = samples.mine[chosen]
+        rows = upload(torch.from_numpy(local_rows[local_rows >= 0]), samples.x.device)
         for layer in self._norms:  # A single sample has no batch statistics, so it uses the running ones.
             layer.train(len(rows) > 1)
         if len(rows):
@@ -170,7 +175,9 @@ class StudentTrainer:
         starts = np.cumsum(sizes) - sizes
         order = permutations(np.array([stream], np.uint64), np.array([len(eligible)]))[0]
         parties: list[int] = eligible[order[:_PARTIES_PER_ROBUST_STEP]].tolist()
-        each = max(-(-batch // len(parties)), batch if self._norms else 1)  # BatchNorm needs whole batches.
+        batch_share = -(-batch // len(parties))  # rounded up
+        per_party = max(batch_share, batch if self._norms else 1)  # BatchNorm needs whole batches.
+
         gradients = dict[int, Tensor]()
         norms = np.zeros(len(parties))
         model = self.model
@@ -179,7 +186,8 @@ class StudentTrainer:
         reports = list[Tensor]()
         for place, party in enumerate(parties):
             if samples.mine[starts[party]] >= 0:
-                chosen = starts[party] + below(int(sizes[party]), key(stream, party), np.arange(1), each)[0]
+                offsets = below(int(sizes[party]), key(stream, party), np.arange(1), per_party)[0]
+                chosen = starts[party] + offsets
                 gradient = self._gradient(samples, answers, chosen)
                 if model.buffer_segments:
                     model.collect_buffers()
@@ -190,6 +198,7 @@ class StudentTrainer:
                     norms[place] = norm(gradient)
         if model.buffer_segments:
             self._set_statistics(self._median_of(reports, len(before)))
+
         self.measure.reduce(norms, "control")
         bound = median(norms.tolist())
         mean = torch.zeros_like(self.model.params)
@@ -215,7 +224,7 @@ class StudentTrainer:
         if not isinstance(standard_loss(self.work.loss), CrossEntropy):
             return F.mse_loss(outputs, answers, reduction="none").flatten(1).mean(1).sum()
         student, teacher = (
-            (each / self.temperature).log_softmax(-1).flatten(0, -2) for each in (outputs, answers)
+            (logits / self.temperature).log_softmax(-1).flatten(0, -2) for logits in (outputs, answers)
         )
-        each = F.kl_div(student, teacher, reduction="none", log_target=True).sum(-1)
-        return each.sum() * self.temperature**2 * len(outputs) / len(each)
+        divergences = F.kl_div(student, teacher, reduction="none", log_target=True).sum(-1)
+        return divergences.sum() * self.temperature**2 * len(outputs) / len(divergences)

@@ -116,6 +116,7 @@ class VerticalRounds(Rounds):
             party: self._towers_model.tower(party, columns).to(device)
             for party, columns in zip(self.hosted, self.columns, strict=True)
         }
+
         owns_labels = self.transport.rank == self.judge
         self._top = self._towers_model.own_top().to(device) if owns_labels else None
         hosting_ranks = np.flatnonzero(allgather_integers(self._results, len(self.hosted))).tolist()
@@ -126,9 +127,11 @@ class VerticalRounds(Rounds):
             link, self.ledger, self.judge, others, self.codec, transforms, self.mechanism
         )
         self._label_owner = self.hosted[0] if owns_labels else None
+
         self._x = [self._own_features(self.store[party][0], place) for place, party in enumerate(self.hosted)]
         x, self._test_y = read_samples(self.test, np.arange(len(self.test)), device)
         self._test_x = [self._own_features(x, place) for place in range(len(self.hosted))]
+
         self.registry.add_tensor("params", self._gather_params, partial(copy_into, self.params))
         self.registry.add_parties(_TOWER, self._tower_states, self._restore_towers)
         self.registry.add_parties(_TOP, self._top_state, self._restore_top)
@@ -155,18 +158,19 @@ class VerticalRounds(Rounds):
         }
         with self.spans("train"):
             loss = self._train(round_) if self.hosted else 0.0
+
         finite = np.isfinite(loss) and all(
-            one.isfinite().all() for part in self._local_modules for one in part.parameters()
+            param.isfinite().all() for part in self._local_modules for param in part.parameters()
         )
         samples = len(self.store[self.hosted[0]][1]) if self._top is not None else 0
+        reported_loss = 0.0 if self._top is None or not finite else loss
         # The first number is unused, and keeps the size that the sites' audit logs show.
-        totals = torch.tensor(
-            [0, not finite, 0.0 if self._top is None or not finite else loss, samples], dtype=torch.float32
-        ).double()
+        totals = torch.tensor([0, not finite, reported_loss, samples], dtype=torch.float32).double()
         self._results.allreduce(totals)
         _, diverged, loss, samples = totals.tolist()
         if diverged:
             self.registry.restore_parties(before)
+
         cohort = self.cohort(round_)
         mixed = ExchangeResult(
             buffers={},
@@ -185,10 +189,11 @@ class VerticalRounds(Rounds):
         total = torch.zeros((), dtype=torch.float64, device=self.model.device)
         samples = len(self._x[0])
         plan = plan_batches(step_count(work), np.array([samples]), [0], work.seed, round_)
-        leaves = [one for part in self._local_modules for one in part.parameters() if one.requires_grad]
+        leaves = [param for part in self._local_modules for param in part.parameters() if param.requires_grad]
         optimizer = work.optimizer.stepper(leaves, work.optimizer.learning_rate(round_)) if leaves else None
         for part in self._local_modules:
             part.train()
+
         batch_rows = plan.rows_on(self.model.device)
         for step in range(len(plan.rows)):
             stream = key(work.seed, Stream.LOCAL, round_, step)
@@ -202,20 +207,23 @@ class VerticalRounds(Rounds):
 
     def _backward_batch(self, rows: Tensor, stream: int, number: int) -> Tensor | float:
         """Backpropagate batch ``number`` with dropout seeded by ``stream``. Return the label owner's loss."""
-        own = self._tower_outputs([x[rows] for x in self._x], stream, number)
+        activations = self._tower_outputs([x[rows] for x in self._x], stream, number)
         loss: Tensor | float = 0.0
-        sums = self._link.add_up(own, number)
-        gradients = torch.empty_like(own)
+        sums = self._link.add_up(activations, number)
+        gradients = torch.empty_like(activations)
+
         if sums is not None:
             seed_generators(key(stream, self.parties), [self.model.device])
             outputs = self._top_outputs(sums.requires_grad_())
-            found = batch_loss(self.work.loss, outputs, self.store[self.hosted[0]][1][rows])
-            found.backward()  # type: ignore[no-untyped-call]
-            loss = found.detach()
-            gradients = gradients if sums.grad is None else sums.grad
+            top_loss = batch_loss(self.work.loss, outputs, self.store[self.hosted[0]][1][rows])
+            top_loss.backward()  # type: ignore[no-untyped-call]
+            loss = top_loss.detach()
+            if sums.grad is not None:
+                gradients = sums.grad
+
         gradients = self._link.hand_back(gradients, number)
-        if own.requires_grad:
-            own.backward(gradients)  # type: ignore[no-untyped-call]
+        if activations.requires_grad:
+            activations.backward(gradients)  # type: ignore[no-untyped-call]
         return loss
 
     def _tower_outputs(self, x: Sequence[Tensor], stream: int = 0, number: int = 0) -> Tensor:
@@ -223,14 +231,14 @@ class VerticalRounds(Rounds):
 
         Those of every party but the label owner are clipped and noised separately, whichever rank hosts it.
         """
-        found = []
-        for (party, tower), own in zip(self._towers.items(), x, strict=True):
+        outputs = []
+        for (party, tower), features in zip(self._towers.items(), x, strict=True):
             seed_generators(key(stream, party), [self.model.device])
-            activations = tower(own)
+            activations = tower(features)
             if party != self._label_owner and (self.transforms or self.mechanism) is not None:
                 activations = self._link.protect(_to_float32(activations), party, number)
-            found.append(activations)
-        return _to_float32(torch.stack(found).sum(0))
+            outputs.append(activations)
+        return _to_float32(torch.stack(outputs).sum(0))
 
     def _top_outputs(self, sums: Tensor) -> Tensor:
         """Run the layers after the sum in the dtype of their parameters."""
@@ -249,19 +257,23 @@ class VerticalRounds(Rounds):
 
     def evaluate(self) -> Scores:
         outputs = self._outputs(self._test_x)
-        told = None
+        message = None
         if outputs is not None:
             loss = self.measured_by or self.work.loss
             table = score_terms(loss, outputs, self._test_y).sum(0).cpu().numpy()
-            more = score_targets(self.targets, outputs, self._test_y, known_people(self.test))
+            target_scores = score_targets(self.targets, outputs, self._test_y, known_people(self.test))
             metrics = None
             if self.metrics is not None:
                 self.metrics.observe(outputs, self._test_y)
                 metrics = self.metrics.compute()
-            told = json.dumps((*scores_of(table), more, metrics)).encode()
-        loss_, accuracy, f1, more, metrics = json.loads(broadcast_bytes(self._results, told, self.judge))
+            message = json.dumps((*scores_of(table), target_scores, metrics)).encode()
+
+        received = broadcast_bytes(self._results, message, self.judge)
+        test_loss, accuracy, f1, target_scores, metrics = json.loads(received)
         in_range = None if outputs is None else lie_in_unit_range(outputs)
-        return Scores(loss_, accuracy, None, f1=f1, told=more, metrics=metrics, in_unit_range=in_range)
+        return Scores(
+            test_loss, accuracy, None, f1=f1, told=target_scores, metrics=metrics, in_unit_range=in_range
+        )
 
     def finish(self, folder: Path) -> Mapping[str, str]:
         if self.apart is None:

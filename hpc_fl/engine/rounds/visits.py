@@ -45,7 +45,8 @@ class Visits:
 
     def begin(self, cohort: Sequence[int], round_: int) -> list[int]:
         """Return the parties that this rank trains, and set aside the counters of those that it hosts."""
-        self._mine, kept = self.division.mine(cohort, round_), self._buffers.state()
+        self._mine = self.division.mine(cohort, round_)
+        kept = self._buffers.state()
         self._set_aside = {party: kept.pop(party) for party in self._mine if party in kept}
         return self._mine
 
@@ -70,13 +71,16 @@ class Visits:
         names = list(self._initial)
         trained = {party: kept.pop(party) for party in self._mine if party in kept}
         kept.update(self._set_aside)
+
         counters = [
-            one[name].to(self._device) for one in (self._initial, *trained.values()) for name in names
+            state[name].to(self._device) for state in (self._initial, *trained.values()) for name in names
         ]
+        # The first row has the initial values, and each further row those of a trained party.
         counts = torch.stack(counters).view(-1, len(names)).cpu().numpy()
         increases = np.zeros((len(cohort), len(names)), np.int64)
         increases[[party in trained for party in cohort]] = counts[1:] - counts[0]
         self._transport.allreduce(increases.reshape(-1))
+
         for party, added in zip(cohort, increases.tolist(), strict=True):
             if party in hosted and any(added):
                 before = kept.get(party, self._initial)

@@ -64,10 +64,11 @@ class BackgroundTrainer:
         """Train the parties from ``params``, in the background thread. May raise :class:`Interrupted`."""
         for trained in self.executor.train(parties, params, round_, hook):
             trained.update = trained.update.clone()  # the next party reuses this memory
-            own = self._thread_buffers
+            buffers = self._thread_buffers
             (party,) = trained.party_ids
-            of_function = own.function_state.get(party), own.function_metrics.pop(party, None)
-            yield BackgroundResult(trained, own.state().get(party), *of_function)
+            function_state = buffers.function_state.get(party)
+            function_metrics = buffers.function_metrics.pop(party, None)
+            yield BackgroundResult(trained, buffers.state().get(party), function_state, function_metrics)
 
     def take(self, result: BackgroundResult) -> Trained:
         """Adopt a result's local buffers and return its update, in the main thread."""

@@ -42,8 +42,9 @@ class Durations:
         if self.law == "constant":
             return mean + link
         bits = key(self.seed, Stream.PACE, party, turn)
-        uniform = ((bits >> 11) + 0.5) * 2.0**-53
+        uniform = ((bits >> 11) + 0.5) * 2.0**-53  # The top 53 bits, as a number that is never 0.
         if self.law == "exponential":
             return -log(uniform) * mean + link
+        # The Box-Muller transform. Subtracting spread^2 / 2 gives the lognormal factor a mean of 1.
         normal = sqrt(-2 * log(uniform)) * cos(2 * pi * key(bits) * 2.0**-64)
         return mean * exp(self.spread * normal - self.spread**2 / 2) + link

@@ -67,9 +67,9 @@ class OverlapScheduler(ArrivalScheduler):
         for round_ in range(version, min(version + 2, self._last)):
             if round_ not in self._results:
                 start = self.stale_models[max(0, round_ - 1)]
-                mine = [party for party in self(round_) if party in self._hosted]
+                local_parties = [party for party in self(round_) if party in self._hosted]
                 work = with_thread_context(self._work)
-                self._results[round_] = self._thread.submit(work, mine, round_, start, make_hook())
+                self._results[round_] = self._thread.submit(work, local_parties, round_, start, make_hook())
 
     def _work(
         self, parties: Sequence[int], round_: int, start: Tensor, hook: StepHook | None

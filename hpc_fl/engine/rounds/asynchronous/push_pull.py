@@ -56,9 +56,8 @@ class PushPullExecutor:
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
     ) -> Iterator[Trained]:
         for row, party in enumerate(party_ids):
-            yield self._train(
-                party, received if isinstance(received, Tensor) else received[row], round_, hook
-            )
+            start = received if isinstance(received, Tensor) else received[row]
+            yield self._train(party, start, round_, hook)
 
     def _train(self, party: int, received: Tensor, round_: int, hook: StepHook | None) -> Trained:
         # A party whose last update was excluded has no local model, and continues from its last pull.
@@ -66,15 +65,21 @@ class PushPullExecutor:
         unsent = None
         results: list[Trained] = []
         for leg, pulled in enumerate(self._pulls(party, round_)):
-            start = local if pulled is None else pulled if unsent is None else pulled + unsent
+            if pulled is None:
+                start = local
+            elif unsent is None:
+                start = pulled
+            else:
+                start = pulled + unsent
             self._executor.leg = leg
             (trained,) = self._executor.train([party], start, round_, hook)
             local = start + trained.update[0]
             unsent = trained.update[0] + (0 if unsent is None else unsent)
             results.append(trained)
+
         assert unsent is not None
         if self._keep_models:
             self.optimizers[party] = {_LOCAL_MODEL: local}
-        loss = torch.stack([one.loss for one in results]).mean(0)
-        steps = [one.steps for one in results]
+        loss = torch.stack([result.loss for result in results]).mean(0)
+        steps = [result.steps for result in results]
         return replace(trained, update=unsent[None], loss=loss, steps=np.sum(steps, axis=0))

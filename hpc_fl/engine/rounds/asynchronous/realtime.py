@@ -214,21 +214,23 @@ class RealTimeScheduler(ArrivalScheduler):
         self._wait_for_buffer()
         with self._changed:
             now = time.perf_counter()
-            mine = [
-                (one.arrival - now, party, one.version.number, one.start - now)
+            local_rows = [
+                (update.arrival - now, party, update.version.number, update.start - now)
                 for party, updates in self._pending.items()
-                for one in updates
+                for update in updates
             ]
-        gathered = allgather_bytes(self._transport, np.array(mine, np.float64).tobytes())
+        gathered = allgather_bytes(self._transport, np.array(local_rows, np.float64).tobytes())
         rows = np.concatenate([np.frombuffer(part).reshape(-1, 4) for part in gathered])
         now -= self._created
+
+        order = np.lexsort((rows[:, 1], rows[:, 0]))  # by arrival, then by party
+        earliest = rows[order][: self._buffer].tolist()
         versions: dict[int, list[int]] = {}
         spans: dict[int, tuple[float, float]] = {}
-        for arrival, party, version, start in rows[np.lexsort((rows[:, 1], rows[:, 0]))][
-            : self._buffer
-        ].tolist():
+        for arrival, party, version, start in earliest:
             versions.setdefault(int(party), []).append(int(version))
-            spans[int(party)] = spans.get(int(party), (now + start,))[0], now + arrival
+            first_start = spans.get(int(party), (now + start,))[0]
+            spans[int(party)] = first_start, now + arrival
         return Arrivals(
             started={party: first for party, (first, *_) in versions.items()},
             seconds=now,
@@ -258,8 +260,8 @@ class RealTimeScheduler(ArrivalScheduler):
         repeats = self.arrivals(round_).repeats
         for party in party_ids:
             updates = [
-                (round_ - one.version.number, one.version.params, self._trainer.take(one.result))
-                for one in self._pending[party][: 1 + len(repeats.get(party, ()))]
+                (round_ - pending.version.number, pending.version.params, self._trainer.take(pending.result))
+                for pending in self._pending[party][: 1 + len(repeats.get(party, ()))]
             ]
             yield updates[0][2] if self._merge is None else self._merge(updates)
 

@@ -78,6 +78,7 @@ class RepeatingExecutor:
     ) -> Iterator[tuple[int, Tensor, Trained]]:
         arrivals = self._scheduler.arrivals(round_)
         for leg, version in enumerate((arrivals.started[party], *arrivals.repeats.get(party, ()))):
-            self._executor.leg, start = leg, self._scheduler.model(version)
+            start = self._scheduler.model(version)
+            self._executor.leg = leg
             (trained,) = self._executor.train([party], start, round_, hook)
             yield round_ - version, start, trained

@@ -142,11 +142,12 @@ class ArrivalScheduler(Scheduler, ABC):
         """Return the parties' weights: ``base`` for each arrival, discounted if late work is kept."""
         arrivals = self.arrivals(round_)
         if arrivals.repeats:
-            return base * np.array([1 + len(arrivals.repeats.get(one, ())) for one in parties], np.float32)
+            update_counts = [1 + len(arrivals.repeats.get(party, ())) for party in parties]
+            return base * np.array(update_counts, np.float32)
         if self.from_start:
-            return (
-                base * np.array([round_ - arrivals.started[one] + 1 for one in parties], np.float32) ** -0.5
-            )
+            # A late update is discounted by 1 / sqrt(1 + staleness).
+            rounds_taken = [round_ - arrivals.started[party] + 1 for party in parties]
+            return base * np.array(rounds_taken, np.float32) ** -0.5
         return base
 
     def register_state(self, registry: StateRegistry, placement: Placement) -> None:
@@ -213,13 +214,13 @@ class ArrivalScheduler(Scheduler, ABC):
             return {}
         round_, arrivals = self._ended
         staleness = list(_staleness(round_, arrivals).values())
-        found: dict[str, Any] = {"ages": staleness}
+        entries: dict[str, Any] = {"ages": staleness}
         if arrivals.spans:
-            found["spans"] = [[round(at, 4) for at in arrivals.spans[party]] for party in arrivals.parties]
-        found["staleness"] = sum(staleness) / max(1, len(staleness))
+            entries["spans"] = [[round(at, 4) for at in arrivals.spans[party]] for party in arrivals.parties]
+        entries["staleness"] = sum(staleness) / max(1, len(staleness))
         if self.virtual_time:
-            found["virtual_seconds"] = arrivals.seconds
-        return found
+            entries["virtual_seconds"] = arrivals.seconds
+        return entries
 
 
 def _staleness(round_: int, arrivals: Arrivals) -> dict[int, int]:

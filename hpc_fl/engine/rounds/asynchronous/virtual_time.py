@@ -73,12 +73,14 @@ class VirtualSynchronous(ArrivalScheduler):
         jobs = self._jobs(round_)
         if not jobs:  # Poisson sampling may draw nobody
             return Arrivals({}, self._now)
+
         deadline = inf if self._within is None else self._now + self._within
         if self._keep_late:  # a round without any update would only wait for the next one
             deadline = max(deadline, jobs[0].arrival)
         wanted = jobs[: self._first]
         on_time = [job for job in wanted if job.arrival <= deadline]
         self._now = max(self._now, on_time[-1].arrival if len(on_time) == len(wanted) else deadline)
+
         for job in jobs:
             if job.start < self._now or job.arrival <= self._now:  # the others have not started
                 self._turns[job.party] = self._turns.get(job.party, 0) + (job.version == round_)
@@ -100,7 +102,7 @@ class VirtualSynchronous(ArrivalScheduler):
         jobs = []
         for party, tie_break in zip(parties, tie_breaks, strict=True):
             start = self._now
-            (arrival, version) = self._late.get(party, (self._now, round_))
+            arrival, version = self._late.get(party, (self._now, round_))
             if not self._keep_late or version == round_:
                 start = max(arrival, self._now)
                 version = round_
@@ -222,6 +224,7 @@ class VirtualAsynchronous(_EventQueue):
     def _fill(self, now: float, version: int) -> None:
         """Start idle parties. Rejection sampling makes the cost independent of the number of parties."""
         while len(self._busy) < len(self.parties) and len(self._queue) < self.concurrency:
+            # Scale a 64-bit random key to an index.
             party = self.parties[key(self.seed, Stream.PACE, self._draws) * len(self.parties) >> 64]
             self._draws += 1
             if party not in self._busy:
