@@ -14,7 +14,8 @@ def mutated_values(node: fx.Node) -> Iterator[fx.Node]:
     while pending:
         if isinstance(value := pending.pop(), fx.Node):
             yield value
-            pending += value.args[:1] if _may_return_its_argument(value) else ()
+            if _may_return_its_argument(value):
+                pending += value.args[:1]
 
 
 def _mutated_arguments(node: fx.Node) -> list[Any]:
@@ -38,21 +39,23 @@ def _may_return_its_argument(node: fx.Node) -> bool:
     if _name(node).endswith("dropout"):  # in evaluation mode
         return node.args[2:3] == (False,) or node.args[1:2] == (0,)
     returns = getattr(getattr(node.target, "_schema", None), "returns", ())
-    return any(one.alias_info is not None for one in returns)
+    return any(result.alias_info is not None for result in returns)
 
 
 def reached_by_gradients(operations: Sequence[fx.Node], trained: Collection[fx.Node]) -> set[fx.Node]:
     """Return the ``trained`` inputs, and the results of ``operations`` whose gradients reach them."""
-    found = set(trained)
+    reached = set(trained)
     size = 0
     passing = [node for node in operations if _passes_gradients(node)]
-    while size < len(found):
-        size = len(found)
+    while size < len(reached):
+        size = len(reached)
         for node in passing:
-            if not found.isdisjoint(node.all_input_nodes):
+            if not reached.isdisjoint(node.all_input_nodes):
                 # Writing to a view makes its base differentiable, as in out[:, :2] = layer(x).
-                found.update((node, *(one for one in mutated_values(node) if one.op != "placeholder")))
-    return found
+                reached.update(
+                    (node, *(value for value in mutated_values(node) if value.op != "placeholder"))
+                )
+    return reached
 
 
 def _passes_gradients(node: fx.Node) -> bool:

@@ -40,11 +40,11 @@ def balance(
     n = len(seconds)
     if n < stages:
         raise ModelError(f"{stages} stages for {n} layers that can be separated: use {n} stages at most")
-    speeds, times = speeds or [1.0] * stages, _prefix_sums(seconds)
-    limits, memory_sums = (
-        limits or [inf] * stages,
-        [_prefix_sums(row) for row in memory or [seconds] * stages],
-    )
+
+    speeds = speeds or [1.0] * stages
+    times = _prefix_sums(seconds)
+    limits = limits or [inf] * stages
+    memory_sums = [_prefix_sums(row) for row in memory or [seconds] * stages]
 
     def greedy_ends(slowest: float) -> list[int]:
         """Return how many layers the first 0, 1, 2, ... stages can hold if none exceeds ``slowest``."""
@@ -56,10 +56,17 @@ def balance(
 
     if greedy_ends(inf)[-1] < n:
         raise ModelError(_does_not_fit_message(memory or (), limits))
+
+    # Bisect for the least time of the slowest stage with which all layers fit.
     low, high = 0.0, 2 * times[-1] / min(speeds)
     while high - low > _TOLERANCE * high:
         middle = (low + high) / 2
-        low, high = (low, middle) if greedy_ends(middle)[-1] == n else (middle, high)
+        if greedy_ends(middle)[-1] == n:
+            high = middle
+        else:
+            low = middle
+
+    # From the last stage back, start each at the allowed layer that is nearest to an even share of the time.
     max_ends = greedy_ends(high)
     slowest = high * (1 + _TOLERANCE)
     ends = [n]
@@ -79,12 +86,12 @@ def balance(
 
 def relaxed_limits(memory: Sequence[Sequence[float]], limits: Sequence[float]) -> list[float]:
     """Raise ``limits`` in steps of 2% until the layers fit with no stage empty; see :func:`balance`."""
-    held = [_prefix_sums(row) for row in memory]
+    memory_sums = [_prefix_sums(row) for row in memory]
     layers = len(memory[0])
     relaxed = [max(1.0, limit) for limit in limits]
     while layers >= len(limits):
         ends = [0]
-        for stage, (sums, limit) in enumerate(zip(held, relaxed, strict=True), 1):
+        for stage, (sums, limit) in enumerate(zip(memory_sums, relaxed, strict=True), 1):
             ends.append(min(bisect_right(sums, sums[ends[-1]] + limit) - 1, layers - len(limits) + stage))
         if ends[-1] == layers and len(set(ends)) == len(ends):
             break

@@ -34,9 +34,9 @@ class DeferredBatchNormStatistics:
         """Return whether operation ``number`` may add to ``buffer``; integer counters advance once a step."""
         if id(buffer) not in self._buffers or buffer.is_floating_point():
             return True
-        again = number in self._counted
+        already_counted = number in self._counted
         self._counted.add(number)
-        return not again
+        return not already_counted
 
     @torch.no_grad()
     def apply(self) -> None:
@@ -44,6 +44,7 @@ class DeferredBatchNormStatistics:
         for (running_mean, running_variance, momentum), moments in self._layers.values():
             total = sum(count for count, _, _ in moments)
             mean = torch.stack([m.double() * (count / total) for count, m, _ in moments]).sum(0)
+            # The batch's variance is the variance within the micro-batches plus that of their means.
             squares = [(v.double() + (m - mean).square()) * (count / total) for count, m, v in moments]
             variance = torch.stack(squares).sum(0) * (total / max(1, total - 1))
             running_mean.lerp_(mean.to(running_mean), momentum)

@@ -46,9 +46,11 @@ class Demand(NamedTuple):
 def allocated_on(module: nn.Module, device: torch.device) -> int:
     """Return the bytes that the module's tensors occupy on ``device`` now."""
     tensors = named_tensors(module).values()
-    real = (one for one in tensors if one.device == device and not isinstance(one, DeferredTensor))
+    real = (
+        tensor for tensor in tensors if tensor.device == device and not isinstance(tensor, DeferredTensor)
+    )
     behind_deferred = host_bytes(module) if device.type == "cpu" else 0
-    return sum(one.numel() * one.element_size() for one in real) + behind_deferred
+    return sum(tensor.numel() * tensor.element_size() for tensor in real) + behind_deferred
 
 
 def pools_of(device: torch.device) -> list[Pool]:
@@ -92,7 +94,7 @@ def fair_shares(devices: Sequence[torch.device], world: Transport) -> list[float
     """Divide each pool's free bytes evenly among all ranks' ``devices``. Every rank must call this."""
     pools = [pools_of(device) for device in devices]
     keys = allgather_json(world, [pool.key for limits in pools for pool in limits])
-    users = Counter(key for theirs in keys for key in theirs)
+    users = Counter(key for rank_keys in keys for key in rank_keys)
     return [min((pool.free / users[pool.key] for pool in limits), default=inf) for limits in pools]
 
 
@@ -118,21 +120,29 @@ def require_fit(demands: Mapping[torch.device, Demand], weights: float, world: T
     Raises:
         ModelError: On every rank, if the demands on any pool exceed it.
     """
-    mine = [(pool, demand) for device, demand in demands.items() for pool in pools_of(device)]
+    local_demands = [(pool, demand) for device, demand in demands.items() for pool in pools_of(device)]
     if (left := address_space_left()) is not None:
-        own = Pool(f"rank {world.rank}", "the address space (ulimit -v)", left)
-        mine += [(own, demand) for device, demand in demands.items() if device.type == "cpu"]
+        address_space = Pool(f"rank {world.rank}", "the address space (ulimit -v)", left)
+        local_demands += [
+            (address_space, demand) for device, demand in demands.items() if device.type == "cpu"
+        ]
+
     users: dict[str, list[tuple[int, Pool, Demand]]] = {}
-    for rank, theirs in enumerate(allgather_json(world, mine)):
-        for pool, demand in theirs:
+    for rank, rank_demands in enumerate(allgather_json(world, local_demands)):
+        for pool, demand in rank_demands:
             users.setdefault(pool[0], []).append((rank, Pool(*pool), Demand(*demand)))
+
     for sharing in users.values():
         ranks, pools, wanted = zip(*sharing, strict=True)
         needed = sum(demand.least for demand in wanted)
         available = max(pool.free for pool in pools) + sum(demand.allocated for demand in wanted)
         expected = sum(demand.expected for demand in wanted)
-        where = pools[0].name + (f" of rank {ranks[0]}" if world.size > 1 else "")
-        where += f" (shared by {len(set(ranks))} ranks)" if len(set(ranks)) > 1 else ""
+
+        where = pools[0].name
+        if world.size > 1:
+            where += f" of rank {ranks[0]}"
+        if len(set(ranks)) > 1:
+            where += f" (shared by {len(set(ranks))} ranks)"
         sizes = (
             f"its weights take {format_bytes(weights)}, and training needs about {format_bytes(expected)} "
             f"(at least {format_bytes(needed)}) on {where}, where {format_bytes(available)} are available. "
@@ -162,9 +172,9 @@ def _control_groups(swap: int) -> Iterator[Pool]:
         _, controllers, path = line.split(":", 2)
         if controllers and "memory" not in controllers.split(","):
             continue
-        own = Path(path.lstrip("/"))
-        for folder in (_CGROUPS / controllers / group for group in (own, *own.parents)):
-            if controllers:
+        cgroup = Path(path.lstrip("/"))
+        for folder in (_CGROUPS / controllers / group for group in (cgroup, *cgroup.parents)):
+            if controllers:  # cgroup v1
                 memory = _headroom(folder, "limit_in_bytes", "usage_in_bytes")
                 free = min(memory + swap, _headroom(folder, "memsw.limit_in_bytes", "memsw.usage_in_bytes"))
             else:

@@ -113,7 +113,7 @@ class Capture:
     @property
     def returned(self) -> tuple[str, ...]:
         """The names of the values that the module returns."""
-        return tuple(dict.fromkeys(one.name for one in self._results if isinstance(one, fx.Node)))
+        return tuple(dict.fromkeys(leaf.name for leaf in self._results if isinstance(leaf, fx.Node)))
 
     @property
     def _results(self) -> list[Any]:
@@ -122,9 +122,9 @@ class Capture:
     @cached_property
     def input_dims(self) -> tuple[int | None, ...]:
         """For each input, the dimension along which it is split into micro-batches, or None."""
-        results = [one for one in self._results if isinstance(one, fx.Node)]
+        results = [leaf for leaf in self._results if isinstance(leaf, fx.Node)]
         batched = find_batched_inputs(self.inputs, results, self.lengths, self.samples, self.dims)
-        return tuple(dim if one else None for dim, one in zip(self.dims, batched, strict=True))
+        return tuple(dim if is_batched else None for dim, is_batched in zip(self.dims, batched, strict=True))
 
     @cached_property
     def output_dims(self) -> tuple[int | None, ...]:
@@ -132,7 +132,7 @@ class Capture:
         inputs = list(zip(self.inputs, self.input_dims, strict=True))
         batch = frozenset[Any]().union(*(batch_symbols(node, dim) for node, dim in inputs if dim is not None))
         others = frozenset[Any]().union(*map(batch_symbols, self.inputs, self.dims))
-        return tuple(find_output_dim(one, batch, others) for one in self._results)
+        return tuple(find_output_dim(leaf, batch, others) for leaf in self._results)
 
     def divide(self, arguments: Arguments, number: int) -> tuple[list[int], list[Arguments]]:
         """Split a call into at most ``number`` micro-batches; return their sizes and arguments."""
@@ -152,9 +152,7 @@ class Capture:
         parameters = module.named_parameters(remove_duplicate=False)
         trained = frozenset(name for name, parameter in parameters if parameter.requires_grad)
         if trained not in self._differentiable:
-            nodes = [
-                node for node, which in self.tensors.items() if isinstance(which, str) and which in trained
-            ]
+            nodes = [node for node, name in self.tensors.items() if isinstance(name, str) and name in trained]
             reached = reached_by_gradients(self.operations, nodes)
             self._differentiable[trained] = frozenset(node.name for node in reached)
         return self._differentiable[trained]
@@ -191,10 +189,13 @@ def capture(
         ModelError: If both torch.export and torch.fx fail. The message quotes both errors.
     """
     leaves = pytree.tree_leaves(example)
-    named = leaf_dims(example, batch_dim)
-    lengths = tuple(0 if dim is None else leaf.shape[dim] for leaf, dim in zip(leaves, named, strict=True))
-    dims = tuple(dim or 0 for dim in named)
+    given_dims = leaf_dims(example, batch_dim)
+    lengths = tuple(
+        0 if dim is None else leaf.shape[dim] for leaf, dim in zip(leaves, given_dims, strict=True)
+    )
+    dims = tuple(dim or 0 for dim in given_dims)
     device = next((leaf.device for leaf in leaves if isinstance(leaf, Tensor)), torch.device("cpu"))
+
     reasons = []
     traces: list[Callable[[nn.Module, Arguments, Sequence[int]], Capture]] = [
         _trace_with_export,
@@ -210,7 +211,9 @@ def capture(
             reasons.append(str(error).strip().partition("\n")[0])
             continue
         if isinstance(batch_dim, Sequence):
-            samples = [node.name for node, dim in zip(traced.inputs, named, strict=True) if dim is not None]
+            samples = [
+                node.name for node, dim in zip(traced.inputs, given_dims, strict=True) if dim is not None
+            ]
         elif collated and not samples:
             size = next(filter(None, lengths))
             samples = [node.name for node, rows in zip(traced.inputs, lengths, strict=True) if rows == size]
@@ -225,6 +228,8 @@ def capture(
             samples=tuple(samples),
             device=device,
         )
+
+    # The last two reasons are those of plain torch.export and of torch.fx.
     if "Cache'> in output" in reasons[-2]:
         raise ModelError("the model cannot be split while it returns a key-value cache: set use_cache=False")
     raise ModelError(
@@ -254,9 +259,9 @@ def _placeholders(module: nn.Module, device: torch.device | None) -> Iterator[No
     weights = named_weights(module)
     zeros = {
         name: torch.zeros(
-            () if name in weights else one.shape, dtype=one.dtype, device=device or one.device
-        ).expand(one.shape)
-        for name, one in originals.items()
+            () if name in weights else tensor.shape, dtype=tensor.dtype, device=device or tensor.device
+        ).expand(tensor.shape)
+        for name, tensor in originals.items()
     }
     replace_tensors(module, zeros)
     try:
@@ -277,11 +282,12 @@ def _trace_with_export(
     shapes: Any = ShapesCollection()  # type: ignore[no-untyped-call]
     for x, batch_dim in zip(pytree.tree_leaves(example), dims, strict=True):
         if isinstance(x, Tensor) and x.dim() and x.shape[batch_dim] > 1:
-            free = (
-                range(x.dim()) if any_image or (any_length and x.dim() < _IMAGE_DIMENSIONS) else [batch_dim]
-            )
-            shapes[x] = {dim: Dim.AUTO for dim in free if x.shape[dim] > 1}
-    python, untraced = PythonState(module), set[str]()
+            all_dynamic = any_image or (any_length and x.dim() < _IMAGE_DIMENSIONS)
+            dynamic_dims = range(x.dim()) if all_dynamic else [batch_dim]
+            shapes[x] = {dim: Dim.AUTO for dim in dynamic_dims if x.shape[dim] > 1}
+
+    python = PythonState(module)
+    untraced = set[str]()
 
     def end(_: nn.Module, __: Any, outputs: Any) -> None:
         python.end()
@@ -297,11 +303,11 @@ def _trace_with_export(
         module.register_forward_hook(end),
     ):
         warnings.simplefilter("ignore")  # export warns about its temporary changes to recurrent layers
-        program = export(
-            module, positional, keywords, dynamic_shapes=shapes, strict=False
-        )  # torch 2.6 has another default
+        # torch 2.6 has another default for strict.
+        program = export(module, positional, keywords, dynamic_shapes=shapes, strict=False)
     if program.graph_signature.buffers_to_mutate:
         raise ModelError("the module mutates buffers in a way that cannot be split into stages")
+
     nodes = list(program.graph.nodes)
     names = _first_names(module)
     placeholders = dict(zip((node.name for node in nodes), nodes, strict=True))
@@ -315,21 +321,24 @@ def _trace_with_export(
             tensors[node] = names[str(spec.target)]
         else:
             tensors[node] = program.constants[str(spec.target)]
-    if any(isinstance(one, torch.Generator) for one in tensors.values()):
+    if any(isinstance(value, torch.Generator) for value in tensors.values()):
         raise ModelError("a torch.Generator would be a constant (draw from torch's default generator)")
     if not any(map(batch_symbols, inputs, dims)):
         raise ModelError(
             "the code takes batches of one size only (write x.shape[0] instead of len(x)), the example "
             "has a single sample, or the arguments have their samples in other dimensions than batch_dim"
         )
-    held = named_tensors(module)
+
+    module_tensors = named_tensors(module)
     keep_values_before_assignments(
-        program.graph, [n for n, k in tensors.items() if isinstance(k, str) and k in assigned]
+        program.graph, [node for node, name in tensors.items() if isinstance(name, str) and name in assigned]
     )
     inline_no_grad_blocks(
-        program.graph_module, {n: held[k] for n, k in tensors.items() if isinstance(k, str)}
+        program.graph_module,
+        {node: module_tensors[name] for node, name in tensors.items() if isinstance(name, str)},
     )
     disable_metadata_checks(program.graph_module)
+
     nodes = list(program.graph.nodes)
     operations = tuple(node for node in nodes if node.op not in ("placeholder", "output"))
     returned: Any = nodes[-1].args[0]
@@ -354,19 +363,19 @@ def _named_keywords(module: nn.Module, positional: int, keywords: Collection[str
     # torch 2.6 exports only a function, and no partial.
     named: Any = wraps(forward)(lambda *args, **kwargs: forward(*args, **kwargs))  # noqa: PLW0108
     named.__signature__ = Signature([Parameter(name, Parameter.POSITIONAL_OR_KEYWORD) for name in names])
-    own = {"forward": forward} if "forward" in attributes else {}
+    instance_override = {"forward": forward} if "forward" in attributes else {}
     attributes["forward"] = named
     try:
         yield
     finally:
         del attributes["forward"]
-        attributes.update(own)
+        attributes.update(instance_override)
 
 
 def _custom_backward_passes(outputs: Any) -> Iterator[str]:
     """Yield the names of the autograd functions written in Python from which ``outputs`` come."""
     seen: set[Any] = {None}
-    pending: list[Any] = [one.grad_fn for one in pytree.tree_leaves(outputs) if isinstance(one, Tensor)]
+    pending: list[Any] = [leaf.grad_fn for leaf in pytree.tree_leaves(outputs) if isinstance(leaf, Tensor)]
     while pending:
         if (step := pending.pop()) not in seen:
             seen.add(step)
@@ -411,11 +420,11 @@ def _trace_with_fx(module: nn.Module, example: Arguments, dims: Sequence[int]) -
         python.end()
     nodes = list(graph.nodes)
     names = _first_names(module)
-    held = [node for node in nodes if node.op == "get_attr"]
+    attribute_nodes = [node for node in nodes if node.op == "get_attr"]
     return Capture(
         tuple(node for node in nodes if node.op in ("call_function", "call_method")),
         tuple(node for node in nodes if node.op == "placeholder")[: len(example)],
-        {node: names[str(node.target)] for node in held},
+        {node: names[str(node.target)] for node in attribute_nodes},
         nodes[-1].args[0],
         fx.GraphModule(module, graph),
         python,
@@ -425,9 +434,9 @@ def _trace_with_fx(module: nn.Module, example: Arguments, dims: Sequence[int]) -
 
 def _first_names(module: nn.Module) -> dict[str, str]:
     """Map every name of a parameter or buffer to the tensor's first name; tied weights have several."""
-    found: dict[int, str] = {}
+    name_by_id: dict[int, str] = {}
     tensors = (
         *module.named_parameters(remove_duplicate=False),
         *module.named_buffers(remove_duplicate=False),
     )
-    return {name: found.setdefault(id(tensor), name) for name, tensor in tensors}
+    return {name: name_by_id.setdefault(id(tensor), name) for name, tensor in tensors}

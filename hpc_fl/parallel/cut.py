@@ -59,10 +59,10 @@ class StageGraph:
     device: torch.device
 
     def on(self, device: torch.device) -> Self:
-        """Return this part for ``device``; a trace records calls such as ``arange(n, device=x.device)``."""
+        """Return this stage for ``device``; a trace records calls such as ``arange(n, device=x.device)``."""
         tensors = tuple(
-            which.to(device) if isinstance(which, Tensor) and which.device == self.device else which
-            for which in self.tensors
+            tensor.to(device) if isinstance(tensor, Tensor) and tensor.device == self.device else tensor
+            for tensor in self.tensors
         )
         run = self.run if device == self.device else _retargeted(self.run, self.device, device)
         return replace(self, run=run, tensors=tensors, device=device)
@@ -70,7 +70,7 @@ class StageGraph:
     @property
     def named(self) -> frozenset[str]:
         """The names of its parameters and buffers."""
-        return frozenset(which for which in self.tensors if isinstance(which, str))
+        return frozenset(name for name in self.tensors if isinstance(name, str))
 
 
 def _retargeted(module: fx.GraphModule, old: torch.device, new: torch.device) -> fx.GraphModule:
@@ -92,10 +92,9 @@ def _retargeted(module: fx.GraphModule, old: torch.device, new: torch.device) ->
 def layers_of(capture: Capture) -> list[Layer]:
     """Return the finest layers, cut before operations with weights, except where live values peak locally."""
     crossing, barred = _count_live_values(capture)
-    _, *with_weights = [
-        place for place, node in enumerate(capture.operations) if capture.uses_weights(node)
-    ] or [0]
-    places = [place for place in with_weights if not barred[place]]
+    with_weights = [place for place, node in enumerate(capture.operations) if capture.uses_weights(node)]
+    # The first operation with weights belongs to the first layer.
+    places = [place for place in with_weights[1:] if not barred[place]]
     is_peak = _local_maxima([crossing[place] for place in places])
     narrow = [place for place, wide in zip(places, is_peak, strict=True) if not wide]
     return layers_between(capture, [0, *narrow, len(capture.operations)])
@@ -124,6 +123,8 @@ def _count_live_values(capture: Capture) -> tuple[list[int], list[int]]:
     number = {node: place for place, node in enumerate(capture.operations)}
     crossing, barred = ([0] * (len(number) + 1) for _ in range(2))
     last_change = {value: place for node, place in number.items() for value in mutated_values(node)}
+
+    # A value adds 1 where its range begins and -1 where it ends, so the prefix sums are the counts.
     for node, place in number.items():
         uses = [number[user] for user in node.users if user in number]
         for counts, last in ((crossing, max(uses, default=place)), (barred, last_change.get(node, place))):
@@ -138,11 +139,11 @@ def _count_live_values(capture: Capture) -> tuple[list[int], list[int]]:
 def _local_maxima(heights: Sequence[int]) -> list[bool]:
     """Return for each position whether it is a local maximum, or on a plateau that is one."""
     runs = [(height, len(list(run))) for height, run in groupby(heights)]
-    found: list[bool] = []
-    for at, (height, length) in enumerate(runs):
-        around = [runs[other][0] for other in (at - 1, at + 1) if 0 <= other < len(runs)]
-        found += [len(around) == 2 and max(around) < height] * length
-    return found
+    is_peak: list[bool] = []
+    for index, (height, length) in enumerate(runs):
+        neighbours = [runs[other][0] for other in (index - 1, index + 1) if 0 <= other < len(runs)]
+        is_peak += [len(neighbours) == 2 and max(neighbours) < height] * length
+    return is_peak
 
 
 def layers_at_cuts(capture: Capture, cuts: Sequence[str]) -> list[Layer]:
@@ -194,6 +195,7 @@ def _compile_part(
     takes = [node for node in used if node not in capture.tensors]
     tensors = [node for node in used if node in capture.tensors]
     gives = [node for node in nodes if node in returned or node.users.keys() - nodes.keys()]
+
     graph = fx.Graph()
     replacements = rewrites(list(nodes))
     context = graph.placeholder("context")
@@ -202,6 +204,7 @@ def _compile_part(
     for node in takes:
         if node in mutated:  # A recomputation needs the module's argument as it was.
             copies[node] = graph.call_function(torch.clone, (copies[node],))
+
     for number, node in enumerate(nodes, bounds[0]):
         copy = graph.node_copy(node, copies.__getitem__)
         if replacement := replacements.get(node, replacements.get(node.target)):

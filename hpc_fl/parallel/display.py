@@ -38,17 +38,19 @@ def measured(model: Split) -> list[TimelineEntry]:
 
     The times of different ranks are comparable only if the ranks are on one machine.
     """
-    found = _timeline_entries(model.pipeline.measured, len(model.plan.options.devices))
+    entries = _timeline_entries(model.pipeline.measured, len(model.plan.options.devices))
     if model.party is not None:
-        found = [TimelineEntry(*one) for theirs in allgather_json(model.party, found) for one in theirs]
-    first = min((one.begin for one in found), default=0.0)
-    return sorted(one._replace(begin=one.begin - first, end=one.end - first) for one in found)
+        entries = [
+            TimelineEntry(*row) for rank_rows in allgather_json(model.party, entries) for row in rank_rows
+        ]
+    first = min((entry.begin for entry in entries), default=0.0)
+    return sorted(entry._replace(begin=entry.begin - first, end=entry.end - first) for entry in entries)
 
 
 def _timeline_entries(when: Timeline, devices: int) -> list[TimelineEntry]:
     return [
-        TimelineEntry(task.stage % devices, task.kind.name.lower(), task.microbatch, *at)
-        for task, at in when.items()
+        TimelineEntry(task.stage % devices, task.kind.name.lower(), task.microbatch, *interval)
+        for task, interval in when.items()
     ]
 
 
@@ -81,15 +83,15 @@ def layers(plan: Plan) -> Iterator[str]:
 
 def lines(step: Sequence[TimelineEntry]) -> Iterator[str]:
     """Yield one timeline row per device: 0 1 2 ... mark forward passes, a b c ... backward passes."""
-    duration = max((one.end for one in step), default=0.0) or 1.0
+    duration = max((entry.end for entry in step), default=0.0) or 1.0
     symbols = {TaskKind.FORWARD.name.lower(): digits + ascii_lowercase[::-1]}
-    for device in sorted({one.device for one in step}):
+    for device in sorted({entry.device for entry in step}):
         cells = ["."] * _WIDTH
-        for one in step:
-            if one.device == device:
-                names = symbols.get(one.kind, ascii_lowercase + digits)
-                first, last = (round(_WIDTH * at / duration) for at in (one.begin, one.end))
-                cells[first:last] = names[one.microbatch % len(names)] * (last - first)
+        for entry in step:
+            if entry.device == device:
+                names = symbols.get(entry.kind, ascii_lowercase + digits)
+                first, last = (round(_WIDTH * seconds / duration) for seconds in (entry.begin, entry.end))
+                cells[first:last] = names[entry.microbatch % len(names)] * (last - first)
         yield f"device {device}  {''.join(cells)}"
 
 

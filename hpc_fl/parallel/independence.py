@@ -77,9 +77,10 @@ def _outputs_agree(
 ) -> bool:
     """Compare two micro-batches together with each alone, ignoring writes to the ``frozen`` buffers."""
     leaves = zip(pytree.tree_leaves(first), pytree.tree_leaves(second), capture.input_dims, strict=True)
-    joined = [one if dim is None else torch.cat([one, other], dim) for one, other, dim in leaves]
+    joined = [leaf if dim is None else torch.cat([leaf, other], dim) for leaf, other, dim in leaves]
     both = pytree.tree_unflatten(joined, pytree.tree_structure(first))
-    forward, statistics = as_function(capture, module, {**_awakened(module), **frozen}), list[_Statistics]()
+    forward = as_function(capture, module, {**_awakened(module), **frozen})
+    statistics = list[_Statistics]()
 
     def run(arguments: Arguments) -> dict[str, Tensor]:
         with preserved_buffers(module), ConstantDraws(), _FixedStatistics(statistics, frozen.values()):  # type: ignore[no-untyped-call]
@@ -91,10 +92,10 @@ def _outputs_agree(
     with torch.random.fork_rng(devices=[capture.device] if capture.device.type == "cuda" else []):
         whole, *parts = map(run, (both, first, second))
         for name, expected in whole.items():
-            found = [part[name] for part in parts]
-            if name not in trained and all(one.shape == expected.shape for one in found):
+            outputs = [part[name] for part in parts]
+            if name not in trained and all(output.shape == expected.shape for output in outputs):
                 continue  # A statistic for the log may depend on the batch.
-            excess = _error(expected, found) - tolerance
+            excess = _error(expected, outputs) - tolerance
             if excess > 0 and excess > _NOISE_MARGIN * _distance(expected, run(both)[name]):
                 return False
     return True
@@ -114,6 +115,7 @@ def _two_different(capture: Capture, batches: Sequence[Arguments]) -> tuple[Argu
     for place, dim in dims.items():
         if not torch.equal(originals[place].narrow(dim, 0, leaves[place].shape[dim]), leaves[place]):
             return first, second
+
     if real := [place for place in dims if _is_real(leaves[place])]:
         # The mean with uniform noise keeps positive values positive, and probabilities in their range.
         noise = torch.rand(
@@ -130,14 +132,14 @@ def _awakened(module: nn.Module) -> dict[str, Tensor]:
     """Return random values for the parameters that start at zero, whose branches would show nothing yet."""
     generator = torch.Generator().manual_seed(0)
     values = {}
-    for name, one in module.named_parameters():
-        if one.requires_grad and one.numel() and not materialize(one).any():
+    for name, param in module.named_parameters():
+        if param.requires_grad and param.numel() and not materialize(param).any():
             # With strides of 1, a matrix has full rank but takes only the memory of a row and a column.
             numbers = (
-                torch.randn(sum(one.shape) + 1, dtype=torch.float32, generator=generator)
-                / one.shape[1:].numel() ** 0.5
+                torch.randn(sum(param.shape) + 1, dtype=torch.float32, generator=generator)
+                / param.shape[1:].numel() ** 0.5
             )
-            values[name] = numbers.to(one.device, one.dtype).as_strided(one.shape, [1] * one.dim())
+            values[name] = numbers.to(param.device, param.dtype).as_strided(param.shape, [1] * param.dim())
     return values
 
 
@@ -159,8 +161,9 @@ class _FixedStatistics(TorchFunctionMode):
             return args[0]
         if func not in _BATCH_NORMS:
             return func(*args, **(kwargs or {}))
+
         x = args[0]
-        self._calls = self._calls + 1
+        self._calls += 1
         if self._calls > len(self._statistics):
             # One scale for all channels, because a channel with little variance would amplify rounding.
             mean = x.mean([0, *range(2, x.dim())], keepdim=True)
@@ -171,7 +174,7 @@ class _FixedStatistics(TorchFunctionMode):
 
 def _error(whole: Tensor, parts: Sequence[Tensor]) -> float:
     """Return how far an output is from what its micro-batches give, relative to its values."""
-    dims = [dim for dim, size in enumerate(whole.shape) if any(one.shape[dim] != size for one in parts)]
+    dims = [dim for dim, size in enumerate(whole.shape) if any(part.shape[dim] != size for part in parts)]
     if len(dims) > 1:  # such as the similarities of all pairs of samples
         return torch.inf
     if dims:
@@ -197,8 +200,9 @@ def _distance(expected: Tensor, found: Tensor) -> float:
 
 
 def _tolerance(capture: Capture, module: nn.Module) -> float:
-    graphs = (one.graph for one in capture.root.modules() if isinstance(one, fx.GraphModule))
+    graphs = (child.graph for child in capture.root.modules() if isinstance(child, fx.GraphModule))
     values: list[Any] = [node.meta.get("val") for graph in graphs for node in graph.nodes]
     values += module.parameters()
-    epsilons = [torch.finfo(one.dtype).eps for one in values if _is_real(one) and one.itemsize > 1]
-    return max(_TOLERANCE, _ROUNDINGS * max([*epsilons, _TF32_EPSILON * (capture.device.type == "cuda")]))
+    epsilons = [torch.finfo(value.dtype).eps for value in values if _is_real(value) and value.itemsize > 1]
+    device_epsilon = _TF32_EPSILON if capture.device.type == "cuda" else 0.0
+    return max(_TOLERANCE, _ROUNDINGS * max([*epsilons, device_epsilon]))

@@ -71,9 +71,10 @@ class Links:
 
     def put(self, key: MessageKey, content: Any) -> None:
         """Post ``content`` for the destination stage, moving it to that stage's device, without waiting."""
-        to = self._devices[key.to]
-        if isinstance(content, Tensor) and content.device != to:
-            content = _AsyncCopy(content, to) if content.is_cuda and to.type == "cuda" else content.to(to)
+        device = self._devices[key.to]
+        if isinstance(content, Tensor) and content.device != device:
+            between_gpus = content.is_cuda and device.type == "cuda"
+            content = _AsyncCopy(content, device) if between_gpus else content.to(device)
         with self._changed:
             self._messages[key] = content
             self._changed.notify_all()
@@ -119,6 +120,7 @@ class RankLinks(Links):
         super().__init__(devices)
         self._transport = transport
         self._rank_of = rank_of
+        # A stream has two tags: one for its values, and the next for their gradients.
         self._tags = {stream: OWNERSHIP_TAG + 1 + 2 * number for number, stream in enumerate(streams)}
         self._nccl = uses_nccl(transport)
         self._sent: list[tuple[Request, Buffer]] = []

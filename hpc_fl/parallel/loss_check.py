@@ -36,7 +36,10 @@ def compared_together(nbytes: int) -> int:
 def joined(parts: Sequence[Any], dims: Sequence[int | None]) -> Any:
     """Return a detached concatenation of pytrees. A leaf without a batch dimension is the first part's."""
     columns = zip(*map(pytree.tree_leaves, parts), strict=True)
-    leaves = [one[0] if dim is None else torch.cat(one, dim) for one, dim in zip(columns, dims, strict=True)]
+    leaves = [
+        column[0] if dim is None else torch.cat(column, dim)
+        for column, dim in zip(columns, dims, strict=True)
+    ]
     whole = pytree.tree_unflatten(leaves, pytree.tree_structure(parts[0]))
     return pytree.tree_map_only(Tensor, Tensor.detach, whole)
 
@@ -51,21 +54,26 @@ def adds_up(
     columns = list(zip(*(pytree.tree_leaves(part.outputs) for part in parts), strict=True))
     leaves, spec = pytree.tree_flatten(joined([part.outputs for part in parts], output_dims))
     inputs: dict[int, Tensor] = {}  # A module may return one tensor twice.
-    used = []
+    part_grads = []
     for place, (column, dim) in enumerate(zip(columns, output_dims, strict=True)):
         if not isinstance(first := column[0], Tensor) or not first.requires_grad:
             continue
         if id(first) not in inputs:
             inputs[id(first)] = leaves[place].requires_grad_()
-            grads = [torch.zeros_like(one) if one.grad is None else one.grad for one in column]
-            used.append(torch.stack(grads).sum(0) if dim is None else torch.cat(grads, dim))
-            if dim is None and used[-1].any() and not all(torch.equal(one, first) for one in column):
+            grads = [torch.zeros_like(output) if output.grad is None else output.grad for output in column]
+            part_grads.append(torch.stack(grads).sum(0) if dim is None else torch.cat(grads, dim))
+            if (
+                dim is None
+                and part_grads[-1].any()
+                and not all(torch.equal(output, first) for output in column)
+            ):
                 return False  # Only the module could compute this value, such as its own loss, for the batch.
         leaves[place] = inputs[id(first)]
+
     whole = loss(pytree.tree_unflatten(leaves, spec), joined([part.targets for part in parts], target_dims))
     if not whole.isfinite():
         return True  # The unsplit model has no result either.
-    tolerance = max(_TOLERANCE, *(2 * torch.finfo(one.dtype).eps for one in (whole, *used)))
+    tolerance = max(_TOLERANCE, *(2 * torch.finfo(tensor.dtype).eps for tensor in (whole, *part_grads)))
     values = torch.stack([part.loss.to(whole).reshape(()) for part in parts]).double()
     # The terms of a loss near zero may cancel, so its rounding error is at least that of small terms.
     error = float((values.sum() - whole.detach()).abs() / values.abs().sum().clamp(min=0.1))
@@ -77,22 +85,24 @@ def adds_up(
             whole * scale, [*inputs.values()], retain_graph=True, materialize_grads=True
         )
 
-    right = gradients(1.0)
-    error += _distance(used, right)
-    if error <= tolerance or not all(one.isfinite().all() for one in right):  # as under a large loss scale
+    expected = gradients(1.0)
+    error += _distance(part_grads, expected)
+    # Gradients overflow under a large loss scale, for example.
+    if error <= tolerance or not all(grad.isfinite().all() for grad in expected):
         return True
     # Doubling rounds nothing, so a difference shows a custom backward pass that is not linear.
-    if _distance([one / 2 for one in gradients(2.0)], right) > max(tolerance, _NOT_LINEAR):
+    if _distance([grad / 2 for grad in gradients(2.0)], expected) > max(tolerance, _NOT_LINEAR):
         return False
     # The gradient of a saturated softmax, for example, is much less precise than its dtype.
-    noise = _distance([one / _OTHER_SCALE for one in gradients(_OTHER_SCALE)], right)
+    noise = _distance([grad / _OTHER_SCALE for grad in gradients(_OTHER_SCALE)], expected)
     return error <= tolerance + _NOISE_MARGIN * noise
 
 
 def _distance(found: Sequence[Tensor], right: Sequence[Tensor]) -> float:
     """Return the sum of the tensors' relative errors, so that a large gradient does not hide a small one."""
     errors = (
-        (one - other).float().norm() / other.float().norm().clamp(min=torch.finfo(torch.float32).tiny)
-        for one, other in zip(found, right, strict=True)
+        (actual - expected).float().norm()
+        / expected.float().norm().clamp(min=torch.finfo(torch.float32).tiny)
+        for actual, expected in zip(found, right, strict=True)
     )
     return float(sum(errors))

@@ -39,9 +39,11 @@ def tensor_sizes(module: nn.Module, sharded: Collection[str] = ()) -> dict[str, 
     """Return the sizes of the module's parameters and buffers by name."""
     return {
         name: TensorSize(
-            one.numel() * one.element_size(), 4 * real_numel(one) * one.requires_grad, name in sharded
+            nbytes=tensor.numel() * tensor.element_size(),
+            master=4 * real_numel(tensor) * tensor.requires_grad,
+            sharded=name in sharded,
         )
-        for name, one in named_tensors(module).items()
+        for name, tensor in named_tensors(module).items()
     }
 
 
@@ -79,9 +81,9 @@ class Footprint:
             backward: The peak bytes of activations and gradients in a training step.
             evaluation: The peak bytes of activations in an evaluation.
         """
-        copy = sum(one.master for one in tensors)
-        largest = max((one.master for one in tensors), default=0)
-        gradients = sum(one.gradient for one in tensors)
+        copy = sum(size.master for size in tensors)
+        largest = max((size.master for size in tensors), default=0)
+        gradients = sum(size.gradient for size in tensors)
         temporaries = self.step * copy + self.scratch * largest
         stepping = max(gradients, temporaries) if self.gathers else gradients + temporaries
         training = self.training * copy + max(backward, stepping)
@@ -91,9 +93,12 @@ class Footprint:
 
     def lower_bound(self, tensors: Sequence[TensorSize]) -> int:
         """Return the bytes without which a device that stores ``tensors`` cannot complete the run."""
-        return round(self._weights(tensors) + sum(one.gradient + self.least * one.master for one in tensors))
+        return round(
+            self._weights(tensors) + sum(size.gradient + self.least * size.master for size in tensors)
+        )
 
     def _weights(self, tensors: Sequence[TensorSize]) -> float:
         return sum(
-            one.nbytes + one.master * (self.master_weights and one.master != one.nbytes) for one in tensors
+            size.nbytes + size.master * (self.master_weights and size.master != size.nbytes)
+            for size in tensors
         )

@@ -41,6 +41,7 @@ def receive_value(receive: Callable[[Buffer], None], device: torch.device, *, on
     kind, number, dimensions = header[:3].tolist()
     if kind != _TENSOR:
         return None if kind == _NONE else number
+
     shape = header[3 : 3 + dimensions].tolist()
     to_gpu = device.type == "cuda"
     place = device if on_gpu else "cpu"
