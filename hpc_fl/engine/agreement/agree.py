@@ -24,9 +24,11 @@ def agree(application: Application, rules: object = None) -> Agreement:
         ConfigError: On every rank, if any refuses. No data have been opened.
     """
     config = with_private_partition(application.config, own_data="data" in application.given)
-    application, transport = replace(application, config=config), application.transport
+    transport = application.transport
+    application = replace(application, config=config)
     if rules is not None or config.data.local:
         return run_hooks().agree_as_site(application, rules, None)
+
     message = application.propose()[1].encode() if transport.rank == 0 else None
     proposal = share_proposal(transport, message, limited=False)
     if isinstance(data := proposal.offered.get("data"), dict) and data.get("local"):

@@ -50,10 +50,12 @@ def require_consent(
     """
     for conflict in conflicts:
         print_and_log(__name__, logging.ERROR, f"{site} refuses the run: {conflict}")
+
     keys = list(dict.fromkeys(conflict.key for conflict in conflicts))
-    mine = {"site": site, "keys": keys} if keys else {}
-    answers = allgather_json(declare(transport, CONSENT), mine | facts)
-    if refusals := [f"{one['site']} refuses {few(one['keys'])}" for one in answers if "keys" in one]:
+    refusal = {"site": site, "keys": keys} if keys else {}
+    answers = allgather_json(declare(transport, CONSENT), refusal | facts)
+    refusals = [f"{answer['site']} refuses {few(answer['keys'])}" for answer in answers if "keys" in answer]
+    if refusals:
         raise ConfigError(
             f"the run conflicts with a site's settings or policy: {'; '.join(refusals[:8])}. That site's "
             "output says why."
@@ -66,7 +68,8 @@ def conflicts_of(error: ConfigError) -> list[Conflict]:
     conflicts = []
     for line in str(error).splitlines():
         key, _, reason = line.partition(": ")
-        conflicts.append(
-            Conflict(key, reason) if reason and " " not in key else Conflict("configuration", line)
-        )
+        if reason and " " not in key:
+            conflicts.append(Conflict(key, reason))
+        else:
+            conflicts.append(Conflict("configuration", line))
     return conflicts

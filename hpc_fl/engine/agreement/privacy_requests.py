@@ -28,6 +28,7 @@ def weakened_requests(own: RunSchema, run: RunSchema) -> Iterator[Conflict]:
 def _comparisons(own: RunSchema, run: RunSchema) -> Iterator[tuple[str, Any, Any, bool]]:
     """Yield (key, the site's value, the run's value, whether the run's value suffices)."""
     yield "data.local", own.data.local, run.data.local, run.data.local or not own.data.local
+
     if (asked := own.exchange.secure) is not None:
         got = run.exchange.secure
         yield "exchange.secure", "secure aggregation", got, got is not None
@@ -45,18 +46,21 @@ def _comparisons(own: RunSchema, run: RunSchema) -> Iterator[tuple[str, Any, Any
                 got.elements,
                 got.elements in ("random", asked.elements),
             )
+
     if (dp := own.training.dp) is not None:
-        has = run.training.dp
-        yield "training.dp", "DP-SGD", has, has is not None
-        if has is not None:
-            enough = (has.multiplier or 0) >= (dp.multiplier or 0)
-            yield "training.dp.multiplier", dp.multiplier, has.multiplier, enough
-            yield "training.dp.norm", dp.norm, has.norm, has.norm <= dp.norm
-            yield "training.dp.sampling", dp.sampling, has.sampling, has.sampling == dp.sampling
+        run_dp = run.training.dp
+        yield "training.dp", "DP-SGD", run_dp, run_dp is not None
+        if run_dp is not None:
+            enough = (run_dp.multiplier or 0) >= (dp.multiplier or 0)
+            yield "training.dp.multiplier", dp.multiplier, run_dp.multiplier, enough
+            yield "training.dp.norm", dp.norm, run_dp.norm, run_dp.norm <= dp.norm
+            yield "training.dp.sampling", dp.sampling, run_dp.sampling, run_dp.sampling == dp.sampling
+
     transforms = run.exchange.transforms
-    for one in own.exchange.transforms:
-        covered = any(_covers(other, one) for other in transforms)
-        yield "exchange.transforms", one.model_dump(), [other.model_dump() for other in transforms], covered
+    for wanted in own.exchange.transforms:
+        covered = any(_covers(used, wanted) for used in transforms)
+        yield "exchange.transforms", wanted.model_dump(), [used.model_dump() for used in transforms], covered
+
     budget = own.privacy
     allowed = run.privacy
     if budget.epsilon is not None:

@@ -63,8 +63,8 @@ class Application:
     def name(self) -> str:
         """This rank's name in messages."""
         worker = worker_of(self.transport)
-        own = f"rank {self.transport.rank}" if worker is None else worker.name
-        return getattr(self.config.data, "site", None) or own
+        default = f"rank {self.transport.rank}" if worker is None else worker.name
+        return getattr(self.config.data, "site", None) or default
 
     def propose(self, *, any_data: bool = False) -> tuple[RunDir, Proposal]:
         """Choose and lock the folder, and choose the configuration. Only rank 0 calls this.
@@ -77,7 +77,7 @@ class Application:
             if any_data and folder.config.exists():
                 chosen = chosen.model_copy(update={"data": folder.kept_config().data})
             chosen = config_for_resume(folder, chosen, self.given)
-        trees = (one.model_dump(mode="json") for one in (chosen, self.config))
+        trees = (config.model_dump(mode="json") for config in (chosen, self.config))
         return folder, Proposal(str(folder.path.absolute()), *trees)
 
     def own_folder(self, proposal: Proposal, config: Config) -> Path:

@@ -49,6 +49,7 @@ def with_rank_zero(
     values = leaves(tree)
     chosen = leaves(own_tree)
     result = Reconciled(tree, chosen, [*weakened_requests(own, offered)])
+
     if offered.data.local:  # Each rank keeps its own data section, with its own paths.
         tree["data"] = own_tree["data"] | {"local": True, "online": offered.data.online}
         assert use_own_files is not None
@@ -59,6 +60,7 @@ def with_rank_zero(
             put(tree, key, value)
     # These took effect when the ranks started.
     tree["comm"] |= {"timeout": own.comm.timeout, "threads": offered.comm.threads or own.comm.threads}
+
     final = leaves(tree)
     everything = {key: None for key in final if ".args." in key} | chosen
     requested_otherwise = differing_keys(everything, leaves(requested))  # A resumed run resolves `auto`.
@@ -71,6 +73,6 @@ def with_rank_zero(
 def differing_keys(own: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
     """Return the keys of ``own`` that differ in ``other``, without those of a replaced component."""
     sections = {key.rsplit(".", depth)[0] for key in other for depth in range(1, key.count(".") + 1)}
-    found = [key for key, value in own.items() if other.get(key) != value or key in sections]
-    renamed = tuple(key.removesuffix("name") for key in found if key.endswith(".name"))
-    return [key for key in found if key.endswith(".name") or not key.startswith(renamed)]
+    differing = [key for key, value in own.items() if other.get(key) != value or key in sections]
+    renamed = tuple(key.removesuffix("name") for key in differing if key.endswith(".name"))
+    return [key for key in differing if key.endswith(".name") or not key.startswith(renamed)]

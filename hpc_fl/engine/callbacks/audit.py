@@ -53,6 +53,7 @@ class AuditLogging(Callback):
         if self.gate is not None:
             traffic = self.gate.take()
             form = form_of_updates(traffic) or form
-            admitted = {"phase": "round", "messages": [one.entry(noise=self._noisy) for one in traffic]}
+            messages = [message.entry(noise=self._noisy) for message in traffic]
+            admitted = {"phase": "round", "messages": messages}
         updates = f"with noise and {form}" if self._noisy else form
         self.log.add(rounds_done, bytes_sent, {"updates": updates, **self.privacy(), **admitted})

@@ -59,12 +59,14 @@ class LoadBalancing(Callback):
         speeds = self._speeds()
         if speeds is None:
             return None
+
         load = np.zeros(len(speeds))
         hosted = [list[int]() for _ in speeds]
         for party in np.argsort(-self._sizes, kind="stable").tolist():
             rank = int(((load + self._sizes[party]) / speeds).argmin())
             load[rank] += self._sizes[party]
             hosted[rank].append(party)
+
         current = np.array([self._sizes[list(ids)].sum() for ids in self._placement[: len(speeds)]])
         if (load / speeds).max() > _WORTHWHILE * (current / speeds).max():
             return None
@@ -73,8 +75,8 @@ class LoadBalancing(Callback):
     def _speeds(self) -> NDArray[np.float64] | None:
         """Return the samples per second of each rank that may host parties, or None if none has trained."""
         reports = np.zeros((self._transport.size, 2))
-        mine = np.array([self._samples_trained, self._training_seconds()])
-        declare(self._transport, ARRIVALS).allgather(mine, reports.reshape(-1))
+        local_report = np.array([self._samples_trained, self._training_seconds()])
+        declare(self._transport, ARRIVALS).allgather(local_report, reports.reshape(-1))
         reports = reports[: self._transport.size - self._servers]
         measured = reports.min(1) > 0
         if not measured.any():

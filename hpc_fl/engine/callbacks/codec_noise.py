@@ -111,6 +111,7 @@ class CodecNoise(Callback):
             with _logging_failure():
                 sums = self._summed_scores(previous, params)
         self.evaluator.transport.allreduce(sums)
+
         mistakes = sums[0]
         loss = sums[1]
         noisy_losses = sums[2:]
@@ -153,6 +154,7 @@ class CodecNoise(Callback):
         for place in self.exact:  # The codec sees no step there.
             previous[place].copy_(params[place])
         model.values.copy_(params)
+
         length = codec.grain * ceil(model.shared / (_CHUNKS * codec.grain))
         for first in range(0, model.shared, length):
             chunk = slice(first, min(first + length, model.shared))

@@ -58,10 +58,13 @@ class RoundCommits(Callback):
         with self.spans("checkpoint"):
             verdict = self._commit(checkpoint)
         checkpoint.due = checkpoint.due or verdict.save
-        checkpoint.stop = checkpoint.stop if verdict.stop is None else verdict.stop
+        if verdict.stop is not None:
+            checkpoint.stop = verdict.stop
+
         self._is_writing = True
         yield
         self._is_writing = False
+
         if checkpoint.due:  # It is written now, so a recovery need not write it again.
             for commit in self.attempt.replicas.held:
                 commit.meta[UNSAVED] = None
@@ -70,7 +73,8 @@ class RoundCommits(Callback):
 
     def _commit(self, checkpoint: PendingCheckpoint) -> Verdict:
         snapshot, bytes_sent = checkpoint.prepare_commit()
-        self.recovery = None if self._recorded else self.recovery
+        if self._recorded:
+            self.recovery = None
         snapshot.meta[UNSAVED] = checkpoint.best if checkpoint.due else None
         snapshot.meta[SENT] = bytes_sent
         snapshot.meta[UNREPORTED] = self.recovery
@@ -107,6 +111,7 @@ class RoundCommits(Callback):
         """Pass the bytes that no lasting record has on to the next session."""
         replicas = self.attempt.replicas
         is_prepared = any(commit.contents is None for commit in replicas.held)  # Its record will be kept.
-        replicas.ledger.add(
-            RECOVERY, sum(self.ledger.take().values()) + self._uncommitted * (not is_prepared)
-        )
+        unrecorded = sum(self.ledger.take().values())
+        if not is_prepared:
+            unrecorded += self._uncommitted
+        replicas.ledger.add(RECOVERY, unrecorded)

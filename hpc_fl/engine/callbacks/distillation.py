@@ -109,7 +109,7 @@ class Distillation(Callback):
         """Drop the teachers whose update did not count, and give the others their accepted update."""
         start = self._start
         self._start = None
-        self._teachers = {party: one for party, one in self._teachers.items() if party in round_.counted}
+        self._teachers = {party: entry for party, entry in self._teachers.items() if party in round_.counted}
         for party, (_, teacher) in self._teachers.items():
             if start is not None and party in round_.applied:
                 teacher[: len(start)].copy_(start + round_.applied[party]["update"])
@@ -124,15 +124,15 @@ class Distillation(Callback):
     def _median_outputs(self, x: Rows, parties: Sequence[int], averaged: Tensor) -> Tensor:
         """Return the median of the teachers' outputs. The ``averaged`` model fills up to three teachers."""
         outputs = [self._comparable_outputs(x, model) for _, model in self._models(parties)]
-        own = self._comparable_outputs(x, averaged)
+        averaged_outputs = self._comparable_outputs(x, averaged)
         if self.shared is None or self.transport.rank == 0:
-            outputs += [own] * (FEWEST_FOR_MEDIAN - len(parties))
-        rows = torch.stack(outputs) if outputs else own.new_empty(0, *own.shape)
+            outputs += [averaged_outputs] * (FEWEST_FOR_MEDIAN - len(parties))
+        rows = torch.stack(outputs) if outputs else averaged_outputs.new_empty(0, *averaged_outputs.shape)
         if self.shared is None:
             return Median()(rows, torch.ones(len(rows), dtype=torch.float32)).to(x.device)
         median = median_over_ranks(self.transport, rows.flatten(1), self.ledger, "broadcast")
         assert median is not None
-        return median.view_as(own).to(x.device)
+        return median.view_as(averaged_outputs).to(x.device)
 
     def _comparable_outputs(self, x: Rows, values: Tensor) -> Tensor:
         """Return a model's outputs in host memory. Logits are normalised, since their offset is arbitrary."""
@@ -149,13 +149,13 @@ class Distillation(Callback):
         total = torch.zeros(0, dtype=torch.float32)
         for share, model in self._models(parties):
             self._load(model)
-            outputs = (
-                torch.cat([*self._measure.outputs(x)]) * share
-                if len(x)
-                else torch.zeros(0, dtype=torch.float32)
-            )
+            if len(x):
+                outputs = torch.cat([*self._measure.outputs(x)]) * share
+            else:
+                outputs = torch.zeros(0, dtype=torch.float32)
             total = total + outputs if len(total) else outputs
             weight += share
+
         if self.shared is not None:
             if not len(total):
                 total = torch.cat([*self._measure.outputs(x)]) * 0

@@ -49,6 +49,7 @@ class EarlyStopping(Callback):
             )
         if self.stop.score is not None and self.monitor is None:
             raise ConfigError(f"stop.score: got {self.stop.score} without evaluate.monitor. Name the score.")
+
         by_loss = (self.stop.loss is not None or self.default == "loss") and self.stop.accuracy is None
         accuracy, loss = (Monitor.built_in(name, own=self.own_models) for name in ("accuracy", "loss"))
         self._watched = self.monitor or (accuracy if self.classifies and not by_loss else loss)
@@ -61,8 +62,10 @@ class EarlyStopping(Callback):
     def after_evaluation(self, scores: Scores) -> None:
         if scores.estimated:  # The run has no ``stop``, but may be resumed with one.
             return
-        found = {monitor: monitor.value(scores) for monitor, _ in self._targets}
-        finite = {monitor: value for monitor, value in found.items() if value is not None and isfinite(value)}
+        values = {monitor: monitor.value(scores) for monitor, _ in self._targets}
+        finite = {
+            monitor: value for monitor, value in values.items() if value is not None and isfinite(value)
+        }
         better = {
             monitor.key: value
             for monitor, value in finite.items()
@@ -92,7 +95,9 @@ class EarlyStopping(Callback):
     def restore_meta(self, meta: Mapping[str, Any]) -> None:
         state = meta.get("goal", {"last": {}, "best": {}, "idle": 0})
         types = {"last": dict, "best": dict, "idle": int}
-        if not isinstance(state, dict) or not all(isinstance(state.get(k), v) for k, v in types.items()):
+        if not isinstance(state, dict) or not all(
+            isinstance(state.get(name), kind) for name, kind in types.items()
+        ):
             raise CheckpointError(
                 f"the checkpoint is damaged: it has goal={state!r}. Remove it to resume from the one before."
             )

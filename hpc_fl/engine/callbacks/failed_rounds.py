@@ -37,7 +37,10 @@ class FailedRoundLimit(Callback):
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         if self.failed < self.limit:  # Gossip may have run further rounds before the failure is known.
-            self.failed = 0 if result.changes else self.failed + bool(cohort or result.refused)
+            if result.changes:
+                self.failed = 0
+            elif cohort or result.refused:
+                self.failed += 1
 
     def checkpoint_meta(self) -> Mapping[str, Any]:
         # A run that has failed gets all its attempts again when it is resumed.

@@ -49,8 +49,11 @@ class FunctionMetrics(Callback):
         self._running = None
         counted = [(self.sizes[party], returned[party]) for party in sorted(returned.keys() & result.counted)]
         if self.transport is not None:
-            mine = _sums({name: (size * value, size) for name, value in one.items()} for size, one in counted)
-            total = _sums(allgather_json(self.transport, mine))
+            terms = (
+                {name: (size * value, size) for name, value in metrics.items()} for size, metrics in counted
+            )
+            rank_sums = _sums(terms)
+            total = _sums(allgather_json(self.transport, rank_sums))
             if total:
                 self._entries["train_metrics"] = {name: sum_ / size for name, (sum_, size) in total.items()}
 

@@ -56,14 +56,16 @@ class OpenedRounds(Callback):
 
     def on_resume(self, rounds_done: int) -> None:
         self.opened.round = rounds_done
-        self._changed = rounds_done if self._changed < 0 else self._changed
+        if self._changed < 0:
+            self._changed = rounds_done
 
     def before_round(self, round_: int) -> None:
         self.opened.round = round_ + 1
         self.opened.prune(0 if self.horizon is None else round_ - self.horizon)
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
-        self._changed = round_ + 1 if result.changes else self._changed
+        if result.changes:
+            self._changed = round_ + 1
 
     def evaluate(self, evaluator: Evaluator) -> Scores:
         """Evaluate the round, unless other sites have: then return their pooled scores (collective)."""

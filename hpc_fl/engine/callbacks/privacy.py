@@ -280,18 +280,19 @@ class PrivacyCallback(Callback):
         calls = self.record.calls()
         forecast = self.record.next_round()
         changed = forecast is not self._shared_forecast
-        mine = {
+        report = {
             "calls": encode_calls(calls - self._shared),
             "more": encode_calls(forecast - self._shared_forecast) if changed else [],
             "less": encode_calls(self._shared_forecast - forecast) if changed else [],
             "unbounded": self.record.unbounded,
             "party_state": () if self.account.party_state else self.record.party_state(),
         }
-        ranks = allgather_json(self.transport, mine)
+        ranks = allgather_json(self.transport, report)
         new, more, less = (
             decode_calls(entry for rank in ranks for entry in rank[name])
             for name in ("calls", "more", "less")
         )
+
         with self.record.lock:
             if state := [name for rank in ranks for name in rank["party_state"]]:
                 self._carry_state(state)
@@ -349,8 +350,10 @@ class PrivacyCallback(Callback):
         calls: Counter[Group] = Counter()
         for (group, _), count in self._session.items():
             calls[group] += count
-        if bare := [party for party in counted if calls[party] < self._updates[party]]:
-            self.account.no_bound([f"the update of party {bare[0]} in round {round_ + 1} had no noise"])
+        if without_noise := [party for party in counted if calls[party] < self._updates[party]]:
+            self.account.no_bound(
+                [f"the update of party {without_noise[0]} in round {round_ + 1} had no noise"]
+            )
 
 
 @lru_cache(1 << 12)
@@ -360,7 +363,7 @@ def _without_participants(event: Event) -> Event:
 
 def _comparable(calls: Calls) -> Calls:
     """Drop the multiplier against participants, which depends on the cohort and is no part of the budget."""
-    found: Calls = Counter()
+    merged: Calls = Counter()
     for (group, event), count in calls.items():
-        found[group, _without_participants(event)] += count
-    return found
+        merged[group, _without_participants(event)] += count
+    return merged

@@ -105,9 +105,9 @@ class AccountStore:
         if self.worker is None:
             replace_durably(path, data)
             return
-        own = path.with_stem(f"privacy.{self.worker}")
-        replace_durably(own, data)
-        draft = own.with_suffix(".draft")
+        worker_path = path.with_stem(f"privacy.{self.worker}")
+        replace_durably(worker_path, data)
+        draft = worker_path.with_suffix(".draft")
         draft.write_bytes(data)
         draft.replace(path)
 
@@ -124,26 +124,29 @@ class AccountStore:
             checkpoint: The result of :func:`snapshot_of` in the checkpoint that the run resumes from.
             checkpoint_round: The number of rounds before that checkpoint, or 0.
         """
-        folders = [found for found in on_every(self.transport, self._read_folder) if found]
-        files = [found["copy"] for found in folders if found["copy"]]
+        folders = [folder for folder in on_every(self.transport, self._read_folder) if folder]
+        files = [folder["copy"] for folder in folders if folder["copy"]]
         copies = [*files, *([checkpoint] if checkpoint else [])]
-        counted = [found["releases"] for found in folders if found["releases"] is not None]
-        begun = max(checkpoint_round, *counted, *(found["recorded"] for found in folders))
+
+        counted = [folder["releases"] for folder in folders if folder["releases"] is not None]
+        begun = max(checkpoint_round, *counted, *(folder["recorded"] for folder in folders))
         if begun and not files and max(counted, default=-1) < begun:
             begun += 1  # A further round may have begun and crashed without a trace.
         if not copies:
             return Stored(None, begun, intact=False)
+
         newest = max(copies, key=_age)
         account = Account.from_json(newest["account"])
         account.calls += decode_calls(newest["reserved"])
         for copy in copies:
             account.no_bound(copy["account"]["unbounded"])
-        for found in folders:
+        for folder in folders:
             # The others have moved on without knowing the last calls of a site that was lost.
-            version = min(one["account"]["version"] for one in (newest, found["copy"] or newest))
-            for entry in (entry for entry in found["unreserved"] if entry["version"] >= version):
-                account.calls += decode_calls(entry["calls"])
-                account.version = max(account.version, entry["version"])
+            version = min(known["account"]["version"] for known in (newest, folder["copy"] or newest))
+            for entry in folder["unreserved"]:
+                if entry["version"] >= version:
+                    account.calls += decode_calls(entry["calls"])
+                    account.version = max(account.version, entry["version"])
         return Stored(account, max(0, begun - account.releases), intact=bool(files))
 
     def _read_folder(self) -> dict[str, Any] | None:
@@ -157,11 +160,12 @@ class AccountStore:
         copies = map(_read, (folder.privacy, *folder.privacy.parent.glob("privacy.*.json")))
         copy = max(filter(None, copies), key=_age, default=None)
         logs = folder.metrics, *folder.sent(0).parent.glob("*.jsonl")
-        for path in () if self.recovering and copy else logs:
-            with suppress(HpcFlError, *_DAMAGED):
-                recorded = max(
-                    chain([recorded], (line.get("releases", line["round"]) for line in JsonlFile(path)))
-                )
+        if not (self.recovering and copy):
+            for path in logs:
+                with suppress(HpcFlError, *_DAMAGED):
+                    counts = (line.get("releases", line["round"]) for line in JsonlFile(path))
+                    recorded = max(chain([recorded], counts))
+
         unreserved = [*filter(None, map(_read, folder.privacy.parent.glob("privacy-*.json")))]
         return {"copy": copy, "unreserved": unreserved, "releases": releases, "recorded": recorded}
 

@@ -100,8 +100,10 @@ class Pruning(Callback):
     def after_server_step(self, params: Tensor, round_: Round) -> None:
         progress = min(1.0, (round_.number + 1) / self.rounds)
         fraction = self.keep + (1 - self.keep) * (1 - progress) ** 3
-        for group in [[one] for one in self._prunable] if self.structured else [self._prunable]:
+        groups = [[segment] for segment in self._prunable] if self.structured else [self._prunable]
+        for group in groups:
             self._shrink(params, group, fraction)
+
         trainable = params[: self.model.trainable]
         if self.initial is not None and progress == 1.0 and not self._rewound:
             trainable.copy_(self.initial)

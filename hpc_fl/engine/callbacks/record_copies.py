@@ -38,21 +38,24 @@ class RecordCopies(Callback):
         """
         transport = self._transport
         path = self._path
-        mine = (-1, 0, 0)
+        fingerprint = (-1, 0, 0)  # A rank without a file has -1 lines.
         if path is not None:
             JsonlSink(path, after_round, recovering=recovering).close()
-            mine = _fingerprint(path)
-        table = allgather_integers(transport, *mine)
+            fingerprint = _fingerprint(path)
+        table = allgather_integers(transport, *fingerprint)
         source = int(table[:, 0].argmax())
         self._copied = length = int(table[source, 1])
         if (table[table[:, 0] >= 0] == table[source]).all():
             return
+
         is_source = transport.rank == source
-        own = chunks_of(path, length) if is_source and path else (b"" for _ in range(0, length, CHUNK_BYTES))
-        chunks = (broadcast_bytes(transport, chunk, source) for chunk in own)
+        outgoing = (
+            chunks_of(path, length) if is_source and path else (b"" for _ in range(0, length, CHUNK_BYTES))
+        )
+        chunks = (broadcast_bytes(transport, chunk, source) for chunk in outgoing)
         self._unreported = length * (transport.size - 1) if is_source else 0
         try:
-            if path is not None and mine != tuple(table[source]):
+            if path is not None and fingerprint != tuple(table[source]):
                 replace_lines(path, chunks)
         finally:
             deque(chunks, 0)  # Every rank takes part in all broadcasts, also if it cannot write.
@@ -68,7 +71,7 @@ class RecordCopies(Callback):
             self._ledger.add(REPLICATION, len(lines) * (transport.size - 1))
         lines = broadcast_bytes(transport, lines)
         self._ledger.add(RECOVERY, self._unreported)  # The ledger was cleared when the rounds began.
-        self._copied = self._copied + len(lines)
+        self._copied += len(lines)
         self._unreported = 0
         if transport.rank > 0 and path is not None:
             with path.open("ab") as file:
@@ -81,6 +84,6 @@ def _fingerprint(path: Path) -> tuple[int, int, int]:
     length = path.stat().st_size
     checksum = 0
     for chunk in chunks_of(path, length):
-        lines = lines + chunk.count(b"\n")
+        lines += chunk.count(b"\n")
         checksum = crc32(chunk, checksum)
     return lines, length, checksum

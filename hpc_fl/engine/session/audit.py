@@ -115,5 +115,6 @@ def _keeps_log(config: Config) -> bool:
 def _audit(folder: RunDir, transport: Transport, parties: str = "") -> Audit:
     facts = {"host": gethostname(), "parties": parties}
     worker = worker_of(transport)
-    facts |= {} if worker is None else {"worker": worker.name}
+    if worker is not None:
+        facts["worker"] = worker.name
     return Audit(folder.sent(site_number(transport)), facts, KINDS)

@@ -114,7 +114,8 @@ class _Worker:
     def __init__(self, request: Request, signals: StopSignals) -> None:
         config = request.config
         model = repeatable(request.model) if config.parallel.party_ranks > 1 else request.model
-        model = with_initial_values(model) if config.parallel.splits else model
+        if config.parallel.splits:
+            model = with_initial_values(model)
         self._module = KeptModule()
         self._request = replace(request, model=model)
         self._signals = signals
@@ -197,18 +198,16 @@ class _Worker:
         with logged(transport):
             prepare_ranks(request.config, transport)
             if attempt.generation.number > 1:  # An earlier generation may have written to the folder.
-                mine = self._folder is not None, attempt.failures.tried
-                table = allgather_integers(declare(transport, COMMITS), *mine)
+                status = self._folder is not None, attempt.failures.tried
+                table = allgather_integers(declare(transport, COMMITS), *status)
                 has_folder, repeated = (bool(column.any()) for column in table.T)
             return run_sessions(make, self._signals)
 
     def _save_commit(self, folder: Path) -> int:
         """Write the last commit to a rescue file, unless a checkpoint has it. Return the saved round."""
         saved = newest_checkpoint(self._request.config, folder)
-        return (
-            write_rescue(folder, self.name, [one for one in self._replicas.held if one.round > saved])
-            or saved
-        )
+        newer_commits = [commit for commit in self._replicas.held if commit.round > saved]
+        return write_rescue(folder, self.name, newer_commits) or saved
 
     def _rescue(self, reason: str) -> None:
         """Write the last commit to the run's folder, unless a checkpoint has it, and unlock the folder."""

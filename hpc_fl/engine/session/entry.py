@@ -192,10 +192,10 @@ def _ticket(join: Path | str | None, *, spare: bool) -> Ticket | None:
 def _checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:
     if not isinstance(callbacks, Iterable):
         raise ConfigError(f"callbacks: got {callbacks!r:.60}; expected a list, such as [MyCallback()]")
-    found = tuple(callbacks)
-    for one in found:
-        if not isinstance(one, Callback):
+    checked = tuple(callbacks)
+    for callback in checked:
+        if not isinstance(callback, Callback):
             raise ConfigError(
-                f"callbacks: got {one!r:.60}; expected an instance of a subclass of hpc_fl.Callback"
+                f"callbacks: got {callback!r:.60}; expected an instance of a subclass of hpc_fl.Callback"
             )
-    return found
+    return checked

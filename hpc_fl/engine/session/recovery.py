@@ -89,7 +89,9 @@ class Recovery:
         if replicas.private != private:
             raise ConfigError("data.local: in an elastic run, set it on every rank or on none")
         self._in_memory = any(commit.order[0] and commit.contents is not None for commit in replicas.held)
-        folders = folders and (folders[-1:] if private else folders)  # A site reads no other site's state.
+
+        if folders and private:  # A site reads no other site's state.
+            folders = folders[-1:]
         if not replicas.held:
             for folder in dict.fromkeys(folders or ()):
                 newest = max(layout.rounds(RunDir(folder).checkpoints), default=0)
@@ -98,6 +100,7 @@ class Recovery:
                     replicas.adopt(commit)
         if private and folders:
             self._offer_checkpoint(folders[0])
+
         self.found = Found(None, {}, None)
         self._from_folders = False
         if elastic is not None or folders is not None:
@@ -111,15 +114,16 @@ class Recovery:
         transport = declare(self._transport, CHECKPOINTS)
         held = self._replicas.held
         store = CheckpointStore(RunDir(folder).checkpoints, warn=self._note)
-        mine = self._in_memory, bool(held), max(store.rounds(), default=0)
-        in_memory, rescued, newest = allgather_integers(transport, *mine).T
+        status = self._in_memory, bool(held), max(store.rounds(), default=0)
+        in_memory, rescued, newest = allgather_integers(transport, *status).T
         is_needed = rescued.any() or (self._elastic is not None and newest.min() < newest.max())
         if is_needed and not in_memory.any() and transport.rank == newest.argmax():
-            found = store.read(solo(), ())
-            if found is not None and found.format in COMMIT_FORMATS:
-                meta = found.meta | {UNSAVED: False}
-                order = (0, 0, found.round)
-                held.append(Commit(f"checkpoint-{found.round}", order, (), meta, found.tensors, contents=[]))
+            snapshot = store.read(solo(), ())
+            if snapshot is not None and snapshot.format in COMMIT_FORMATS:
+                meta = snapshot.meta | {UNSAVED: False}
+                order = (0, 0, snapshot.round)
+                commit_id = f"checkpoint-{snapshot.round}"
+                held.append(Commit(commit_id, order, (), meta, snapshot.tensors, contents=[]))
         held.sort(key=lambda commit: commit.order)
 
     @property
@@ -142,22 +146,22 @@ class Recovery:
         choice = self.found.choice
         if self._replicas.private or (choice is not None and self.repeated):
             return
-        mine = store.rounds() if keeps_files else []
-        rounds = {round_ for theirs in allgather_json(transport, mine) for round_ in theirs}
+
+        local_rounds = store.rounds() if keeps_files else []
+        rounds = {round_ for of_rank in allgather_json(transport, local_rounds) for round_ in of_rank}
         for round_ in sorted(rounds, reverse=True):
             if choice is not None and round_ <= choice.round:
                 return
             stored = Replicas()
-            stored.held = read_checkpoint(store.root, round_, self._note) if round_ in mine else []
-            ids = {
-                id_ for theirs in allgather_json(transport, [one.id for one in stored.held]) for id_ in theirs
-            }
+            stored.held = read_checkpoint(store.root, round_, self._note) if round_ in local_rounds else []
+            ids_by_rank = allgather_json(transport, [commit.id for commit in stored.held])
+            ids = {id_ for of_rank in ids_by_rank for id_ in of_rank}
             if len(ids) == 1 and (found := stored.locate(transport)).choice is not None:
                 self._replicas.held = stored.held
                 self.found = replace(found, newest=max(self.found.newest or 0, round_))
                 self._from_folders = True
                 return
-            if all(allgather_json(transport, round_ in mine or not keeps_files)):
+            if all(allgather_json(transport, round_ in local_rounds or not keeps_files)):
                 return  # Every folder has this round, so the store itself reads it or explains the problem.
 
     def fetch(self, context: RunContext, store: CheckpointStore) -> Snapshot | None:
@@ -195,6 +199,7 @@ class Recovery:
                 f"the error-feedback residuals of {listed(dropped)} are dropped, with any optimiser state "
                 "and unsent changes that had no replica (elastic.residuals)"
             )
+
         earlier = self.found.meta.get(UNREPORTED) or {}
         from_disk = (
             choice is None or self._from_folders or not self.repeated or earlier.get("source") == "disk"
@@ -207,8 +212,8 @@ class Recovery:
 
     def _note_change(self, before: Sequence[str], now: Sequence[str], rounds_done: int) -> None:
         changes = {
-            "without": [one for one in before if one not in now],
-            "with": [one for one in now if one not in before],
+            "without": [worker for worker in before if worker not in now],
+            "with": [worker for worker in now if worker not in before],
         }
         if text := " and ".join(f"{word} {listed(names)}" for word, names in changes.items() if names):
             self._note(f"from round {rounds_done + 1} on {text}")

@@ -110,7 +110,7 @@ class Session:
     ) -> None:
         transport = behind_gate(with_staging(transport), config, run_dir, resume=resume)
         objects = {"model": model, "data": dataset}
-        given = tuple(name for name, one in objects.items() if one is not None)
+        given = tuple(name for name, supplied in objects.items() if supplied is not None)
         application = Application(config, transport, run_dir, resume, given, held)
         self._callbacks = tuple(callbacks)
         self._on_regroup = None
@@ -183,8 +183,8 @@ class Session:
             HpcFlError: If too many consecutive rounds failed.
         """
         if signals is None:
-            with StopSignals() as own:
-                return self.run(own)
+            with StopSignals() as new_signals:
+                return self.run(new_signals)
         with logged(self.context.world):
             return self._run(signals)
 
@@ -196,6 +196,7 @@ class Session:
             from hpc_fl.engine.report import import_plots, write_report
 
             import_plots()
+
         cudnn = deterministic_cudnn(self.context.model.devices, enabled=config.deterministic)
         with self._recorder, closing(self.parties), cudnn:
             self._emit_beginning()
@@ -210,6 +211,7 @@ class Session:
                 self._recorder.emit(Notice(f"parties move to ranks that are faster; each now has {hosted}"))
                 return Result(self.federation.module, outcome, self._folder.path)
             self._write_ending(outcome)
+
         if with_report:
             write_report(self._folder.path)
         own_report = None if self._own_report is None else self._own_report.write()
@@ -260,6 +262,7 @@ class Session:
         if not recovery.repeated:
             self._notes += [*run_notices(context), *context.model_notices]
             self._notes += cluster_notices(context)
+
         storage = open_storage(
             context, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
         )
@@ -271,6 +274,7 @@ class Session:
                 context.identity, storage.snapshot, storage.checkpoints, context.world, load_frozen=loads
             )
             self.context = context = replace(context, continues=True)
+
         rounds = make_rounds(context, metrics)
         if not recovery.repeated:
             self._notes += [*evaluation_notices(context), *own_model_notices(context, rounds.own_test)]
@@ -313,29 +317,31 @@ class Session:
         )
         rounds_done = snapshot.round if snapshot else 0
         limits = self._agreement.make_limits(context, rounds_done, self._on_regroup)
+
         if storage.keeps_files and not (self._recovery.repeated and folder.config.exists()):
             write_beginning(folder, context, given)
         write_own_recipe(folder, context.parties)
+
         recovering = self._recovery.repeated
-        after = None  # The round after which the existing records are cut off.
+        after_round = None  # The round after which the existing records are cut off.
         if snapshot or recovering:
-            after = rounds_done
-        copies = open_record_copies(storage, context, after, recovering=recovering)
+            after_round = rounds_done
+        copies = open_record_copies(storage, context, after_round, recovering=recovering)
         sinks = []
         if context.world.rank == 0:
-            sinks = make_sinks(folder, context.config, after, recovering=recovering)
+            sinks = make_sinks(folder, context.config, after_round, recovering=recovering)
         self._own_report = self._agreement.make_own_report(
-            context, folder, keeps_files=storage.keeps_files, after_round=after
+            context, folder, keeps_files=storage.keeps_files, after_round=after_round
         )
         if self._own_report is not None:
             sinks.append(self._own_report)
         self._recorder = Recorder(sinks)
+
         audit = make_audit_log(folder, context, privacy)
-        optional = privacy, limits, audit, self._agreement.make_score_sharing(context, folder)
+        score_sharing = self._agreement.make_score_sharing(context, folder)
         commits = self._recovery.make_commits(context, rounds, rounds_done, self._before)
-        callbacks = [
-            one for one in (*optional, self._own_report, copies, *self._callbacks, commits) if one is not None
-        ]
+        optional = privacy, limits, audit, score_sharing, self._own_report, copies
+        callbacks = [callback for callback in (*optional, *self._callbacks, commits) if callback is not None]
         federation = Federation(
             context, rounds, storage.checkpoints, self._recorder, callbacks, regrouped=recovering
         )
@@ -354,8 +360,8 @@ class Session:
         if SENT in snapshot.meta:
             self.federation.records.sent = snapshot.meta[SENT]
         elif self.context.world.rank == 0:
-            before = JsonlFile(self._folder.metrics)
-            self.federation.records.sent = sum(record.get("bytes_total", 0) for record in before)
+            earlier_records = JsonlFile(self._folder.metrics)
+            self.federation.records.sent = sum(record.get("bytes_total", 0) for record in earlier_records)
 
     @property
     def site(self) -> RunContext:
@@ -421,6 +427,7 @@ class Session:
             self._notes.append(
                 f"all {config.rounds} rounds are done already: ask for more with rounds={config.rounds * 2}"
             )
+
         model = self.context.model
         facts = describe_run(self.context)
         if self.federation.barrier != "":
@@ -439,6 +446,7 @@ class Session:
                 self._recovery.repeated,
             )
         )
+
         if not done and (initial := self.federation.callbacks.find(InitialScores)) and initial.scores:
             self._notes.append(f"before the first round: {initial.describe()}")
         for note in self._notes:

@@ -63,13 +63,15 @@ def open_storage(
     keep = context.config.checkpoint.keep
     path, same_folder = common_folder(first, local, transport, note, keep_own=context.config.data.local)
     folder = RunDir(path)
+
     # A checkpoint holds at least the flat parameters and the model file.
     checkpoint_bytes = 2 * int(context.model.share.together(torch.tensor([4 * context.model.n])))
     if not recovery.repeated:  # A run that is in progress pauses if the disk is full.
-        frozen = sum(one.nbytes for one in context.model.module.parameters() if not one.requires_grad)
+        frozen = sum(param.nbytes for param in context.model.module.parameters() if not param.requires_grad)
         is_unwritten = context.config.checkpoint.frozen and not resume
         estimate = _further_bytes(context, folder, same_folder.size)
         require_space(path, checkpoint_bytes, keep, transport, note, frozen if is_unwritten else 0, estimate)
+
     store = CheckpointStore(folder.checkpoints, keep, warn=note)
     checkpoints = store if same_folder is transport else SeparateStores(store, same_folder)
     rejoins = allows_absent_sites(context.config)
@@ -108,8 +110,8 @@ def open_record_copies(
 
 def size_change_warnings(parties: Parties, had: Sequence[int]) -> list[str]:
     """Return a warning if the parties' tables have changed size since the checkpoint."""
-    both = [one for one in zip(parties.sizes.tolist(), had, strict=False) if all(one)]
-    if parties.linked is not None or all(now == before for now, before in both):
+    size_pairs = [pair for pair in zip(parties.sizes.tolist(), had, strict=False) if all(pair)]
+    if parties.linked is not None or all(now == before for now, before in size_pairs):
         return []
     return [
         "warning: tables have other rows than before, and some that are held out now may have been learned "

@@ -69,7 +69,7 @@ class SuccessiveRuns:
         reused = [
             name
             for name, pair in trained.items()
-            if any(self._run_of.get(one, run) is not run for one in pair)
+            if any(self._run_of.get(part, run) is not run for part in pair)
         ]
         for layer, parameter in trained.values():
             self._run_of[layer] = self._run_of[parameter] = run

@@ -44,7 +44,8 @@ def configuration_facts(config: Config, given: Mapping[str, object]) -> dict[str
     private = {"data", "parties", *run_hooks().own_keys(tree)} if config.data.local else set()
     settings = _leaves(tree, "", _OF_THE_HOST | private)
     sources = {
-        f"source of the {name}": "Python" if one else "the configuration" for name, one in given.items()
+        f"source of the {name}": "Python" if from_python else "the configuration"
+        for name, from_python in given.items()
     }
     return {"data.local": config.data.local, **dict(settings), **sources}
 
@@ -65,9 +66,8 @@ def model_facts(
     if opened is None or config.parallel.splits:
         return {}
     # A joiner learns which GPU is free only when it is admitted.
-    module = make_module(
-        config, opened, torch.device("cpu") if joins else main_device(config, 0), model
-    ).module
+    device = torch.device("cpu") if joins else main_device(config, 0)
+    module = make_module(config, opened, device, model).module
     return {"model's layout": describe_tensors(module.state_dict())}
 
 
