@@ -75,9 +75,9 @@ def plotting() -> AbstractContextManager[None]:
 def grid(
     rows: int, columns: int, height: float, *, width: float = WIDTH, shared: bool = False
 ) -> tuple[Figure, list[list[Axes]]]:
-    """Return a figure of `width` x `height` inches and its axes by row and column.
+    """Return a figure of ``width`` x ``height`` inches and its axes by row and column.
 
-    shared: the axes of a row have one y scale, those of a column one x scale.
+    With ``shared``, the axes of a row have one y scale, and those of a column one x scale.
     """
     figure = Figure(figsize=(width, height), layout="constrained")
     scales: dict[str, Any] = {"sharex": "col", "sharey": "row"} if shared else {}
@@ -105,8 +105,9 @@ def legend_below(figure: Figure, axis: Axes) -> None:
     """Add the legend of ``axis`` below the figure, in as many columns as fit, and make room for it."""
     for columns in (4, 3, 2, 1):
         figure.legends.clear()
-        made = figure.legend(*axis.get_legend_handles_labels(), loc="outside lower center", ncols=columns)
-        if (box := made.get_window_extent()).width < 0.95 * figure.bbox.width:  # An SVG's font may be wider.
+        drawn = figure.legend(*axis.get_legend_handles_labels(), loc="outside lower center", ncols=columns)
+        box = drawn.get_window_extent()
+        if box.width < 0.95 * figure.bbox.width:  # An SVG's font may be wider.
             break
     figure.set_figheight(figure.get_figheight() + box.height / figure.dpi)
 
@@ -114,7 +115,8 @@ def legend_below(figure: Figure, axis: Axes) -> None:
 def curve(axis: Axes, x: Sequence[float], y: Sequence[float], line: str = "-", **style: Any) -> None:
     """Plot a downsampled line, with markers if it has few points, so that a single point is visible."""
     x, y = downsample(x, y)
-    axis.plot(x, y, line, **{"marker": "o" if len(x) <= _FEW_POINTS else "", "markersize": 3.5, **style})
+    marker = "o" if len(x) <= _FEW_POINTS else ""
+    axis.plot(x, y, line, **{"marker": marker, "markersize": 3.5, **style})
 
 
 def bins(count: int, most: int = _MOST_BARS) -> list[tuple[int, int]]:

@@ -72,9 +72,9 @@ class Requirement:
     def failures(self, groups: Sequence[RunGroup]) -> Iterator[str]:
         """Yield a message for each group that violates the bound or lacks the measure."""
         for group in groups:
-            found = fmean(group.values(self.measure))
-            if isnan(found) or not _COMPARISONS[self.sign](found, self.value):
-                yield f"{group.name}: {self.measure} is {found:.6g}, required {self.sign} {self.value:.6g}"
+            mean = fmean(group.values(self.measure))
+            if isnan(mean) or not _COMPARISONS[self.sign](mean, self.value):
+                yield f"{group.name}: {self.measure} is {mean:.6g}, required {self.sign} {self.value:.6g}"
 
 
 def baseline_requirement(baseline: Sequence[RunGroup], tolerance: float) -> Requirement:
@@ -98,8 +98,12 @@ def table(groups: Sequence[RunGroup], target: float | None, console: Console) ->
 
     keys = dict.fromkeys(key for group in groups for key in group.settings)
     settings = {_title(key): [_format_setting(group, key) for group in groups] for key in keys}
-    names = [group.runs[0].path.resolve().name + ", ..." * (len(group.runs) > 1) for group in groups]
+    names = []
+    for group in groups:
+        first_name = group.runs[0].path.resolve().name
+        names.append(f"{first_name}, ..." if len(group.runs) > 1 else first_name)
     measures = _measures(groups, target)
+
     parts = [{"name": names, **settings, **measures}]
     if not fits(parts[0]):
         for title in measures.keys() - {f"to {target or 0:g}"}:
@@ -133,17 +137,19 @@ def _measures(groups: Sequence[RunGroup], target: float | None) -> _Columns:
     if all(_has_score(group, "accuracy") for group in groups):
         scores = ["accuracy"]
     further = "model_accuracy", "auroc", "bits_per_byte"
-    scores += [more for more in further if any(_has_score(group, more) for group in groups)]
+    scores += [score for score in further if any(_has_score(group, score) for group in groups)]
     scores += _metric_names(groups)
+
     columns: _Columns = defaultdict(list)
     for group in groups:
-        if any(len(one.runs) > 1 for one in groups):
+        if any(len(other.runs) > 1 for other in groups):
             columns["runs"].append(str(len(group.runs)))
         for score in scores:
-            columns["own\nmodels" if score == "model_accuracy" else score].append(_format_score(group, score))
+            title = "own\nmodels" if score == "model_accuracy" else score
+            columns[title].append(_format_score(group, score))
         sent = format_bytes(fmean(group.values("training_bytes")))
-        columns["sent in\ntraining"].append(sent + "*" * _is_simulated(group))
-        if any(any(one.values("evaluation_bytes")) for one in groups):
+        columns["sent in\ntraining"].append(f"{sent}*" if _is_simulated(group) else sent)
+        if any(any(other.values("evaluation_bytes")) for other in groups):
             columns["sent in\neval."].append(format_bytes(fmean(group.values("evaluation_bytes"))))
         columns["time"].append(format_seconds(fmean(group.values("seconds"))))
         if target is not None:
@@ -165,8 +171,11 @@ def _footnotes(groups: Sequence[RunGroup], target: float | None) -> list[str]:
     if any(target is not None or run.totals.estimated for run in runs):
         notes.append("~ from an estimate of the mean model")
     settings = [setting for group in groups for setting in group.settings.items()]
-    notes += [f"† {IDLE}: train with -n 2 or more"] * any(IDLE in value for _, value in settings)
-    return notes + ["exchange.topology=null is an allreduce"] * (ALLREDUCE in settings)
+    if any(IDLE in value for _, value in settings):
+        notes.append(f"† {IDLE}: train with -n 2 or more")
+    if ALLREDUCE in settings:
+        notes.append("exchange.topology=null is an allreduce")
+    return notes
 
 
 def _has_score(group: RunGroup, score: str) -> bool:
@@ -204,6 +213,7 @@ def _format_cost_to_target(group: RunGroup, target: float) -> str:
         format_bytes,
         format_seconds,
     )
+    # The slice drops the spread if only one run has reached the target.
     rounds, sent, seconds = (
         " ± ".join(map(unit, mean_and_spread(values)[: len(costs)]))
         for unit, values in zip(units, zip(*costs, strict=True), strict=True)
@@ -234,6 +244,7 @@ def write_csv(groups: Sequence[RunGroup], target: float | None, path: Path) -> N
             if reached is not None:
                 row |= zip(costs, reached, strict=True)
             rows.append(row)
+
     try:
         with path.open("w", newline="", encoding="utf-8") as file:
             writer = csv.DictWriter(file, ["run", "group", *keys, *MEASURES, *costs, *_metric_names(groups)])
@@ -265,20 +276,24 @@ def draw(groups: Sequence[RunGroup], path: Path) -> None:
     shown = [group for group in groups if group.curve]
     if not shown:
         raise ConfigError("-o: no accuracy in these runs that could be drawn")
+
     size, bytes_name = byte_unit(max(group.curve[-1][2] for group in shown))
     unit, time_name = time_unit(max(group.curve[-1][3] for group in shown))
     with plotting():
         figure, [axes] = grid(1, 3, height=3.6)
-        for group, (line, colour) in zip(shown, cycle(product(("-", "--", ":", "-."), STACK)), strict=False):
+        line_styles = cycle(product(("-", "--", ":", "-."), STACK))
+        for group, (line, colour) in zip(shown, line_styles, strict=False):
             rounds, accuracies, sent, seconds = zip(*group.curve, strict=True)
             estimated = any(run.estimated_rounds for run in group.runs)
-            label = _wrap(group.name + " (partly estimated)" * estimated, _LEGEND_WIDTH)
-            costs = rounds, [one / size for one in sent], [one / unit for one in seconds]
+            suffix = " (partly estimated)" if estimated else ""
+            label = _wrap(group.name + suffix, _LEGEND_WIDTH)
+            costs = rounds, [nbytes / size for nbytes in sent], [elapsed / unit for elapsed in seconds]
             for axis, x in zip(axes, costs, strict=True):
                 axis.fill_between(
                     x, [*map(min, accuracies)], [*map(max, accuracies)], color=colour, alpha=0.15
                 )
                 curve(axis, x, [*map(fmean, accuracies)], line, color=colour, label=label)
+
         sent_label = training_label(simulated=all(map(_is_simulated, shown)))
         labels = "round", f"{sent_label} [{bytes_name}]", f"wall time [{time_name}]"
         for axis, label in zip(axes, labels, strict=True):

@@ -36,6 +36,7 @@ def topology(run: RunRecords) -> Figure | None:
     side = min(_LARGEST_SIDE, (WIDTH - 1.3) / columns)
     several = len(steps) > 1
     figure, axes = grid(rows, columns, height=(side + 0.3 * several) * rows, width=side * columns + 1.3)
+
     circle = _Circle.fitted(graph.size, side)
     places = [axis for row in axes for axis in row]
     for axis in places:
@@ -61,6 +62,7 @@ def caption(run: RunRecords) -> str:
     if graph.rounds_to_consensus is not None and codec == "identity":  # The gap says nothing about a codec.
         text += f"; by it, differences are down to a thousandth after {graph.rounds_to_consensus:,.0f} rounds"
     text += ". Lines are as thick as their weights; colours are ranks."
+
     shown = min(len(graph.steps), MOST_PANELS)
     if len(graph.steps) == 1:
         return text
@@ -109,12 +111,20 @@ def _draw(axis: Axes, graph: DrawnGraph, edges: Sequence[Edge], circle: _Circle)
     from matplotlib.colors import ListedColormap
 
     edges = [edge for edge in edges if edge.source != edge.target]
-    edges = edges if graph.directed else _undirected(edges)
+    if not graph.directed:
+        edges = _undirected(edges)
+
     heaviest = max((edge.weight for step in graph.steps for edge in step), default=1.0)
-    thickest = min(max(min(8 * graph.size / max(len(edges), 1), 0.13 * circle.spacing), 0.4), 2.4)
+    # Lines get thinner as the edges per node increase, and as the nodes move closer.
+    fitting_width = min(8 * graph.size / max(len(edges), 1), 0.13 * circle.spacing)
+    thickest = min(max(fitting_width, 0.4), 2.4)
     widths = [max(thickest * edge.weight / heaviest, 0.3) for edge in edges]
     arrows = graph.directed and graph.size <= MAX_LABELLED_NODES and len(edges) <= MOST_ARROWS
-    (_draw_arrows if arrows else _draw_lines)(axis, edges, widths, circle)
+    if arrows:
+        _draw_arrows(axis, edges, widths, circle)
+    else:
+        _draw_lines(axis, edges, widths, circle)
+
     x, y = zip(*map(circle.at, range(graph.size)), strict=True)
     last = max(graph.ranks)
     # Matplotlib 3.8.0 takes a tuple of two colours for a colour and its opacity.
@@ -131,8 +141,8 @@ def _draw(axis: Axes, graph: DrawnGraph, edges: Sequence[Edge], circle: _Circle)
 def _undirected(edges: Sequence[Edge]) -> list[Edge]:
     """Merge the two directions of each edge into one edge with their mean weight."""
     pairs: dict[tuple[int, int], list[float]] = {}
-    for j, i, weight in edges:
-        pairs.setdefault((min(i, j), max(i, j)), []).append(weight)
+    for source, target, weight in edges:
+        pairs.setdefault((min(target, source), max(target, source)), []).append(weight)
     return [Edge(*pair, sum(weights) / len(weights)) for pair, weights in pairs.items()]
 
 

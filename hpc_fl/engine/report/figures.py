@@ -45,6 +45,7 @@ def quality_against_cost(run: RunRecords) -> Figure | None:
         f"{training_label(simulated=run.totals.simulated)} [{bytes_name}]": ("training", bytes_per),
         f"wall time [{seconds_name}]": ("elapsed", seconds_per),
     }
+
     figure, axes = grid(len(panels), len(costs), height=2.4 * len(panels) + 0.4, shared=True)
     for row, label in zip(axes, panels, strict=True):
         for axis, x in zip(row, costs.values(), strict=True):
@@ -83,11 +84,11 @@ def _panels(run: RunRecords) -> list[str]:
 
 def _draw_panel(axis: Axes, run: RunRecords, label: str, x: str = "round", unit: float = 1.0) -> None:
     for key, style in _PANELS[label].items():
-        at, values = run.series(key, x)
+        costs, values = run.series(key, x)
         if values:
             estimated = run.estimated_rounds and key in ("accuracy", "loss")
             named = {"label": "test, partly estimated"} if estimated else {}
-            curve(axis, [one / unit for one in at], values, **style | named)
+            curve(axis, [cost / unit for cost in costs], values, **style | named)
 
 
 def user_metrics(run: RunRecords) -> Figure | None:
@@ -135,6 +136,7 @@ def consensus(run: RunRecords) -> Figure | None:
         axis.set_yscale("log", nonpositive="mask")
     axis.set(xlabel="round", ylabel="consensus distance")
     integer_ticks(axis)
+
     if shown is not None:
         key, models, worst = shown
         _draw_spread(others[0], _spreads(run, models), "model", worst)
@@ -154,8 +156,8 @@ def _spreads(run: RunRecords, key: str) -> list[tuple[float, ...]]:
 def _draw_spread(axis: Axes, rows: list[tuple[float, ...]], noun: str, worst: str) -> None:
     """Plot the mean and bands of non-empty ``rows``, labelled with ``noun``. ``worst`` is "min" or "max"."""
     x, low, mean, high, deviation = canvas.downsample(*zip(*rows, strict=True))
-    below = [max(a, b - c) for a, b, c in zip(low, mean, deviation, strict=True)]
-    above = [min(a, b + c) for a, b, c in zip(high, mean, deviation, strict=True)]
+    below = [max(bound, centre - std) for bound, centre, std in zip(low, mean, deviation, strict=True)]
+    above = [min(bound, centre + std) for bound, centre, std in zip(high, mean, deviation, strict=True)]
     axis.fill_between(x, low, high, color=BLUE, alpha=0.13, linewidth=0, label=f"worst to best {noun}")
     axis.fill_between(
         x, below, above, color=BLUE, alpha=0.27, linewidth=0, label="mean ± 1 standard deviation"
@@ -174,7 +176,8 @@ def time_by_phase(run: RunRecords) -> Figure | None:
     ranges = canvas.bins(len(times))
     whole = canvas.means(times.column("round_seconds"), ranges)
     scale, unit = (1e3, "ms") if max(whole) < 1 else (1.0, "s")
-    stacks = {phase: [scale * one for one in canvas.means(times.column(phase), ranges)] for phase in phases}
+    stacks = {phase: [scale * mean for mean in canvas.means(times.column(phase), ranges)] for phase in phases}
+
     figure, [[axis]] = grid(1, 1, height=3.2)
     # Each bar is centred on the rounds that it averages, and spans them.
     x = canvas.means(times.column("round"), ranges)
@@ -226,11 +229,13 @@ def draw_step(axis: Axes, step: Sequence[tuple[int, str, int, float, float]]) ->
     """Draw a pipeline timeline: one row per device, and one bar per task, labelled with its micro-batch."""
     for kind in dict.fromkeys(task[1] for task in step):
         tasks = [task for task in step if task[1] == kind]
-        begins = [1e3 * t[3] for t in tasks]
-        lengths = [1e3 * (t[4] - t[3]) for t in tasks]
+        begins = [1e3 * start for _, _, _, start, _ in tasks]
+        lengths = [1e3 * (end - start) for _, _, _, start, end in tasks]
+        devices = [task[0] for task in tasks]
+        microbatches = [str(task[2]) for task in tasks]
         style: dict[str, Any] = {"color": _KINDS[kind], "edgecolor": "white", "label": kind}
-        bars = axis.barh([t[0] for t in tasks], lengths, 0.8, begins, **style)
-        axis.bar_label(bars, [str(t[2]) for t in tasks], label_type="center", color="white", fontsize=7)
+        bars = axis.barh(devices, lengths, height=0.8, left=begins, **style)
+        axis.bar_label(bars, microbatches, label_type="center", color="white", fontsize=7)
     axis.set_yticks(sorted({task[0] for task in step}))
     axis.invert_yaxis()
 

@@ -157,7 +157,8 @@ class Events:
 
     def of(self, *kinds: str) -> list[dict[str, Any]]:
         """Return the last events of these classes, in their order."""
-        return [event for _, event in sorted(one for kind in kinds for one in self._last[kind])]
+        numbered = sorted(entry for kind in kinds for entry in self._last[kind])
+        return [event for _, event in numbered]
 
 
 @dataclass

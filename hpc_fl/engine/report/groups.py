@@ -92,7 +92,9 @@ class RunGroup:
     def name(self) -> str:
         """The group's distinguishing settings as on a command line, for legends and messages."""
         typed = " ".join(_as_typed(key, value) for key, value in self.settings.items())
-        return typed + " (allreduce)" * (ALLREDUCE in self.settings.items()) or "all runs"
+        if ALLREDUCE in self.settings.items():
+            typed += " (allreduce)"
+        return typed or "all runs"
 
     def shown(self, key: str) -> str:
         """Return a setting's value, or "" if these runs have no such key."""
@@ -113,13 +115,15 @@ class RunGroup:
 
         series = Series()
         names = list(map(str, range(len(self.runs))))
-        for round_, found in groupby(merge(*map(_accuracies, self.runs), key=round_of), round_of):
-            costs, accuracies = zip(*found, strict=True)
+        all_points = merge(*map(_accuracies, self.runs), key=round_of)
+        for round_, points in groupby(all_points, round_of):
+            costs, accuracies = zip(*points, strict=True)
             if len(costs) == len(self.runs):
                 mean = Cost(*map(fmean, zip(*costs, strict=True)))._replace(round=round_)
                 series.add(mean._asdict() | dict(zip(names, accuracies, strict=True)))
+
         rows = zip(*map(series.column, ("round", "training", "elapsed", *names)), strict=True)
-        return [(round_, each, sent, seconds) for round_, sent, seconds, *each in rows]
+        return [(round_, by_run, sent, seconds) for round_, sent, seconds, *by_run in rows]
 
 
 def _as_typed(key: str, value: str) -> str:
@@ -127,7 +131,9 @@ def _as_typed(key: str, value: str) -> str:
         return f"-n {value}"
     if _FROM_PYTHON in value:
         return f"({key}: {value})"
-    return f"{key}={shlex.quote(value) if value.startswith(('[', '{')) else value}"
+    if value.startswith(("[", "{")):
+        return f"{key}={shlex.quote(value)}"
+    return f"{key}={value}"
 
 
 def short_key(key: str, keys: Iterable[str]) -> str:
@@ -158,6 +164,7 @@ def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[RunGrou
         raise ConfigError(
             f"--by: got {unknown[0]!r}, expected {' or '.join(AUTOMATIC_KEYS)}; rows differ by all others"
         )
+
     by_settings: dict[str, list[tuple[RunRecords, dict[str, str]]]] = {}
     for path in dict.fromkeys(path for folder in folders for path in _runs_in(folder)):
         run = read_run(path)
@@ -166,8 +173,13 @@ def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[RunGrou
             key: value for key, value in settings.items() if key not in AUTOMATIC_KEYS or key in by
         }
         by_settings.setdefault(json.dumps(grouping_settings, sort_keys=True), []).append((run, settings))
-    groups = [([run for run, _ in members], [one for _, one in members]) for members in by_settings.values()]
-    _name_sections([one for _, settings in groups for one in settings])
+
+    # Each group is a list of runs, and a list of those runs' settings.
+    groups = [
+        ([run for run, _ in members], [run_settings for _, run_settings in members])
+        for members in by_settings.values()
+    ]
+    _name_sections([run_settings for _, settings in groups for run_settings in settings])
     # An option is not listed if all groups that have it agree: the component's name already differs.
     keys = _varying_keys([settings[0] for _, settings in groups])
     return [
@@ -186,17 +198,24 @@ def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[RunGrou
 
 def _name_sections(settings: Sequence[dict[str, str]]) -> None:
     """Give a section that is null in some runs, such as ``training.dp``, a value in the others too."""
-    for section in {key for one in settings for key, value in one.items() if value == "null"}:
-        for one in settings:
-            inner = [f"{key}: {value}" for key, value in one.items() if key.startswith(f"{section}.")]
+    null_keys = {key for run_settings in settings for key, value in run_settings.items() if value == "null"}
+    for section in null_keys:
+        for run_settings in settings:
+            inner = [
+                f"{key}: {value}" for key, value in run_settings.items() if key.startswith(f"{section}.")
+            ]
             if options := ", ".join(text[len(section) + 1 :] for text in inner if not text.endswith("null")):
-                one.setdefault(section, f"{{{options}}}")
+                run_settings.setdefault(section, f"{{{options}}}")
 
 
 def _varying_keys(settings: Sequence[Mapping[str, str]]) -> list[str]:
     """Return the keys that have more than one value among ``settings``."""
-    keys = dict.fromkeys(key for one in settings for key in one)
-    return [key for key in keys if len({one[key] for one in settings if key in one}) > 1]
+    varying = []
+    for key in dict.fromkeys(name for run_settings in settings for name in run_settings):
+        values = {run_settings[key] for run_settings in settings if key in run_settings}
+        if len(values) > 1:
+            varying.append(key)
+    return varying
 
 
 def without_rounds(folders: Sequence[Path]) -> list[Path]:
@@ -214,10 +233,10 @@ def _runs_in(folder: Path) -> list[Path]:
     """Return the runs in a run or sweep folder that finished a round, or raise :class:`ConfigError`."""
     if not folder.is_dir():
         raise ConfigError(f"{folder}: expected the folder of a run or of a sweep, there is none")
-    found = [path for path in (folder, *_sweep_members(folder)) if _has_rounds(path)]
-    if not found:
+    runs = [path for path in (folder, *_sweep_members(folder)) if _has_rounds(path)]
+    if not runs:
         raise ConfigError(f"{folder}: expected a run or a sweep, it holds no run that has finished a round")
-    return found
+    return runs
 
 
 def _sweep_members(folder: Path) -> list[Path]:
@@ -243,19 +262,21 @@ def _settings(run: RunRecords) -> dict[str, str]:
         tree = {}
     if not tree:
         raise ConfigError(f"{run.path}: its config.yaml is missing or damaged, by which runs are compared")
+
     tree = migrate_config(tree, run.path, infer_format(run.facts))
     flat = {**dict(_flatten(tree)), "ranks": str(run.history.first.get("world_size", ""))}
     if not run.finished:
         flat["rounds"] = f"{run.history.end.round:.0f} of {flat.get('rounds')}"
+
     for key in run.given:  # the configuration does not say what these were
         description = f"{run.started.get('facts', {}).get(key)}{_FROM_PYTHON}"
         if samples := (run.facts.get("data") or {}).get("training samples"):  # A party's depend on the seed.
             description = re.sub(r"\d+ to \d+ samples a party", f"{samples} samples", description)
         if key == "model":
             description += f", {run.started.get('parameters', 0):,} parameters"
-        flat = {name: value for name, value in flat.items() if name.partition(".")[0] != key} | {
-            key: description
-        }
+        flat = {name: value for name, value in flat.items() if name.partition(".")[0] != key}
+        flat[key] = description
+
     codec = str(run.started.get("facts", {}).get("codec"))
     if "encodes nothing" in codec:  # else the table would say that compression costs no accuracy
         flat["exchange.codec"] = codec

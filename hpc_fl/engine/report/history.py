@@ -54,9 +54,11 @@ class Series:
     def add(self, row: Mapping[str, Any]) -> None:
         """Append a row. A name that it lacks counts as 0."""
         if self._count == self.step * _MOST_ROWS:
+            # The series is full, so each pair of stored rows becomes one.
             for first, second in zip(self._sums[::2], self._sums[1::2], strict=True):
                 first.update(second)
-            self._sums, self.step = self._sums[::2], 2 * self.step
+            self._sums = self._sums[::2]
+            self.step *= 2
         if self._count % self.step == 0:
             self._sums.append(Counter())
         self._sums[-1].update(row)
@@ -119,5 +121,5 @@ class History:
             spread = {name: (record.get(key) or {}).get(name) for name in SPREAD}
             if None not in spread.values():
                 self.series[key].add(cost | spread | {"value": spread["mean"]})
-        whole = {"round": cost["round"], "round_seconds": record.get("round_seconds", 0.0)}
-        self.series[TIMES].add(record.get("seconds", {}) | whole)
+        times = {"round": cost["round"], "round_seconds": record.get("round_seconds", 0.0)}
+        self.series[TIMES].add(record.get("seconds", {}) | times)

@@ -127,12 +127,12 @@ def _fill(template: str, **values: object) -> str:
 def _version_rows(text: str | None) -> list[tuple[str, str]] | None:
     """Convert the text of versions.json to table rows, or return None if it is not a JSON object."""
     try:
-        found = json.loads(text or "null")
+        metadata = json.loads(text or "null")
     except ValueError:
         return None
-    if not isinstance(found, dict):
+    if not isinstance(metadata, dict):
         return None
-    return _metadata_rows("", {key: fact for key, fact in found.items() if key != DATA})
+    return _metadata_rows("", {key: fact for key, fact in metadata.items() if key != DATA})
 
 
 def _metadata_rows(key: str, value: object) -> list[tuple[str, str]]:
@@ -140,7 +140,7 @@ def _metadata_rows(key: str, value: object) -> list[tuple[str, str]]:
     if isinstance(value, dict):
         return [row for inner, fact in value.items() for row in _metadata_rows(inner, fact)]
     if key == "resumed" and isinstance(value, list):
-        return [(key, f"{one.get('started')}, on {one.get('ranks')} ranks") for one in value]
+        return [(key, f"{resume.get('started')}, on {resume.get('ranks')} ranks") for resume in value]
     if isinstance(value, list):
         return [(key, shlex.join(map(str, value)))]
     return [(key, "none" if value is None else str(value))]

@@ -44,16 +44,18 @@ class Change(NamedTuple):
 
 def changes(run: RunRecords) -> list[Change]:
     """Return the run's recoveries in the order of their rounds."""
-    found = []
-    for before, record in pairwise(chain([{}], run.records if run.history.counts["recovery"] else ())):
+    if not run.history.counts["recovery"]:
+        return []
+    recoveries = []
+    for before, record in pairwise(chain([{}], run.records)):
         if recovery := record.get("recovery"):
             now = record.get("members", [])
             earlier = before.get("members", now)
-            lost = [one for one in earlier if one not in now]
-            joined = [one for one in now if one not in earlier]
+            lost = [worker for worker in earlier if worker not in now]
+            joined = [worker for worker in now if worker not in earlier]
             facts = recovery["source"], recovery["lost_rounds"], recovery["dropped_residuals"]
-            found.append(Change(record["round"], lost, joined, len(now), *facts))
-    return found
+            recoveries.append(Change(record["round"], lost, joined, len(now), *facts))
+    return recoveries
 
 
 class _Stretch(NamedTuple):
@@ -65,14 +67,14 @@ class _Stretch(NamedTuple):
 
 
 def _stretches(run: RunRecords) -> list[_Stretch]:
-    found: list[_Stretch] = []
+    stretches: list[_Stretch] = []
     if run.history.counts["members"]:
         for record in run.records:
-            if found and found[-1].members == record.get("members"):
-                found[-1] = found[-1]._replace(last=record["round"])
+            if stretches and stretches[-1].members == record.get("members"):
+                stretches[-1] = stretches[-1]._replace(last=record["round"])
             elif record.get("members"):
-                found.append(_Stretch(record["members"], record["round"], record["round"]))
-    return found
+                stretches.append(_Stretch(record["members"], record["round"], record["round"]))
+    return stretches
 
 
 def _intervals(stretches: Sequence[_Stretch], worker: str) -> Iterator[tuple[str, int, int]]:
@@ -81,7 +83,12 @@ def _intervals(stretches: Sequence[_Stretch], worker: str) -> Iterator[tuple[str
     for present, group in groupby(stretches, lambda stretch: worker in stretch.members):
         joined = list(group)
         has_joined = has_joined or present
-        state = "took part" if present else "missing" if has_joined else "not yet joined"
+        if present:
+            state = "took part"
+        elif has_joined:
+            state = "missing"
+        else:
+            state = "not yet joined"
         yield state, joined[0].first, joined[-1].last
 
 
@@ -92,19 +99,27 @@ def timeline(run: RunRecords) -> Figure | None:
     groups = [stretch.members for stretch in stretches]
     if not groups or (len(groups) == 1 and not recoveries):
         return None
+
+    # If there are too many rows, the workers that were always present share one.
     workers = list(dict.fromkeys(worker for group in groups for worker in group))
     steady = set(groups[0]).intersection(*groups) if len(workers) > _MOST_ROWS else set()
     rows = {f"{len(steady):,} other workers": next(iter(steady))} if steady else {}
     rows = {worker: worker for worker in workers if worker not in steady} | rows
-    bars = [(row, *one) for row, worker in enumerate(rows.values()) for one in _intervals(stretches, worker)]
+    bars = [
+        (row, *interval)
+        for row, worker in enumerate(rows.values())
+        for interval in _intervals(stretches, worker)
+    ]
+
     figure, [[axis]] = grid(1, 1, height=1.2 + 0.28 * min(len(rows), _MOST_ROWS))
     for state, style in _STATES.items():
-        boxes = [(row, last - first + 1, first - 0.5) for row, of, first, last in bars if of == state]
+        boxes = [(row, last - first + 1, first - 0.5) for row, kind, first, last in bars if kind == state]
         if boxes:
             places, lengths, starts = zip(*boxes, strict=True)
-            axis.barh(places, lengths, 0.7, starts, label=state, linewidth=0, **style)
+            axis.barh(places, lengths, height=0.7, left=starts, label=state, linewidth=0, **style)
     if recoveries:
         axis.vlines(recoveries, -0.5, len(rows) - 0.5, INK, ":", label="recovery", linewidth=1)
+
     step = -(-len(rows) // _MOST_ROWS)
     axis.set_yticks(range(0, len(rows), step), list(rows)[::step], parse_math=False)
     rounds = stretches[0].first - 0.5, stretches[-1].last + 0.5

@@ -51,9 +51,10 @@ class RoundCost:
             "checkpoints": phases.get("checkpoint", 0.0),
         }
         parts[_REST] = max(0.0, whole - sum(parts.values()))
-        most = max(1, len(run.totals.bytes_by_rank))
+
+        most_ranks = max(1, len(run.totals.bytes_by_rank))
         # The number of ranks can change, and records of earlier versions lack it.
-        ranks = (sums["world_size"] + most * (rounds - run.history.counts["world_size"])) / rounds
+        ranks = (sums["world_size"] + most_ranks * (rounds - run.history.counts["world_size"])) / rounds
         means = {name: seconds / rounds for name, seconds in parts.items()}
         sent = run.totals.bytes_total - run.totals.bytes_evaluation
         return cls(means, sent / rounds / ranks, sums["bytes_dense"] / rounds / ranks)
@@ -77,10 +78,11 @@ class RoundCost:
 
 def _network_advice(limits: RoundCost) -> str:
     speed = "" if limits.rate is None else f", at {8e-9 * limits.rate:.3g} Gbit/s from each rank"
-    fewer = "a codec (exchange.codec=auto measures which pays) or "
+    is_dense = limits.sent >= 0.9 * limits.dense
+    codec_advice = "a codec (exchange.codec=auto measures which pays) or " if is_dense else ""
     return (
         f"The network is the limit: the exchange takes {limits.share('exchange')} of the time{speed}. What "
-        f"shortens it: {fewer if limits.sent >= 0.9 * limits.dense else ''}more local work between exchanges."
+        f"shortens it: {codec_advice}more local work between exchanges."
     )
 
 
@@ -127,6 +129,7 @@ def roofline(run: RunRecords) -> Figure | None:
     limits = RoundCost.of(run)
     if limits is None:
         return None
+
     figure, [[bars, *others]] = grid(1, 1 if limits.rate is None else 2, height=3.2)
     names = [name for name, seconds in limits.parts.items() if seconds > 0]
     shares = [100 * limits.parts[name] / limits.round for name in names]
@@ -137,13 +140,16 @@ def roofline(run: RunRecords) -> Figure | None:
     bars.grid(visible=False, axis="y")
     if limits.rate is None:
         return figure
+
+    # A round takes a fixed time, plus its bytes at the measured rate.
     [axis] = others
     fixed = limits.round - limits.parts["exchange"]
-    most = 30 * max(limits.sent, limits.dense)
+    most_bytes = 30 * max(limits.sent, limits.dense)
     size, unit = byte_unit(limits.sent)
-    x = [most * 10 ** (-power / 20) for power in range(101)]
-    times = [nbytes / limits.rate for nbytes in x]
-    x = [nbytes / size for nbytes in x]
+    byte_counts = [most_bytes * 10 ** (-power / 20) for power in range(101)]  # five decades downwards
+    times = [nbytes / limits.rate for nbytes in byte_counts]
+    x = [nbytes / size for nbytes in byte_counts]
+
     axis.plot(x, [1 / (fixed + time) for time in times], color=INK, label="at the measured speeds")
     if fixed > 0:
         axis.axhline(1 / fixed, color=BLUE, linestyle="--", label="without any exchange")

@@ -27,20 +27,23 @@ def training_timeline(run: RunRecords) -> Figure | None:
     complete = len(bars) <= _MOST_BARS
     virtual = "virtual_seconds" in run.history.first
     bars = bars[:_MOST_BARS]
+
     figure, [[timeline, histogram]] = grid(1, 2, height=3.6)
     size, unit = time_unit(max(end for _, _, end, _ in bars))
     kinds = {"from the newest version": (BLUE, False), "from an older one": (VERMILION, True)}
     for label, (colour, late) in kinds.items():
         selected = [bar for bar in bars if (bar[3] > 0) == late]
-        rows = [bar[0] for bar in selected], [(bar[2] - bar[1]) / size for bar in selected]
-        begins = [bar[1] / size for bar in selected]
+        parties = [party for party, _, _, _ in selected]
+        lengths = [(end - start) / size for _, start, end, _ in selected]
+        begins = [start / size for _, start, _, _ in selected]
         style: dict[str, Any] = {"color": colour, "edgecolor": "white", "label": label}
-        timeline.barh(*rows, 0.8, begins, **style)
+        timeline.barh(parties, lengths, height=0.8, left=begins, **style)
     timeline.invert_yaxis()
     clock = "virtual" if virtual else "wall"
     part = "" if complete else ", the beginning"
     timeline.set(xlabel=f"{clock} time [{unit}]{part}", ylabel="party")
     timeline.legend(loc="upper center", bbox_to_anchor=(0.5, 1.16), ncols=2)
+
     counts = _staleness_counts(run)
     histogram.bar(range(len(counts)), 100 * counts / counts.sum(), color=GREY)
     integer_ticks(histogram)
@@ -57,6 +60,7 @@ def advice(run: RunRecords) -> str:
         seconds = seconds + end - begin
         last = max(last, end)
         parties.add(party)
+
     counts = _staleness_counts(run)
     history = run.history
     most = np.searchsorted(counts.cumsum(), 0.95 * counts.sum())
@@ -79,7 +83,9 @@ def _bars(run: RunRecords) -> Iterator[tuple[int, float, float, int]]:
     """Yield (party, start, end, staleness) of each update, offsetting the clock that restarts on resume."""
     last = 0.0
     offset = 0.0
-    for previous, record in pairwise(chain([{}], run.records if run.history.counts["spans"] else ())):
+    if not run.history.counts["spans"]:
+        return
+    for previous, record in pairwise(chain([{}], run.records)):
         if not (spans := record.get("spans")):
             continue
         end = max(span[1] for span in spans)
