@@ -85,7 +85,8 @@ def dims_of(ndim: int, arguments: Sequence[Any], keywords: Mapping[str, Any]) ->
     """Return the dimensions over which a call of ``sum``, ``mean`` or ``softmax`` acts."""
     require(keywords.keys() <= {"dim", "keepdim", "dtype", "_stacklevel"})
     dim = arguments[1] if len(arguments) > 1 else keywords.get("dim")
-    return {one % ndim for one in ([dim] if isinstance(dim, int) else dim or range(ndim))}
+    dims = [dim] if isinstance(dim, int) else dim or range(ndim)
+    return {axis % ndim for axis in dims}
 
 
 class LossTrace(TorchFunctionMode):
@@ -143,16 +144,18 @@ class LossTrace(TorchFunctionMode):
     def _record(self, name: str, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor:
         # As in `loss /= steps`. No other tensor may be changed.
         in_place = name in _IN_PLACE and not args[0].dim() and self._ref(args[0]) in self.placeholders
-        name = name.removesuffix("_") if in_place else name
+        if in_place:
+            name = name.removesuffix("_")
         # Gradients are off inside an autograd.Function, whose backward pass could do anything.
         require(name in _KNOWN and "out" not in kwargs and torch.is_grad_enabled())
         if name in LOSSES:
             require(func is getattr(functional, name))
             args, kwargs = (), loss_arguments(name, args, kwargs)
+
         operands = [args[0]] if name in CASTS or name in RESHAPES else _tensors((args, kwargs))
         require(name != "__getitem__" or len(operands) == 1)
         arguments, keywords = pytree.tree_map_only(Tensor, self._ref, (args, kwargs))
-        is_placeholder = any(self._ref(one) in self.placeholders for one in operands)
+        is_placeholder = any(self._ref(operand) in self.placeholders for operand in operands)
         if in_place:
             result: Tensor = args[0]
         elif is_placeholder and name not in _VIEWS:
@@ -161,6 +164,7 @@ class LossTrace(TorchFunctionMode):
             result = func(*args, **kwargs)
         if not in_place and id(result) in self._refs and id(result) not in self.captured:
             result = result.detach()  # Whether contiguous() returns a new tensor depends on the batch size.
+
         self.operations.append(Operation(name, arguments, keywords, self._add(result)))
         if is_placeholder:
             self.placeholders.add(self._ref(result))
@@ -178,14 +182,16 @@ def _placeholder_result(
     require(name not in ("pad", "tensor"))
     first = operands[0]
     if name in LOSSES:
-        each = (first.select(1, 0) if name in CLASS_LOSSES else first).shape
-        return placeholder(first, each if kwargs["reduction"] == "none" else ())
+        unreduced_shape = (first.select(1, 0) if name in CLASS_LOSSES else first).shape
+        return placeholder(first, unreduced_shape if kwargs["reduction"] == "none" else ())
+
+    # Run the call on the first element of each tensor, and expand the result.
     corners, keywords = pytree.tree_map_only(Tensor, lambda one: one[(slice(1),) * one.dim()], (args, kwargs))
     corner: Tensor = func(*corners, **keywords)
     if name not in REDUCTIONS:
-        return corner.expand(np.broadcast_shapes(*(one.shape for one in operands)))
+        return corner.expand(np.broadcast_shapes(*(operand.shape for operand in operands)))
     dims = dims_of(first.dim(), args, kwargs)
-    keeps = corner.dim() == first.dim()
+    keepdim = corner.dim() == first.dim()
     return corner.expand(
-        [1 if dim in dims else size for dim, size in enumerate(first.shape) if keeps or dim not in dims]
+        [1 if dim in dims else size for dim, size in enumerate(first.shape) if keepdim or dim not in dims]
     )

@@ -59,11 +59,12 @@ class _LossProbe:
                     scale = self._scale if self._leaves[number].requires_grad else 1.0
                     leaves[number] = rows.mul_(scale).requires_grad_()
                     inputs.append((leaves[number], dim))
+
         loss = self._loss(pytree.tree_unflatten(leaves, self._spec), _copy(targets))
         tensors, dims = zip(*inputs, strict=True)
         gradients = torch.autograd.grad(loss, tensors, allow_unused=True, materialize_grads=True)
-        by_sample = (one.movedim(dim, 0) for one, dim in zip(gradients, dims, strict=True))
-        return torch.cat([one.reshape(len(indices), -1) for one in by_sample], 1)
+        by_sample = (grad.movedim(dim, 0) for grad, dim in zip(gradients, dims, strict=True))
+        return torch.cat([grad.reshape(len(indices), -1) for grad in by_sample], 1)
 
 
 class BatchLoss:
@@ -105,6 +106,7 @@ class BatchLoss:
         if not self._weights and not self._terms:
             with EAGER:  # A compiled loss would be compiled again for each extra call.
                 self._weigh(outputs, size)
+
         if self._terms:
             shares = TermShares(self._terms, size / sum(self._sizes))
             with shares:
@@ -112,7 +114,9 @@ class BatchLoss:
             # The number of the outputs' rows may depend on the data, as after x[mask].
             self._exact &= shares.as_traced and self._shapes(outputs, size) == self._sample_shapes
             return loss
-        if len(self._unchecked) >= compared_together(sum(o.nbytes for o in leaves if isinstance(o, Tensor))):
+
+        output_bytes = sum(leaf.nbytes for leaf in leaves if isinstance(leaf, Tensor))
+        if len(self._unchecked) >= compared_together(output_bytes):
             self.check()
         kept = pytree.tree_map(lambda leaf: leaf, outputs)  # The function may pop a dictionary's entries.
         if share := self._weights[number]:
@@ -165,7 +169,8 @@ class BatchLoss:
 
     def _standard_terms(self, outputs: Any) -> list[Term]:
         """Return the terms of a standard loss, and raise UnprovenError for any other."""
-        dims, total = [dim for _, dim in self._tensor_dims(outputs)], sum(self._sizes)
+        dims = [dim for _, dim in self._tensor_dims(outputs)]
+        total = sum(self._sizes)
 
         def trace(targets: Any, samples: int) -> LossTrace:
             shapes = (
@@ -185,11 +190,14 @@ class BatchLoss:
         by_size = [size / sum(self._sizes) for size in self._sizes]
         for scale in _PROBE_SCALES:
             with suppress(Exception):  # The check warns if the sizes are not the weights.
-                if found := self._probe_weights(
+                if weights := self._probe_weights(
                     _LossProbe(self._loss, outputs, samples, self._output_dims, scale)
                 ):
-                    is_even = all(abs(a - b) <= _ROUNDING * b for a, b in zip(found, by_size, strict=True))
-                    return by_size if is_even else found
+                    is_even = all(
+                        abs(weight - share) <= _ROUNDING * share
+                        for weight, share in zip(weights, by_size, strict=True)
+                    )
+                    return by_size if is_even else weights
         return by_size
 
     def _probe_weights(self, outputs: _LossProbe) -> list[float] | None:
@@ -200,10 +208,13 @@ class BatchLoss:
                 break
         else:
             return None
+
+        # r, a and b are those of the module's docstring. r is the sample with the largest gradient.
         r = [int(norms.argmax())] * 2  # Twice, because squeeze() would remove the dimension of one sample.
         dims = pytree.tree_unflatten(self._target_dims, pytree.tree_structure(targets))
         reference_target = pytree.tree_map(lambda leaf, dim: _rows(leaf, dim, size, r), targets, dims)
         reference_gradient = outputs.output_gradients(r, reference_target)
+
         counts = list[float]()
         sums = set[int]()
         for targets, size in zip(self._targets, self._sizes, strict=True):
@@ -214,7 +225,10 @@ class BatchLoss:
             if not a or b is None:
                 return None
             counts.append(b / a if b else round(1 / a - 1, 5))  # no gradient, but perhaps a loss
-            sums |= {round(a + b)} if b else set()
+            if b:
+                sums |= {round(a + b)}
+
+        # a + b is 2 in a sum, and 1 in a mean.
         if sums == {2}:
             return [1.0] * len(counts)
         return [count / sum(counts) for count in counts] if sums == {1} else None

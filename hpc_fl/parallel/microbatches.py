@@ -63,7 +63,7 @@ def with_default_microbatches(
     samples = _samples(example, dims)
     most = max(_FEWEST, samples // (_BATCHNORM_SAMPLES if _batch_norms(module) else 1))
     idle = partial(idle_share, samples, stages=options.stages, devices=len(options.devices))
-    number = next((one for one in range(_FEWEST, most) if idle(one) <= _MOST_IDLE), most)
+    number = next((count for count in range(_FEWEST, most) if idle(count) <= _MOST_IDLE), most)
     if number > max(_FEWEST, samples // 2) and not _takes_one_sample(module, example, dims, samples):
         number = max(_FEWEST, samples // 2)
     return replace(options, microbatches=number)
@@ -86,12 +86,13 @@ def with_room_for_batchnorm(
     """
     if not _batch_norms(module):
         return plan
+
     dims = plan.capture.input_dims
     usual = plan.options.microbatches
     samples = _samples(example, dims)
     needed = _samples_for_batchnorm(module, plan.capture.divide(example, usual)[1][0], dims)
     wanted = usual if needed == 1 else min(usual, max(1, samples // needed))
-    number = next((one for one in range(wanted, usual) if _fits(_resized(plan, samples, one))), usual)
+    number = next((count for count in range(wanted, usual) if _fits(_resized(plan, samples, count))), usual)
     if number > wanted:
         logging.getLogger(__name__).warning(
             "BatchNorm may lose accuracy, because the memory may not hold micro-batches of %d samples. If it "
@@ -99,6 +100,7 @@ def with_room_for_batchnorm(
             min(needed, samples),
             wanted,
         )
+
     for group in groups:
         number = max(allgather_json(group, number))
     return plan if number == usual else _resized(plan, samples, number)
@@ -149,7 +151,7 @@ def _samples(arguments: Arguments, dims: Sequence[int | None]) -> int:
 def _evaluating(module: nn.Module) -> Iterator[None]:
     """Run trial passes in evaluation mode, and restore the layers' modes and the random state."""
     modes = {layer: layer.training for layer in module.modules()}
-    gpus = list({one.device for one in module.parameters() if one.is_cuda})
+    gpus = list({param.device for param in module.parameters() if param.is_cuda})
     try:
         with torch.no_grad(), torch.random.fork_rng(devices=gpus):
             module.eval()
@@ -169,29 +171,39 @@ def _takes_one_sample(
             outputs = [pytree.tree_leaves(invoke(module, part)) for part in parts]
     except Exception:  # Planning reports a failure that larger micro-batches have too.
         return False
-    one, two = ([leaf.dim() for leaf in leaves if isinstance(leaf, Tensor)] for leaves in outputs)
-    return one == two
+    ndims_of_one, ndims_of_two = (
+        [leaf.dim() for leaf in leaves if isinstance(leaf, Tensor)] for leaves in outputs
+    )
+    return ndims_of_one == ndims_of_two
 
 
 def idle_notice(module: nn.Module, samples: int, microbatches: int, stages: int, devices: int) -> str | None:
     """Say what to change if the devices wait for more than 25% of a step, and otherwise return None."""
     if (idle := idle_share(samples, microbatches, stages, devices)) <= _MOST_IDLE:
         return None
+
     needed = -(-3 * (devices - 1) * devices // stages)  # Three times the wait is 75% of the step.
     has_norms = bool(_batch_norms(module))
     count = min(microbatches, samples)
-    least = needed * (max(_BATCHNORM_SAMPLES, min(_BATCHNORM_VALUES, samples // count)) if has_norms else 1)
-    remedy = (
-        f"a batch of {least} samples in {needed} micro-batches" if samples < least else "more micro-batches"
-    )
+    microbatch_size = max(_BATCHNORM_SAMPLES, min(_BATCHNORM_VALUES, samples // count)) if has_norms else 1
+    least = needed * microbatch_size
+
+    if samples < least:
+        remedy = f"a batch of {least} samples in {needed} micro-batches"
+    else:
+        remedy = "more micro-batches"
+    plural = "es" if count > 1 else ""
+    caveat = " Smaller micro-batches can cost BatchNorm accuracy." if has_norms else ""
     return (
         f"the pipeline's {devices} devices wait for about {idle:.0%} of each step, because a batch of "
-        f"{samples} samples has {count} micro-batch{'es' * (count > 1)}. For at most 25%, use {remedy}, "
-        f"or fewer stages.{' Smaller micro-batches can cost BatchNorm accuracy.' * has_norms}"
+        f"{samples} samples has {count} micro-batch{plural}. For at most 25%, use {remedy}, "
+        f"or fewer stages.{caveat}"
     )
 
 
 def _batch_norms(module: nn.Module) -> list[nn.Module]:
     return [
-        one for one in module.modules() if isinstance(one, nn.modules.batchnorm._BatchNorm) and one.training
+        layer
+        for layer in module.modules()
+        if isinstance(layer, nn.modules.batchnorm._BatchNorm) and layer.training
     ]

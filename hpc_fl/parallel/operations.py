@@ -74,6 +74,7 @@ def attention(
     """Compute scaled dot-product attention: with torch's kernel, or explicitly if there is seeded dropout."""
     if not dropout:
         return functional.scaled_dot_product_attention(query, key_, value, mask, 0.0, is_causal, **options)
+
     if options.get("enable_gqa"):
         groups = query.shape[-3] // key_.shape[-3]
         key_, value = (t.repeat_interleave(groups, -3) for t in (key_, value))
@@ -103,7 +104,8 @@ class _Linear(torch.autograd.Function):
         (x,) = ctx.saved_tensors
         weight = ctx.weight
         bias = ctx.bias
-        rows, x = grad.flatten(0, -2), x.to(grad.dtype)  # Under autocast, the output has another dtype.
+        rows = grad.flatten(0, -2)  # (samples, out_features)
+        x = x.to(grad.dtype)  # Under autocast, the output has another dtype.
 
         def add_weight_gradients() -> None:
             add_gradient(weight, rows.t() @ x.flatten(0, -2))  # faster than addmm_ with MKL
@@ -139,10 +141,12 @@ class _Convolution(torch.autograd.Function):
         weight = ctx.weight
         bias = ctx.bias
         conv_args = ctx.conv_args
-        sizes, x = None if bias is None else bias.shape, x.to(grad.dtype)
+        bias_shape = None if bias is None else bias.shape
+        x = x.to(grad.dtype)
 
         def gradients(*wanted: bool) -> Any:
-            return aten.convolution_backward(grad, x, weight.to(grad.dtype), sizes, *conv_args, wanted)
+            """Return the gradients of the input, the weight and the bias, each only if it is ``wanted``."""
+            return aten.convolution_backward(grad, x, weight.to(grad.dtype), bias_shape, *conv_args, wanted)
 
         def add_weight_gradients() -> None:
             _, weight_grad, bias_grad = gradients(False, True, bias is not None)
@@ -181,9 +185,11 @@ def _convolution(
 ) -> Tensor:
     dims = weight.dim() - 2
     stride, padding, dilation = (
-        list(one) * (dims if len(one) == 1 else 1) for one in (stride, padding, dilation)
+        list(setting) * (dims if len(setting) == 1 else 1) for setting in (stride, padding, dilation)
     )
-    conv_args = stride, padding, dilation, False, [0] * dims, groups
+    transposed = False
+    output_padding = [0] * dims
+    conv_args = stride, padding, dilation, transposed, output_padding, groups
     if not _can_defer(weight, bias):
         return torch.convolution(x, weight, bias, *conv_args)
     result: Tensor = _Convolution.apply(context, x, weight, bias, conv_args)  # type: ignore[no-untyped-call]

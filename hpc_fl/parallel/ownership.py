@@ -40,6 +40,7 @@ class TensorOwnership:
         self._module = module
         self._party = party
         self._tag = tag
+
         users = {
             name: list(dict.fromkeys(rank for rank, names in stages if name in names))
             for name in named_tensors(module)
@@ -51,6 +52,7 @@ class TensorOwnership:
         """The ranks that have the current value of each tensor."""
         self.owners = {name: ranks[0] for name, ranks in users.items()}
         self._tied = {name: users[name] for name, _ in module.named_parameters() if len(users[name]) > 1}
+
         parameters = dict(module.named_parameters())
         weights = named_weights(module)
         self.exclusive = frozenset(name for name in weights if name in parameters or len(users[name]) == 1)
@@ -58,7 +60,9 @@ class TensorOwnership:
 
     def require_available(self, stages: Sequence[tuple[int, frozenset[str]]]) -> None:
         """Raise ModelError if one of ``stages``, given as above, uses a tensor that its rank lacks."""
-        for rank, names in stages if self._party is not None else ():
+        if self._party is None:
+            return
+        for rank, names in stages:
             if missing := [name for name in names if rank not in self.users.get(name, ())]:
                 raise ModelError(
                     f"the model has changed since it was split, and now needs {min(missing)} on rank "
@@ -81,7 +85,7 @@ class TensorOwnership:
             if spare and not counts[rank]:
                 name = min(spare, key=lambda name: (self._tensor(name).numel(), name))
                 users = self._tied.get(name, [self.owners[name]])
-                self._tied[name] = [rank, *(one for one in users if one != rank)]
+                self._tied[name] = [rank, *(user for user in users if user != rank)]
                 self.owners[name] = rank
                 lent.add(name)
         return frozenset(lent)
@@ -92,7 +96,9 @@ class TensorOwnership:
     def _tied_here(self, party: Transport) -> list[tuple[str, list[int]]]:
         """Return the trainable parameters that this rank shares with others, with their ranks."""
         tied = self._tied.items()
-        return [(n, ranks) for n, ranks in tied if party.rank in ranks and self._tensor(n).requires_grad]
+        return [
+            (name, ranks) for name, ranks in tied if party.rank in ranks and self._tensor(name).requires_grad
+        ]
 
     @torch.no_grad()
     def send_tied_weights(self) -> None:

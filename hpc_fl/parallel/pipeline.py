@@ -81,11 +81,13 @@ class Pipeline:
         self._schedule = schedule
         self._checkpointing = checkpointing
         self._checksum = checksum
+
         self._producer = {name: number for number, stage in enumerate(stages) for name in stage.part.gives}
         takes = [*(stage.part.takes for stage in stages), returned]
         self._consumers = {
-            name: [n for n, taken in enumerate(takes) if name in taken] for name in self._producer
+            name: [number for number, taken in enumerate(takes) if name in taken] for name in self._producer
         }
+
         if party is not None and len(workers.devices) > 1 and not party.concurrent:
             raise ConfigError(
                 "parallel.devices: a multi-rank party with several devices per rank needs "
@@ -101,6 +103,7 @@ class Pipeline:
         rank_of = [number % self._devices // devices_per_rank for number in range(len(stages))]
         self.here = [stage for stage, rank in zip(stages, rank_of, strict=True) if rank == own_rank]
         """The stages of this rank."""
+
         streams = [
             (name, self._producer[name], consumer)
             for name, consumers in self._consumers.items()
@@ -110,14 +113,14 @@ class Pipeline:
         self.ownership = ownership or TensorOwnership(module, uses, party, tag=OWNERSHIP_TAG)
         self.ownership.require_available(uses)
         self.owner = self.ownership.owners
+
         self._last_rank = rank_of[-1]
         # The loss counts as one more stage, which shares the device and the rank of the last one.
         devices = [*(stage.device for stage in stages), stages[-1].device]
-        self._links = (
-            Links(devices)
-            if party is None
-            else RankLinks(devices, party, [*rank_of, self._last_rank], streams)
-        )
+        if party is None:
+            self._links = Links(devices)
+        else:
+            self._links = RankLinks(devices, party, [*rank_of, self._last_rank], streams)
         self.measured: dict[Task, tuple[float, float]] = {}
         """The start and end, in seconds, of this rank's tasks in the last step, excluding waits."""
 
@@ -141,35 +144,37 @@ class Pipeline:
         self.ownership.send_tied_weights()
         for stage in self.here:
             stage.begin(differentiable)
-        casts = [kind for kind in ("cpu", "cuda") if torch.is_autocast_enabled(kind)]
-        work = partial(
-            self._run_tasks, {kind: torch.get_autocast_dtype(kind) for kind in casts}, schedule, step
-        )
+
+        autocast_kinds = [kind for kind in ("cpu", "cuda") if torch.is_autocast_enabled(kind)]
+        casts = {kind: torch.get_autocast_dtype(kind) for kind in autocast_kinds}
+        work = partial(self._run_tasks, casts, schedule, step)
         try:
             self.workers.run(work)
         finally:
             self._links.end()
+
         self._collect_gradients()
         self.measured = step.measured
         losses = [step.losses[number] for number in range(len(batches)) if number in step.losses]
-        return self._broadcast_scalar(
-            torch.stack(losses).sum() if losses else torch.zeros((), dtype=torch.float32), self._last_rank
-        )
+        total = torch.stack(losses).sum() if losses else torch.zeros((), dtype=torch.float32)
+        return self._broadcast_scalar(total, self._last_rank)
 
     @property
     def waiting(self) -> float:
         """The fraction of the last step during which this rank's devices were idle."""
         begins, ends = zip(*self.measured.values(), strict=True)
-        whole = len(self.workers.devices) * (max(ends) - min(begins))
-        return float(1 - (sum(ends) - sum(begins)) / whole)
+        device_seconds = len(self.workers.devices) * (max(ends) - min(begins))
+        return float(1 - (sum(ends) - sum(begins)) / device_seconds)
 
     def _agree_on_step(self) -> int:
         """Return the first rank's seed for a step, once the ranks are known to run the same operations."""
         seed = int(torch.randint(1 << 62, (1,)))
         if self._party is None:
             return seed
+
+        offered_seed = seed if self._party.rank == 0 else 0
         # The largest of the negated checksums is the smallest checksum.
-        numbers = torch.tensor([seed * (self._party.rank == 0), self._checksum, -self._checksum])
+        numbers = torch.tensor([offered_seed, self._checksum, -self._checksum])
         self._party.allreduce(numbers, "max")
         if numbers[1] != -numbers[2]:
             raise ModelError(
@@ -276,6 +281,7 @@ class Pipeline:
         loss = step.loss(leaves, microbatch)
         torch.autograd.backward(loss)
         step.losses[microbatch] = loss.detach().to(self.stages[-1].device)
+
         for name in self._returned:
             if name in step.differentiable and name in self._producer:
                 message = MessageKey(name, loss_stage, self._producer[name], microbatch, back=True)

@@ -120,14 +120,11 @@ class Plan:
         forward = sum(cost.forward for cost in layers)
         backward = sum(cost.backward for cost in layers)
         last = task.microbatch == self.options.microbatches - 1
-        recomputes = recomputes_activations(self.options.checkpointing, last) and task.kind in (
-            TaskKind.BACKWARD,
-            TaskKind.INPUTS,
-        )
-        share = {TaskKind.FORWARD: 0.0, TaskKind.BACKWARD: 1.0, TaskKind.INPUTS: 0.5, TaskKind.WEIGHTS: 0.5}[
-            task.kind
-        ]
-        return forward * (task.kind == TaskKind.FORWARD or recomputes) + backward * share
+        starts_backward = task.kind in (TaskKind.BACKWARD, TaskKind.INPUTS)
+        recomputes = recomputes_activations(self.options.checkpointing, last) and starts_backward
+        runs_forward = task.kind == TaskKind.FORWARD or recomputes
+        shares = {TaskKind.FORWARD: 0.0, TaskKind.BACKWARD: 1.0, TaskKind.INPUTS: 0.5, TaskKind.WEIGHTS: 0.5}
+        return (forward if runs_forward else 0.0) + backward * shares[task.kind]
 
     @cached_property
     def timeline(self) -> Timeline:
@@ -164,7 +161,7 @@ class Plan:
     def unsharded_share(self) -> float:
         """The share of the weights' bytes that tensor parallelism leaves on the first device of a stage."""
         sizes = self.sizes.values()
-        return sum(one.nbytes for one in sizes if not one.sharded) / sum(one.nbytes for one in sizes)
+        return sum(size.nbytes for size in sizes if not size.sharded) / sum(size.nbytes for size in sizes)
 
     def device_memory(self, evaluation: Sequence[float] = ()) -> dict[tuple[int, torch.device], int]:
         """Return the peak bytes by rank in the party and device, with devices named as on this rank.
@@ -175,7 +172,7 @@ class Plan:
         peaks = {key: self._peak(places, evaluation) for key, places in self._places().items()}
         first = self.groups[0][0]
         planning = self._planning()
-        return {key: max(peak, planning * (key[1] == first)) for key, peak in peaks.items()}
+        return {key: max(peak, planning if key[1] == first else 0) for key, peak in peaks.items()}
 
     def _planning(self) -> int:
         """Return the peak bytes of a rank's first device, which runs every layer while the plan is made."""
@@ -227,6 +224,7 @@ class Plan:
         stored, tied = self._tensors(places)
         gradients = [size.gradient for size in (*stored, *tied)]
         backward = sum(gradients) + sum(size.nbytes for size in tied)
+
         # A new gradient exists briefly next to the accumulated one.
         accumulating = max(gradients, default=0) * (self.options.microbatches > 1)
         backward += accumulating + max(map(self._reused, places))
@@ -234,7 +232,10 @@ class Plan:
             costs = [_on_shard(cost, place) for cost in self.stages[place.stage]]
             backward += sum(activation_bytes(self.options, place.stage, costs)) - self._handover(place, costs)
         backward += max(self._temporaries(place.stage) * (place.shard == 0) for place in places)
-        evaluating = (evaluation[s] / (shards if shard else 1) for s, shard, shards in places if evaluation)
+
+        evaluating = (
+            evaluation[stage] / (shards if shard else 1) for stage, shard, shards in places if evaluation
+        )
         return self.options.footprint.peak(stored, backward, max(evaluating, default=0))
 
     def _reused(self, place: _Place) -> float:
@@ -242,7 +243,13 @@ class Plan:
         uses = Counter(name for cost in self.stages[place.stage] for name in cost.tensors)
         sizes = (self.sizes[name] for name, count in uses.items() if count > 1)
         # Only plain tensors are added in place.
-        return max(((1 + one.sharded) * one.on_shard(*place[1:]).gradient for one in sizes), default=0)
+        return max(
+            (
+                (2 if size.sharded else 1) * size.on_shard(place.shard, place.shards).gradient
+                for size in sizes
+            ),
+            default=0,
+        )
 
     def _handover(self, place: _Place, costs: Sequence[Cost]) -> float:
         """Return the bytes saved if no forward pass follows the first backward pass of a stage.
@@ -253,6 +260,7 @@ class Plan:
         frees = options.checkpointing == "never" and options.schedule != "zero_bubble"
         if not frees or _in_flight(options, place.stage) < options.microbatches:
             return 0
+
         seen = set[str]()
         gradients = []
         for cost in reversed(costs):
@@ -275,7 +283,7 @@ def _on_shard(cost: Cost, place: _Place) -> Cost:
         return cost
     measured = len(cost.kept_by_shard) == place.shards
     kept = cost.kept_by_shard[place.shard] if measured else cost.kept // place.shards
-    return replace(cost, kept=kept, given=cost.given * (place.shard == 0))
+    return replace(cost, kept=kept, given=cost.given if place.shard == 0 else 0)
 
 
 def recomputes_activations(checkpointing: Checkpointing, last: bool) -> bool:
@@ -287,6 +295,7 @@ def _in_flight(options: PipelineOptions, stage: int) -> int:
     """Return the most micro-batches that are between their forward and backward pass in this stage."""
     devices = len(options.devices)
     tasks = make_schedule(options.schedule, options.stages, devices, options.microbatches)[stage % devices]
+    # A forward task adds a micro-batch, and the schedule's last kind of task removes one.
     finish = max(task.kind for task in tasks)
     steps = [(task.kind == TaskKind.FORWARD) - (task.kind == finish) for task in tasks if task.stage == stage]
     return max(accumulate(steps))

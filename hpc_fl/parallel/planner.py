@@ -71,6 +71,7 @@ def make_plan(
         raise ConfigError(f"parallel.balance: got {options.balance!r}, expected one of {', '.join(BALANCES)}")
     if options.cuts and len(options.cuts) != options.stages - 1:
         raise ConfigError(f"parallel.cuts: {len(options.cuts)} cuts make {len(options.cuts) + 1} stages")
+
     trace = partial(
         capture, module, example, options.samples, batch_dim=options.batch_dim, collated=options.collated
     )
@@ -87,12 +88,15 @@ def make_plan(
         if options.microbatches > 1:
             require_independent_samples(traced, module, batches)
         costs = _costs_by_device(traced, layers, module, microbatch, workers)
+
     sizes = tensor_sizes(module, shardable(traced, module, workers.shards) if workers.sharded else ())
     places = len(options.devices)
     ranks = len(options.devices) // len(workers.groups)
     available = free or free_per_group(module, workers, solo()) * ranks
+    # The stages on one device share its free memory evenly.
     room = [
-        available[s % places] / len(range(s % places, options.stages, places)) for s in range(options.stages)
+        available[stage % places] / len(range(stage % places, options.stages, places))
+        for stage in range(options.stages)
     ]
     plan = Plan(
         options, traced, tuple(costs[0]), tuple(range(1, options.stages + 1)), sizes, workers.groups, room
@@ -103,6 +107,7 @@ def make_plan(
             for stage in range(options.stages)
         ]
         plan = _balanced(plan, speeds)
+
     for group in groups:
         agreed = np.array(plan.ends)  # ranks have measured different times
         group.broadcast(agreed)
@@ -125,6 +130,7 @@ def _balanced(plan: Plan, speeds: Sequence[float]) -> Plan:
     memory = [np.add(stored, activation_bytes(options, stage, plan.costs)).tolist() for stage in stages]
     work = list(map(BALANCES[options.balance], plan.costs))
     limits = list(plan.room)
+
     tried: list[tuple[float, Plan]] = []
     for _ in range(_ATTEMPTS):
         ends = balance(
@@ -164,7 +170,10 @@ def _costs_by_device(
     traced: Capture, layers: Sequence[Layer], module: nn.Module, example: Arguments, workers: Workers
 ) -> list[list[Cost]]:
     """Return the layers' costs on each device, measuring each kind of device once on its own thread."""
-    kinds = [torch.cuda.get_device_name(d) if d.type == "cuda" else d.type for d in workers.devices]
+    kinds = [
+        torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+        for device in workers.devices
+    ]
     measured: dict[int, list[Cost]] = {}
 
     def measure(number: int) -> None:

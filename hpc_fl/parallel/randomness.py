@@ -42,8 +42,13 @@ def _may_draw(node: fx.Node) -> bool:
     if isinstance(node.target, HigherOrderOperator):  # such as an autocast or no_grad block
         root = node.graph.owning_module
         assert root is not None
-        bodies = (attrgetter(str(one.target))(root) for one in node.all_input_nodes if one.op == "get_attr")
-        return any(_may_draw(n) for one in bodies if isinstance(one, fx.GraphModule) for n in one.graph.nodes)
+        bodies = (attrgetter(str(arg.target))(root) for arg in node.all_input_nodes if arg.op == "get_attr")
+        return any(
+            _may_draw(inner)
+            for body in bodies
+            if isinstance(body, fx.GraphModule)
+            for inner in body.graph.nodes
+        )
     if not isinstance(node.target, OpOverload):
         return "val" not in node.meta  # torch.fx records Python functions, which may do anything.
     if node.target.namespace != "aten":
@@ -72,9 +77,10 @@ def _with_own_seed(target: Callable[..., Any] | str) -> Callable[..., Any]:
 @contextmanager
 def _default_seeded(device: torch.device, seed: int) -> Iterator[None]:
     """Seed the default generator of ``device`` within the block."""
-    generator = (
-        torch.cuda.default_generators[device.index] if device.type == "cuda" else torch.default_generator
-    )
+    if device.type == "cuda":
+        generator = torch.cuda.default_generators[device.index]
+    else:
+        generator = torch.default_generator
     with _DEFAULT_GENERATORS:
         state = generator.get_state()
         generator.manual_seed(seed)
@@ -114,9 +120,12 @@ class _HostDraws(TorchDispatchMode):
         opaque = func.namespace != "aten"
         if not opaque and not is_random(func):
             return func(*args, **kwargs)
+
         host = torch.device("cpu")
-        if (kwargs.get("device") or next((one.device for one in tensors_in(args)), host)) != host:
+        device = kwargs.get("device") or next((tensor.device for tensor in tensors_in(args)), host)
+        if device != host:
             return func(*args, **kwargs)
+
         if not opaque and (overload := _overload_with_generator(func)) is not None:
             names = (argument.name for argument in func._schema.arguments)
             return overload(**dict(zip(names, args, strict=False)) | kwargs | {"generator": self._generator})
@@ -139,6 +148,7 @@ class ConstantDraws(TorchDispatchMode):  # type: ignore[no-untyped-call]
         if any(name in names for name in _SWITCHES):
             off = {name: 0.0 if "dropout" in name else False for name in _SWITCHES if name in given}
             return func(**given | off)
+
         drawn = func(**given)
         if func.overloadpacket is torch.ops.aten.randperm:
             return drawn.sort(descending=True).values
@@ -155,7 +165,7 @@ def _overload_with_generator(operator: Any) -> Any:
     """Return the overload that takes a generator besides the arguments of ``operator``, or None."""
 
     def others(overload: Any) -> list[tuple[str, str]]:
-        return [(one.name, str(one.type)) for one in overload._schema.arguments if one.name != "generator"]
+        return [(arg.name, str(arg.type)) for arg in overload._schema.arguments if arg.name != "generator"]
 
     packet = operator.overloadpacket
     for overload in (getattr(packet, name) for name in packet.overloads()):

@@ -58,6 +58,7 @@ class RankDispatcher(DeviceDispatcher):
         weights = [tensor for tensor in operands if id(tensor) in self._owners]
         if not weights:
             return super()._compute(func, args, kwargs)
+
         owner, *others = {self._owners[id(weight)] for weight in weights}
         mostly_weights = 2 * sum(t.numel() for t in weights) > sum(t.numel() for t in operands)
         if func in _LAYERS and mostly_weights and not others and "out" not in kwargs:

@@ -90,15 +90,19 @@ class Split:
             ends,
             lambda nodes: {**seeded(nodes), **replacements, **(sharded(nodes) if workers.shards > 1 else {})},
         )
+
         trained = {name for name, _ in module.named_parameters()}
         shared = frozenset(name for name in trained if sum(name in part.named for part in parts) > 1)
-        shared |= first.stages[0].shared if first else frozenset()
+        if first:
+            shared |= first.stages[0].shared
         stages = [
             Stage(part, lambda name: Slot(module, name).tensor, devices, shared)
             for part, devices in zip(parts, itertools.cycle(workers.groups), strict=False)
         ]
-        for stage, earlier in zip(stages, first.stages if first else (), strict=False):
-            stage.placed = earlier.placed
+        if first:
+            for stage, earlier in zip(stages, first.stages, strict=False):
+                stage.placed = earlier.placed
+
         return Pipeline(
             module,
             stages,
@@ -115,8 +119,8 @@ class Split:
         """Return a trace that holds for the module as it is now, and make its pipeline the current one."""
         traces = self._traces
         arguments = batches[0]
-        found = next((one for one in traces if not outdated(one[0], arguments)), None)
-        if found is None:
+        selected = next((entry for entry in traces if not outdated(entry[0], arguments)), None)
+        if selected is None:
             self._retraced += 1
             if self._retraced == _KEPT_TRACES:
                 warnings.warn(
@@ -126,9 +130,10 @@ class Split:
                     RuntimeWarning,
                     stacklevel=2,
                 )
-            found = self._trace_again(arguments)
-        self._traces = [found, *(one for one in traces if one is not found)][:_KEPT_TRACES]
-        trace, self.pipeline = found
+            selected = self._trace_again(arguments)
+
+        self._traces = [selected, *(entry for entry in traces if entry is not selected)][:_KEPT_TRACES]
+        trace, self.pipeline = selected
         require_one_path(trace, batches)
         return trace
 
@@ -210,6 +215,7 @@ class Split:
         y = pytree.tree_map_only(Tensor, lambda target: target.to(self.loss_device), y)
         if len(sizes) == 1:
             return self._step(trace, batches, lambda outputs, _: loss(outputs, y))
+
         weighted = BatchLoss(loss, y, sizes, trace.output_dims, self._target_dims(trace, y, sum(sizes)))
         total = self._step(trace, batches, weighted)
         with torch.cuda.device(self.loss_device if self.loss_device.type == "cuda" else -1):
@@ -220,10 +226,10 @@ class Split:
 
     def _target_dims(self, trace: Capture, y: Any, samples: int) -> list[int]:
         output_dim = next((dim for dim in trace.output_dims if dim is not None), max(trace.dims))
-        named = self.plan.options.target_dim
-        if named is None and output_dim and output_dim in trace.input_dims:
-            named = output_dim
-        return [find_target_dim(one, samples, output_dim, named) for one in pytree.tree_leaves(y)]
+        target_dim = self.plan.options.target_dim
+        if target_dim is None and output_dim and output_dim in trace.input_dims:
+            target_dim = output_dim
+        return [find_target_dim(leaf, samples, output_dim, target_dim) for leaf in pytree.tree_leaves(y)]
 
     def accumulate(self, x: Any, microbatches: int, loss: Callable[[Any, int], Tensor]) -> Tensor:
         """Like :meth:`backward`, for a batch loss that is the plain sum of per-micro-batch losses.
@@ -308,7 +314,7 @@ class Split:
         if self._placed:
             ownership.send_tied_weights()
         else:
-            ownership.broadcast(name for name, p in self.module.named_parameters() if p.requires_grad)
+            ownership.broadcast(name for name, param in self.module.named_parameters() if param.requires_grad)
 
 
 def host_memory_warning(reason: str) -> str:
@@ -340,7 +346,7 @@ def _default_devices(module: object, arguments: Arguments, count: int) -> list[t
         *(module.parameters() if isinstance(module, nn.Module) else ()),
         *pytree.tree_leaves(arguments),
     ]
-    first = next((one.device.index for one in tensors if isinstance(one, Tensor) and one.is_cuda), None)
+    first = next((leaf.device.index for leaf in tensors if isinstance(leaf, Tensor) and leaf.is_cuda), None)
     if first is None:
         return [torch.device("cpu")] * count
     return [torch.device("cuda", (first + place) % torch.cuda.device_count()) for place in range(count)]
@@ -411,10 +417,13 @@ def split(
     """
     if target_dim is not None and (type(target_dim) is not int or target_dim < 0):
         raise ModelError(f"target_dim: got {target_dim!r}, expected a dimension from 0, or None")
+
     ranks = 1 if party is None else party.size
     arguments = _arguments(example)
-    on = map(torch.device, devices or _default_devices(module, arguments, -(-stages // ranks) * shards))
-    workers = Workers.on(on, shards)
+    local_devices = map(
+        torch.device, devices or _default_devices(module, arguments, -(-stages // ranks) * shards)
+    )
+    workers = Workers.on(local_devices, shards)
     options = PipelineOptions(
         stages,
         workers.devices * ranks,
@@ -439,9 +448,10 @@ def split(
         return Split(built, plan, workers, party)
 
     if isinstance(module, nn.Module):
-        if {one.device.type for one in module.parameters()} == {"cpu"}:  # It is traced where it is.
+        if {param.device.type for param in module.parameters()} == {"cpu"}:  # It is traced where it is.
             arguments = pytree.tree_map_only(Tensor, Tensor.cpu, arguments)
         return planned(module, arguments)
+
     built, reason = build_deferred(module, workers.devices[0])
     if reason is not None:
         warnings.warn(host_memory_warning(reason), RuntimeWarning, stacklevel=2)
