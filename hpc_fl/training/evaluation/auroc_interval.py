@@ -48,9 +48,11 @@ def row_interval(area: float, negatives: float, positives: float) -> list[float]
     """Return Hanley and McNeil's interval, given the number of independent rows in each class."""
     if area in (0, 1):
         return _separated_interval(area, min(negatives, positives))
-    one = area / (2 - area)
-    other = 2 * area**2 / (1 + area)
-    variance = area * (1 - area) + (positives - 1) * (one - area**2) + (negatives - 1) * (other - area**2)
+
+    # Q1 and Q2 of the paper.
+    q1 = area / (2 - area)
+    q2 = 2 * area**2 / (1 + area)
+    variance = area * (1 - area) + (positives - 1) * (q1 - area**2) + (negatives - 1) * (q2 - area**2)
     margin = _Z * sqrt(max(0.0, variance) / (negatives * positives))
     return [max(0.0, area - margin), min(1.0, area + margin)]
 
@@ -69,11 +71,15 @@ def person_interval(area: float, sums: Sequence[float], rows: Sequence[float], c
         return [0.0, 1.0]
     if area in (0, 1):
         return _separated_interval(area, census.rarer_class)
+
     people = census.negative_people, census.positive_people, census.people
     divisors = rows[0] ** 2, rows[1] ** 2, rows[0] * rows[1] / 2
-    variance = sum(n / (n - 1) * term / by for n, term, by in zip(people, sums, divisors, strict=True))
+    variance = sum(
+        n / (n - 1) * term / divisor for n, term, divisor in zip(people, sums, divisors, strict=True)
+    )
     margin = _t_quantile(census.rarer_class - 1) * sqrt(max(0.0, variance)) / (area * (1 - area))
     centre = log(area / (1 - area))
+    # (1 + tanh(x / 2)) / 2 is the sigmoid of x.
     return [(1 + tanh(end / 2)) / 2 for end in (centre - margin, centre + margin)]
 
 

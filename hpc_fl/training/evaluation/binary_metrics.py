@@ -56,9 +56,10 @@ class BinaryRows:
             counts: The histogram (2, BINS) of all rows, of which these may be a part.
             area: The AUROC of all rows.
         """
-        negative, positive = (mid_ranks(one) / one.sum() for one in counts)
+        negative, positive = (mid_ranks(histogram) / histogram.sum() for histogram in counts)
         placements = np.where(self.labels == 1, negative[self.bins], 1 - positive[self.bins])
         distinct, person = np.unique(self.people, return_inverse=True)
+        # (people, 2): each person's sums over their negative and their positive rows.
         sums = np.bincount(2 * person + self.labels, placements - area, 2 * len(distinct)).reshape(-1, 2)
         return np.array([*np.square(sums).sum(0), sums.prod(1).sum()], np.float64)
 

@@ -48,12 +48,12 @@ class EnsembleEvaluator(Evaluator):
         """Return the loaded model's outputs for all test samples, and their targets."""
         if not reads_batches(self.model, self._share):
             return torch.cat(list(self._measure.outputs(self._share.x))), self._share.y
-        found: list[tuple[Tensor, Tensor]] = []
-        first = self.loss.classes_first
+        batches: list[tuple[Tensor, Tensor]] = []
+        classes_first = self.loss.classes_first
         self._measure.total(
-            self._share, observe=lambda logits, y: found.append(by_position(logits, y, first))
+            self._share, observe=lambda logits, y: batches.append(by_position(logits, y, classes_first))
         )
-        outputs, targets = map(torch.cat, zip(*found, strict=True))
+        outputs, targets = map(torch.cat, zip(*batches, strict=True))
         return outputs, targets
 
     @torch.no_grad()
@@ -67,40 +67,49 @@ class EnsembleEvaluator(Evaluator):
                 if party >= 0:
                     self.buffers.enter(party)
             outputs, y = self._predictions()
-            found = member_contribution(outputs, self.combine)
+            contribution = member_contribution(outputs, self.combine)
             if party >= 0 or not members.any():
                 scores.append(scores_of(score_terms(self.loss, outputs, y).sum(0).cpu().numpy())[:2])
             else:  # This rank has no member, and needed only the shape of the outputs.
-                found = torch.zeros_like(found)
-            total = found if not len(total) else total + found
+                contribution = torch.zeros_like(contribution)
+            total = contribution if not len(total) else total + contribution
+
         total = total.float().cpu().contiguous()
         self._measure.reduce(total, "measuring", message=PARTY_MODELS)
-        together = combine_contributions(total.to(y.device), max(1, int(members.sum())), self.combine)
+        ensemble_outputs = combine_contributions(total.to(y.device), max(1, int(members.sum())), self.combine)
         part = slice(self.transport.rank, None, self.transport.size)
-        sums = score_terms(self.loss, together[part], y[part]).sum(0).cpu().numpy()
+        sums = score_terms(self.loss, ensemble_outputs[part], y[part]).sum(0).cpu().numpy()
         metrics = None
         if self.metrics is not None:
             self.metrics.replicated = True
-            self.metrics.observe(together, y)
+            self.metrics.observe(ensemble_outputs, y)
             metrics = self.metrics.compute()
-        own = self._own_sums() if self.spread else np.zeros((0, 2))
+
+        own_sums = self._own_sums() if self.spread else np.zeros((0, 2))
         losses = np.array([loss for loss, _ in scores])
         accuracies = np.array([accuracy for _, accuracy in scores if accuracy is not None])
-        total_sums, spreads = self._measure.together(sums.ravel(), [ratios(own), accuracies, losses])
-        by_party = self._measure.by_party(self._scored, own) if self.spread else None
+        total_sums, spreads = self._measure.together(sums.ravel(), [ratios(own_sums), accuracies, losses])
+        by_party = self._measure.by_party(self._scored, own_sums) if self.spread else None
         loss, accuracy, f1 = scores_of(total_sums.reshape(sums.shape))
-        of_own = spreads[0] if self.loss.classifies else None
-        on = self.party_scores_on
-        return self._marked(
-            Scores(loss, accuracy, of_own, None, spreads[1], spreads[2], f1, by_party, None, on, metrics)
+        result = Scores(
+            loss=loss,
+            accuracy=accuracy,
+            party_accuracy=spreads[0] if self.loss.classifies else None,
+            model_accuracy=spreads[1],
+            model_loss=spreads[2],
+            f1=f1,
+            by_party=by_party,
+            party_scores_on=self.party_scores_on,
+            metrics=metrics,
         )
+        return self._marked(result)
 
     def _members(self) -> Values:
         """Return an array over all parties that is 1 for those that have trained (collective)."""
-        found = np.zeros(sum(map(len, self.placement)))
-        found[[*self.buffers.state()]] = 1.0
-        self._measure.reduce(found, "control", message=TRAINED_PARTIES)
-        return found
+        has_trained = np.zeros(sum(map(len, self.placement)))
+        has_trained[[*self.buffers.state()]] = 1.0
+        self._measure.reduce(has_trained, "control", message=TRAINED_PARTIES)
+        return has_trained
 
     def module(self) -> nn.Module:
         """Broadcast every member and return the ensemble. Every rank must call it.
@@ -108,8 +117,8 @@ class EnsembleEvaluator(Evaluator):
         The ledger counts the bytes as "measuring".
         """
         members = self._members()
-        hosts = {p: rank for rank, ids in enumerate(self.placement) for p in ids}
-        made = {}
+        hosts = {party: rank for rank, ids in enumerate(self.placement) for party in ids}
+        modules = {}
         for party in np.flatnonzero(members).tolist():
             with loading_weights(self.model.module):
                 self.buffers.enter(party)
@@ -121,5 +130,5 @@ class EnsembleEvaluator(Evaluator):
                 state[name] = sent.view(tensor.dtype).view(tensor.shape)
             with loading_weights(self.model.module):
                 self.model.load_local_state(state)
-            made[str(party)] = deepcopy(self.model.module)
-        return EnsembleModule(made or {"0": deepcopy(self.model.module)}, self.combine)
+            modules[str(party)] = deepcopy(self.model.module)
+        return EnsembleModule(modules or {"0": deepcopy(self.model.module)}, self.combine)

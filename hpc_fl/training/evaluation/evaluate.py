@@ -142,8 +142,10 @@ class Evaluator:
             names += ["party_accuracy", "by_party"]
         if sample is not None and sample.of_test_set:
             names += ["model_accuracy", "model_loss"]
-        if test is not None and (test.parts > 1 or ("model_loss" if test.shared else "by_party") in names):
-            names += _OF_OWN_MODELS
+        if test is not None:
+            underlying_score = "model_loss" if test.shared else "by_party"
+            if test.parts > 1 or underlying_score in names:
+                names += _OF_OWN_MODELS
         return scores.as_sampled(names) if names else scores
 
     @property
@@ -159,12 +161,10 @@ class Evaluator:
         """
         if self.test is None:
             return self._all_held_out, (0, 1)
-        own = store_of(self.test, rank_sample_indices(self.test, self.transport), self.model.device)
-        return (
-            (self._all_held_out, (self.transport.rank, self.transport.size))
-            if own.on_demand
-            else (own, (0, 1))
-        )
+        share = store_of(self.test, rank_sample_indices(self.test, self.transport), self.model.device)
+        if share.on_demand:
+            return self._all_held_out, (self.transport.rank, self.transport.size)
+        return share, (0, 1)
 
     def _share_by_person(self) -> tuple[PartyStore, Integers]:
         """Return this rank's test samples and their people, with no person on two ranks (collective)."""
@@ -172,12 +172,14 @@ class Evaluator:
             of_parties = [self._people_of(party, self._share) for party in self._share.party_ids]
             return self._share, np.concatenate([np.zeros(0, np.int64), *of_parties])
         people = self.people.test(len(self.test))
-        first = self.transport.rank == 0
-        clustered = np.array([int(first and Census.of(people).clustered)])
+        is_rank_zero = self.transport.rank == 0
+        clustered = np.array([int(is_rank_zero and Census.of(people).clustered)])
         if not self.targets or not self.pooling.add(clustered)[0]:
             return self._share, np.arange(int(self._share.counts.sum()))
+
+        # Some person has several rows, so rank 0 takes all test samples.
         whole = self._all_held_out
-        rows = slice(None if first else 0)
+        rows = slice(None if is_rank_zero else 0)
         return PartyStore(whole.x[rows], whole.y[rows], (0,), [len(people[rows])]), people[rows]
 
     def _people_of(self, party: int, store: PartyStore) -> Integers:
@@ -203,6 +205,7 @@ class Evaluator:
             observe = None if metrics is None else metrics.observe
             self._by_party = self._measure.by_parties(self._share, self._share.party_ids, observe)
             return self._by_party.sum(0), None if metrics is None else metrics.compute()
+
         if metrics is None:
             return self._measure.total(self._share, self._part), None
         if metrics.replicated:
@@ -274,14 +277,15 @@ class Evaluator:
             self._function_scores_as_built(self.function)
         if self.metrics is None or self.pooling.withheld:
             return
-        training = self.model.module.training
+
+        was_training = self.model.module.training
         self.model.module.eval()
         if self.masking is not None and self.test is None:
             self._measure.total(self._share, observe=self.metrics.observe)
             self.metrics.try_locally(self.pooling.census.people // self.masking.least)
         else:
             self._shared_sums()
-        self.model.module.train(training)
+        self.model.module.train(was_training)
 
     @torch.no_grad()
     def __call__(self) -> Scores:
@@ -328,34 +332,37 @@ class Evaluator:
             for party in self._each_own_model(self.store):
                 self._own_scorer.on_shared_test(self._all_held_out, party)
         elif test is not None:
-            found = [
+            party_sums = [
                 self._own_scorer.on_own_samples(self.store, party)
                 for party in self._each_own_model(self.store)
             ]
-            table = np.array(found).reshape(-1, 3, 2)
+            table = np.array(party_sums).reshape(-1, 3, 2)
+
         if not (self.spread and (self.loss.classifies or self.store.names)):
             return rows, None, []
-        table = self._own_table() if table is None else table
-        return rows, table, self._party_scores(table) if self.local or self.targets else []
+        if table is None:
+            table = self._own_table()
+        party_scores = self._party_scores(table) if self.local or self.targets else []
+        return rows, table, party_scores
 
     def _with_local(
         self, scores: Scores, sums: Values, rows: Sequence[TargetRows], parties: Sequence[PartyScores]
     ) -> Scores:
         local = None
         if self.local:
-            own = parties if self.spread else self._site_scores(sums, rows)
-            local = LocalScores(own, self.party_scores_on, self.targets, rows, self.pooling.censuses)
+            party_scores = parties if self.spread else self._site_scores(sums, rows)
+            local = LocalScores(party_scores, self.party_scores_on, self.targets, rows, self.pooling.censuses)
         return replace(scores, party_scores_on=self.party_scores_on, local=local)
 
     def _party_scores(self, table: Values) -> list[PartyScores]:
         """Score each hosted party that has a name and samples with its own model, given its sums."""
-        found = []
+        party_scores = []
         if self.store.names:
             for party, sums in zip(self._each_own_model(self._scored), table, strict=True):
                 people = self._people_of(party, self.store)
                 rows = self._rows(*self.store[party], people) if self.targets else []
-                found.append(PartyScores.of(self.store.names[party], sums, self.targets, rows, people))
-        return found
+                party_scores.append(PartyScores.of(self.store.names[party], sums, self.targets, rows, people))
+        return party_scores
 
     def _site_scores(self, sums: Values, rows: Sequence[TargetRows]) -> list[PartyScores]:
         """Return the scores of all hosted parties as one, if this rank's test samples are theirs."""
@@ -408,8 +415,8 @@ class Evaluator:
             if reads_batches(self.model, store):
                 return self._measure.by_parties(store, list(self._each_own_model(store)))
             return np.add.reduceat(self._measure.samples(store.x, store.y), store.starts[occupied])
-        found = [self._measure.by_parties(store, [party])[0] for party in self._each_own_model(store)]
-        return np.array(found).reshape(-1, 3, 2)
+        party_sums = [self._measure.by_parties(store, [party])[0] for party in self._each_own_model(store)]
+        return np.array(party_sums).reshape(-1, 3, 2)
 
 
 @dataclass(eq=False)
@@ -447,23 +454,28 @@ class ConsensusEvaluator(Evaluator):
         must call this and gets the same scores.
         """
         mean = self.mean(rows) if mean is None else place_like(mean, self.model.values)
-        differences = (
-            row[chunk] - mean[chunk] for row in (rows if distance is None else ()) for chunk in self._chunks()
-        )
-        norms = [torch.linalg.vector_norm(one, dtype=torch.float64).to(mean.device) for one in differences]
+        compared_rows = rows if distance is None else ()
+        differences = (row[chunk] - mean[chunk] for row in compared_rows for chunk in self._chunks())
+        norms = [
+            torch.linalg.vector_norm(difference, dtype=torch.float64).to(mean.device)
+            for difference in differences
+        ]
         squares = sum(norm**2 for norm in torch.stack(norms).tolist()) if norms else 0.0
         if self.function is not None:
             return self._function_scores_of_parties(self.function, rows, mean, squares, distance)
-        sums_of_own, scores = self._own_models(rows)
-        groups = [ratios(sums_of_own), *scores]
+
+        sums_of_own, test_scores = self._own_models(rows)
+        groups = [ratios(sums_of_own), *test_scores]
         # This precedes the mean's scores, which use the same metrics.
         result = self._own_scorer.add_to(Scores(float("nan"), None, None))
+
         self._load_mean(mean)
-        shared, metrics = self._shared_sums()
-        sums = np.append(shared, squares)
-        sums, (own, model_accuracy, model_loss) = self._measure.together(sums, groups)
+        shared_sums, metrics = self._shared_sums()
+        sums = np.append(shared_sums, squares)
+        sums, (party_spread, model_accuracy, model_loss) = self._measure.together(sums, groups)
         loss, accuracy, f1 = scores_of(sums[:-1].reshape(3, 2))
-        distance = float(np.sqrt(sums[-1] / self.parties)) if distance is None else distance
+        if distance is None:
+            distance = float(np.sqrt(sums[-1] / self.parties))
         by_party = self._measure.by_party(self._scored, sums_of_own) if self.spread else None
         result = replace(
             result,
@@ -472,7 +484,7 @@ class ConsensusEvaluator(Evaluator):
             f1=f1,
             metrics=metrics,
             consensus_distance=distance,
-            party_accuracy=own if self.loss.classifies else None,
+            party_accuracy=party_spread if self.loss.classifies else None,
             by_party=by_party,
             party_scores_on=self.party_scores_on,
             model_accuracy=model_accuracy,
@@ -532,22 +544,24 @@ class ConsensusEvaluator(Evaluator):
             The sum and count (B, 2) of hits, or of losses for regression, on each non-empty party's own
             samples; and the models' accuracies and losses on the test samples.
         """
-        own, groups = np.zeros((0, 2)), ([], [])  # type: tuple[Values, tuple[list[float], list[float]]]
-        which = int(self.loss.classifies)
+        own_sums: Values = np.zeros((0, 2))
+        groups: tuple[list[float], list[float]] = ([], [])  # accuracies, losses
+        score_index = int(self.loss.classifies)
         sample = self.sample
         store = self._scored
         test = self._all_held_out if self.spread else None
         parts = 1
         if test is not None and sample is not None and sample.of_test_set:
             parts = max(1, -(-int(test.counts.sum()) // sample.size))
+
         for party, count, row in zip(store.party_ids, store.counts, rows, strict=True):
             if test is None or not (sample is None or sample.includes(party)):
                 continue
             self._load_party(party, row)
             if count:
-                own = np.vstack([own, self._own_scorer.on_own_samples(store, party)[which]])
+                own_sums = np.vstack([own_sums, self._own_scorer.on_own_samples(store, party)[score_index]])
             loss, accuracy, _ = scores_of(self._own_scorer.on_shared_test(test, party, parts))
             for group, value in zip(groups, (accuracy, loss), strict=True):
                 if value is not None:
                     group.append(value)
-        return own, [np.array(group) for group in groups]
+        return own_sums, [np.array(group) for group in groups]

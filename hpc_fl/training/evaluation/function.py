@@ -162,7 +162,7 @@ def _undone(model: FlatModel) -> Iterator[None]:
 
     with preserved_buffers(module):
         yield
-        lasting = objects.restore()
+        unrestored = objects.restore()
         for tensor, memory, grad, requires_grad in before:  # This undoes casts, moves and backward passes.
             tensor.grad = None
             tensor.data = memory
@@ -172,10 +172,10 @@ def _undone(model: FlatModel) -> Iterator[None]:
         frozen[name].copy_(value)
     model.load(values)
 
-    lasting += [name for name, tensor in frozen.items() if digest_in_place(tensor) != digests[name]]
-    if lasting:
+    unrestored += [name for name, tensor in frozen.items() if digest_in_place(tensor) != digests[name]]
+    if unrestored:
         raise ModelError(
-            f"evaluate.function: the function has changed {few(lasting)} in the model, which cannot be "
+            f"evaluate.function: the function has changed {few(unrestored)} in the model, which cannot be "
             "undone for training. Let the function work on copy.deepcopy(model)."
         )
 

@@ -129,7 +129,9 @@ class FunctionScorer:
             return
         if not (on_own_samples or on_shared_test):
             return
-        for party in self._parties_with_samples if load_each is None else load_each():
+
+        parties = self._parties_with_samples if load_each is None else load_each()
+        for party in parties:
             if on_own_samples and self.store.samples(party):
                 self._call(self._calls.own_samples, self.store, party, party)
             if on_shared_test:
@@ -184,14 +186,15 @@ class FunctionScorer:
         message = self._failure, self._calls
         self._calls = Calls([], [], [])
         self._failure = None
+
         calls = Calls([], [], [])
-        for failure, of_rank in allgather_site_scores(self.transport, self.ledger, message):
+        for failure, rank_calls in allgather_site_scores(self.transport, self.ledger, message):
             if failure is not None:
                 raise ModelError(failure)
-            for of_kind, received in zip(calls, of_rank, strict=True):
-                of_kind.extend(Call(*call) for call in received)
-        for of_kind in calls:
-            of_kind.sort(key=lambda call: call.party or 0)
+            for calls_of_kind, received in zip(calls, rank_calls, strict=True):
+                calls_of_kind.extend(Call(*call) for call in received)
+        for calls_of_kind in calls:
+            calls_of_kind.sort(key=lambda call: call.party or 0)
         return calls
 
     def _by_party(self, calls: Sequence[Call]) -> dict[str, float] | None:
@@ -207,7 +210,7 @@ class FunctionScorer:
 
 
 def _means(calls: Sequence[Call]) -> dict[str, float]:
-    """Return each score's mean by samples, over the calls that have returned it."""
+    """Return each score's mean over the calls that have returned it, weighted by their samples."""
     means = {}
     for name in dict.fromkeys(name for call in calls for name in call.scores):
         scored = [call for call in calls if name in call.scores]

@@ -135,8 +135,8 @@ class Measure:
             name = "the test set" if store.held_out and len(store) == 1 and not store.names else None
             with naming_failures(name or party_name(store, party)):
                 self._add_terms(sums[places[party]], batch, observe)
-        found: Values = sums.cpu().numpy()
-        return found
+        table: Values = sums.cpu().numpy()
+        return table
 
     def _add_terms(self, sums: Tensor, batch: Batch, observe: Observer | None) -> None:
         """Add a batch to ``sums`` (3, 2). Every label counts equally, however long its batch is padded."""
@@ -166,25 +166,25 @@ class Measure:
         self._model.share.gather()
         if not len(x):
             return np.zeros((0, 3, 2))
-        found = []
-        first = 0
+        terms = []
+        start = 0
         for outputs in self.outputs(x):
-            targets = y[first : first + len(outputs)]
-            found.append(score_terms(self._loss, outputs, targets))
+            targets = y[start : start + len(outputs)]
+            terms.append(score_terms(self._loss, outputs, targets))
             self.in_unit_range = self.in_unit_range is not False and lie_in_unit_range(outputs)
             if observe is not None:
                 observe(outputs, targets)
-            first += len(outputs)
-        table: Values = torch.cat(found).cpu().numpy()
+            start += len(outputs)
+        table: Values = torch.cat(terms).cpu().numpy()
         return table
 
     def outputs(self, x: Rows) -> Iterator[Tensor]:
         """Yield the model's outputs for ``x``, one batch at a time."""
         if self._activation_bytes is None:
             self._activation_bytes = _activation_bytes(self._model, x[:2])
-        most = max(self._fits, BATCH_BYTES // self._activation_bytes)
+        max_batch_size = max(self._fits, BATCH_BYTES // self._activation_bytes)
         # Split evenly, because a last batch of one sample is too small for some layers.
-        yield from map(self._model, x.tensor_split(-(-len(x) // most)))
+        yield from map(self._model, x.tensor_split(-(-len(x) // max_batch_size)))
 
     def reduce(
         self, buf: Buffer, kind: str, op: ReduceOp = "sum", message: MessageKind | None = None
@@ -210,10 +210,14 @@ class Measure:
         """
         if not store.names:
             return None
-        found = np.zeros((2, len(store.names)))
-        found[:, np.asarray(store.party_ids, int)[store.counts > 0]] = sums.T
-        self.reduce(found, "control", message=SITE_SCORES)
-        return {name: float(sum_ / n) for name, sum_, n in zip(store.names, *found, strict=True) if n}
+        table = np.zeros((2, len(store.names)))
+        table[:, np.asarray(store.party_ids, int)[store.counts > 0]] = sums.T
+        self.reduce(table, "control", message=SITE_SCORES)
+        return {
+            name: float(total / count)
+            for name, total, count in zip(store.names, *table, strict=True)
+            if count
+        }
 
     def together(self, sums: Values, groups: Sequence[Values]) -> tuple[Values, list[Spread | None]]:
         """Sum ``sums`` over the ranks, and summarise each group of per-party values over all parties.
@@ -227,19 +231,24 @@ class Measure:
         Returns:
             The total sums, and each group's :data:`Spread`, or None if no party has a value.
         """
-        moments = [np.array([v.sum(), np.square(v).sum(), len(v)]) for v in groups]
+        moments = [np.array([values.sum(), np.square(values).sum(), len(values)]) for values in groups]
         message = np.concatenate([sums, *moments])
         self.reduce(message, "control")
         moments = np.split(message[len(sums) :], len(groups))
         if not any(count for _, _, count in moments):
             return message[: len(sums)], [None] * len(groups)
-        largest = np.array([(v.max(initial=-np.inf), len(v)) for v in groups])
+
+        # (groups, 2): the largest value, and the most values that any rank has.
+        largest = np.array([(values.max(initial=-np.inf), len(values)) for values in groups])
         self.reduce(largest.reshape(-1), "control", "max")
         tenths = [-(-int(count) // _TENTH) for _, _, count in moments]
-        tails = self._lowest(groups, tenths, np.minimum(tenths, largest[:, 1]).astype(int).tolist())
-        return message[: len(sums)], [
-            _summarise(*each) for each in zip(moments, tails, largest[:, 0].tolist(), strict=True)
+        most_per_rank = np.minimum(tenths, largest[:, 1]).astype(int).tolist()
+        tails = self._lowest(groups, tenths, most_per_rank)
+        spreads = [
+            _summarise(group_moments, tail, high)
+            for group_moments, tail, high in zip(moments, tails, largest[:, 0].tolist(), strict=True)
         ]
+        return message[: len(sums)], spreads
 
     def _lowest(self, groups: Sequence[Values], numbers: Sequence[int], most: Sequence[int]) -> Values:
         """Return :func:`_tail` of the ``numbers[i]`` lowest values of group i over all ranks (collective).
@@ -248,15 +257,19 @@ class Measure:
         """
         transport = self._transport
         tails = np.zeros((len(groups), 2))
-        mine = [np.sort(v)[:n] for v, n in zip(groups, most, strict=True)]
-        message = np.concatenate(
-            [np.append(v, np.full(n - len(v), np.inf)) for v, n in zip(mine, most, strict=True)]
-        )
+        lowest = [np.sort(values)[:count] for values, count in zip(groups, most, strict=True)]
+        # Padding gives every rank's message the same length.
+        padded = [
+            np.append(values, np.full(count - len(values), np.inf))
+            for values, count in zip(lowest, most, strict=True)
+        ]
+        message = np.concatenate(padded)
+
         table = np.empty((transport.size, len(message))) if transport.rank == 0 else None
         transport.gather(message, table)
         if table is not None:
             parts = np.split(table, np.cumsum(most)[:-1], axis=1)
-            tails[:] = [_tail(part, n) for part, n in zip(parts, numbers, strict=True)]
+            tails[:] = [_tail(part, count) for part, count in zip(parts, numbers, strict=True)]
         transport.broadcast(tails)
         self._ledger.add("control", message.nbytes if transport.rank else (transport.size - 1) * tails.nbytes)
         return tails
@@ -269,10 +282,10 @@ def ring_bytes(nbytes: int, ranks: int) -> int:
 
 def _activation_bytes(model: FlatModel, x: Tensor) -> int:
     """Return the bytes per sample of the largest input or layer output, found by a forward pass."""
-    found = [x.nbytes]
+    sizes = [x.nbytes]
     handles = [
         layer.register_forward_hook(
-            lambda _layer, _given, made: found.append(made.nbytes if isinstance(made, Tensor) else 0)
+            lambda _layer, _given, made: sizes.append(made.nbytes if isinstance(made, Tensor) else 0)
         )
         for layer in model.module.modules()
     ]
@@ -283,18 +296,18 @@ def _activation_bytes(model: FlatModel, x: Tensor) -> int:
         model(x)
     for handle in handles:
         handle.remove()
-    return max(1, max(found) // len(x))
+    return max(1, max(sizes) // len(x))
 
 
 def score_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
     """Return each sample's numerator and denominator (b, 3, 2) of loss, accuracy and F1, in float64."""
-    found = torch.zeros(len(targets), 3, 2, dtype=torch.float64, device=outputs.device)
+    terms = torch.zeros(len(targets), 3, 2, dtype=torch.float64, device=outputs.device)
     shares = loss.shares(targets)
-    found[:, 0, 0] = loss.per_sample(outputs, targets)
-    found[:, 0, 1] = 1.0 if shares is None else shares
+    terms[:, 0, 0] = loss.per_sample(outputs, targets)
+    terms[:, 0, 1] = 1.0 if shares is None else shares
     if loss.classifies:
-        found[:, 1:] = _accuracy_and_f1_terms(loss, outputs, targets)
-    return found
+        terms[:, 1:] = _accuracy_and_f1_terms(loss, outputs, targets)
+    return terms
 
 
 def lie_in_unit_range(outputs: Tensor) -> bool:
@@ -304,9 +317,9 @@ def lie_in_unit_range(outputs: Tensor) -> bool:
 
 def ratios(sums: Values) -> Values:
     """Return sum / count for each row of ``sums`` (B, 2) whose count is positive."""
-    total, number = sums[sums[:, 1] > 0].T
-    found: Values = total / number
-    return found
+    total, count = sums[sums[:, 1] > 0].T
+    means: Values = total / count
+    return means
 
 
 def _accuracy_and_f1_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -324,9 +337,10 @@ def _accuracy_and_f1_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tens
         threshold = 0.5 if loss.scores_probabilities else 0.0
         predicted = outputs.reshape(targets.shape) > threshold
         actual = targets > 0.5
-        both = 2 * (predicted & actual)
-        either = predicted.int() + actual.int()
-        columns = [predicted == actual, torch.ones_like(actual), both, either]
+        # F1 = 2 * true positives / (predicted positives + actual positives)
+        f1_numerator = 2 * (predicted & actual)
+        f1_denominator = predicted.int() + actual.int()
+        columns = [predicted == actual, torch.ones_like(actual), f1_numerator, f1_denominator]
     parts = [column.double().reshape(len(targets), -1).mean(1) for column in columns]
     return torch.stack(parts, 1).view(-1, 2, 2)
 
@@ -358,6 +372,10 @@ def _summarise(moments: Values, tail: Values, high: float) -> Spread | None:
         return None
     mean = total / count
     # MPI's maximum with a NaN depends on the order of reduction, whereas the sum is NaN on every rank.
-    low, worst, high = (mean,) * 3 if np.isnan(mean) else (float(tail[0]), float(tail[1]), high)
+    if np.isnan(mean):
+        low = worst = high = mean
+    else:
+        low = float(tail[0])
+        worst = float(tail[1])
     std = float(np.sqrt(np.maximum(squares / count - mean * mean, 0.0)))
     return {"min": low, "mean": mean, "max": high, "std": std, "worst_tenth": worst}

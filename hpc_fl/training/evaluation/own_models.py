@@ -56,26 +56,30 @@ class OwnModelScores:
         self._by_model = list[dict[str, float]]()
 
     def on_own_samples(self, store: PartyStore, party: int) -> Values:
-        """Return the loaded model's sums (3, 2) on its party's samples. They count if these are the test."""
-        counts = not self._test.shared
-        observe = self._metrics.observe if counts and self._metrics is not None else None
+        """Return the loaded model's sums (3, 2) on its party's samples.
+
+        The sums are recorded if the parties' own samples are the test set.
+        """
+        is_test_set = not self._test.shared
+        observe = self._metrics.observe if is_test_set and self._metrics is not None else None
         sums: Values = self._measure.by_parties(store, [party], observe)[0]
-        self._sums += sums if counts else 0.0
+        self._sums += sums if is_test_set else 0.0
         return sums
 
     def on_shared_test(self, test: PartyStore, party: int, parts: int = 1) -> Values:
-        """Return the loaded model's sums (3, 2) on its part of the shared test set, which may count.
+        """Return the loaded model's sums (3, 2) on its part of the shared test set.
 
-        The test set has at least ``parts`` parts.
+        The test set has at least ``parts`` parts. The sums are recorded if own models are tested on it.
         """
-        counts = self._test.shared
+        is_test_set = self._test.shared
         parts = max(parts, self._test.parts)
-        metrics = self._metrics.alone() if counts and self._metrics is not None else None
-        own_part = part_of_test_set(test, party % parts, parts)
-        sums = self._measure.total(own_part, observe=None if metrics is None else metrics.observe)
-        self._sums += sums if counts else 0.0
+        metrics = self._metrics.alone() if is_test_set and self._metrics is not None else None
+        test_part = part_of_test_set(test, party % parts, parts)
+        sums = self._measure.total(test_part, observe=None if metrics is None else metrics.observe)
+        self._sums += sums if is_test_set else 0.0
         with suppress(HpcFlError):  # A metric can be undefined for one model, or on one part.
-            self._by_model += [] if metrics is None else [metrics.compute()]
+            if metrics is not None:
+                self._by_model += [metrics.compute()]
         return sums
 
     def add_to(self, scores: Scores) -> Scores:
@@ -91,9 +95,9 @@ class OwnModelScores:
         if self._metrics is None:
             return None
         try:
-            return (
-                self._mean_over_models(self._metrics.names) if self._test.shared else self._metrics.compute()
-            )
+            if self._test.shared:
+                return self._mean_over_models(self._metrics.names)
+            return self._metrics.compute()
         except HpcFlError as error:  # It is raised on every rank.
             if self._test.monitored:
                 raise
@@ -104,8 +108,11 @@ class OwnModelScores:
     def _mean_over_models(self, names: tuple[str, ...]) -> dict[str, float]:
         by_model = self._by_model
         self._by_model = []
-        values = [[one[name] for one in by_model if isfinite(one.get(name, np.nan))] for name in names]
-        totals = self._pooling.add(np.array([[sum(found), len(found)] for found in values], np.float64))
+        values_by_metric = [
+            [scores[name] for scores in by_model if isfinite(scores.get(name, np.nan))] for name in names
+        ]
+        sums_and_counts = [[sum(values), len(values)] for values in values_by_metric]
+        totals = self._pooling.add(np.array(sums_and_counts, np.float64))
         return {
             name: total / models if models else float("nan")
             for name, (total, models) in zip(names, totals.tolist(), strict=True)

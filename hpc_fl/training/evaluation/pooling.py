@@ -82,8 +82,9 @@ class Pooling:
         """Count the test samples of all ranks, given this rank's and their people."""
         if self.targets or self.masking is not None:
             by_class = target_censuses(self.targets, share.y, people) if self.targets else []
-            mine = [Census.of(people), *by_class]
-            self.census, *self.censuses = (Census(*counts) for counts in self.add(np.array(mine)).tolist())
+            local_censuses = [Census.of(people), *by_class]
+            totals = self.add(np.array(local_censuses)).tolist()
+            self.census, *self.censuses = (Census(*counts) for counts in totals)
 
     @property
     def withheld(self) -> str | None:
@@ -102,10 +103,14 @@ class Pooling:
         assert self.masking is not None
         if self.withholds_all:
             return Scores(float("nan"), None, None, withheld=self.withheld)
-        found = [self.masking.scores(*one) for one in zip(self.targets, rows, self.censuses, strict=True)]
+
+        target_scores = [
+            self.masking.scores(target, predictions, census)
+            for target, predictions, census in zip(self.targets, rows, self.censuses, strict=True)
+        ]
         loss, accuracy, f1 = scores_of(self.add(sums))
-        told = target_record(self.targets, found) or None
-        return Scores(loss, accuracy, None, f1=f1, told=told, withheld=self.withheld)
+        target_entries = target_record(self.targets, target_scores) or None
+        return Scores(loss, accuracy, None, f1=f1, told=target_entries, withheld=self.withheld)
 
     def open_scores(
         self,
@@ -124,20 +129,24 @@ class Pooling:
             table: The sums (B, 3, 2) of those parties that have samples, or None if no party is scored.
             parties: Their scores, if there are targets.
         """
-        found = [exact_scores(*one, self.add) for one in zip(self.targets, rows, self.censuses, strict=True)]
-        own = np.zeros((0, 2)) if table is None else table[:, int(self.classifies)]
-        total, (accuracies,) = self.measure.together(sums.ravel(), [ratios(own)])
-        by_party = None if table is None else self.measure.by_party(store, own)
+        target_scores = [
+            exact_scores(target, predictions, census, self.add)
+            for target, predictions, census in zip(self.targets, rows, self.censuses, strict=True)
+        ]
+        party_sums = np.zeros((0, 2)) if table is None else table[:, int(self.classifies)]
+        total, (accuracies,) = self.measure.together(sums.ravel(), [ratios(party_sums)])
+        by_party = None if table is None else self.measure.by_party(store, party_sums)
+
         if by_party and any(target.positive for target in self.targets):
-            mine = {party.name: areas_of(party.targets) for party in parties}
-            ranks = allgather_site_scores(self.transport, self.ledger, mine)
-            areas = {name: of_party for of_rank in ranks for name, of_party in of_rank.items()}
-            add_party_areas(found, {name: areas[name] for name in by_party})
+            hosted_areas = {party.name: areas_of(party.targets) for party in parties}
+            areas_by_rank = allgather_site_scores(self.transport, self.ledger, hosted_areas)
+            areas = {name: area for rank_areas in areas_by_rank for name, area in rank_areas.items()}
+            add_party_areas(target_scores, {name: areas[name] for name in by_party})
+
         loss, accuracy, f1 = scores_of(total.reshape(sums.shape))
-        told = target_record(self.targets, found) or None
-        return Scores(
-            loss, accuracy, accuracies if self.classifies else None, f1=f1, by_party=by_party, told=told
-        )
+        target_entries = target_record(self.targets, target_scores) or None
+        party_accuracy = accuracies if self.classifies else None
+        return Scores(loss, accuracy, party_accuracy, f1=f1, by_party=by_party, told=target_entries)
 
 
 def allgather_site_scores(transport: Transport, ledger: Ledger, value: object) -> list[Any]:

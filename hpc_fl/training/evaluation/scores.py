@@ -48,10 +48,13 @@ class PartyScores:
     ) -> PartyScores:
         """Score a party from its sums (3, 2), its predictions for each target, and its samples' people."""
         loss, accuracy, _ = scores_of(sums)
-        censuses = [Census.of(people, one.labels if isinstance(one, BinaryRows) else None) for one in rows]
-        return cls(
-            name, loss, accuracy, np.unique(people), [*map(exact_scores, targets, rows, censuses)], censuses
-        )
+        censuses = [
+            Census.of(people, predictions.labels if isinstance(predictions, BinaryRows) else None)
+            for predictions in rows
+        ]
+        distinct_people = np.unique(people)
+        target_scores = [*map(exact_scores, targets, rows, censuses)]
+        return cls(name, loss, accuracy, distinct_people, target_scores, censuses)
 
 
 @dataclass(frozen=True)
@@ -128,20 +131,20 @@ class Scores:
 
     def record(self) -> dict[str, Any]:
         """Return the scores as keys of a metrics record, without those that do not apply."""
-        found = {name: getattr(self, name) for name in self.__slots__ if name not in _NOT_RECORDED}
-        return {k: v for k, v in found.items() if v is not None} | dict(self.told or {})
+        scores = {name: getattr(self, name) for name in self.__slots__ if name not in _NOT_RECORDED}
+        return {name: value for name, value in scores.items() if value is not None} | dict(self.told or {})
 
     def as_estimate(self) -> Scores:
         """Return these scores with those of the consensus model marked as estimated."""
         return replace(self, estimated=[name for name in _OF_CONSENSUS if getattr(self, name) is not None])
 
     def as_sampled(self, names: Sequence[str]) -> Scores:
-        """Return these scores with those of ``names`` that they have marked as sampled."""
+        """Return a copy in which each score in ``names`` that is not None is marked as sampled."""
         return replace(self, sampled=[name for name in names if getattr(self, name) is not None] or None)
 
     def party_labels(self) -> dict[str, Any]:
         """Return the record keys that say whether the parties' scores are training or test scores."""
         if self.party_accuracy is None:
             return {} if self.by_party is None else {"party_scores_on": self.party_scores_on}
-        on = self.party_scores_on
-        return {"party_scores_on": on, f"party_{on}_accuracy": self.party_accuracy}
+        split = self.party_scores_on
+        return {"party_scores_on": split, f"party_{split}_accuracy": self.party_accuracy}

@@ -53,10 +53,12 @@ def target_rows(
     shape = len(y), len(targets)
     columns = zip(outputs.reshape(shape).double().T, y.reshape(shape).T, strict=True)
     return [
-        BinaryRows.of(found, true, people)
+        BinaryRows.of(predicted, actual, people)
         if target.positive
-        else np.array([len(true), true.sum(), true.double().square().sum(), (found - true).square().sum()])
-        for target, (found, true) in zip(targets, columns, strict=True)
+        else np.array(
+            [len(actual), actual.sum(), actual.double().square().sum(), (predicted - actual).square().sum()]
+        )
+        for target, (predicted, actual) in zip(targets, columns, strict=True)
     ]
 
 
@@ -74,11 +76,11 @@ def exact_scores(target: Target, rows: TargetRows, census: Census, add: Sum = np
     if not isinstance(rows, BinaryRows):
         return _metrics(target, add(rows))
     counts = add(rows.histogram()).astype(np.float64)
-    found = _metrics(target, counts)
-    if census.clustered and "auroc" in found:
-        sums = add(rows.cluster_sums(counts, found["auroc"])).tolist()
-        found["auroc_interval"] = person_interval(found["auroc"], sums, counts.sum(1).tolist(), census)
-    return found
+    entries = _metrics(target, counts)
+    if census.clustered and "auroc" in entries:
+        sums = add(rows.cluster_sums(counts, entries["auroc"])).tolist()
+        entries["auroc_interval"] = person_interval(entries["auroc"], sums, counts.sum(1).tolist(), census)
+    return entries
 
 
 def score_targets(
@@ -93,24 +95,26 @@ def score_targets(
 
 def target_record(targets: Sequence[Target], found: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return each target's scores as record entries, under ``by_target`` for several targets."""
-    named = {target.name: dict(one) for target, one in zip(targets, found, strict=True)}
+    named = {target.name: dict(entries) for target, entries in zip(targets, found, strict=True)}
     return {"by_target": named} if len(named) > 1 else next(iter(named.values()), {})
 
 
 def scores_by_target(targets: Sequence[Target], record: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return copies of each target's scores in a :func:`target_record`."""
-    return [dict(record["by_target"][one.name] if len(targets) > 1 else record) for one in targets]
+    return [dict(record["by_target"][target.name] if len(targets) > 1 else record) for target in targets]
 
 
 def areas_of(found: Sequence[Mapping[str, Any]]) -> PartyAreas:
     """Return the AUROC and its interval from each target's scores."""
-    return [[one["auroc"], *one["auroc_interval"]] if "auroc" in one else None for one in found]
+    return [
+        [entries["auroc"], *entries["auroc_interval"]] if "auroc" in entries else None for entries in found
+    ]
 
 
 def add_party_areas(found: Sequence[dict[str, Any]], areas: Mapping[str, PartyAreas]) -> None:
     """Add the parties' AUROCs and intervals, given by name, to each target's scores."""
-    for name, of_party in areas.items():
-        for entries, area in zip(found, of_party, strict=True):
+    for name, party_areas in areas.items():
+        for entries, area in zip(found, party_areas, strict=True):
             if area is not None:
                 entries.setdefault("auroc_by_party", {})[name] = area[0]
                 entries.setdefault("auroc_interval_by_party", {})[name] = list(area[1:])
@@ -118,13 +122,17 @@ def add_party_areas(found: Sequence[dict[str, Any]], areas: Mapping[str, PartyAr
 
 def target_statistics(targets: Sequence[Target], outputs: Tensor, y: Tensor) -> list[Sums]:
     """Return each target's sufficient statistics for :func:`target_metrics`, which ranks can add up."""
-    found = target_rows(targets, outputs, y)
-    return [one.histogram().astype(np.float64) if isinstance(one, BinaryRows) else one for one in found]
+    rows_by_target = target_rows(targets, outputs, y)
+    return [
+        rows.histogram().astype(np.float64) if isinstance(rows, BinaryRows) else rows
+        for rows in rows_by_target
+    ]
 
 
 def target_metrics(targets: Sequence[Target], sums: Sequence[Sums]) -> dict[str, Any]:
     """Return the record entries for :func:`target_statistics`, taking the rows to be independent."""
-    return target_record(targets, [_metrics(target, one) for target, one in zip(targets, sums, strict=True)])
+    entries = [_metrics(target, statistics) for target, statistics in zip(targets, sums, strict=True)]
+    return target_record(targets, entries)
 
 
 def _metrics(target: Target, sums: Sums) -> dict[str, Any]:

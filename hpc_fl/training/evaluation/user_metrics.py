@@ -63,12 +63,12 @@ def _summable_names(metric: object) -> Sequence[str]:
     if (declared := getattr(metric, "summable", None)) is not None:
         return tuple(declared)
     reductions: Mapping[str, object] = getattr(metric, "_reductions", {})  # as torchmetrics records them
-    sums = all(
+    all_are_sums = all(
         getattr(reduce, "__name__", "") == "dim_zero_sum" and isinstance(getattr(metric, name), Tensor)
         for name, reduce in reductions.items()
     )
-    nested = isinstance(metric, nn.Module) and any(map(is_stateful, metric.children()))
-    return tuple(reductions) if sums and not nested else ()
+    has_nested_metrics = isinstance(metric, nn.Module) and any(map(is_stateful, metric.children()))
+    return tuple(reductions) if all_are_sums and not has_nested_metrics else ()
 
 
 def _takes_targets_first(function: Metric) -> bool:
@@ -96,9 +96,10 @@ def _pristine(name: str, metric: Metric) -> Metric:
     metric = deepcopy(metric)
     if hasattr(metric, "reset"):
         metric.reset()
-    for part in metric.cpu().modules() if isinstance(metric, nn.Module) else ():
-        if hasattr(part, "sync_on_compute"):  # torchmetrics would use torch.distributed's default group.
-            vars(part).update(sync_on_compute=False, _to_sync=False)
+    if isinstance(metric, nn.Module):
+        for part in metric.cpu().modules():
+            if hasattr(part, "sync_on_compute"):  # torchmetrics would use torch.distributed's default group.
+                vars(part).update(sync_on_compute=False, _to_sync=False)
     return metric
 
 
@@ -138,7 +139,9 @@ class UserMetrics:
         secure_sum: Sum | None = None,
     ) -> None:
         self._metrics = {name: _pristine(name, metric) for name, metric in metrics.items()}
-        self._sums = {name: found for name, one in self._metrics.items() if (found := _summable_names(one))}
+        self._sums = {
+            name: states for name, metric in self._metrics.items() if (states := _summable_names(metric))
+        }
         self._transport = declare(transport, METRIC_RESULTS)
         self._ledger = ledger
         self._add = secure_sum or self._plain_sum
@@ -163,8 +166,8 @@ class UserMetrics:
 
     def higher_is_better(self, name: str) -> bool | None:
         """Return what the metric of a score says about its direction, or None if it says nothing."""
-        found = getattr(self._metrics.get(name), "higher_is_better", None)
-        return found if isinstance(found, bool) else None
+        direction = getattr(self._metrics.get(name), "higher_is_better", None)
+        return direction if isinstance(direction, bool) else None
 
     def observe(self, outputs: Tensor, targets: Tensor) -> None:
         """Add a batch of this rank. A metric's failure is raised by :meth:`compute`, on all ranks."""
@@ -218,15 +221,20 @@ class UserMetrics:
             # A metric can be undefined for one site's samples, such as a recall without positives.
             failure = self._failure
             self._failure = None
-            if not (found := [one for one in self._agree(None if failure else names) if one]):
+            names_by_rank = [
+                rank_names for rank_names in self._agree(None if failure else names) if rank_names
+            ]
+            if not names_by_rank:
                 self._failure = failure
                 self._agree(None)
         finally:
             self._reset()
-        self.names = tuple(dict.fromkeys(name for one in found for name in one))
+        self.names = tuple(dict.fromkeys(name for rank_names in names_by_rank for name in rank_names))
 
     def _warn_of_detail(self, most: int) -> None:
-        for name, states in self._sums.items() if self._observed else ():
+        if not self._observed:
+            return
+        for name, states in self._sums.items():
             size = max(torch.as_tensor(getattr(self._running[name], state)).numel() for state in states)
             if size > most:
                 _log.warning(
@@ -254,19 +262,20 @@ class UserMetrics:
         name, error = self._failure or ("", None)
         reason = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
         # A site keeps the error's text, which may quote its samples.
-        private = gate_of(self._transport) is not None
-        sent = (
-            f"{type(error).__name__} on rank {self._transport.rank}, which prints it" if private else reason
-        )
-        found = allgather_json(self._transport, (value, name, sent))
-        failures = [(name, reason), *((name, reason) for _, name, reason in found)]
+        if gate_of(self._transport) is not None:
+            sent_reason = f"{type(error).__name__} on rank {self._transport.rank}, which prints it"
+        else:
+            sent_reason = reason
+        replies = allgather_json(self._transport, (value, name, sent_reason))
+
+        failures = [(name, reason), *((name, reason) for _, name, reason in replies)]
         for name, reason in failures:
             if name:
                 raise HpcFlError(
                     f"metric {name!r} failed ({reason}). A metric gets CPU tensors (outputs, targets), for "
                     "classes logits (n, C) and labels (n,), and returns a number or a mapping of numbers."
                 ) from error
-        return [value for value, _, _ in found]
+        return [value for value, _, _ in replies]
 
     def _add_states(self) -> None:
         """Replace each summable state by its initial value plus the changes of all ranks (collective)."""
@@ -274,22 +283,26 @@ class UserMetrics:
         changes = []
         for name, state in places:
             with self._guard(name):
-                now, initial = (getattr(of[name], state) for of in (self._running, self._metrics))
-                changes.append(torch.as_tensor(now, dtype=torch.float64) - torch.as_tensor(initial))
+                current, initial = (
+                    getattr(metrics[name], state) for metrics in (self._running, self._metrics)
+                )
+                changes.append(torch.as_tensor(current, dtype=torch.float64) - torch.as_tensor(initial))
+
         # A state may take its shape from the first batch, which a rank without samples has not seen.
         shapes = self._agree([list(change.shape) for change in changes])
         changes = [
-            change.expand(max(of_ranks, key=lambda shape: (prod(shape), len(shape))))
-            for change, *of_ranks in zip(changes, *shapes, strict=True)
+            change.expand(max(rank_shapes, key=lambda shape: (prod(shape), len(shape))))
+            for change, *rank_shapes in zip(changes, *shapes, strict=True)
         ]
         if not changes:
             return
+
         joined = self._add(torch.cat([change.flatten() for change in changes]).numpy())
         parts = np.split(joined, np.cumsum([change.numel() for change in changes])[:-1])
         for (name, state), change, summed in zip(places, changes, parts, strict=True):
             total = torch.from_numpy(summed).reshape(change.shape)
-            own, initial = (getattr(of[name], state) for of in (self._running, self._metrics))
-            setattr(self._running[name], state, _like(own, total + torch.as_tensor(initial)))
+            current, initial = (getattr(metrics[name], state) for metrics in (self._running, self._metrics))
+            setattr(self._running[name], state, _like(current, total + torch.as_tensor(initial)))
 
     def _plain_sum(self, values: NDArray[Any]) -> NDArray[Any]:
         declare(self._transport, METRIC_STATES).allreduce(values)
@@ -305,10 +318,15 @@ class UserMetrics:
             for part in zip(*self._kept, strict=True):
                 np.save(message, torch.cat(part).numpy(), allow_pickle=False)
         self._agree(None)
+
         self._ledger.add("measuring", (self._transport.size - 1) * message.tell())
-        files = [BytesIO(one) for one in allgather_bytes(self._transport, message.getvalue()) if one]
-        read = files if self._transport.rank == 0 else []
-        self._kept = [(torch.from_numpy(np.load(file)), torch.from_numpy(np.load(file))) for file in read]
+        files = [
+            BytesIO(payload) for payload in allgather_bytes(self._transport, message.getvalue()) if payload
+        ]
+        files_to_read = files if self._transport.rank == 0 else []
+        self._kept = [
+            (torch.from_numpy(np.load(file)), torch.from_numpy(np.load(file))) for file in files_to_read
+        ]
 
     def _value(self, name: str) -> Any:
         if name in self._running:
@@ -323,9 +341,9 @@ class UserMetrics:
 
 def _like(state: Any, total: Tensor) -> Any:
     """Return the float64 ``total`` in the type of a metric's ``state``, unless that would round it."""
-    whole = bool((total == total.round()).all())
+    is_integral = bool((total == total.round()).all())
     if isinstance(state, Tensor):
-        return total.to(state.dtype) if whole or state.is_floating_point() else total
+        return total.to(state.dtype) if is_integral or state.is_floating_point() else total
     return total.numpy() if isinstance(state, np.ndarray) or total.dim() else total.item()
 
 
