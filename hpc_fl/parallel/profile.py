@@ -53,7 +53,9 @@ class Cost:
 
     def times(self, factor: float) -> "Cost":
         """Return the expected cost for ``factor`` times as many samples."""
-        kept, given, *by_shard = (round(one * factor) for one in (self.kept, self.given, *self.kept_by_shard))
+        kept, given, *by_shard = (
+            round(nbytes * factor) for nbytes in (self.kept, self.given, *self.kept_by_shard)
+        )
         timed = replace(self, forward=self.forward * factor, backward=self.backward * factor)
         return replace(timed, kept=kept, given=given, kept_by_shard=tuple(by_shard))
 
@@ -67,7 +69,9 @@ def planning_device(module: nn.Module, device: torch.device, is_sharded: bool) -
     tensors = named_tensors(module).values()
     if not is_sharded or any(map(is_lazy, tensors)):
         return device
-    sizes = [one.numel() * one.element_size() * (1 + one.requires_grad) for one in tensors]
+    sizes = [
+        tensor.numel() * tensor.element_size() * (2 if tensor.requires_grad else 1) for tensor in tensors
+    ]
     return torch.device("cpu") if 2 * max(sizes, default=0) > min(sum(sizes), free_bytes(device)) else device
 
 
@@ -89,6 +93,7 @@ def measure_layers(
         range(1, len(layers) + 1),
         lambda nodes: {**seeded(nodes), **(sharded(nodes) if by_rows else {})},
     )
+
     last_use = {name: number for number, part in enumerate(parts) for name in part.takes}
     values = dict(capture.named(example))
     seen = set[str]()
@@ -99,15 +104,25 @@ def measure_layers(
         forward, backward, kept, outputs = _measure(part, tensors, inputs, needed, devices, by_rows)
         values.update(zip(part.gives, outputs, strict=True))
         values = {name: value for name, value in values.items() if last_use.get(name, -1) > number}
-        new = [tensors[name] for name in part.named - seen]
-        count = sum(tensors[name].numel() for name in (part.named - seen) & weights.keys())
+
+        first_used = [tensors[name] for name in part.named - seen]
+        parameters = sum(tensors[name].numel() for name in (part.named - seen) & weights.keys())
         seen |= part.named
         cost = Cost(
-            layer, forward, backward, count, _bytes(new), sum(kept), _bytes(outputs), part.named, kept
+            layer,
+            forward,
+            backward,
+            parameters,
+            _bytes(first_used),
+            sum(kept),
+            _bytes(outputs),
+            part.named,
+            kept,
         )
         group = similar.setdefault(_structure(part, tensors, inputs), [])
         group.append(cost)
         costs.append((cost, group))
+
     return [
         replace(cost, forward=median(c.forward for c in group), backward=median(c.backward for c in group))
         for cost, group in costs
@@ -122,7 +137,7 @@ def _structure(part: StageGraph, tensors: Mapping[str, Tensor], inputs: Sequence
     """Describe what decides a layer's time: its operands, and its operations other than cheap ones."""
     operands = (*inputs, *(tensors[name] for name in part.tensors if isinstance(name, str)))
     operations = [
-        (node.target, str([one for one in node.args if isinstance(one, list)]))
+        (node.target, str([arg for arg in node.args if isinstance(arg, list)]))
         for node in part.run.graph.nodes
         if node.op == "call_function" and not getattr(node.target, "is_view", False)
         if torch.Tag.pointwise not in getattr(node.target, "tags", ())
@@ -147,8 +162,11 @@ def _measure(
         loaded[name] = value.requires_grad_(tensors[name].requires_grad)
     stage = Stage(part, loaded.__getitem__, devices, part.named)
     stage.placed = True
-    weights = {one.untyped_storage().data_ptr() for tensor in loaded.values() for one in shards_of(tensor)}
-    saved: dict[int, tuple[int, int]] = {}
+
+    weights = {
+        shard.untyped_storage().data_ptr() for tensor in loaded.values() for shard in shards_of(tensor)
+    }
+    saved: dict[int, tuple[int, int]] = {}  # the shard and the bytes of each storage, by its address
 
     def record(tensor: Tensor) -> Tensor:
         storage = tensor.untyped_storage()
@@ -160,8 +178,9 @@ def _measure(
     with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
         outputs = stage.forward(0, inputs, 0)
     forward, backward = zip(*(_timed(stage, inputs, needed) for _ in range(_REPEATS)), strict=True)
-    activations = [one for address, one in saved.items() if address not in weights]
-    kept = tuple(sum(size for on, size in activations if on == shard) for shard in range(len(devices)))
+
+    activations = [storage for address, storage in saved.items() if address not in weights]
+    kept = tuple(sum(size for owner, size in activations if owner == shard) for shard in range(len(devices)))
     return median(forward), median(backward), kept, outputs
 
 

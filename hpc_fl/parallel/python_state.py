@@ -55,7 +55,7 @@ class PythonState:
         self._written: set[str] = set()
         self._followed: set[FunctionType] = set()
         classes = {base for layer in module.modules() for base in type(layer).__mro__}
-        self._packages = {one.__module__.partition(".")[0] for one in classes} - _FRAMEWORKS
+        self._packages = {base.__module__.partition(".")[0] for base in classes} - _FRAMEWORKS
         self._installed: set[str] = set()
         """The labels of the variables that are watched in installed packages."""
         self._new_generators = 0
@@ -123,7 +123,7 @@ class PythonState:
         Like tracing, this patches all modules of the process. The layers' attributes are restored afterwards.
         """
         # By dictionary, because a tracer may stand in for a layer with a proxy that shares it.
-        layers = {id(vars(one)): (path or "model", one) for path, one in self._module.named_modules()}
+        layers = {id(vars(layer)): (path or "model", layer) for path, layer in self._module.named_modules()}
         thread = get_ident()
         get = object.__getattribute__
         assign = nn.Module.__setattr__
@@ -134,13 +134,14 @@ class PythonState:
             return layers.get(id(get(layer, "__dict__")))
 
         def read(layer: nn.Module, name: str) -> Any:
-            if found := find(layer, name):
-                self._watch_attribute(*found, name)
+            if named_layer := find(layer, name):
+                self._watch_attribute(*named_layer, name)
             return get(layer, name)
 
         def write(layer: nn.Module, name: str, value: Any) -> None:
-            if found := find(layer, name):
-                self._written.add(label := f"{found[0]}.{name}")
+            if named_layer := find(layer, name):
+                label = f"{named_layer[0]}.{name}"
+                self._written.add(label)
                 if isinstance(value, Tensor) and value.grad_fn is not None:
                     self.stored.add(label)
             assign(layer, name, value)
@@ -156,7 +157,8 @@ class PythonState:
 
     def _watch(self, label: str, get: Callable[[], Any], *, installed: bool = False) -> None:
         if label not in self._getters:
-            self._installed.update([label] * installed)
+            if installed:
+                self._installed.add(label)
             self._getters[label] = get
             self._when_read[label] = comparable(get())
             self._watch_variables(get())
@@ -165,7 +167,7 @@ class PythonState:
         label = f"{path}.{name}"
         attributes = vars(layer)
         self.stored.discard(label)
-        registered = any(name in attributes[one] for one in ("_parameters", "_buffers", "_modules"))
+        registered = any(name in attributes[registry] for registry in ("_parameters", "_buffers", "_modules"))
         if not registered and label not in self._written:
             self._watch(label, partial(_attribute, layer, name))
 
@@ -182,10 +184,13 @@ class PythonState:
         is_foreign = _is_installed(code.co_filename) and not self._is_own(function.__globals__)
         if is_foreign or function.__globals__.get("__package__") == __package__:
             return
+
         names = _names_in(code)
         scopes = [function.__globals__]
         imported = (scopes[0].get(name) for name in names)
-        scopes += [vars(one) for one in imported if isinstance(one, ModuleType) and self._is_own(vars(one))]
+        scopes += [
+            vars(value) for value in imported if isinstance(value, ModuleType) and self._is_own(vars(value))
+        ]
         for scope in scopes:
             installed = _is_installed(scope.get("__file__") or "")
             for name in sorted(names & scope.keys()):
@@ -194,6 +199,7 @@ class PythonState:
                     partial(scope.get, name),
                     installed=installed,
                 )
+
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             # Each closure of one function has its own variables.
             label = f"the variable {name} of {function.__qualname__} (#{len(self._followed)})"
@@ -246,7 +252,9 @@ def comparable(value: Any, copies: dict[tuple[int, int], Any] | None = None, dep
             return copy_of(value)
     if not depth or isinstance(value, nn.Module | ModuleType | FunctionType | torch.SymInt | torch.fx.Proxy):
         return _Identity(value)
-    copies = {} if copies is None else copies
+
+    if copies is None:
+        copies = {}
     if (id(value), depth) not in copies:
         kind, parts = _parts(value)
         copy = kind, [(name, comparable(part, copies, depth - 1)) for name, part in parts]
@@ -275,7 +283,11 @@ def _structure(layer: nn.Module) -> tuple[Any, ...]:
     tensors = (*attributes["_parameters"].items(), *attributes["_buffers"].items())
     return (
         _Identity(layer),
-        [(name, one.dtype, one.shape, one.requires_grad) for name, one in tensors if one is not None],
+        [
+            (name, tensor.dtype, tensor.shape, tensor.requires_grad)
+            for name, tensor in tensors
+            if tensor is not None
+        ],
         [list(attributes[hooks]) for hooks in _HOOKS],
     )
 
@@ -292,7 +304,9 @@ def _contents(cell: CellType) -> Any:
 
 
 def _names_in(code: CodeType) -> set[str]:
-    return set(code.co_names).union(*(_names_in(one) for one in code.co_consts if isinstance(one, CodeType)))
+    return set(code.co_names).union(
+        *(_names_in(const) for const in code.co_consts if isinstance(const, CodeType))
+    )
 
 
 def _is_installed(file: str) -> bool:
@@ -309,8 +323,10 @@ def _restored_attributes(module: nn.Module) -> Iterator[None]:
     """
     saved = [(vars(layer), dict(vars(layer))) for layer in module.modules()]
     for attributes, before in saved:
-        own = (name for name in before.keys() - _BOOKKEEPING if type(before[name]) in (list, dict, deque))
-        attributes.update({name: before[name].copy() for name in own})
+        containers = (
+            name for name in before.keys() - _BOOKKEEPING if type(before[name]) in (list, dict, deque)
+        )
+        attributes.update({name: before[name].copy() for name in containers})
     try:
         yield
     finally:

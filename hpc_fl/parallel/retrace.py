@@ -25,16 +25,16 @@ def outdated(trace: Capture, arguments: Arguments) -> list[str]:
         ModelError: If the arguments have other tensors than those of the example.
     """
     leaves = pytree.tree_leaves(arguments)
-    found = differences(trace.snapshot, trace.python.snapshot())
-    if [isinstance(leaf, Tensor) for leaf in leaves] != [one is None for one in trace.constants]:
+    changes = differences(trace.snapshot, trace.python.snapshot())
+    if [isinstance(leaf, Tensor) for leaf in leaves] != [constant is None for constant in trace.constants]:
         raise ModelError(
             "the batch has other arguments than the example with which the model was split: pass tensors in "
             "the same places, or split the model again"
         )
     for node, leaf, constant in zip(trace.inputs, leaves, trace.constants, strict=True):
         if constant is not None and comparable(leaf) != constant:
-            found.append(f"the argument {node.name}")
-    return found if traced_shapes_hold(trace, leaves) else [*found, "the shape of the inputs"]
+            changes.append(f"the argument {node.name}")
+    return changes if traced_shapes_hold(trace, leaves) else [*changes, "the shape of the inputs"]
 
 
 def require_one_path(trace: Capture, batches: Sequence[Arguments]) -> None:
@@ -74,6 +74,7 @@ def trace_again(
         for leaf, dim, rows in zip(leaves, first.input_dims, first.lengths, strict=True)
     ]
     other_shapes = not traced_shapes_hold(first, leaves)
+
     with TRACING, torch.enable_grad(), torch.autocast(first.device.type, enabled=False):
         trace = capture(
             module,
@@ -84,6 +85,7 @@ def trace_again(
             collated=first.collated,
             placed=placed,
         )
+
         # The first trace's changes were found to be harmless by running the module.
         if changing := [label for label in trace.python.changed if label not in first.python.changed]:
             raise changing_state_error(changing)
@@ -121,6 +123,7 @@ def layers_of_stages(trace: Capture, tensors: Sequence[Collection[str]]) -> list
         max((first_stage.get(name, 0) for name in trace.weights_of(node)), default=0)
         for node in trace.operations
     ]
+
     barred = barred_places(trace)
     ends = [0]
     for stage in range(1, len(tensors)):
@@ -134,7 +137,7 @@ def layers_of_stages(trace: Capture, tensors: Sequence[Collection[str]]) -> list
 def checksum(trace: Capture) -> int:
     """Return a number that ranks have in common if they traced the same operations on the same numbers."""
     described = [
-        (node.name, [one for one in pytree.tree_leaves(node.args) if isinstance(one, int | float)])
+        (node.name, [arg for arg in pytree.tree_leaves(node.args) if isinstance(arg, int | float)])
         for node in trace.operations
     ]
     return zlib.crc32(repr(described).encode())

@@ -44,7 +44,8 @@ def assignments_as_copies(module: nn.Module) -> Iterator[dict[str, Tensor]]:
         The assigned buffers by name, for :func:`keep_values_before_assignments`.
     """
     paths = {id(layer._buffers): path for path, layer in module.named_modules()}
-    thread, first = get_ident(), dict[str, Tensor]()
+    thread = get_ident()
+    assigned = dict[str, Tensor]()
 
     def copy(layer: nn.Module, key: str, value: Tensor | None) -> None:
         old = layer._buffers.get(key)
@@ -52,10 +53,10 @@ def assignments_as_copies(module: nn.Module) -> Iterator[dict[str, Tensor]]:
             return
         if value is not old and value.shape == old.shape:
             name = f"{paths[id(layer._buffers)]}.{key}".lstrip(".")
-            first.setdefault(name, old).copy_(value.detach())
+            assigned.setdefault(name, old).copy_(value.detach())
 
     with nn.modules.module.register_module_buffer_registration_hook(copy):
-        yield first
+        yield assigned
 
 
 def keep_values_before_assignments(graph: fx.Graph, buffers: Iterable[fx.Node]) -> None:
@@ -68,7 +69,7 @@ def keep_values_before_assignments(graph: fx.Graph, buffers: Iterable[fx.Node]) 
     for buffer in buffers:
         users = sorted(buffer.users)
         copies = [
-            one for one in users if one.target == torch.ops.aten.copy_.default and one.args[0] is buffer
+            user for user in users if user.target == torch.ops.aten.copy_.default and user.args[0] is buffer
         ]
         if not copies:  # The assignment is inside a block such as no_grad().
             continue
@@ -94,7 +95,7 @@ def inline_no_grad_blocks(root: fx.GraphModule, weights: Mapping[fx.Node, Tensor
     for node in list(root.graph.nodes):
         if getattr(node.target, "__name__", "") == "wrap_with_set_grad_enabled" and not node.args[0]:
             used = (weights.get(operand) for operand in node.all_input_nodes)
-            if sum(isinstance(one, nn.Parameter) and one.dim() > 1 for one in used) > 1:
+            if sum(isinstance(weight, nn.Parameter) and weight.dim() > 1 for weight in used) > 1:
                 _inline(root, node, weights)
     root.recompile()
 
@@ -102,7 +103,8 @@ def inline_no_grad_blocks(root: fx.GraphModule, weights: Mapping[fx.Node, Tensor
 def _inline(root: fx.GraphModule, block: fx.Node, weights: Mapping[fx.Node, Tensor]) -> None:
     body, *operands = block.args[1:]
     assert isinstance(body, fx.Node)
-    graph, nodes = root.graph, list(root.get_submodule(str(body.target)).graph.nodes)  # type: ignore[union-attr, arg-type]
+    graph = root.graph
+    nodes = list(root.get_submodule(str(body.target)).graph.nodes)  # type: ignore[union-attr, arg-type]
     outer = dict(zip((node for node in nodes if node.op == "placeholder"), operands, strict=True))
     copies: dict[fx.Node, fx.Node] = {}
 

@@ -29,20 +29,27 @@ def leaf_dims(arguments: tuple[Any, ...], batch_dim: BatchDim) -> list[int | Non
     Raises:
         ModelError: If ``batch_dim`` does not fit the arguments.
     """
-    each = list(batch_dim) if isinstance(batch_dim, Sequence) else [batch_dim] * len(arguments)
-    if len(each) != len(arguments) or not all(dim is None or (type(dim) is int and dim >= 0) for dim in each):
+    argument_dims = list(batch_dim) if isinstance(batch_dim, Sequence) else [batch_dim] * len(arguments)
+    if len(argument_dims) != len(arguments) or not all(
+        dim is None or (type(dim) is int and dim >= 0) for dim in argument_dims
+    ):
         raise ModelError(
             f"batch_dim: got {batch_dim!r}, expected a dimension from 0, or a dimension or None for each of "
             f"the {len(arguments)} arguments"
         )
+
     pairs = [
-        (leaf, dim) for one, dim in zip(arguments, each, strict=True) for leaf in pytree.tree_leaves(one)
+        (leaf, dim)
+        for argument, dim in zip(arguments, argument_dims, strict=True)
+        for leaf in pytree.tree_leaves(argument)
     ]
     tensors = [(leaf, dim) for leaf, dim in pairs if isinstance(leaf, Tensor) and dim is not None]
     fitting = [dim < leaf.dim() for leaf, dim in tensors]
     if batch_dim != 0 and not (any(fitting) and (all(fitting) or isinstance(batch_dim, int))):
         shapes = [tuple(leaf.shape) for leaf, _ in pairs if isinstance(leaf, Tensor)]
         raise ModelError(f"batch_dim: got {batch_dim!r}, which does not fit an example of shapes {shapes}")
+
+    # A tensor with too few dimensions gets dimension 0.
     return [
         None if dim is None or not isinstance(leaf, Tensor) or not leaf.dim() else dim * (dim < leaf.dim())
         for leaf, dim in pairs
@@ -85,6 +92,7 @@ def find_batched_inputs(
         )
     if named:
         return tuple(name in named for name in names)
+
     sizes = list(map(batch_symbols, inputs, dims))
     batch = next(filter(None, (*map(batch_symbols, outputs), *sizes)), frozenset())
     if batch:
@@ -93,7 +101,8 @@ def find_batched_inputs(
     else:  # a torch.fx trace has no symbolic sizes
         first = next(place for place, length in enumerate(lengths) if length)
         batched = [place == first for place in range(len(lengths))]
-        unsure = [not one for one in batched]
+        unsure = [not is_batched for is_batched in batched]
+
     first = batched.index(True)
     for name, length, ambiguous in zip(names, lengths, unsure, strict=True):
         if ambiguous and length == lengths[first]:
@@ -130,6 +139,7 @@ def find_target_dim(target: Tensor, samples: int, output_dim: int, named: int | 
     """
     if not named and (named == 0 or not output_dim):
         return 0
+
     dims = {0, output_dim} if named is None else {named if named < target.dim() else 0}
     fitting = [dim for dim in dims if dim < target.dim() and target.shape[dim] == samples]
     if len(fitting) != 1:

@@ -78,22 +78,20 @@ class _Rule(NamedTuple):
 
 def _warmup_passes(device: int, devices: int, stages_per_device: int) -> int:
     """Return the number of forward passes that a device runs before its first gradient arrives."""
-    return (
-        # A micro-batch has D - device stages left before it turns back, so that many can start meanwhile.
-        # With several stages on a device, it first laps all devices again for each further stage.
-        devices - device
-        if stages_per_device == 1
-        else 2 * (devices - device - 1) + (stages_per_device - 1) * devices + 1
-    )
+    # A micro-batch has D - device stages left before it turns back, so that many can start meanwhile.
+    if stages_per_device == 1:
+        return devices - device
+    # With several stages on a device, it first laps all devices again for each further stage.
+    return 2 * (devices - device - 1) + (stages_per_device - 1) * devices + 1
 
 
 SCHEDULES: Final[Mapping[str, _Rule]] = {
     # All forward passes come first, so each stage keeps the activations of all M micro-batches.
-    "fill_drain": _Rule(False, lambda *_: ALL),
+    "fill_drain": _Rule(split=False, ahead=lambda *_: ALL),
     # The same idle share, (S - 1) / (M + S - 1), but at most S micro-batches are kept.
-    "1f1b": _Rule(False, _warmup_passes),
+    "1f1b": _Rule(split=False, ahead=_warmup_passes),
     # No stage waits for weight gradients, so they are put off into the time that would be idle.
-    "zero_bubble": _Rule(True, _warmup_passes),
+    "zero_bubble": _Rule(split=True, ahead=_warmup_passes),
 }
 
 
@@ -164,7 +162,8 @@ class _Simulation:
         may_run_forward = (
             begun - returned < self._max_in_flight[device] and begun - done < self._max_in_flight[0]
         )
-        for kind in self._kinds[not may_run_forward :]:
+        kinds = self._kinds if may_run_forward else self._kinds[1:]
+        for kind in kinds:
             for stage in stages:
                 task = Task(kind, stage, self._next[kind, stage])
                 needed = needs(task, self._stages, self._kinds[1])
@@ -197,19 +196,19 @@ def needs(task: Task, stages: int, backward: TaskKind) -> list[Task]:
 def timeline(schedule: Schedule, seconds: Callable[[Task], float]) -> Timeline:
     """Return the start and end time of every task if each takes ``seconds(task)``."""
     stages = 1 + max(task.stage for tasks in schedule for task in tasks)
-    backward = (
-        TaskKind.BACKWARD if any(task.kind == TaskKind.BACKWARD for task in schedule[0]) else TaskKind.INPUTS
-    )
+    has_whole_backward = any(task.kind == TaskKind.BACKWARD for task in schedule[0])
+    backward = TaskKind.BACKWARD if has_whole_backward else TaskKind.INPUTS
+
     when: dict[Task, tuple[float, float]] = {}
     left = [list(reversed(tasks)) for tasks in schedule]
     free = [0.0] * len(schedule)
     while any(left):
         before = len(when)
         for device, tasks in enumerate(left):
-            while tasks and all(one in when for one in needs(tasks[-1], stages, backward)):
+            while tasks and all(needed in when for needed in needs(tasks[-1], stages, backward)):
                 task = tasks.pop()
                 # A task starts when its device is free and its inputs exist. Transfers count as free.
-                begin = max([free[device], *(when[one][1] for one in needs(task, stages, backward))])
+                begin = max([free[device], *(when[needed][1] for needed in needs(task, stages, backward))])
                 free[device] = begin + seconds(task)
                 when[task] = begin, free[device]
         assert len(when) > before, "the devices of this schedule wait for each other"

@@ -64,7 +64,7 @@ class Stage:
         """Start a step with the current weights; ``differentiable`` names the values that need gradients."""
         self._passes.clear()
         self._needs_grad = [name in differentiable for name in self.part.takes]
-        self._tensors = [self._working_tensor(which) for which in self.part.tensors]
+        self._tensors = [self._working_tensor(source) for source in self.part.tensors]
         self._versions = [tensor._version for tensor in self._tensors]
         self._statistics = DeferredBatchNormStatistics(self._tensors)
 
@@ -82,11 +82,11 @@ class Stage:
     def end(self) -> Iterator[tuple[str, Tensor]]:
         """Finish a step: write back changed buffers, and yield each parameter copy's name and gradient."""
         self._statistics.apply()
-        for which, tensor, version in zip(self.part.tensors, self._tensors, self._versions, strict=True):
-            if not isinstance(which, str) or (original := self.tensor(which)) is tensor:
+        for name, tensor, version in zip(self.part.tensors, self._tensors, self._versions, strict=True):
+            if not isinstance(name, str) or (original := self.tensor(name)) is tensor:
                 continue
             if tensor.grad is not None:
-                yield which, tensor.grad
+                yield name, tensor.grad
             elif tensor._version > version and original.data_ptr() != tensor.data_ptr():
                 original.copy_(tensor)
         self._tensors = []
@@ -103,12 +103,14 @@ class Stage:
         buffers = {} if keep else self._copy_buffers()
         with torch.set_grad_enabled(keep and torch.is_grad_enabled()):
             outputs = self.part.run(context, *map(_alias, inputs), *self._tensors)
+
         for place in list(buffers):
             tensor = self._tensors[place]
             # Only a large buffer is spared, because batch_norm writes its statistics without a new version.
             if tensor.nbytes >= LARGE_BUFFER and tensor._version == self._versions[place]:
                 self._constant.add(place)
                 del buffers[place]
+
         self._passes[microbatch] = _Pass(context, inputs, outputs if keep else None, buffers)
         return [value.detach() if isinstance(value, Tensor) else value for value in outputs]
 
@@ -127,6 +129,7 @@ class Stage:
         if pairs:
             tensors_out, grad_outputs = zip(*pairs, strict=True)
             torch.autograd.backward(tensors_out, grad_outputs)
+
         input_gradients = [value.grad if isinstance(value, Tensor) else None for value in saved.inputs]
         saved.inputs = ()
         saved.outputs = ()
@@ -136,9 +139,9 @@ class Stage:
     def _recompute(self, saved: _Pass) -> Values:
         """Repeat the forward pass with the random numbers and buffers that it had, and update no buffer."""
         tensors = [saved.buffers.get(place, tensor) for place, tensor in enumerate(self._tensors)]
-        first = saved.context
+        forward_context = saved.context
         saved.context = PassContext(saved.context.seed, None, self.devices, self.placed)
-        saved.context.skipped = first.skipped
+        saved.context.skipped = forward_context.skipped
         recomputed: Values = self.part.run(saved.context, *map(_alias, saved.inputs), *tensors)
         return recomputed
 
@@ -146,9 +149,9 @@ class Stage:
         """Copy the buffers that a pass may change, as spectral normalisation does, by their places."""
         return {
             place: self._tensors[place].clone()
-            for place, which in enumerate(self.part.tensors)
-            if place not in self._constant and isinstance(which, str)
-            if not isinstance(self.tensor(which), torch.nn.Parameter)
+            for place, name in enumerate(self.part.tensors)
+            if place not in self._constant and isinstance(name, str)
+            if not isinstance(self.tensor(name), torch.nn.Parameter)
         }
 
     @torch.no_grad()

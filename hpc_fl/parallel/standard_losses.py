@@ -79,23 +79,25 @@ class StandardLoss:
         self._axes = {Ref(index): _Axis(dim) for index, dim in enumerate(dims) if dim is not None}
         self._sums: set[Ref] = set()  # the linear combinations of terms
         unbatched = {Ref(index) for index, dim in enumerate(dims) if dim is None}
+
         for call in trace.operations:
             used = [
-                one for one in pytree.tree_leaves((call.arguments, call.keywords)) if isinstance(one, Ref)
+                leaf for leaf in pytree.tree_leaves((call.arguments, call.keywords)) if isinstance(leaf, Ref)
             ]
-            used = used[:1] if call.name in CASTS or call.name in RESHAPES else used
+            if call.name in CASTS or call.name in RESHAPES:
+                used = used[:1]
             require(unbatched.isdisjoint(used))
             if self._sums.intersection(used):
                 require(self._is_linear(call))
                 self._sums.add(call.result)
             elif not self._axes.keys() & used:
                 require(call.name not in LOSSES | REDUCTIONS)  # TermShares would take the call for a term.
-            elif isinstance(found := self._follow(call, used), Term):
+            elif isinstance(outcome := self._follow(call, used), Term):
                 require(not self._shape(call.result))
-                self.terms.append(found)
+                self.terms.append(outcome)
                 self._sums.add(call.result)
             else:
-                self._axes[call.result] = found
+                self._axes[call.result] = outcome
         require(trace.result in self._sums)
 
     def require_equal(self, part: LossTrace, samples: int) -> None:
@@ -113,12 +115,14 @@ class StandardLoss:
     def _is_linear(self, call: Operation) -> bool:
         if call.keywords or self._shape(call.result):
             return False
-        sums = [one in self._sums for one in call.arguments]
+        sums = [argument in self._sums for argument in call.arguments]
         if call.name in ("add", "sub"):  # Python's sum() starts from 0.
-            return all(one in self._sums or one == 0 for one in call.arguments)
+            return all(argument in self._sums or argument == 0 for argument in call.arguments)
         if call.name == "mul":
             return sum(sums) == 1
-        return sums == [True, False] if call.name == "div" else call.name in ("neg", "float", "double")
+        if call.name == "div":
+            return sums == [True, False]
+        return call.name in ("neg", "float", "double")
 
     def _follow(self, call: Operation, used: Sequence[Ref]) -> _Axis | Term:
         """Return where the call's result has its samples, or the term that the call computes."""
@@ -142,6 +146,7 @@ class StandardLoss:
             require(prod(shape) == prod(result))  # unlike view(dtype)
             return _reshaped(prod(shape[: axis.dim]) * axis.repeats, self._samples, result)
         if name in PERMUTATIONS:
+            # Permute an empty tensor whose only dimension of size 0 is that of the samples.
             marked = torch.empty(
                 [int(dim != axis.dim) for dim in range(len(shape))], dtype=torch.float32, device="cpu"
             )
@@ -166,11 +171,11 @@ class StandardLoss:
             if (axis := self._axes.get(ref))
         }
         require(len(axes) == 1)
-        found = axes.pop()
-        from_end = len(result) - found.dim
+        result_axis = axes.pop()
+        from_end = len(result) - result_axis.dim
         constants = [self._shape(ref) for ref in used if ref not in self._axes]
         require(all(len(shape) < from_end or shape[-from_end] == 1 for shape in constants))
-        return found
+        return result_axis
 
     def _pointwise_loss(self, call: Operation, used: Sequence[Ref]) -> _Axis | Term:
         given = call.keywords
@@ -186,16 +191,18 @@ class StandardLoss:
     def _class_loss(self, call: Operation) -> _Axis | Term:
         given = call.keywords
         tensors = self._trace.tensors
-        require({key for key, one in given.items() if one in self._axes} == {"input", "target"})
+        require({key for key, value in given.items() if value in self._axes} == {"input", "target"})
         scores = self._axes[given["input"]]
         target = tensors[given["target"].index]
         axis = scores._replace(dim=max(0, scores.dim - 1))  # The classes are in dimension 1.
         require(scores.dim != 1 and len(self._shape(given["input"])) > 1)
         require(self._axes[given["target"]] == (scores if target.is_floating_point() else axis))
+
         if given["reduction"] == "none":
             return axis
         if given["reduction"] == "sum" or target.is_floating_point():
             return Term(call.name, is_mean=given["reduction"] != "sum")
+
         require(given["target"] not in self._trace.placeholders)
         counted = target != given["ignore_index"]
         if given["weight"] is None:
@@ -206,7 +213,7 @@ class StandardLoss:
 
 def _without_sizes(trace: LossTrace) -> object:
     """Return what must not depend on the batch size."""
-    calls = [(one.name, one.arguments[0]) if one.name in RESHAPES else one for one in trace.operations]
+    calls = [(call.name, call.arguments[0]) if call.name in RESHAPES else call for call in trace.operations]
     return calls, trace.captured, trace.result
 
 
@@ -222,14 +229,18 @@ def _reshaped(runs: int, samples: int, shape: Sequence[int]) -> _Axis:
 def _indexed(dim: int, ndim: int, index: Any) -> int:
     """Return the place of dimension ``dim`` after indexing, which must keep all of that dimension."""
     items = list(index) if isinstance(index, tuple) else [index]
-    require(all(one is None or one is ... or type(one) in (int, slice) for one in items))
-    bounds = [(one.start, one.stop, one.step) for one in items if isinstance(one, slice)]
-    require(not any(isinstance(one, Tensor) for one in pytree.tree_leaves(bounds)))
-    rest = items.index(...) if ... in items else len(items)
-    items[rest : rest + 1] = [slice(None)] * (ndim - sum(type(one) in (int, slice) for one in items))
-    place = [place for place, one in enumerate(items) if one is not None][dim]
+    require(all(item is None or item is ... or type(item) in (int, slice) for item in items))
+    bounds = [(item.start, item.stop, item.step) for item in items if isinstance(item, slice)]
+    require(not any(isinstance(bound, Tensor) for bound in pytree.tree_leaves(bounds)))
+
+    # Write out the full slices that an ellipsis, or the end of the index, stands for.
+    ellipsis_at = items.index(...) if ... in items else len(items)
+    indexed_dims = sum(type(item) in (int, slice) for item in items)
+    items[ellipsis_at : ellipsis_at + 1] = [slice(None)] * (ndim - indexed_dims)
+
+    place = [place for place, item in enumerate(items) if item is not None][dim]
     require(items[place] == slice(None))
-    return sum(not isinstance(one, int) for one in items[:place])
+    return sum(not isinstance(item, int) for item in items[:place])
 
 
 class TermShares(TorchFunctionMode):

@@ -53,6 +53,8 @@ def sharded(operations: Sequence[fx.Node]) -> Mapping[Any, Callable[..., Any]]:
     sharded_nodes = {
         node for node in operations if node.target in ELEMENTWISE or node.target == aten.linear.default
     }
+
+    # Remove the nodes that cannot stay sharded, until all of the remaining ones can.
     here = frozenset(operations)
     before = None
     while before != len(sharded_nodes):
@@ -62,9 +64,10 @@ def sharded(operations: Sequence[fx.Node]) -> Mapping[Any, Callable[..., Any]]:
                 here.issuperset(node.users) and _can_stay_sharded(node, sharded_nodes)
             ):
                 sharded_nodes.remove(node)
+
     linear = {node: _columns for node in sharded_nodes if node.target == aten.linear.default}
-    each = {node: _PER_SHARD[node.target] for node in sharded_nodes if node.target in ELEMENTWISE}
-    return {**_GATHERED, **linear, **each, **_expert_replacements(operations)}
+    elementwise = {node: _PER_SHARD[node.target] for node in sharded_nodes if node.target in ELEMENTWISE}
+    return {**_GATHERED, **linear, **elementwise, **_expert_replacements(operations)}
 
 
 def _expert_replacements(operations: Sequence[fx.Node]) -> dict[fx.Node, Callable[..., Any]]:
@@ -80,7 +83,7 @@ def _multiplies_by_experts(operation: fx.Node, weight: object) -> bool:
     if operation.args[1:2] != (weight,) or operation.args[0] is weight or operation.kwargs:
         return False
     if str(operation.target) in _GROUPED_PRODUCTS:
-        dimensions = [one.meta["val"].dim() for one in operation.all_input_nodes]
+        dimensions = [operand.meta["val"].dim() for operand in operation.all_input_nodes]
         return dimensions == [2, 3, 1] and len(operation.args) == 3
     return bool(operation.target == aten.bmm.default)
 
@@ -118,7 +121,9 @@ def shardable(capture: Capture, module: nn.Module, shards: int = 2) -> frozenset
         if isinstance(name, str) and node.users:
             usable[name] = usable.get(name, True) and all(_takes_shards(user, node) for user in node.users)
     parameters = module.named_parameters()
-    return frozenset(name for name, p in parameters if usable.get(name) and p.dim() and len(p) >= shards)
+    return frozenset(
+        name for name, param in parameters if usable.get(name) and param.dim() and len(param) >= shards
+    )
 
 
 def _takes_shards(operation: fx.Node, parameter: fx.Node) -> bool:
@@ -151,18 +156,23 @@ def _linear(
     """Compute a linear layer whose output is needed whole on the first device."""
     home = context.devices[0]
     if _is_undivided(context, weight):
-        bias = join_on(shards_of(bias), 0, home) if isinstance(bias, MultiDeviceTensor) else bias
+        if isinstance(bias, MultiDeviceTensor):
+            bias = join_on(shards_of(bias), 0, home)
         return functional.linear(join_on(x, -1, home) if isinstance(x, ShardedValue) else x, weight, bias)
-    if isinstance(x, ShardedValue) and any(isinstance(one, MultiDeviceTensor) for one in (weight, bias)):
+    if isinstance(x, ShardedValue) and any(
+        isinstance(tensor, MultiDeviceTensor) for tensor in (weight, bias)
+    ):
         x = join_on(x, -1, home)
     if isinstance(x, Tensor):
         return join_on(column_parallel(context.devices, x, weight, bias), -1, home)
+
+    # Each device multiplies its part of the input by the matching columns of the weight.
     pairs = zip(x, scatter(weight, 1, context.devices), strict=True)
-    found = sum(
-        (functional.linear(part, own).to(home) for part, own in pairs),
+    total = sum(
+        (functional.linear(part, columns).to(home) for part, columns in pairs),
         start=torch.zeros((), dtype=torch.float32, device=home),
     )
-    return found if bias is None else found + bias
+    return total if bias is None else total + bias
 
 
 def _addmm(_: PassContext, __: int, bias: Tensor, x: Tensor, weight: Tensor, **scales: Any) -> Tensor:
@@ -213,31 +223,32 @@ def _sharded_attention(
 ) -> Tensor:
     """Compute attention with the heads split over the devices, or on the first if they cannot be split."""
     count = len(context.devices)
-    one_mask = mask is None or mask.dim() < 3 or mask.shape[-3] == 1
+    heads_share_mask = mask is None or mask.dim() < 3 or mask.shape[-3] == 1
     if (
-        (more and more[0])
+        (more and more[0])  # dropout
         or query.dim() < 4
         or query.shape[-3] % count
         or key.shape[-3] % count
-        or not one_mask
+        or not heads_share_mask
     ):
         return attention(context, number, query, key, value, mask, *more, **options)
-    heads = zip(*(scatter(one, -3, context.devices) for one in (query, key, value)), strict=True)
-    found = [
+
+    heads = zip(*(scatter(tensor, -3, context.devices) for tensor in (query, key, value)), strict=True)
+    outputs = [
         functional.scaled_dot_product_attention(
             q, k, v, None if mask is None else mask.to(q.device), *more, **options
         )
         for q, k, v in heads
     ]
-    return join_on(found, -3, context.devices[0])
+    return join_on(outputs, -3, context.devices[0])
 
 
 def _per_shard(target: Callable[..., Tensor]) -> Callable[..., ShardedValue]:
     """Wrap an elementwise operation so that it runs on each shard of its operands."""
 
     def apply(_: PassContext, __: int, *given: Any, **options: Any) -> ShardedValue:
-        count = next(len(one) for one in given if isinstance(one, ShardedValue))
-        rows = zip(*(one if isinstance(one, ShardedValue) else [one] * count for one in given), strict=True)
+        count = next(len(arg) for arg in given if isinstance(arg, ShardedValue))
+        rows = zip(*(arg if isinstance(arg, ShardedValue) else [arg] * count for arg in given), strict=True)
         return ShardedValue(target(*row, **options) for row in rows)
 
     return apply

@@ -80,9 +80,9 @@ def as_function(
     """
     (part,) = compile_stages(capture, [Layer("", 0, len(capture.operations))], [1], lambda _: {})
     # Detached, so that buffers which the captured operations change do not keep their history.
-    buffers = {name: one.detach() for name, one in module.named_buffers()}
-    held = {**dict(module.named_parameters()), **buffers, **replaced}
-    tensors = [held[which] if isinstance(which, str) else which for which in part.tensors]
+    buffers = {name: buffer.detach() for name, buffer in module.named_buffers()}
+    by_name = {**dict(module.named_parameters()), **buffers, **replaced}
+    tensors = [by_name[source] if isinstance(source, str) else source for source in part.tensors]
 
     def forward(arguments: Arguments) -> dict[str, Any]:
         named = dict(capture.named(arguments))
@@ -103,6 +103,7 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
         actual = _gradient_sketches(lambda: capture.outputs_of(forward(example)), module)
     with without_compilation(module), preserved_buffers(module) as changed:
         expected = _gradient_sketches(lambda: invoke(module, example), module)
+
     if lost := changed - updated:
         raise ModelError(
             f"the model cannot be split: its trace loses the update of the buffer {min(lost)}. Keep the "
@@ -113,6 +114,7 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
             f"the model cannot be split: its trace loses the no_grad() around a write to the frozen "
             f"parameter {min(unfrozen)}. Call detach() on the value that is written."
         )
+
     total = torch.stack([sketch.norm().double() for sketch in expected.values()]).norm()
     # The second term tolerates gradients that are zero up to rounding, such as a bias before BatchNorm has.
     errors = {
@@ -120,8 +122,12 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
         for name, sketch in expected.items()
         if sketch.isfinite().all() and total > 0
     }
-    held = (*module.parameters(), *module.buffers())
-    epsilon = max(torch.finfo(one.dtype).eps for one in held if one.is_floating_point() and one.itemsize > 1)
+    tensors = (*module.parameters(), *module.buffers())
+    epsilon = max(
+        torch.finfo(tensor.dtype).eps
+        for tensor in tensors
+        if tensor.is_floating_point() and tensor.itemsize > 1
+    )
     worst = max(errors, key=errors.__getitem__, default="")
     if worst and errors[worst] > max(_TOLERANCE, _ROUNDINGS * epsilon):
         raise ModelError(
@@ -133,7 +139,7 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
 
 def _gradient_sketches(run: Callable[[], Any], module: nn.Module) -> dict[str, Tensor]:
     """Return a small projection of each trainable parameter's gradient, holding one gradient at a time."""
-    trained = {name: one for name, one in module.named_parameters() if one.requires_grad}
+    trained = {name: param for name, param in module.named_parameters() if param.requires_grad}
     outputs = _seeded_outputs(run, next(iter(trained.values())).device)
     if not outputs:
         raise ModelError(
@@ -149,13 +155,14 @@ def _gradient_sketches(run: Callable[[], Any], module: nn.Module) -> dict[str, T
         sketches[name] = _sketch(gradient.to_dense())
         return gradient if gradient.is_sparse else gradient.new_zeros(()).expand(gradient.shape)
 
-    weights = [
-        torch.linspace(0.5, 1.5, one.numel(), dtype=torch.float32).view(one.shape).to(one) for one in outputs
+    output_grads = [
+        torch.linspace(0.5, 1.5, output.numel(), dtype=torch.float32).view(output.shape).to(output)
+        for output in outputs
     ]
     with ExitStack() as hooks:
         for name, parameter in trained.items():
             hooks.enter_context(parameter.register_hook(partial(keep_sketch, name)))  # type: ignore[no-untyped-call]
-        torch.autograd.grad(outputs, list(trained.values()), weights, allow_unused=True)
+        torch.autograd.grad(outputs, list(trained.values()), output_grads, allow_unused=True)
     return sketches
 
 
@@ -173,7 +180,7 @@ def _seeded_outputs(run: Callable[[], Any], device: torch.device) -> list[Tensor
     ):
         for generator in (torch.default_generator, *(torch.cuda.default_generators[gpu] for gpu in gpus)):
             generator.manual_seed(0)
-        return [one for one in pytree.tree_leaves(run()) if isinstance(one, Tensor) and one.requires_grad]
+        return [leaf for leaf in pytree.tree_leaves(run()) if isinstance(leaf, Tensor) and leaf.requires_grad]
 
 
 def _sketch(gradient: Tensor) -> Tensor:

@@ -39,11 +39,17 @@ class Workers:
                 f"parallel.shards: {len(here)} devices cannot be divided into groups of {shards}"
             )
         gpus = torch.cuda.device_count()
-        if missing := [str(one) for one in here if one.type == "cuda" and (one.index or 0) >= gpus]:
+        if missing := [
+            str(device) for device in here if device.type == "cuda" and (device.index or 0) >= gpus
+        ]:
             raise ConfigError(f"parallel.devices: {missing[0]} is not there; torch finds {gpus} GPUs")
+
         current = torch.device("cuda")  # unequal to every tensor's device until it has an index
-        here = tuple(torch.device("cuda", torch.cuda.current_device()) if d == current else d for d in here)
-        return cls(tuple(here[at : at + shards] for at in range(0, len(here), shards)))
+        here = tuple(
+            torch.device("cuda", torch.cuda.current_device()) if device == current else device
+            for device in here
+        )
+        return cls(tuple(here[first : first + shards] for first in range(0, len(here), shards)))
 
     @property
     def devices(self) -> tuple[torch.device, ...]:
@@ -68,13 +74,13 @@ class Workers:
     def _cores(self) -> list[set[int]]:
         """The cores of each device's thread. Threads share a core if there are too few."""
         cores = sorted(os.sched_getaffinity(0))
-        on_cpu = [d.type == "cpu" for d in self.devices]
+        on_cpu = [device.type == "cpu" for device in self.devices]
         share = max(1, len(cores) // max(1, sum(on_cpu)))
-        found = []
+        cores_by_device = []
         for number, device in enumerate(self.devices):
             first = sum(on_cpu[:number]) * share % len(cores)
-            found.append(set(cores[first : first + share]) if device.type == "cpu" else set(cores))
-        return found
+            cores_by_device.append(set(cores[first : first + share]) if device.type == "cpu" else set(cores))
+        return cores_by_device
 
     def run(self, work: Callable[[int], None]) -> None:
         """Call ``work(index)`` for all groups concurrently and wait; on failure, raise the root cause.
@@ -84,10 +90,15 @@ class Workers:
         if len(self.devices) == 1:
             self._run_on_device(0, work)
             return
-        streams = [torch.cuda.current_stream(d) for group in self.groups for d in group if d.type == "cuda"]
+        streams = [
+            torch.cuda.current_stream(device)
+            for group in self.groups
+            for device in group
+            if device.type == "cuda"
+        ]
         numbers = range(len(self.devices))
         futures = [self._pool.submit(self._run_pinned, number, work, streams) for number in numbers]
-        errors = [error for one in futures if (error := one.exception()) is not None]
+        errors = [error for future in futures if (error := future.exception()) is not None]
         for error in sorted(errors, key=lambda error: isinstance(error, AbandonedError)):
             raise error
 
