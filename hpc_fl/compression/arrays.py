@@ -41,12 +41,15 @@ def as_array(x: Any, what: str = "buffer") -> Array:
     """
     if not isinstance(x, Tensor):
         return _checked_array(x, what)
-    x = x.detach() if x.requires_grad else x
+    if x.requires_grad:
+        x = x.detach()
+
     if type(x) is MultiDeviceTensor:
         contiguous = all(part.is_contiguous() for part in x.parts)
         if x.dtype != torch.float32 or x.dim() != 1 or not contiguous:
             raise _invalid_buffer(what, str(x.dtype), tuple(x.shape), contiguous)
         return TensorArray(x)
+
     strided = x.layout is torch.strided
     if strided and x.is_cpu and x.dtype is torch.float32 and x.dim() == 1 and x.is_contiguous():
         return x.numpy()  # The checks below would be a noticeable cost for short messages.
@@ -56,6 +59,7 @@ def as_array(x: Any, what: str = "buffer") -> Array:
         )
     if x.dtype != torch.float32 or x.dim() != 1 or not x.is_contiguous():
         raise _invalid_buffer(what, str(x.dtype), tuple(x.shape), x.is_contiguous())
+
     if (sys.modules.get("cupy") is None or torch.version.hip) and why_no_cupy():
         return TensorArray(x)
     with on_device(x):
@@ -116,14 +120,17 @@ def move_like(part: Array, like: Array) -> Array:
         if not isinstance(part, np.ndarray):
             return download([part])[0]
         return part if part.flags.aligned else part.copy()
-    return part if describe_location(part) == describe_location(like) else upload(download([part]), like)[0]
+    if describe_location(part) == describe_location(like):
+        return part
+    return upload(download([part]), like)[0]
 
 
 def move_all_like(parts: Sequence[Array], like: Array) -> list[Array]:
     """Apply :func:`move_like` to several arrays, with one upload or one wait for all of them."""
     on_host = all(isinstance(part, np.ndarray) for part in parts)
     if module_of(like) is np:
-        parts = parts if on_host else download(parts)
+        if not on_host:
+            parts = download(parts)
     elif on_host:
         return upload(parts, like)
     return [move_like(part, like) for part in parts]
@@ -141,10 +148,10 @@ def set_elements(tensor: Tensor, indices: Array, values: Tensor | int) -> None:
     groups = [(tensor, slice(None), indices)]
     if isinstance(tensor, MultiDeviceTensor):
         groups = list(split_indices(tensor, indices.cpu().numpy()))
-    for part, inside, local in groups:
-        places = as_tensor(local).to(part.device).long()
+    for part, entries, local_indices in groups:
+        places = as_tensor(local_indices).to(part.device).long()
         if isinstance(values, Tensor):
-            part.index_copy_(0, places, values[inside].to(part.device))
+            part.index_copy_(0, places, values[entries].to(part.device))
         else:
             part.index_fill_(0, places, values)
 
@@ -155,13 +162,12 @@ def all_finite(array: Array) -> bool:
     Float32 in host memory is checked by a kernel. Otherwise a finite sum proves it. Large finite terms may
     overflow the sum, and only then is each element tested.
     """
-    host = (
-        array.detach().numpy()
-        if type(array) is Tensor and array.is_cpu and array.dtype is torch.float32
-        else array
-    )
+    host = array
+    if type(array) is Tensor and array.is_cpu and array.dtype is torch.float32:
+        host = array.detach().numpy()
     if type(host) is np.ndarray and host.dtype == np.float32 and host.ndim == 1 and host.flags.c_contiguous:
         return bool(cpu().scale_add(host, 1.0, None, None, False))
+
     tensor = as_tensor(array)
     return math.isfinite(tensor.sum().item()) or all(part.isfinite().all() for part in parts_of(tensor))
 

@@ -43,32 +43,33 @@ class Chained(KernelCodec):
 
     def contraction(self, n: int) -> float | None:
         # The selection and quantisation errors are orthogonal, so they add: 1 - d1 + d1 (1 - d2).
-        first, second = self.pair()
-        d1 = first.contraction(n)
-        d2 = second.contraction(first.most(n))
+        sparsifier, value_codec = self.pair()
+        d1 = sparsifier.contraction(n)
+        d2 = value_codec.contraction(sparsifier.most(n))
         return None if d1 is None or d2 is None else d1 * d2
 
     def _section_bytes(self, n: int) -> int:
-        first, second = self.pair()
-        k = first.most(n)
-        return second.nbytes(k) + max_index_bytes(k, n)
+        sparsifier, value_codec = self.pair()
+        k = sparsifier.most(n)
+        return value_codec.nbytes(k) + max_index_bytes(k, n)
 
     @property
     def keeps(self) -> tuple[str, ...]:
         return self.pair()[0].keeps
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        first, second = self.pair()
+        sparsifier, value_codec = self.pair()
         n = inputs.g.size
-        (indices, chosen, extra) = first.select(inputs)
-        values = second.encode(chosen)
+        indices, selected, extra_state = sparsifier.select(inputs)
+        value_payload = value_codec.encode(selected)
         if inputs.c is not None:
             # The residual c is 0 at the selected elements. Add their quantisation error there.
-            second.read(values, chosen).add(-1.0, chosen)
-            backend_of(inputs.c).scatter_add(indices, chosen, 1.0, inputs.c)
-        coding, part = write_indices(indices, n)
-        meta = (values.n, coding, values.codec, *values.meta)
-        return Payload(self.id, n, (*values.parts, part), meta), extra
+            value_codec.read(value_payload, selected).add(-1.0, selected)
+            backend_of(inputs.c).scatter_add(indices, selected, 1.0, inputs.c)
+
+        coding, index_part = write_indices(indices, n)
+        meta = (value_payload.n, coding, value_payload.codec, *value_payload.meta)
+        return Payload(self.id, n, (*value_payload.parts, index_part), meta), extra_state
 
     @classmethod
     def _read_section(cls, payload: Payload, like: Array) -> Reading:
@@ -78,11 +79,12 @@ class Chained(KernelCodec):
         if codec not in cls.inside:
             known = sorted(cls.inside)
             raise WireError(f"chained payload with values of codec {codec}; possible are {known}")
-        *parts, part = payload.parts
+
+        *value_parts, index_part = payload.parts
         site = validation_site(payload, like)
-        indices = read_indices(coding, move_like(part, site), k, payload)
+        indices = read_indices(coding, move_like(index_part, site), k, payload)
         values = backend_of(site).empty(k, "float32")
-        cls.inside[codec].read(Payload(codec, k, tuple(parts), tuple(meta)), values).into(values)
+        cls.inside[codec].read(Payload(codec, k, tuple(value_parts), tuple(meta)), values).into(values)
         require_values(values, payload)
         return sparse_reading(*move_all_like([indices, values], like))
 
@@ -144,5 +146,5 @@ class Ternary(TernarySpec, Chained):
         return TopK(self.ratio, self.k, schedule=self.schedule), OneBit()
 
     def at(self, round_: int, party_id: int) -> Self:
-        first = TopK(self.ratio, self.k, schedule=self.schedule).at(round_, party_id)
-        return replace(self, ratio=first.ratio, schedule=None)
+        sparsifier = TopK(self.ratio, self.k, schedule=self.schedule).at(round_, party_id)
+        return replace(self, ratio=sparsifier.ratio, schedule=None)

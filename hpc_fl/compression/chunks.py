@@ -48,7 +48,8 @@ class Chunks(ChunksSpec, KernelCodec):
         return 1 / max(1, min(n, self.size))
 
     def _section_bytes(self, n: int) -> int:
-        return 4 * -(-n // self.size) + code_bytes(n, self.size, self.keep, self.bits) + self._most_unary(n)
+        scale_bytes = 4 * -(-n // self.size)
+        return scale_bytes + code_bytes(n, self.size, self.keep, self.bits) + self._most_unary(n)
 
     def _most_unary(self, n: int) -> int:
         """Return an upper bound on the bytes of the unary codes, reached with one large gap per chunk."""
@@ -65,9 +66,12 @@ class Chunks(ChunksSpec, KernelCodec):
         scales = backend.empty(-(-n // self.size), "float32")
         backend.add_chunks(inputs.g, inputs.e, inputs.c, *form, codes, scales, steps)
         backend.check()
-        ones = steps.cumsum(dtype="int32") - 1
-        unary = backend.empty((int(ones[-1]) + 8) // 8 if n else 0, "uint8")
-        backend.encode_mask(ones, unary)
+
+        # Each unary code ends in a set bit, so the codes together are a bit mask.
+        set_bits = steps.cumsum(dtype="int32") - 1
+        unary_bytes = (int(set_bits[-1]) + 8) // 8 if n else 0
+        unary = backend.empty(unary_bytes, "uint8")
+        backend.encode_mask(set_bits, unary)
         return Payload(self.id, n, (scales, codes, unary), form), {}
 
     @classmethod
@@ -106,6 +110,7 @@ class Chunks(ChunksSpec, KernelCodec):
             codec = Chunks(*payload.meta)
         except CodecError as error:
             raise WireError(f"payload of {error}") from error
+
         site = validation_site(payload, like)
         n = payload.n
         form = codec.size, codec.keep, codec.bits
@@ -117,16 +122,17 @@ class Chunks(ChunksSpec, KernelCodec):
         is_uploaded = site is HOST and module_of(like) is not np
         if is_uploaded and (count := int.from_bytes(unary.tobytes()).bit_count()) != k:
             raise Refusal.MASK_BITS(count, k, 8 * unary.size)
+
         # The decoded indices and values have eight times the payload's bytes, so a GPU decodes them itself.
         scales, codes, unary = move_all_like([scales, codes, unary], like)
         backend = backend_of(unary)
-        ones = backend.empty(k, "int32")
+        set_bits = backend.empty(k, "int32")
         indices = backend.empty(k, "int32")
         values = backend.empty(k, "float32")
-        backend.decode_mask(unary, 8 * unary.size, ones)
+        backend.decode_mask(unary, 8 * unary.size, set_bits)
         if not is_uploaded:
             backend.check()
-        backend.decode_chunks(codes, scales, ones, n, *form, indices, values)
+        backend.decode_chunks(codes, scales, set_bits, n, *form, indices, values)
         return indices, values
 
 

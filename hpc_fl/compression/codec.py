@@ -118,8 +118,8 @@ class Codec(Spec, ABC):
         Returns:
             The payload, and the state for the next call.
         """
-        payload, others = self._encode_on_device(inputs_of(x, kept, spare, self.keeps))
-        return payload, {"residual": spare, **others}
+        payload, extra_state = self._encode_on_device(inputs_of(x, kept, spare, self.keeps))
+        return payload, {"residual": spare, **extra_state}
 
     def _encode_on_device(self, inputs: Inputs) -> tuple[Payload, Kept]:
         with on_device(inputs.g):
@@ -212,6 +212,7 @@ def inputs_of(x: Buffer, kept: Kept | None, spare: Tensor, names: tuple[str, ...
     g = as_array(x, "update")
     c = as_output(spare, g.size, "spare")
     require_same_device(g, c, "spare")
+
     if kept and not {"residual"} <= set(kept) <= set(names):
         raise CodecError(
             f"the error-feedback state is from another codec: it holds {sorted(kept)}, "
@@ -219,6 +220,7 @@ def inputs_of(x: Buffer, kept: Kept | None, spare: Tensor, names: tuple[str, ...
         )
     arrays = {name: as_array(tensor, name) for name, tensor in (kept or {}).items()}
     arrays = {name: array if name == "residual" else move_like(array, g) for name, array in arrays.items()}
+
     e = arrays.get("residual")
     if kept and e is not None:
         if e.size != g.size:
@@ -241,7 +243,7 @@ def apply_decay(kept: Kept, decay: float) -> Kept:
     """Return ``kept`` times ``decay``. The residual, which no payload shares, is scaled in place."""
     if decay == 1:
         return kept
-    return {name: one.mul_(decay) if name == "residual" else one * decay for name, one in kept.items()}
+    return {name: state.mul_(decay) if name == "residual" else state * decay for name, state in kept.items()}
 
 
 def encode_with_residual(inputs: Inputs, codec: Codec, encode: Callable[[Array], Payload]) -> Payload:

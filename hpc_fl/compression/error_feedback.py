@@ -89,8 +89,9 @@ class ErrorFeedback:
         velocity = kept.pop(_MOMENTUM, None)
         spare = self._spare(x)
         new_velocity = self._next_velocity(x, velocity)
+
         try:
-            payload, new = codec.encode_keeping(
+            payload, new_state = codec.encode_keeping(
                 x if new_velocity is None else new_velocity, kept or None, spare
             )
             if self._masking and new_velocity is not None:
@@ -99,16 +100,18 @@ class ErrorFeedback:
         except Exception:
             self._recycle(spare, new_velocity)
             raise
-        self._recycle(None if "residual" in new else spare)
+
+        self._recycle(None if "residual" in new_state else spare)
         self._replaced = party_id, stored
-        new = apply_decay(new, self._decay)
-        self._kept[party_id] = new if new_velocity is None else {**new, _MOMENTUM: new_velocity}
+        new_state = apply_decay(new_state, self._decay)
+        self._kept[party_id] = new_state if new_velocity is None else {**new_state, _MOMENTUM: new_velocity}
         return payload
 
     def scale_residuals(self, party_ids: Iterable[int], factor: float) -> None:
-        """Multiply the residuals of those of the parties that are encoded here by ``factor``."""
+        """Multiply the parties' residuals by ``factor``, skipping parties that have no state here."""
         for kept in filter(None, map(self._kept.get, party_ids)):
-            kept.update(apply_decay({name: one for name, one in kept.items() if name != _MOMENTUM}, factor))
+            codec_state = {name: tensor for name, tensor in kept.items() if name != _MOMENTUM}
+            kept.update(apply_decay(codec_state, factor))
 
     def take_back(self) -> None:
         """Undo the most recent :meth:`encode`, because its payload will not be sent.
@@ -119,6 +122,7 @@ class ErrorFeedback:
         if self._replaced is None:
             raise CodecError("error feedback: nothing to take back; call encode before")
         party_id, before = self._replaced
+        # Swap the two states, so that the buffers of the undone call are the ones to be recycled.
         self._replaced = party_id, self._kept.pop(party_id)
         self._release_undo_state()
         if before:
@@ -170,9 +174,9 @@ class ErrorFeedback:
 
 def _placed(state: Tensor, x: Tensor) -> Tensor:
     """Move state to the devices of ``x``. Scales and hints of a split buffer stay with its payloads."""
-    return (
-        state.cpu() if isinstance(x, MultiDeviceTensor) and state.shape != x.shape else place_like(state, x)
-    )
+    if isinstance(x, MultiDeviceTensor) and state.shape != x.shape:
+        return state.cpu()
+    return place_like(state, x)
 
 
 def _placement(x: Tensor) -> Hashable:

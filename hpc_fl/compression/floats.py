@@ -134,11 +134,13 @@ class Half(Codec):
     def read(cls, payload: Payload, like: Array) -> Reading:
         require(not payload.meta, payload, "16-bit floats have no meta")
         (narrow,) = validated_parts(payload, validation_site(payload, like), (cls.part, payload.n))
+
         bits = narrow.view("uint16")
         exponent = np.uint16(cls.exponent)
         pieces = chunks(payload.n, CHUNK if isinstance(bits, np.ndarray) else _DEVICE_CHUNK)
         finite = not any((bits[piece] & exponent == exponent).any() for piece in pieces)
         require(finite, payload, "a value is not finite")
+
         if not isinstance(like, np.ndarray):
             return _device_reading(narrow, cls.floats)
         return _host_reading(bits, bf16=cls.half_format == "bf16")

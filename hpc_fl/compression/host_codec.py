@@ -45,8 +45,10 @@ class HostCodec:
 
     def encode_keeping(self, x: Tensor, kept: Kept | None, spare: Tensor) -> tuple[Payload, Kept]:
         host = x.cpu()
-        payload, new = self.codec.encode_keeping(host, kept and _copies(kept), torch.empty_like(host))
-        return payload, {name: spare.copy_(one) if name == "residual" else one for name, one in new.items()}
+        payload, state = self.codec.encode_keeping(host, kept and _copies(kept), torch.empty_like(host))
+        return payload, {
+            name: spare.copy_(tensor) if name == "residual" else tensor for name, tensor in state.items()
+        }
 
     def encode_sum(self, x: Tensor, e: Tensor, spare: Tensor, hints: Kept) -> Payload:
         host = x.cpu()
@@ -54,10 +56,13 @@ class HostCodec:
 
     def form_residual(self, kept: Kept) -> None:
         if isinstance(self.codec, Codec):
-            self.codec.form_residual(host := _copies(kept))
-            kept.update(
-                {name: kept[name].copy_(one) if name == "residual" else one for name, one in host.items()}
-            )
+            host_state = _copies(kept)
+            self.codec.form_residual(host_state)
+            new_state = {
+                name: kept[name].copy_(tensor) if name == "residual" else tensor
+                for name, tensor in host_state.items()
+            }
+            kept.update(new_state)
 
     def read(self, payload: Payload, like: Array) -> Reading:
         reading = self.codec.read(payload, np.empty(like.size, np.float32))
@@ -83,6 +88,7 @@ def _copies(kept: Kept) -> Kept:
 
 @contextmanager
 def _written_back(buffer: Buffer) -> Iterator[Tensor]:
+    """Yield the buffer as a host tensor, and copy that back to the buffer afterwards."""
     tensor = as_tensor(buffer)
     host = tensor.cpu()
     yield host

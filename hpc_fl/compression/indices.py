@@ -34,12 +34,12 @@ def write_indices(indices: Array, n: int) -> tuple[int, Array]:
     backend = backend_of(indices)
     k = indices.size
     mask_size = -(-n // 8)
-    best = min(4 * k, mask_size)
-    if k < best:
+    size_to_beat = min(4 * k, mask_size)
+    if k < size_to_beat:  # A gap takes at least one byte.
         # Reserve the worst case of 5 bytes per gap. Unused pages are never touched.
         code = backend.empty(5 * k, "uint8")
         used = backend.encode_gaps(indices, code)
-        if used < best:
+        if used < size_to_beat:
             return GAPS, code[:used].copy()
     if mask_size < 4 * k:
         mask = backend.empty(mask_size, "uint8")
@@ -51,22 +51,25 @@ def write_indices(indices: Array, n: int) -> tuple[int, Array]:
 @lru_cache(1024)
 def max_index_bytes(k: int, n: int) -> int:
     """Return an upper bound on the bytes that :func:`write_indices` needs for k of n indices."""
-    rest = n - k
-    gaps = k
+    # In the worst case, the unselected elements lengthen as many codes as they can, the cheapest step first.
+    unselected = n - k
+    gap_bytes = k
     for step in _STEPS:
-        longer = min(k, rest // step)
-        gaps = gaps + longer
-        rest = rest - longer * step
-    return min(4 * k, -(-n // 8), gaps)
+        longer_codes = min(k, unselected // step)
+        gap_bytes = gap_bytes + longer_codes
+        unselected = unselected - longer_codes * step
+    return min(4 * k, -(-n // 8), gap_bytes)
 
 
 def expected_index_bytes(k: float, n: int) -> float:
     """Return the expected bytes that :func:`write_indices` needs for k uniformly random indices below n."""
     if not 0 < k < n:
         return 0.0
-    missed = math.log1p(-k / n)  # The log-probability that an element is not selected.
-    reached = accumulate(_STEPS)
-    return min(4 * k, n / 8, k * (1 + sum(math.exp(missed * gap) for gap in reached)))
+    log_miss = math.log1p(-k / n)  # The log-probability that an element is not selected.
+    thresholds = accumulate(_STEPS)
+    # A gap takes one byte, and one more for each threshold that it reaches.
+    bytes_per_gap = 1 + sum(math.exp(log_miss * gap) for gap in thresholds)
+    return min(4 * k, n / 8, k * bytes_per_gap)
 
 
 def read_indices(coding: int, part: Array, k: int, payload: Payload) -> Array:
@@ -83,6 +86,7 @@ def read_indices(coding: int, part: Array, k: int, payload: Payload) -> Array:
         inside = k == 0 or (int(part[0]) >= 0 and int(part[-1]) < n and bool((part[1:] > part[:-1]).all()))
         require(inside, payload, f"indices must ascend within 0..{n - 1}")
         return part
+
     if coding == MASK:
         fits = part.size == -(-n // 8)
         expected = f"a mask of {n} bits"
@@ -92,6 +96,7 @@ def read_indices(coding: int, part: Array, k: int, payload: Payload) -> Array:
     else:
         raise WireError(f"payload codes its indices by {coding}, known are {[PLAIN, MASK, GAPS]}")
     _require_part(part.dtype == np.uint8 and fits, part, payload, expected)
+
     indices = backend.empty(k, "int32")
     decode = backend.decode_mask if coding == MASK else backend.decode_gaps
     decode(part, n, indices)

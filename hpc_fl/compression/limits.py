@@ -40,6 +40,7 @@ class ValidatedOptions:
     def _limits(cls) -> tuple[tuple[str, Holds, Any, str], ...]:
         """Return (option, test, bound, operator text) for each limit. String annotations have no limits."""
         options: Any = cls
+        # The type's arguments are searched too, because ``Share | None`` holds its limits in one of them.
         return tuple(
             (option.name, holds, getattr(limit, key), sign)
             for option in fields(options)
@@ -65,8 +66,8 @@ class WarmUp(ValidatedOptions):
 
     def ratio(self, round_: int, final: float) -> float:
         """Return the fraction of elements to send in ``round_``, given the ``final`` fraction."""
-        done = min(max(round_, 0) / self.rounds, 1.0)
-        return max(final, self.start * math.pow(final / self.start, done))
+        progress = min(max(round_, 0) / self.rounds, 1.0)
+        return max(final, self.start * math.pow(final / self.start, progress))
 
 
 def lengths_of(segments: tuple[int, ...] | None, n: int) -> tuple[int, ...]:

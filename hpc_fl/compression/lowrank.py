@@ -109,7 +109,8 @@ class LowRank(LowRankSpec, Codec):
     def contraction(self, n: int) -> float | None:
         """Return the smallest r/q of any matrix: the expected fraction that a random subspace captures."""
         self.check_size(n)
-        return min((b.rank(self.rank) / b.columns for b in self.blocks if b.columns), default=1.0)
+        fractions = (block.rank(self.rank) / block.columns for block in self.blocks if block.columns)
+        return min(fractions, default=1.0)
 
     def nbytes(self, n: int) -> int:
         self.check_size(n)
@@ -118,22 +119,22 @@ class LowRank(LowRankSpec, Codec):
     keeps = ("residual", "factors")
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        old = inputs.kept.get("factors")
-        if old is None:
+        old_factors = inputs.kept.get("factors")
+        if old_factors is None:
             start = self.start(inputs.g)
         else:
             size = sum(block.columns * block.rank(self.rank) for block in self.blocks)
-            if old.size != size:
-                raise CodecError(f"factors: {old.size} floats kept, this codec has {size}")
+            if old_factors.size != size:
+                raise CodecError(f"factors: {old_factors.size} floats kept, this codec has {size}")
             start = torch.empty(size, dtype=torch.float32, device=factor_device(inputs.g))
-            start.copy_(as_tensor(old))
+            start.copy_(as_tensor(old_factors))
         return encode_with_residual(inputs, self, lambda g: self._factorise(g, start)), {"factors": start}
 
     def _factorise(self, g: Array, factors: Tensor) -> Payload:
         """Return the payload of ``g``, starting from ``factors`` and overwriting them for the next round."""
         self.check_size(g.size)
         flat = as_tensor(g)
-        place = 0
+        offset = 0
         sent = torch.empty(self.nbytes(g.size) // 4, dtype=torch.float32, device=factors.device)
         for block, piece in zip(self.blocks, _cut(sent, self.blocks, self.rank), strict=True):
             if not block.columns:
@@ -141,9 +142,10 @@ class LowRank(LowRankSpec, Codec):
                 continue
             r = block.rank(self.rank)
             size = block.columns * r
-            start = factors[place : place + size].view(block.columns, r)
+            start = factors[offset : offset + size].view(block.columns, r)
             _iterate(block.matrix(flat, sent.device), start, *_factors(piece, block, r))
-            place += size
+            offset += size
+
         meta = (self.rank, *(size for block in self.blocks for size in (block.rows, block.columns)))
         payload = Payload(self.id, g.size, (move_like(as_array(sent), g),), meta)
         if not _representable(sent, self.blocks, self.rank):
@@ -155,13 +157,15 @@ class LowRank(LowRankSpec, Codec):
 
         The factors are on the device of ``like``, or on the host if ``like`` is split across devices.
         """
-        later = (self.round_,) if self.round_ else ()
+        round_key = (self.round_,) if self.round_ else ()
         drawn = [
             rng.normal(
-                rng.key(self.seed, _STREAM, index, *later), np.arange(b.columns), b.rank(self.rank)
+                rng.key(self.seed, _STREAM, index, *round_key),
+                np.arange(block.columns),
+                block.rank(self.rank),
             ).reshape(-1)
-            for index, b in enumerate(self.blocks)
-            if b.columns
+            for index, block in enumerate(self.blocks)
+            if block.columns
         ]
         start = np.concatenate(drawn) if drawn else np.empty(0, np.float32)
         return torch.from_numpy(start).mul_(_START_SCALE).to(factor_device(like))
@@ -174,9 +178,13 @@ class LowRank(LowRankSpec, Codec):
         for shape in self.shapes:
             if not prod(shape):
                 continue
-            rows, columns = (shape[0], prod(shape[1:])) if len(shape) > 1 else (prod(shape), 0)
+            if len(shape) > 1:
+                rows, columns = shape[0], prod(shape[1:])
+            else:
+                rows, columns = prod(shape), 0
+
             block = Block(start, rows, columns)
-            if block.sent(self.rank) >= block.size:
+            if block.sent(self.rank) >= block.size:  # Factors would save nothing.
                 block = Block(start, block.size, 0)
             if not block.columns and blocks and not blocks[-1].columns:
                 block = Block(blocks[-1].start, blocks.pop().rows + block.rows, 0)
@@ -200,6 +208,7 @@ class LowRank(LowRankSpec, Codec):
         require(valid, payload, "rank, then rows and columns of each block expected as meta")
         blocks = tuple(_blocks_of(sizes))
         require(sum(block.size for block in blocks) == payload.n, payload, "blocks do not make up the buffer")
+
         (part,) = validated_parts(
             payload, validation_site(payload, like), ("float32", sum(block.sent(rank) for block in blocks))
         )
@@ -252,9 +261,9 @@ def orthonormal(image: Tensor) -> Tensor:
 
 def start_from(right: Tensor, start: Tensor) -> None:
     """Overwrite each matrix of the warm start with the rescaled one of ``right``, unless that is zero."""
-    top = _largest(right)
-    scaled = (right / top.clamp_min(_TINY)).mul_(_START_SCALE)
-    torch.addcmul(scaled, start, top == 0, out=start)  # Where top is 0, so is scaled.
+    largest = _largest(right)
+    scaled = (right / largest.clamp_min(_TINY)).mul_(_START_SCALE)
+    torch.addcmul(scaled, start, largest == 0, out=start)  # Where largest is 0, so is scaled.
 
 
 def _largest(matrices: Tensor) -> Tensor:
@@ -286,7 +295,8 @@ def _representable(sent: Tensor, blocks: Sequence[Block], rank: int) -> bool:
     for block, piece in zip(blocks, _cut(sent, blocks, rank), strict=True):
         r = block.rank(rank)
         if block.columns:
-            left, right = (float(factor.abs().max()) for factor in _factors(piece, block, r))
-            if not left * right * r < _LIMIT:
+            left_max, right_max = (float(factor.abs().max()) for factor in _factors(piece, block, r))
+            # An element of P Q^T is a sum of r products.
+            if not left_max * right_max * r < _LIMIT:
                 return False
     return True

@@ -53,13 +53,12 @@ class Nearest(NamedTuple):
 
     def require_scales(self, scales: Array, payload: Payload) -> None:
         """Raise WireError if a scale of the payload would not decode to finite values."""
-        sizes = scales
+        magnitudes = scales
         if self.width in STEP_UNITS:  # A geometric scale has the sign bit, and the spacing in its last bits.
-            sizes = scales - (scales >> 15) * (scales & (GEOMETRIC | SPACINGS - 1))
+            magnitudes = scales - (scales >> 15) * (scales & (GEOMETRIC | SPACINGS - 1))
         # The bits of negative and non-finite scales are larger still.
-        require(
-            not scales.size or int(sizes.max()) <= LARGEST_SCALE, payload, "a scale is negative or too large"
-        )
+        in_range = not scales.size or int(magnitudes.max()) <= LARGEST_SCALE
+        require(in_range, payload, "a scale is negative or too large")
 
     def read(self, payload: Payload, like: Array) -> Reading:
         """Return :meth:`Codec.read` of the payload."""

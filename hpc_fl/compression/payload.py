@@ -73,11 +73,13 @@ class Payload:
             raise WireError(
                 f"no payload has codec {self.codec}, n {self.n}, {len(parts)} parts, {len(self.meta)} meta"
             )
+
         table = _pack_meta(self.meta) + b"".join(_PART.pack(code_of(part), part.size) for part in parts)
         table += bytes(_padding(_HEADER.size + len(table)))
         bodies = [part.view(np.uint8).data for part in parts]
         size = sum(body.nbytes for body in bodies)
         fields = (_MAGIC, _VERSION, self.codec, len(parts), len(self.meta), self.n, size)
+
         checksum = crc32(table, crc32(_HEADER.pack(*fields, 0)))
         for body in bodies:
             checksum = crc32(body, checksum)
@@ -102,21 +104,26 @@ class Payload:
         view = memoryview(data).toreadonly().cast("B")
         if len(view) < _HEADER.size:
             raise WireError(f"payload of {len(view)} bytes is shorter than its header ({_HEADER.size} bytes)")
-        magic, version, codec, count, metas, n, size, checksum = _HEADER.unpack_from(view)
+        magic, version, codec, part_count, meta_count, n, body_size, checksum = _HEADER.unpack_from(view)
         if magic != _MAGIC or version != _VERSION:
             raise WireError(f"not a payload of format {_VERSION}: starts with {magic!r}, version {version}")
-        table = _HEADER.size + 8 * metas
-        stop = table + count * _PART.size
-        start = stop + _padding(stop)
-        if len(view) != start + size:
+
+        table_start = _HEADER.size + 8 * meta_count
+        table_stop = table_start + part_count * _PART.size
+        body_start = table_stop + _padding(table_stop)
+        total_size = body_start + body_size
+        if len(view) != total_size:
             raise WireError(
-                f"payload has {len(view)} bytes, its header promises {start + size}: truncated or too long"
+                f"payload has {len(view)} bytes, its header promises {total_size}: truncated or too long"
             )
-        unsigned = _HEADER.pack(magic, version, codec, count, metas, n, size, 0)
-        if crc32(view[_HEADER.size :], crc32(unsigned)) != checksum or any(view[stop:start]):
+
+        unsigned_header = _HEADER.pack(magic, version, codec, part_count, meta_count, n, body_size, 0)
+        actual_checksum = crc32(view[_HEADER.size :], crc32(unsigned_header))
+        if actual_checksum != checksum or any(view[table_stop:body_start]):
             raise WireError("payload checksum does not match: the data is corrupt")
-        meta = struct.unpack_from(f"<{metas}Q", view, _HEADER.size)
-        return cls(codec, n, _parts(view, table, count, start), meta)
+
+        meta = struct.unpack_from(f"<{meta_count}Q", view, _HEADER.size)
+        return cls(codec, n, _parts(view, table_start, part_count, body_start), meta)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -138,15 +145,14 @@ class Frame(Payload):
         """Return a frame that holds a copy of ``payload``."""
         wire = payload.tobytes()
         memory = np.frombuffer(bytearray(wire + bytes(ENVELOPE)), np.uint8)
-        start = len(wire) - payload.nbytes
-        head = wire[:_CHECKSUM_AT] + bytes(_CHECKSUM.size) + wire[_HEADER.size : start]
-        parts = _parts(
-            memory.data[: len(wire)], _HEADER.size + 8 * len(payload.meta), len(payload.parts), start
-        )
+        body_start = len(wire) - payload.nbytes
+        head = wire[:_CHECKSUM_AT] + bytes(_CHECKSUM.size) + wire[_HEADER.size : body_start]
+        table_start = _HEADER.size + 8 * len(payload.meta)
+        parts = _parts(memory.data[: len(wire)], table_start, len(payload.parts), body_start)
         return cls(payload.codec, payload.n, parts, payload.meta, memory=memory, size=len(wire), head=head)
 
     def with_meta(self, meta: tuple[int, ...]) -> Self:
-        """Return a frame on the same memory, with as many other numbers as its meta."""
+        """Return a frame on the same memory with a new ``meta``, which must be as long as the old one."""
         packed = _pack_meta(meta)
         head = self.head[: _HEADER.size] + packed + self.head[_HEADER.size + len(packed) :]
         return replace(self, meta=meta, head=head)
@@ -169,9 +175,9 @@ def size_at_head(data: memoryview) -> int:
     """Return the size of the payload at the start of ``data``, or ``len(data)`` if no header fits."""
     if len(data) < _HEADER.size:
         return len(data)
-    _, _, _, count, metas, _, size, _ = _HEADER.unpack_from(data)
-    stop = _HEADER.size + 8 * metas + count * _PART.size
-    return int(stop + _padding(stop) + size)
+    _, _, _, part_count, meta_count, _, body_size, _ = _HEADER.unpack_from(data)
+    table_stop = _HEADER.size + 8 * meta_count + part_count * _PART.size
+    return int(table_stop + _padding(table_stop) + body_size)
 
 
 def _contiguous(host: NDArray[Any]) -> NDArray[Any]:
@@ -207,6 +213,7 @@ def dtype_of(code: int) -> np.dtype[Any]:
 
 
 def _parts(view: memoryview, table: int, count: int, offset: int) -> tuple[NDArray[Any], ...]:
+    """Return views of ``count`` parts, whose table starts at byte ``table`` and whose data at ``offset``."""
     parts = []
     for index in range(count):
         code, size = _PART.unpack_from(view, table + index * _PART.size)

@@ -60,8 +60,9 @@ class QSGD(QsgdSpec, KernelCodec):
 
     def __repr__(self) -> str:
         # Saved states identify their codec by this text, which for stochastic rounding names no rounding.
-        names = [one.name for one in fields(self) if one.name != "rounding" or self.rounds_to_nearest]
-        return f"{type(self).__qualname__}({', '.join(f'{one}={getattr(self, one)!r}' for one in names)})"
+        names = [field.name for field in fields(self) if field.name != "rounding" or self.rounds_to_nearest]
+        options = ", ".join(f"{name}={getattr(self, name)!r}" for name in names)
+        return f"{type(self).__qualname__}({options})"
 
     @property
     def nearest(self) -> Nearest:
@@ -74,11 +75,14 @@ class QSGD(QsgdSpec, KernelCodec):
     def _section_bytes(self, n: int) -> int:
         if self.rounds_to_nearest:
             return self.nearest.nbytes(n)
-        return -(-n // 8) * self.width + 4 * -(-n // self.block)
+        code_bytes = -(-n // 8) * self.width
+        scale_bytes = 4 * -(-n // self.block)
+        return code_bytes + scale_bytes
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         if self.rounds_to_nearest:
             return self.nearest.encode(self.id, inputs), {}
+
         backend = backend_of(inputs.g)
         n = inputs.g.size
         codes = backend.empty(-(-n // 8) * self.width, "uint8")
@@ -92,13 +96,15 @@ class QSGD(QsgdSpec, KernelCodec):
 
     @classmethod
     def _read_section(cls, payload: Payload, like: Array) -> Reading:
-        if len(payload.meta) == 1:
+        if len(payload.meta) == 1:  # Nearest rounding sends only its width.
             require(payload.meta[0] in _WIDTHS, payload, f"meta {payload.meta}, but 2 to 8 bits expected")
             return Nearest(payload.meta[0]).read(payload, like)
+
         require(len(payload.meta) == 2, payload, "width and block expected as meta")
         width, block = payload.meta
         require(width in _WIDTHS, payload, f"a width of {width} bits")
         require(0 < block < 2**31 and block % 8 == 0, payload, f"a block of {block} elements")
+
         n = payload.n
         site = validation_site(payload, like)
         scales, codes = validated_parts(

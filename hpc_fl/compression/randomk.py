@@ -96,13 +96,15 @@ def random_indices(key: int, n: int, k: int) -> NDArray[np.int32]:
     even number of bits that holds n. Images of n or more are permuted again (cycle walking; Black, Rogaway,
     CT-RSA 2002), fewer than 4 times on average.
     """
-    half = max(1, ((n - 1).bit_length() + 1) // 2)
+    half_bits = max(1, ((n - 1).bit_length() + 1) // 2)
     keys = [np.uint64(rng.key(key, step)) for step in range(_ROUNDS)]
-    places = _permuted(np.arange(k, dtype=np.uint64), half, keys)
+
+    places = _permuted(np.arange(k, dtype=np.uint64), half_bits, keys)
     outside = np.flatnonzero(places >= n)
     while outside.size:
-        places[outside] = _permuted(places[outside], half, keys)
+        places[outside] = _permuted(places[outside], half_bits, keys)
         outside = outside[places[outside] >= n]
+
     indices = np.sort(places.astype(np.int32))
     indices.flags.writeable = False
     return indices

@@ -79,10 +79,10 @@ def validated_parts(
         for (dtype, size), part in zip(layout, payload.parts, strict=True)
     )
     if not fits:
-        found = [(str(part.dtype), part.size) for part in payload.parts]
+        actual_layout = [(str(part.dtype), part.size) for part in payload.parts]
         raise WireError(
             f"payload of codec {payload.codec} with n = {payload.n} and meta {payload.meta[:8]} has parts "
-            f"{found}, expected {[(str(dtype), size) for dtype, size in layout]}"
+            f"{actual_layout}, expected {[(str(dtype), size) for dtype, size in layout]}"
         )
     return tuple(move_all_like(payload.parts, like))
 
@@ -95,7 +95,7 @@ def require(sound: bool, payload: Payload, what: str) -> None:
 
 def require_scales(scales: Array, payload: Payload) -> None:
     """Raise :class:`WireError` if a scale is negative, NaN or infinite."""
-    # The bits of the finite floats without a sign are the integers below those of infinity.
+    # Read as uint32, a finite float without a sign bit is below 0x7F800000, the bits of infinity.
     if type(scales) is np.ndarray and np.maximum.reduce(scales.view(np.uint32), initial=0) < 0x7F800000:
         return
     require(all_finite(scales) and not (scales < 0).any(), payload, "a scale is negative or not finite")

@@ -26,14 +26,14 @@ BUILT_IN: Final[tuple[type[Codec], ...]] = (*CODECS.values(), RotatedOneBit)
 
 def _by_id(codecs: Iterable[type[Codec]]) -> dict[int, type[Codec]]:
     """Index the codecs by their id in a payload's header. Raise CodecError if two share one."""
-    found: dict[int, type[Codec]] = {}
+    by_id: dict[int, type[Codec]] = {}
     for codec in codecs:
-        if (other := found.setdefault(codec.id, codec)) is not codec:
+        if (other := by_id.setdefault(codec.id, codec)) is not codec:
             raise CodecError(
                 f"{other.__name__} and {codec.__name__} both have the id {codec.id}. Give the new codec an "
                 "id that docs/algorithms/codecs.md does not list."
             )
-    return found
+    return by_id
 
 
 _BY_ID: Final = _by_id(BUILT_IN)
@@ -64,6 +64,7 @@ def named_codec(
     if given == FOUR_BITS:
         keys = spelled_out(per_step=per_step)
         return CODECS[keys.pop("name")](**keys)
+
     kind = CODECS[given]
     options = (GOSSIP if gossips else UNROTATED).options(given, {})
     for option in fields(kind):
@@ -76,7 +77,7 @@ def named_codec(
 
 
 def with_sign_blocks(codec: Codec) -> Codec:
-    """Return ``codec``, but for a bare ``OneBit()`` what its name means in a script."""
+    """Give a bare ``OneBit()`` the block size that ``"onebit"`` has in a script. Leave other codecs alone."""
     return OneBit(**UNROTATED.options(OneBit.name, {})) if codec == OneBit() else codec
 
 

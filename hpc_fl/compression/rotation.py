@@ -38,9 +38,13 @@ class Rotation:
 
     def __init__(self, n: int, key: int) -> None:
         self.flips = random_flips(key)
-        self._size = size = min(ROTATED_BLOCK, 1 << max(0, n.bit_length() - 1))
-        first = [slice(0, size)] if 0 < n < ROTATED_BLOCK else []
-        self._ends = first + ([slice(n - size, n)] if n % size else [])
+        largest_power_of_two = 1 << max(0, n.bit_length() - 1)
+        self._size = size = min(ROTATED_BLOCK, largest_power_of_two)
+
+        # The kernel does not cover these two blocks, so a matrix product rotates them.
+        first_block = [slice(0, size)] if 0 < n < ROTATED_BLOCK else []
+        last_block = [slice(n - size, n)] if n % size else []
+        self._ends = first_block + last_block
         self.tail = max(0, n // ROTATED_BLOCK - 1) * ROTATED_BLOCK if self._ends else n
 
     def rotated(self, x: Tensor) -> Tensor:
@@ -61,7 +65,8 @@ class Rotation:
     def rotated_back(self, reading: Reading, like: Tensor) -> Reading:
         """Return a reading of the buffer whose rotation ``reading`` decodes to. It holds one (n,) tensor."""
         dense = torch.empty_like(like)
-        reading.into(array := as_array(dense))
+        array = as_array(dense)
+        reading.into(array)
         self.undo(array)
 
         def add(weight: float, out: Array) -> None:

@@ -46,8 +46,9 @@ def codec_for(codec: S, start: int, stop: int, n: int) -> S:
         options = replace(options, k=min(stop - start, max(1, k * stop // n - k * start // n)))
     elif getattr(codec, "segments", None):
         ends = accumulate(lengths_of(options.segments, n), initial=0)
-        inside = sorted({min(max(end, start), stop) for end in ends})
-        options = replace(options, segments=tuple(last - first for first, last in pairwise(inside)) or (0,))
+        clipped_ends = sorted({min(max(end, start), stop) for end in ends})
+        lengths = tuple(last - first for first, last in pairwise(clipped_ends))
+        options = replace(options, segments=lengths or (0,))
     fitted: S = options
     return fitted
 
@@ -67,11 +68,16 @@ class KernelCodec(Codec):
     def nbytes(self, n: int) -> int:
         if n <= signature.MAX_N:
             return self._section_bytes(n)
-        return sum(codec_for(self, s.start, s.stop, n).nbytes(s.stop - s.start) for s in sections_of(n))
+        return sum(
+            codec_for(self, section.start, section.stop, n).nbytes(section.stop - section.start)
+            for section in sections_of(n)
+        )
 
     def _encode_on_device(self, inputs: Inputs) -> tuple[Payload, Kept]:
         with on_device(inputs.g):
-            return self._encode(inputs) if inputs.g.size <= signature.MAX_N else self._encode_sections(inputs)
+            if inputs.g.size <= signature.MAX_N:
+                return self._encode(inputs)
+            return self._encode_sections(inputs)
 
     def _encode_sections(self, inputs: Inputs) -> tuple[Payload, Kept]:
         """Encode each section. The error-feedback state is only the residual, which is never lazy."""
@@ -81,9 +87,9 @@ class KernelCodec(Codec):
         for section in sections_of(n):
             codec = codec_for(self, section.start, section.stop, n)
             e, c = (None if whole is None else whole[section] for whole in (inputs.e, inputs.c))
-            payload, others = codec._encode(Inputs(inputs.g[section], e, c))
+            payload, extra_state = codec._encode(Inputs(inputs.g[section], e, c))
             if c is not None:  # Forming a residual clears its scales, which the payload shares.
-                copies = {name: tensor.clone() for name, tensor in others.items()}
+                copies = {name: tensor.clone() for name, tensor in extra_state.items()}
                 codec.form_residual({"residual": as_tensor(c), **copies})
             parts += payload.parts
             meta += len(payload.parts), len(payload.meta), *payload.meta
@@ -98,7 +104,7 @@ class KernelCodec(Codec):
         """Apply ``read`` to each section of a payload, and join the results."""
         if payload.n <= signature.MAX_N:
             return read(payload, like)
-        readings = [(section, read(one, like[section])) for section, one in _split(payload)]
+        readings = [(section, read(piece, like[section])) for section, piece in _split(payload)]
 
         def add(weight: float, out: Array) -> None:
             for section, reading in readings:
@@ -108,28 +114,32 @@ class KernelCodec(Codec):
             for section, reading in readings:
                 reading.into(out[section])
 
-        indices = [one.indices.astype("int64") + s.start for s, one in readings if one.indices is not None]
+        indices = [
+            reading.indices.astype("int64") + section.start
+            for section, reading in readings
+            if reading.indices is not None
+        ]
         if not indices:
             return Reading(add, write)
         join = module_of(like).concatenate
-        return Reading(add, write, join(indices), values=join([one.values for _, one in readings]))
+        return Reading(add, write, join(indices), values=join([reading.values for _, reading in readings]))
 
 
 def _split(payload: Payload) -> list[tuple[slice, Payload]]:
     """Return the range and the payload of each section, or raise WireError if the meta do not list them."""
     parts = payload.parts
     meta = payload.meta
-    found = []
+    pieces = []
     require(payload.n <= len(meta) * signature.MAX_N, payload, "its meta list too few sections")
     for section in sections_of(payload.n):
         complete = len(meta) >= 2 and meta[0] <= len(parts) and meta[1] <= len(meta) - 2
         require(complete, payload, f"the section from element {section.start} is incomplete")
-        count = meta[0]
-        end = 2 + meta[1]
-        found.append(
-            (section, Payload(payload.codec, section.stop - section.start, parts[:count], meta[2:end]))
-        )
-        parts = parts[count:]
-        meta = meta[end:]
+
+        part_count = meta[0]
+        meta_end = 2 + meta[1]
+        piece = Payload(payload.codec, section.stop - section.start, parts[:part_count], meta[2:meta_end])
+        pieces.append((section, piece))
+        parts = parts[part_count:]
+        meta = meta[meta_end:]
     require(not parts and not meta, payload, "some parts or meta belong to no section")
-    return found
+    return pieces

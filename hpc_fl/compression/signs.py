@@ -62,12 +62,13 @@ class Signed(KernelCodec):
         bounds = move_like(self.bounds(g.size), g)
         scales = backend.empty(bounds.size - 1, "float32")
         bits = backend.empty(-(-g.size // 8), "uint8")
+
         # The residual is c - s sign(c), but the scale s = mean |c| is known only after a pass over c. Forming
         # the residual now would take a second pass, so the next call subtracts s sign(c) while it reads c.
-        before = inputs.kept.get("scales")
-        if before is None and inputs.e is not None:  # e is a formed residual or another plain term.
-            before = module_of(g).zeros_like(scales)
-        backend.add_sign(g, inputs.e, before, inputs.c, bounds, bits, scales)
+        old_scales = inputs.kept.get("scales")
+        if old_scales is None and inputs.e is not None:  # e is a formed residual or another plain term.
+            old_scales = module_of(g).zeros_like(scales)
+        backend.add_sign(g, inputs.e, old_scales, inputs.c, bounds, bits, scales)
         backend.check()
         return Payload(self.id, g.size, (scales, bits), layout), {"scales": as_tensor(scales)}
 
@@ -119,17 +120,20 @@ def sign_reading(host_bounds: Array, scales: Array, bits: Array, like: Array) ->
         backend_of(out).write_signs(bits, bounds, scales, out)
 
     def add_part(weight: float, start: int, out: Array) -> None:
-        stop, segments = start + out.size, slice(None)
+        stop = start + out.size
+        segments = slice(None)
         # The bounds must be relative to the part. With one segment they depend only on its length, and are
         # cached to save a copy to the device. A part starts on a whole byte of the bits.
         if scales.size == 1:
-            local = single_segments.get(out.size)
-            if local is None:
-                local = single_segments[out.size] = move_like(np.array([0, out.size], np.int64), like)
+            part_bounds = single_segments.get(out.size)
+            if part_bounds is None:
+                part_bounds = single_segments[out.size] = move_like(np.array([0, out.size], np.int64), like)
         else:
-            segments, local = overlapping_segments(host_bounds, start, stop)
-            local = move_like(local, like)
-        backend_of(out).add_signs(bits[start // 8 : -(-stop // 8)], local, scales[segments], weight, out)
+            segments, part_bounds = overlapping_segments(host_bounds, start, stop)
+            part_bounds = move_like(part_bounds, like)
+
+        stop_byte = -(-stop // 8)
+        backend_of(out).add_signs(bits[start // 8 : stop_byte], part_bounds, scales[segments], weight, out)
 
     return Reading(add, write, add_part=add_part)
 
@@ -190,10 +194,10 @@ class SignSGD(SignSgdSpec, Signed):
         return None  # The scale does not depend on the input.
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        payload, others = super()._encode(inputs)
+        payload, extra_state = super()._encode(inputs)
         # Only the signs count in a majority vote, so the measured scale is replaced.
         payload.parts[0].fill(self.scale)
-        return payload, others
+        return payload, extra_state
 
 
 def segments_in(layout: Layout, n: int) -> int:

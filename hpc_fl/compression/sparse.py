@@ -95,10 +95,10 @@ class TopK(TopKSpec, Sparse):
 
     def encode_sum(self, x: Buffer, e: Buffer, spare: Tensor, hints: Kept) -> Payload:
         g = as_array(x, "update")
-        known = {name: move_like(as_array(hint, name), g) for name, hint in hints.items()}
+        old_hints = {name: move_like(as_array(hint, name), g) for name, hint in hints.items()}
         # Without an output c, the kernel only reads x + e. Gossip keeps a public copy and no residual.
-        payload, found = self._encode_on_device(Inputs(g, as_array(e, "second term"), kept=known))
-        hints |= found
+        payload, new_hints = self._encode_on_device(Inputs(g, as_array(e, "second term"), kept=old_hints))
+        hints |= new_hints
         return payload
 
     def select(self, inputs: Inputs) -> tuple[Array, Array, Kept]:
@@ -106,29 +106,32 @@ class TopK(TopKSpec, Sparse):
         hints = inputs.kept.get("hint")
         backend = backend_of(g)
         lengths = lengths_of(self.segments, g.size)
-        taken = list(map(self.amount, lengths))
+        counts = list(map(self.amount, lengths))
+
         # All segments write into one pair of arrays, so that the payload needs no concatenation.
-        indices = backend.empty(sum(taken), "int32")
-        values = backend.empty(sum(taken), "float32")
-        found = backend.empty(len(taken), "float32")
-        if hints is not None and hints.size != found.size:
-            raise CodecError(f"hint: {hints.size} segments kept, this codec has {found.size}")
-        start = place = 0
-        for s, (length, k) in enumerate(zip(lengths, taken, strict=True)):
+        indices = backend.empty(sum(counts), "int32")
+        values = backend.empty(sum(counts), "float32")
+        new_hints = backend.empty(len(counts), "float32")
+        if hints is not None and hints.size != new_hints.size:
+            raise CodecError(f"hint: {hints.size} segments kept, this codec has {new_hints.size}")
+
+        start = slot_start = 0
+        for segment, (length, k) in enumerate(zip(lengths, counts, strict=True)):
             part = slice(start, start + length)
-            slot = slice(place, place + k)
-            second, rest = (None if whole is None else whole[part] for whole in (inputs.e, inputs.c))
+            slot = slice(slot_start, slot_start + k)
+            e, c = (None if whole is None else whole[part] for whole in (inputs.e, inputs.c))
             # The k-th magnitude changes little between calls. Starting from the last one, the kernel usually
             # collects few more than k candidates in the pass that adds the residual.
-            hint = 0.0 if hints is None else hints[s]
-            found[s] = backend.add_topk(g[part], second, rest, indices[slot], values[slot], hint)
+            hint = 0.0 if hints is None else hints[segment]
+            new_hints[segment] = backend.add_topk(g[part], e, c, indices[slot], values[slot], hint)
             # The kernel counts from the start of its segment.
             if start:
                 indices[slot] += start
             start = start + length
-            place = place + k
+            slot_start = slot_start + k
+
         backend.check()
-        return indices, values, {"hint": as_tensor(found)}
+        return indices, values, {"hint": as_tensor(new_hints)}
 
 
 @dataclass(frozen=True)

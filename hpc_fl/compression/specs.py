@@ -128,13 +128,13 @@ class Spec(ValidatedOptions):
     @property
     def carried_by(self) -> tuple[str, ...]:
         """The collectives that support this codec with its options, the default first."""
-        return tuple(one for one in self.collectives if one != "sharded" or self.divisible)
+        return tuple(name for name in self.collectives if name != "sharded" or self.divisible)
 
     @property
     def mixed_by(self) -> tuple[str, ...]:
         """The gossip methods that support this codec with its options, the default first."""
         unfit = {"direct": self.needs_feedback, "choco": not self.contracts}
-        return tuple(one for one in self.mixers if not unfit.get(one))
+        return tuple(mixer for mixer in self.mixers if not unfit.get(mixer))
 
     def relative_variance(self, n: int) -> float:
         """Return an unbiased codec's bound on E|Q(x) - x|^2 / |x|^2 for n elements, or 0 without one."""
@@ -369,7 +369,8 @@ class QsgdSpec(Spec):
         if self.adapts_levels and self.width not in (4, 8):
             raise CodecError(f"qsgd: width = {self.width} given, but adaptive rounding needs 4 or 8")
         if self.rounds_to_nearest:
-            if self.block not in (QsgdSpec.block, fixed := nearest_block(self.width)):
+            fixed = nearest_block(self.width)
+            if self.block not in (QsgdSpec.block, fixed):
                 raise CodecError(
                     f"qsgd: block = {self.block} given, but nearest rounding to {self.width} bits has blocks "
                     f"of {fixed}. Leave block out."
@@ -527,8 +528,8 @@ class QTopKSpec(ChunksSpec):
 
 
 SPECS: Final[dict[str, type[Spec]]] = {
-    one.name: one
-    for one in list(vars().values())
-    if isinstance(one, type) and issubclass(one, Spec) and "id" in vars(one) and one is not RotatedOneBitSpec
+    cls.name: cls
+    for cls in list(vars().values())
+    if isinstance(cls, type) and issubclass(cls, Spec) and "id" in vars(cls) and cls is not RotatedOneBitSpec
 }
 """The specifications of all built-in codecs, by configuration name. Rotated 1-bit is a form of ``onebit``."""

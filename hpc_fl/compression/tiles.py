@@ -46,10 +46,10 @@ def as_matrix(flat: Tensor, columns: int, device: torch.device) -> Matrix:
     tiles = []
     for span, part in spans_of(flat):
         done = 0
-        while left := len(part) - done:
+        while remaining := len(part) - done:
             row, column = divmod(span.start + done, columns)
-            width = min(columns - column, left)
-            height = left // columns if width == columns else 1
+            width = min(columns - column, remaining)
+            height = remaining // columns if width == columns else 1
             tile = part[done : done + height * width].view(height, width)
             tiles.append((slice(row, row + height), slice(column, column + width), tile))
             done += height * width
