@@ -74,9 +74,10 @@ class BitKernels:
         else:
             total = corrected(g, e - np.copysign(_spread(e_scales, bounds, len(g)), e))
         check_bounds(bounds, len(g))
-        for s in range(len(scales)):
-            segment = np.abs(total[bounds[s] : bounds[s + 1]])
-            scales[s] = segment.mean(dtype=np.float64) if segment.size else 0
+
+        for segment in range(len(scales)):
+            magnitudes = np.abs(total[bounds[segment] : bounds[segment + 1]])
+            scales[segment] = magnitudes.mean(dtype=np.float64) if magnitudes.size else 0
         bits[:] = np.packbits(np.signbit(total), bitorder="little")
         if c is not None:
             c[:] = total
@@ -174,10 +175,12 @@ class BitKernels:
         levels = np.float32(2 ** (width - 1) - 1)
         starts = np.arange(0, n, block)
         scales[:] = np.maximum.reduceat(np.abs(total), starts) if n else 0
+
         scale = np.repeat(scales, min(block, n))[:n]
         with np.errstate(divide="ignore", over="ignore"):
             inverse = np.minimum(levels / scale, np.finfo(np.float32).max)
         q = np.minimum(np.floor(np.abs(total) * inverse + uniform(key, 0, n)), levels)
+
         code = q.astype(np.uint8) | (np.signbit(total).astype(np.uint8) << np.uint8(width - 1))
         codes[:] = pack_codes(code, width)
         if c is not None:
@@ -259,6 +262,7 @@ def uniform(key: int, start: int, stop: int) -> NDArray[np.float32]:
     x += np.uint32(key >> 32 & 0xFFFFFFFF)
     x *= np.uint32(0x846CA68B)
     x ^= x >> np.uint32(16)
+
     halves = np.stack([x & np.uint32(0xFFFF), x >> np.uint32(16)], axis=1).reshape(-1)
     drawn = halves[start % 2 :][: stop - start]
     return (drawn.astype(np.float32) + np.float32(0.5)) * np.float32(2.0**-16)

@@ -49,7 +49,9 @@ def backend_of(array: Any) -> Backend:
     if not isinstance(array, TensorArray):
         return _on_gpu(gpu_index(array))
     is_on_one_gpu = type(array.tensor) is torch.Tensor and array.tensor.is_cuda
-    return _on_gpu(gpu_index(array.tensor)) if is_on_one_gpu and why_no_cupy() else _multi_device()
+    if is_on_one_gpu and why_no_cupy():
+        return _on_gpu(gpu_index(array.tensor))
+    return _multi_device()
 
 
 def _on_cpu() -> Backend:
@@ -66,7 +68,8 @@ def _warn_of_missing_kernels() -> None:
 
 
 def _on_gpu(index: int | None) -> Backend:
-    return _plain_torch(index, reason) if (reason := why_no_cupy()) else cuda(index)
+    reason = why_no_cupy()
+    return _plain_torch(index, reason) if reason else cuda(index)
 
 
 @cache

@@ -106,7 +106,7 @@ class ChunkKernels:
         """
         total = corrected(g, e)
         low = low_bits(size, keep)
-        found = np.empty(len(steps), np.int64)
+        unpacked_codes = np.empty(len(steps), np.int64)
         first = 0
         for chunk, start in enumerate(range(0, len(total), size)):
             x = total[start : start + size]
@@ -115,15 +115,22 @@ class ChunkKernels:
             taken = taken[x[taken] != 0]
             values = x[taken]
             slot = slice(first, first + k)
+
             scales[chunk] = scale = _fit_scale(np.abs(values), bits)
             level = _levels(np.abs(values), scale, bits)
             x[taken] -= np.copysign(_values(level, scale, bits), values)
-            gaps = np.diff(np.append(taken, len(x) + np.arange(k - len(taken))), prepend=-1) - 1
-            found[slot] = (gaps & (1 << low) - 1) << bits
+
+            padding = len(x) + np.arange(k - len(taken))
+            gaps = np.diff(np.append(taken, padding), prepend=-1) - 1
+            unpacked_codes[slot] = (gaps & ((1 << low) - 1)) << bits
             steps[slot] = (gaps >> low) + 1
-            found[first : first + len(taken)] |= level | np.signbit(values).astype(np.int64) << (bits - 1)
+            sign_bits = np.signbit(values).astype(np.int64) << (bits - 1)
+            unpacked_codes[first : first + len(taken)] |= level | sign_bits
             first = slot.stop
-        codes[:] = np.packbits((found[:, None] >> np.arange(bits + low) & 1).reshape(-1), bitorder="little")
+
+        codes[:] = np.packbits(
+            ((unpacked_codes[:, None] >> np.arange(bits + low)) & 1).reshape(-1), bitorder="little"
+        )
         if c is not None:
             c[:] = total
 
@@ -150,9 +157,10 @@ class ChunkKernels:
         low = low_bits(size, keep)
         planes = np.unpackbits(codes, count=len(ones) * (bits + low), bitorder="little")
         code = (planes.reshape(-1, bits + low).astype(np.int64) << np.arange(bits + low)).sum(1)
-        gaps = (np.diff(ones.astype(np.int64), prepend=-1) - 1 << low) + (code >> bits)
-        level = code & (1 << (bits - 1)) - 1
-        negative = code >> (bits - 1) & 1 == 1
+        gaps = ((np.diff(ones.astype(np.int64), prepend=-1) - 1) << low) + (code >> bits)
+        level = code & ((1 << (bits - 1)) - 1)
+        negative = ((code >> (bits - 1)) & 1) == 1
+
         first = 0
         for chunk, start in enumerate(range(0, n, size)):
             length = min(size, n - start)
@@ -163,7 +171,8 @@ class ChunkKernels:
             magnitudes = np.where(
                 positions < length, _values(level[slot], scales[chunk], bits), np.float32(0)
             )
-            indices[slot], values[slot] = start + positions, np.where(negative[slot], -magnitudes, magnitudes)
+            indices[slot] = start + positions
+            values[slot] = np.where(negative[slot], -magnitudes, magnitudes)
             first = slot.stop
 
 
@@ -180,16 +189,19 @@ def _fit_scale(magnitudes: NDArray[np.float32], bits: int) -> np.float32:
 
 def _levels(magnitudes: NDArray[np.float32], scale: np.float32, bits: int) -> NDArray[np.int64]:
     """Return the level nearest to each magnitude. A scale of 0 gives the highest level."""
+    # Round the ratio to bits // 2 of its 23 mantissa bits, then count the floats from 1 (exponent field 127).
     dropped = 23 - bits // 2
     with np.errstate(all="ignore"):
-        key = ((magnitudes / scale).view(np.uint32) & np.uint32(0x7FFFFFFF)).astype(np.int64)
-    nearest = (key + (1 << (dropped - 1)) >> dropped) - (127 << bits // 2)
+        ratio_bits = ((magnitudes / scale).view(np.uint32) & np.uint32(0x7FFFFFFF)).astype(np.int64)
+    nearest = ((ratio_bits + (1 << (dropped - 1))) >> dropped) - (127 << (bits // 2))
     return np.asarray(np.clip(nearest, 0, 2 ** (bits - 1) - 1))
 
 
 def _factors(level: NDArray[np.int64], bits: int) -> NDArray[np.float32]:
     """Return the multiple of the scale that each level stands for."""
-    return (level + (127 << bits // 2) << 23 - bits // 2).astype(np.uint32).view(np.float32)
+    mantissa_bits = bits // 2
+    float_bits = (level + (127 << mantissa_bits)) << (23 - mantissa_bits)
+    return float_bits.astype(np.uint32).view(np.float32)
 
 
 def _values(level: NDArray[np.int64], scale: np.float32, bits: int) -> NDArray[np.float32]:

@@ -72,6 +72,7 @@ class Cuda:
         room = min(g.size, indices.size + indices.size // 2 + g.size // 64)
         tiles = _parts(g.size, TILE)
         emits = _parts(g.size, ITEMS)
+
         state = self._zeros("topk", TOPK_WORDS + tiles + emits)
         collected = state[TOPK_WORDS:]
         emitted = state[TOPK_WORDS + tiles :]
@@ -79,10 +80,13 @@ class Cuda:
         candidate_indices = self._memory("indices", size, "int32")
         candidates = self._memory("values", size, "float32")
         least = self._next_hint(hint)
+
         hint_on_device = isinstance(hint, type(g)) and hint.dtype == "float32"
-        device_hint, host_hint = (hint, _float32(0)) if hint_on_device else (None, _float32(float(hint)))
+        device_hint = hint if hint_on_device else None
+        host_hint = _float32(0) if hint_on_device else _float32(float(hint))
+
         self._run("topk", "topk_sample", 1, (g, e, n, k, host_hint, device_hint, state), SAMPLE_THREADS)
-        collect = (
+        collect_args = (
             g,
             e,
             c,
@@ -95,12 +99,12 @@ class Cuda:
             collected,
             self._status(),
         )
-        self._run("topk", "topk_collect", tiles, collect)
+        self._run("topk", "topk_collect", tiles, collect_args)
         for level in range(3):
             args = (np.int32(level), candidates, g, e, c, state)
             self._run("topk", "topk_digit", min(emits, self._launcher.resident), args)
-        emit = (candidate_indices, candidates, g, e, c, k, indices, values, least, state, emitted)
-        self._run("topk", "topk_emit", min(emits, self._launcher.resident), emit)
+        emit_args = (candidate_indices, candidates, g, e, c, k, indices, values, least, state, emitted)
+        self._run("topk", "topk_emit", min(emits, self._launcher.resident), emit_args)
         return least
 
     def add_threshold(self, g: Array, e: Array, c: Array, tau: float, indices: Array, values: Array) -> int:
@@ -119,10 +123,11 @@ class Cuda:
         sums = self._memory("sums", chunks + scales.size, "float64")
         args = (g, e, e_scales, c, n, bounds, segments, bits, sums, self._status())
         self._run("sign", "sign_pack", _parts(chunks, WARPS), args)
+
         # With few segments, each has many partial sums and gets a block. Otherwise each gets a thread.
         per_block = 1 if scales.size <= 4096 else THREADS
-        means = (sums, bounds, segments, np.int32(per_block), scales)
-        self._run("sign", "sign_scales", _parts(scales.size, per_block), means)
+        scale_args = (sums, bounds, segments, np.int32(per_block), scales)
+        self._run("sign", "sign_scales", _parts(scales.size, per_block), scale_args)
 
     def add_sign_sum(self, g: Array, weight: float, rows: Array, steps: Array, *rest: Array) -> None:
         _, _, c, bounds, _, scales = rest
@@ -146,26 +151,25 @@ class Cuda:
         self.add_signs(bits, bounds, scales, 1.0, out, adds=False)
 
     def encode_difference(self, x: Array, *rest: Array) -> None:
-        self._run(
-            "lookahead", "lookahead_encode", _parts(x.size, CHUNK * WARPS), (np.int64(x.size), x, *rest)
-        )
+        grid = _parts(x.size, CHUNK * WARPS)
+        self._run("lookahead", "lookahead_encode", grid, (np.int64(x.size), x, *rest))
 
     def mix_lookahead(self, rows: Array, scales: Array, sources: Array, weights: Array, *rest: Any) -> None:
-        numbers = map(_float32, rest[:4])
-        (x, *state) = rest[4:]
+        coefficients = map(_float32, rest[:4])  # step, gain, in_model, kept
+        x, *state = rest[4:]
         payloads = rows, scales, np.int64(rows.shape[0]), sources, weights, np.int64(sources.size)
-        args = (*payloads, *numbers, np.int64(x.size), x, *state)
+        args = (*payloads, *coefficients, np.int64(x.size), x, *state)
         self._run("lookahead", "lookahead_mix", _parts(x.size, ITEMS), args)
 
     def store_difference(self, x: Array, *rest: Array) -> None:
         self._run("lookahead", "lookahead_store", _parts(x.size, CHUNK * WARPS), (np.int64(x.size), x, *rest))
 
     def mix_sparse(self, indices: Array, values: Array, starts: Array, *rest: Any) -> None:
-        terms = (starts, *rest[:3])
-        numbers = map(_float32, rest[3:8])
-        (x, *state) = rest[8:]
+        terms = (starts, *rest[:3])  # starts, stops, weights, flips
+        coefficients = map(_float32, rest[3:8])  # weight, step, gain, in_model, kept
+        x, *state = rest[8:]
         sizes = map(np.int64, (indices.size, starts.size, x.size))
-        args = (*sizes, indices, values, *terms, *numbers, x, *state)
+        args = (*sizes, indices, values, *terms, *coefficients, x, *state)
         self._run("lookahead", "lookahead_sparse", _parts(x.size, TILE), args)
 
     def rotate_blocks(self, x: Array, flips: Array, inverse: int, out: Array) -> None:
@@ -187,10 +191,10 @@ class Cuda:
     def scatter_add(self, indices: Array, values: Array, weight: float, out: Array) -> None:
         k = np.int64(indices.size)
         n = np.int64(out.size)
-        found = self._zeros("scan", 1)
+        check_result = self._zeros("scan", 1)
         grid = _parts(indices.size, THREADS)
-        self._run("sparse", "sparse_check", grid, (indices, values, k, n, found))
-        args = (indices, values, k, _float32(weight), out, n, found, self._status())
+        self._run("sparse", "sparse_check", grid, (indices, values, k, n, check_result))
+        args = (indices, values, k, _float32(weight), out, n, check_result, self._status())
         self._run("sparse", "sparse_scatter", grid, args)
 
     def write_sparse(self, indices: Array, values: Array, starts: Array, out: Array) -> None:
@@ -218,20 +222,23 @@ class Cuda:
         self, g: Array, e: Array, c: Array, width: int, block: int, key: int, codes: Array, scales: Array
     ) -> None:
         n = np.int64(g.size)
-        number = np.uint64(key)
+        random_key = np.uint64(key)
         status = self._status()
         bits = np.int32(width)
-        size = np.int64(block)
+        block_size = np.int64(block)
+
         if block <= SMALL_BLOCK:
             lanes = min(32, 1 << (block // 8 - 1).bit_length())
-            small = (g, e, c, n, bits, np.int32(block), np.int32(lanes), number, codes, scales, status)
-            self._run("quantize", "quantize_small", _parts(scales.size, WARPS * (32 // lanes)), small)
+            args = (g, e, c, n, bits, np.int32(block), np.int32(lanes), random_key, codes, scales, status)
+            self._run("quantize", "quantize_small", _parts(scales.size, WARPS * (32 // lanes)), args)
             return
+
+        # A block that does not fit a warp's registers takes two passes: its scale, and then its codes.
         self._launcher.zero(scales)
-        first = (g, e, n, size, scales, status)
-        self._run("quantize", "quantize_scale", _parts(g.size, SMALL_BLOCK * WARPS), first)
-        large = (g, e, c, n, bits, size, number, codes, scales)
-        self._run("quantize", "quantize_large", _parts(g.size, 8 * THREADS), large)
+        scale_args = (g, e, n, block_size, scales, status)
+        self._run("quantize", "quantize_scale", _parts(g.size, SMALL_BLOCK * WARPS), scale_args)
+        code_args = (g, e, c, n, bits, block_size, random_key, codes, scales)
+        self._run("quantize", "quantize_large", _parts(g.size, 8 * THREADS), code_args)
 
     def add_dequantized(
         self,
@@ -324,7 +331,7 @@ class Cuda:
         limit = np.int64(n)
         k = np.int64(indices.size)
         self._run("index", "gaps_decode", tiles, (code, size, limit, k, indices, state, counts, sums))
-        self._run("index", "gaps_finish", 1, (code, size, limit, k, state, self._status()), 32)
+        self._run("index", "gaps_finish", 1, (code, size, limit, k, state, self._status()), block=32)
 
     def encode_mask(self, indices: Array, mask: Array) -> None:
         self._launcher.zero(mask)
@@ -346,11 +353,11 @@ class Cuda:
 
     def _memory(self, purpose: str, size: int, dtype: str) -> Array:
         """Return the cached workspace for ``purpose``, of at least ``size`` elements. It is not cleared."""
-        kept: dict[Hashable, Array] = self._local.__dict__.setdefault("kept", {})
+        workspaces: dict[Hashable, Array] = self._local.__dict__.setdefault("kept", {})
         key = (purpose, self._launcher.place())
-        if key not in kept or kept[key].size < size:
-            kept[key] = self._launcher.empty(max(size, 1), dtype)
-        return kept[key]
+        if key not in workspaces or workspaces[key].size < size:
+            workspaces[key] = self._launcher.empty(max(size, 1), dtype)
+        return workspaces[key]
 
     def _zeros(self, purpose: str, words: int) -> Array:
         """Return a zeroed workspace of ``words`` 64-bit words."""
@@ -363,8 +370,8 @@ class Cuda:
 
         With ``take``, the caller keeps them, and the stream continues with new ones.
         """
-        kept: dict[Hashable, list[Array]] = self._local.__dict__.setdefault("statuses", {})
-        unused = kept.setdefault(self._launcher.place(), [])
+        statuses: dict[Hashable, list[Array]] = self._local.__dict__.setdefault("statuses", {})
+        unused = statuses.setdefault(self._launcher.place(), [])
         if not unused:
             words = self._launcher.empty(4 * _STATUSES, "uint64")
             self._launcher.zero(words)

@@ -129,26 +129,27 @@ class CupyLauncher:
     def _architecture(self) -> str:
         """Return the current GPU's compute capability, such as "90". Raise ConfigError below 7.0."""
         device = self._cupy.cuda.Device()
-        found: str = device.compute_capability
-        if int(found) < MIN_COMPUTE_CAPABILITY:
+        capability: str = device.compute_capability
+        if int(capability) < MIN_COMPUTE_CAPABILITY:
             raise ConfigError(
-                f"GPU {device.id} has compute capability {found[:-1]}.{found[-1]}, the kernels need 7.0 "
-                "(Volta) or newer: move the buffers to the CPU"
+                f"GPU {device.id} has compute capability {capability[:-1]}.{capability[-1]}, "
+                "the kernels need 7.0 (Volta) or newer: move the buffers to the CPU"
             )
-        return found
+        return capability
 
     def _compiled(self, text: str) -> bytes:
         """Return the cubin of ``text``, from the cache if possible. ``RawModule`` would force -ftz=true."""
         cuda = self._cupy.cuda
-        name = (
-            f"hpc_fl-{_digest(repr((text, OPTIONS, self._architecture(), cuda.nvrtc.getVersion())).encode())}"
-        )
+        cache_key = repr((text, OPTIONS, self._architecture(), cuda.nvrtc.getVersion()))
+        name = f"hpc_fl-{_digest(cache_key.encode())}"
         folder = _cache_folder()
         with suppress(OSError):
             if folder:
                 for path in folder.glob(f"{name}-*.cubin"):
-                    if path.stem.endswith(_digest(binary := path.read_bytes())):
+                    binary = path.read_bytes()
+                    if path.stem.endswith(_digest(binary)):  # A damaged file does not match its name.
                         return binary
+
         # CuPy takes the binary's last byte, a zero, for the end of a string and drops it.
         binary = bytes(cuda.compiler.compile_using_nvrtc(text, OPTIONS)[0]) + b"\0"
         if folder is not None:

@@ -66,6 +66,7 @@ class DenseKernels:
         clamped = np.clip(np.nan_to_num(total), -largest, largest)
         if bf16:
             bits = clamped.view(np.uint32)
+            # Adding the lowest bit that is kept makes a tie round to even.
             halves = (bits + 0x7FFF + (bits >> 16 & 1)) >> 16
         else:
             halves = clamped.astype(np.float16).view(np.uint16)

@@ -49,18 +49,21 @@ def on_device(x: Any) -> AbstractContextManager[None]:
     index = x.get_device() if type(x) is torch.Tensor and x.is_cuda else gpu_index(x)
     if index is None or ((sys.modules.get("cupy") is None or torch.version.hip) and why_no_cupy()):
         return _UNCHANGED
+
     cupy = __import__("cupy")  # Unlike sys.modules, this waits if another thread is still importing it.
-    outer = cupy.cuda.get_current_stream(index)
+    cupy_stream = cupy.cuda.get_current_stream(index)
     pointer = torch.cuda.current_stream(index).cuda_stream
-    if outer.ptr == pointer:
+    if cupy_stream.ptr == pointer:
         return _UNCHANGED if torch.cuda.current_device() == index else torch.cuda.device(index)
+
     if (index, pointer) not in _streams:
         with torch.cuda.device(index):
             _streams[index, pointer] = cupy.cuda.Stream.from_external(_StreamHandle(pointer))
-    is_callers = isinstance(x, cupy.ndarray) and outer is not _streams.get((index, outer.ptr))
-    if is_callers and not outer.ptr:  # CuPy does not export the class of the memory that it borrows.
-        is_callers = type(x.data.mem).__name__ != "DLPackMemory"
-    return _OnStream(index, _streams[index, pointer], outer if is_callers else None)
+
+    needs_events = isinstance(x, cupy.ndarray) and cupy_stream is not _streams.get((index, cupy_stream.ptr))
+    if needs_events and not cupy_stream.ptr:  # CuPy does not export the class of the memory that it borrows.
+        needs_events = type(x.data.mem).__name__ != "DLPackMemory"
+    return _OnStream(index, _streams[index, pointer], cupy_stream if needs_events else None)
 
 
 @dataclass(frozen=True)
@@ -111,7 +114,9 @@ def upload(arrays: Sequence[NDArray[Any]], like: Any) -> list[Array]:
         return list(arrays)
     if why_no_cupy():
         return [torch.from_numpy(array.copy()).to(torch.device("cuda", index)) for array in arrays]
-    *starts, total = accumulate((array.nbytes + -array.nbytes % _ALIGNMENT for array in arrays), initial=0)
+
+    padded_sizes = (array.nbytes + (-array.nbytes % _ALIGNMENT) for array in arrays)
+    *starts, total = accumulate(padded_sizes, initial=0)
 
     def views(memory: Array) -> list[Array]:
         return [
@@ -145,6 +150,5 @@ def download(arrays: Sequence[Array]) -> list[NDArray[Any]]:
 def _start_download(array: Array) -> torch.Tensor:
     with on_device(array):
         source = array if isinstance(array, torch.Tensor) else torch.utils.dlpack.from_dlpack(array)
-        return torch.empty(source.shape, dtype=source.dtype, device="cpu", pin_memory=True).copy_(
-            source, non_blocking=True
-        )
+        pinned = torch.empty(source.shape, dtype=source.dtype, device="cpu", pin_memory=True)
+        return pinned.copy_(source, non_blocking=True)

@@ -53,8 +53,9 @@ class FixedPointKernels:
         """
         magnitudes = x.view(np.uint32) & np.uint32(0x7FFFFFFF)
         largest = np.maximum.reduceat(magnitudes, np.arange(0, x.size, BLOCK))
-        found = (largest >> np.uint32(23)).astype(np.int32) - 127
-        exponents[:] = np.where(found == 128, NOT_FINITE, np.maximum(found, ZERO_EXPONENT))
+        # A float32 has 23 mantissa bits and an exponent bias of 127. NaN and infinity have the exponent 128.
+        unbiased = (largest >> np.uint32(23)).astype(np.int32) - 127
+        exponents[:] = np.where(unbiased == 128, NOT_FINITE, np.maximum(unbiased, ZERO_EXPONENT))
 
     def encode_fixed(
         self,
@@ -86,14 +87,17 @@ class FixedPointKernels:
         with np.errstate(over="ignore", invalid="ignore"):
             scaled = x * _factors(first, x.size, exponents, scales)
         scaled = np.where(np.abs(scaled) < 2.0**31, scaled, np.float32(-(2.0**31)))
+
         if key:
+            # The fraction and the random number both count in units of 2^-16. Their sum's carry rounds.
             whole = np.trunc(scaled)
             fraction = ((scaled - whole) * np.float32(2**16)).astype(np.int32)
             drawn = (uniform(key, 2 * first, 2 * (first + x.size))[::2] * np.float32(2**16)).astype(np.int32)
-            integers = np.clip(whole.astype(np.int32) + (fraction + drawn >> 16), -largest, largest)
+            integers = np.clip(whole.astype(np.int32) + ((fraction + drawn) >> 16), -largest, largest)
         else:
             integers = np.rint(scaled).astype(np.int32)
-        fields = integers.view(np.uint32) + np.uint32(largest) << np.uint32(shift)
+
+        fields = (integers.view(np.uint32) + np.uint32(largest)) << np.uint32(shift)
         words[:] = words + fields if shift else fields
 
     def decode_fixed(

@@ -47,22 +47,26 @@ MOST_ROUNDED_UP: Final = 3 * OCTAVE // 4
 def geometric_levels(sizes: Array, fresh: Array, width: int) -> tuple[Array, Array, Array]:
     """Return which blocks of magnitudes (blocks, 64) are spread, their levels and their scales."""
     heights = (sizes.view(np.uint32) >> np.uint32(16)).astype(np.int32)
-    last = 2 ** (width - 1) - 1
+    top_level = 2 ** (width - 1) - 1
     highest = heights.max(1, keepdims=True)
+
     counted = fresh & (heights >= highest - COUNTED_DEPTH)
     depths = (highest - heights) * counted
     count = counted.sum(1, keepdims=True)
-    total = depths.sum(1, keepdims=True)
+    depth_sum = depths.sum(1, keepdims=True)
     deepest = depths.max(1, keepdims=True)
     has_outlier = deepest > GREATEST_DEPTH
-    reach = np.maximum(3 * total // np.maximum(2 * count, 1), deepest * has_outlier)
+
+    reach = np.maximum(3 * depth_sum // np.maximum(2 * count, 1), deepest * has_outlier)
     spacing = np.clip((reach + 3 * OCTAVE // 2) // (3 * OCTAVE) - 2, 0, SPACINGS - 1)
     top = (highest + SPACINGS // 2) & -SPACINGS
     step = (spacing + 2) * STEP_UNITS[width]
+
     below_top = (top - heights + step - np.minimum(step // 2, MOST_ROUNDED_UP)) // step
-    is_sent = heights > np.maximum(top - (last - 1) * step - OCTAVE, 0)  # from half of level 1
-    levels = np.maximum(last - below_top, 1) * is_sent
-    return (total > MEAN_DEPTH * count) | has_outlier, levels, GEOMETRIC | top | spacing
+    is_sent = heights > np.maximum(top - (top_level - 1) * step - OCTAVE, 0)  # from half of level 1
+    levels = np.maximum(top_level - below_top, 1) * is_sent
+    is_spread = (depth_sum > MEAN_DEPTH * count) | has_outlier
+    return is_spread, levels, GEOMETRIC | top | spacing
 
 
 def geometric_sizes(levels: Array, scales: Array, width: int) -> Array:

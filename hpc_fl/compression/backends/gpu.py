@@ -32,15 +32,15 @@ def check_streams() -> None:
         return
     streams = _unchecked.streams
     _unchecked.streams = {}
-    first: HpcFlError | None = None
+    first_error: HpcFlError | None = None
     for (kernels, device, _), stream in streams.items():
         with torch.cuda.device(device), torch.cuda.stream(stream), on_device(device):
             try:
                 kernels.check()
             except HpcFlError as error:
-                first = first or error
-    if first is not None:
-        raise first
+                first_error = first_error or error
+    if first_error is not None:
+        raise first_error
 
 
 class GpuBackend(Backend):
@@ -86,18 +86,21 @@ class GpuBackend(Backend):
             return failed
 
     def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
-        firsts: dict[int, Any] = {}
+        first_by_gpu: dict[int, Any] = {}
         cupy = import_cupy()  # Its arrays and tensors skip the general functions, for speed.
         for argument in (*given, *named.values()):
             if type(argument) is cupy.ndarray:
-                firsts.setdefault(argument.device.id, argument)
+                first_by_gpu.setdefault(argument.device.id, argument)
             elif type(argument) is torch.Tensor and argument.is_cuda:
-                firsts.setdefault(argument.get_device(), argument)
+                first_by_gpu.setdefault(argument.get_device(), argument)
             elif not isinstance(argument, int | float | None) and (index := gpu_index(argument)) is not None:
-                firsts.setdefault(index, argument)
-        if len(firsts) > 1:
-            raise CodecError(f"{name}: the arguments are on GPUs {sorted(firsts)}. Move them to one GPU.")
-        with on_device(next(iter(firsts.values()), self._device)):
+                first_by_gpu.setdefault(index, argument)
+        if len(first_by_gpu) > 1:
+            raise CodecError(
+                f"{name}: the arguments are on GPUs {sorted(first_by_gpu)}. Move them to one GPU."
+            )
+
+        with on_device(next(iter(first_by_gpu.values()), self._device)):
             arguments = SIGNATURES[name].check(partial(_device_array, cupy), given, named, cupy.ndarray)
             stream = torch.cuda.current_stream()
             _unchecked.streams[self._kernels, stream.device, stream.cuda_stream] = stream

@@ -79,17 +79,20 @@ class LookaheadKernels:
         """
         if not len(sources) or sources.min() < 0 or sources.max() >= len(rows):
             raise Refusal.SOURCES(len(rows))
+
         n = len(x)
         rest = (residual + x) - public
         trend *= np.float32(0.5)
-        for place, (source, weight) in enumerate(zip(sources, weights, strict=True)):
+        for position, (source, weight) in enumerate(zip(sources, weights, strict=True)):
             sizes = np.repeat(scales[source], SIGN_BLOCK)[:n]
             sent = np.where(np.unpackbits(rows[source], count=n, bitorder="little"), -sizes, sizes)
-            if not place:
+            is_own_payload = position == 0
+            if is_own_payload:
                 rest -= sent
                 public += sent
-            pull += (weight if place else weight - np.float32(1)) * sent
+            pull += (weight - np.float32(1) if is_own_payload else weight) * sent
             trend += weight * sent
+
         x[:] = public + np.float32(step) * pull + np.float32(gain) * trend + np.float32(in_model) * rest
         residual[:] = np.float32(kept) * rest
 
@@ -129,16 +132,18 @@ class LookaheadKernels:
         Indices outside the row are ignored. If a term's indices do not ascend, the result is undefined.
         """
         sent, others = np.zeros((2, len(x)), np.float32)
-        for place, term in enumerate(map(slice, starts, stops)):
+        for position, term in enumerate(map(slice, starts, stops)):
             inside = (indices[term] >= 0) & (indices[term] < len(x))
-            (others if place else sent)[indices[term][inside]] += weights[place] * values[term][inside]
+            target = sent if position == 0 else others
+            target[indices[term][inside]] += weights[position] * values[term][inside]
         if flips is not None:
             for decoded in (sent, others):
                 RotationKernels().rotate_blocks(decoded, flips, 1, decoded)
+
         rest = residual - sent
-        own = np.float32(weight)
+        self_weight = np.float32(weight)
         public += sent
-        pull[:] = pull + (own - np.float32(1)) * sent + others
-        trend[:] = trend * np.float32(0.5) + own * sent + others
+        pull[:] = pull + (self_weight - np.float32(1)) * sent + others
+        trend[:] = trend * np.float32(0.5) + self_weight * sent + others
         x[:] = public + np.float32(step) * pull + np.float32(gain) * trend + np.float32(in_model) * rest
         residual[:] = np.float32(kept) * rest

@@ -57,8 +57,9 @@ class MultiDeviceBackend(Backend):
 
     def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
         arguments = list(SIGNATURES[name].check(_take, given, named))
-        split = any(isinstance(argument, TensorArray) for argument in arguments)
-        return getattr(self._by_span if split else self._backend_on(_HOST), name)(*arguments)
+        is_split = any(isinstance(argument, TensorArray) for argument in arguments)
+        kernels = self._by_span if is_split else self._backend_on(_HOST)
+        return getattr(kernels, name)(*arguments)
 
 
 def _take(x: Any) -> Array | None:
@@ -78,7 +79,8 @@ class _SpanKernels:
         backends: set[Backend] = set()
 
         def output(run: Run, host: Array) -> Array:
-            backends.add(backend := self._on(run.device))
+            backend = self._on(run.device)
+            backends.add(backend)
             pairs.append((host, backend.empty(host.size, host.dtype.name)))
             return pairs[-1][1]
 
@@ -121,16 +123,20 @@ class _SpanKernels:
                 for run, quota in quotas.items():
                     count = min(quota, k, len(run))
                     candidates[run] = np.empty(count, np.int32), np.empty(count, np.float32)
-                    places, found = (output(run, array) for array in candidates[run])
-                    self._on(run.device).add_topk(run.read(g), run.read(e), None, places, found, 0.0)
+                    run_indices, run_values = (output(run, array) for array in candidates[run])
+                    self._on(run.device).add_topk(
+                        run.read(g), run.read(e), None, run_indices, run_values, 0.0
+                    )
+
             # The pool is in index order, so ties still go to the lower index.
             pool = np.concatenate([candidates[run][1] for run in runs])
             least = self._on(_HOST).add_topk(pool, None, None, winners, values, 0.0)
             indices[:] = np.concatenate([candidates[run][0] + run.start for run in runs])[winners]
-            won = np.diff(np.searchsorted(indices, [0, *(run.stop for run in runs)])).tolist()
+
+            wins_per_run = np.diff(np.searchsorted(indices, [0, *(run.stop for run in runs)])).tolist()
             quotas = {
                 run: _QUOTA_GROWTH * count
-                for run, count in zip(runs, won, strict=True)
+                for run, count in zip(runs, wins_per_run, strict=True)
                 if count == len(candidates[run][0]) < min(k, len(run))
             }
         return least
@@ -139,13 +145,13 @@ class _SpanKernels:
         count = 0
         for run in runs_of(g):
             backend = self._on(run.device)
-            places = backend.empty(len(run), "int32")
-            found = backend.empty(len(run), "float32")
-            with run.write(c) as rest:
-                k = backend.add_threshold(run.read(g), run.read(e), rest, tau, places, found)
-            places, found = download([places[:k], found[:k]])
-            indices[count : count + k] = places + run.start
-            values[count : count + k] = found
+            run_indices = backend.empty(len(run), "int32")
+            run_values = backend.empty(len(run), "float32")
+            with run.write(c) as target:
+                k = backend.add_threshold(run.read(g), run.read(e), target, tau, run_indices, run_values)
+            run_indices, run_values = download([run_indices[:k], run_values[:k]])
+            indices[count : count + k] = run_indices + run.start
+            values[count : count + k] = run_values
             count += k
         return count
 
@@ -153,9 +159,9 @@ class _SpanKernels:
         check_indices(indices, out.size)
         if not np.isfinite(values).all():
             raise Refusal.SPARSE_VALUE()
-        for part, inside, local in split_indices(out.tensor, indices):
-            places, terms = upload([local, values[inside]], part)
-            self._on(part.device).scatter_add(places, terms, weight, part)
+        for part, entries, local_indices in split_indices(out.tensor, indices):
+            part_indices, part_values = upload([local_indices, values[entries]], part)
+            self._on(part.device).scatter_add(part_indices, part_values, weight, part)
 
     def write_sparse(self, indices: Array, values: Array, starts: Array, out: Array) -> None:
         check_bounds(starts, indices.size)
@@ -167,39 +173,43 @@ class _SpanKernels:
         self.add_sign_sum(g, 1.0, None, None, *rest)
 
     def add_sign_sum(self, g: Array, weight: float, rows: Array, steps: Array, *rest: Array) -> None:
-        (e, e_scales, c, bounds, bits, scales) = rest
+        e, e_scales, c, bounds, bits, scales = rest
         partial_means = []
         with self._outputs() as output:
-            for run, segments, local in _segmented_runs(g, bounds, 8):
-                means = np.empty(len(local) - 1, np.float32)
-                partial_means.append((segments, np.diff(local), means))
-                (edges,) = upload([local], run.device)
-                before = None if e_scales is None else upload([e_scales[segments]], run.device)[0]
+            for run, segments, local_bounds in _segmented_runs(g, bounds, block=8):
+                means = np.empty(len(local_bounds) - 1, np.float32)
+                partial_means.append((segments, np.diff(local_bounds), means))
+                (run_bounds,) = upload([local_bounds], run.device)
+                old_scales = None if e_scales is None else upload([e_scales[segments]], run.device)[0]
                 outputs = output(run, bits[run.blocks(8)]), output(run, means)
+
                 backend = self._on(run.device)
                 encode = partial(backend.add_sign, run.read(g))
                 if rows is not None:
                     parts = [rows[:, run.blocks(8)].ravel(), steps[:, segments].ravel()]
                     terms = (part.reshape(len(rows), -1) for part in upload(parts, run.device))
                     encode = partial(backend.add_sign_sum, run.read(g), weight, *terms)
-                with run.write(c) as kept:
-                    encode(run.read(e), before, kept, edges, *outputs)
+                with run.write(c) as target:
+                    encode(run.read(e), old_scales, target, run_bounds, *outputs)
+
+        # A segment may lie in several runs, whose means are weighted by their lengths.
         sums = np.zeros(scales.size, np.float64)
         for segments, lengths, means in partial_means:
             sums[segments] += lengths * means
         scales[:] = sums / np.maximum(np.diff(bounds), 1)
 
     def sign_residual(self, c: Array, bounds: Array, scales: Array, out: Array) -> None:
-        for run, segments, local in _segmented_runs(c, bounds, 1):
-            edges, own_scales = upload([local, scales[segments]], run.device)
+        for run, segments, local_bounds in _segmented_runs(c, bounds, block=1):
+            run_bounds, run_scales = upload([local_bounds, scales[segments]], run.device)
             with run.write(out) as target:
-                self._on(run.device).sign_residual(run.read(c), edges, own_scales, target)
+                self._on(run.device).sign_residual(run.read(c), run_bounds, run_scales, target)
 
     def add_signs(self, bits: Array, bounds: Array, scales: Array, weight: float, out: Array) -> None:
-        for run, segments, local in _segmented_runs(out, bounds, 8):
-            own_bits, edges, own_scales = upload([bits[run.blocks(8)], local, scales[segments]], run.device)
+        for run, segments, local_bounds in _segmented_runs(out, bounds, block=8):
+            parts = [bits[run.blocks(8)], local_bounds, scales[segments]]
+            run_bits, run_bounds, run_scales = upload(parts, run.device)
             with run.write(out) as target:
-                self._on(run.device).add_signs(own_bits, edges, own_scales, weight, target)
+                self._on(run.device).add_signs(run_bits, run_bounds, run_scales, weight, target)
 
     def write_signs(self, bits: Array, bounds: Array, scales: Array, out: Array) -> None:
         check_bounds(bounds, out.size)
@@ -213,35 +223,35 @@ class _SpanKernels:
             for run in runs_of(g, block):
                 outputs = output(run, codes[run.blocks(8, width)]), output(run, scales[run.blocks(block)])
                 options = width, block, _advanced(key, run.start)
-                with run.write(c) as rest:
-                    self._on(run.device).add_quantize(run.read(g), run.read(e), rest, *options, *outputs)
+                with run.write(c) as target:
+                    self._on(run.device).add_quantize(run.read(g), run.read(e), target, *options, *outputs)
 
     def add_dequantized(
         self, codes: Array, scales: Array, width: int, block: int, weight: float, out: Array
     ) -> None:
         for run in runs_of(out, block):
-            own_codes, own_scales = upload(
-                [codes[run.blocks(8, width)], scales[run.blocks(block)]], run.device
-            )
+            parts = [codes[run.blocks(8, width)], scales[run.blocks(block)]]
+            run_codes, run_scales = upload(parts, run.device)
             with run.write(out) as target:
-                self._on(run.device).add_dequantized(own_codes, own_scales, width, block, weight, target)
+                self._on(run.device).add_dequantized(run_codes, run_scales, width, block, weight, target)
 
     def add_rounded(
         self, g: Array, e: Array, residual: Array, width: int, codes: Array, scales: Array, *form: int
     ) -> None:
         with self._outputs() as output:
-            for run, own_codes, own_scales in _rounded_runs(g, width):
-                outputs = output(run, codes[own_codes]), output(run, scales[own_scales])
-                with run.write(residual) as rest:
+            for run, code_range, scale_range in _rounded_runs(g, width):
+                outputs = output(run, codes[code_range]), output(run, scales[scale_range])
+                with run.write(residual) as target:
                     inputs = run.read(g), run.read(e)
-                    self._on(run.device).add_rounded(*inputs, rest, width, *outputs, *form)
+                    self._on(run.device).add_rounded(*inputs, target, width, *outputs, *form)
 
     def sum_rounded(self, rows: Array, scales: Array, shares: Array, width: int, *rest: Any) -> None:
         factor, base, weight, out, key = rest
         # A share of 1 changes no bit, and is uploaded together with the codes.
-        shares = np.ones(len(rows), np.float32) if shares is None else shares
-        for run, own_codes, own_scales in _rounded_runs(out, width):
-            parts = [np.ascontiguousarray(part) for part in (rows[:, own_codes], scales[:, own_scales])]
+        if shares is None:
+            shares = np.ones(len(rows), np.float32)
+        for run, code_range, scale_range in _rounded_runs(out, width):
+            parts = [np.ascontiguousarray(part) for part in (rows[:, code_range], scales[:, scale_range])]
             arguments = *upload([*parts, shares], run.device), width, factor, run.read(base), weight
             with run.write(out) as target:
                 self._on(run.device).sum_rounded(*[*arguments, target, key])
@@ -251,19 +261,19 @@ class _SpanKernels:
     ) -> None:
         with self._outputs() as output:
             for run in runs_of(x, SIGN_BLOCK):
-                sums = (output(run, one[run.blocks(SIGN_BLOCK)]) for one in by_block)
+                sums = (output(run, array[run.blocks(SIGN_BLOCK)]) for array in by_block)
                 inputs = map(run.read, (x, public, residual))
                 self._on(run.device).encode_difference(*[*inputs, output(run, bits[run.blocks(8)]), *sums])
 
     def mix_lookahead(self, rows: Array, scales: Array, sources: Array, weights: Array, *rest: Any) -> None:
-        numbers = rest[:4]
-        buffers = rest[4:]
+        coefficients = rest[:4]  # step, gain, in_model, kept
+        buffers = rest[4:]  # x, public, pull, trend, residual
         for run in runs_of(buffers[0], SIGN_BLOCK):
-            taken = rows[sources, run.blocks(8)], scales[sources, run.blocks(SIGN_BLOCK)]
-            payloads = upload([*taken, np.arange(len(sources), dtype=np.int32), weights], run.device)
+            source_parts = rows[sources, run.blocks(8)], scales[sources, run.blocks(SIGN_BLOCK)]
+            payloads = upload([*source_parts, np.arange(len(sources), dtype=np.int32), weights], run.device)
             with ExitStack() as written:
-                own = [written.enter_context(run.write(one)) for one in buffers]
-                self._on(run.device).mix_lookahead(*[*payloads, *numbers, *own])
+                targets = [written.enter_context(run.write(buffer)) for buffer in buffers]
+                self._on(run.device).mix_lookahead(*[*payloads, *coefficients, *targets])
 
     def store_difference(self, x: Array, public: Array, residual: Array, squares: Array) -> None:
         with self._outputs() as output:
@@ -273,20 +283,26 @@ class _SpanKernels:
                     self._on(run.device).store_difference(run.read(x), run.read(public), target, sums)
 
     def mix_sparse(self, indices: Array, values: Array, starts: Array, stops: Array, *rest: Any) -> None:
-        (weights, flips) = rest[:2]
-        numbers = rest[2:7]
-        buffers = rest[7:]
+        weights, flips = rest[:2]
+        coefficients = rest[2:7]  # weight, step, gain, in_model, kept
+        buffers = rest[7:]  # x, public, pull, trend, residual
         for run in runs_of(buffers[0], ROTATED_BLOCK):
+            # Cut each sparse term down to its entries inside this run.
             bounds = np.array([run.start, run.stop], np.int32)
             terms = map(slice, starts, stops)
             inside = [slice(*(term.start + indices[term].searchsorted(bounds))) for term in terms]
-            at, sent = (np.concatenate([whole[part] for part in inside]) for whole in (indices, values))
+            run_indices, run_values = (
+                np.concatenate([whole[part] for part in inside]) for whole in (indices, values)
+            )
             edges = np.cumsum([0, *(part.stop - part.start for part in inside)])
-            payloads = upload([at - bounds[0], sent, edges[:-1], edges[1:], weights], run.device)
-            basis = None if flips is None else upload([flips], run.device)[0]
+
+            payloads = upload(
+                [run_indices - bounds[0], run_values, edges[:-1], edges[1:], weights], run.device
+            )
+            run_flips = None if flips is None else upload([flips], run.device)[0]
             with ExitStack() as written:
-                own = [written.enter_context(run.write(one)) for one in buffers]
-                self._on(run.device).mix_sparse(*[*payloads, basis, *numbers, *own])
+                targets = [written.enter_context(run.write(buffer)) for buffer in buffers]
+                self._on(run.device).mix_sparse(*[*payloads, run_flips, *coefficients, *targets])
 
     def rotate_blocks(self, x: Array, flips: Array, inverse: int, out: Array) -> None:
         for run in runs_of(x, ROTATED_BLOCK):
@@ -305,18 +321,18 @@ class _SpanKernels:
         for run in runs_of(x):
             blocks = blocks_of(first % BLOCK + run.start, len(run))
             part = words[run.start : run.stop]
-            *grid, own = upload([exponents[blocks], scales, part], run.device)
-            self._on(run.device).encode_fixed(run.read(x), first + run.start, *[*grid, *form, own])
-            part[:] = download([own])[0]
+            *scaling, run_words = upload([exponents[blocks], scales, part], run.device)
+            self._on(run.device).encode_fixed(run.read(x), first + run.start, *[*scaling, *form, run_words])
+            part[:] = download([run_words])[0]
 
     def decode_fixed(self, words: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
         *form, out = rest
         for run in runs_of(out):
             blocks = blocks_of(first % BLOCK + run.start, len(run))
             part = words[run.start : run.stop]
-            *grid, own = upload([exponents[blocks], scales, part], run.device)
+            *scaling, run_words = upload([exponents[blocks], scales, part], run.device)
             with run.write(out) as target:
-                self._on(run.device).decode_fixed(own, first + run.start, *[*grid, *form, target])
+                self._on(run.device).decode_fixed(run_words, first + run.start, *[*scaling, *form, target])
 
     def write_dequantized(self, codes: Array, scales: Array, width: int, block: int, out: Array) -> None:
         out.fill(0)
@@ -346,21 +362,22 @@ class _SpanKernels:
     def add_chunks(
         self, g: Array, e: Array, c: Array, size: int, keep: int, bits: int, *results: Array
     ) -> None:
-        (codes, scales, steps) = results
+        codes, scales, steps = results
         form = (size, keep, bits)
         with self._outputs() as output:
             for run in runs_of(g, size):
                 # keep is a multiple of 8, so the codes of every chunk start on a byte.
+                first_byte = code_bytes(run.start, *form)
+                stop_byte = code_bytes(run.stop, *form)
+                first_step = selected_count(run.start, size, keep)
+                stop_step = selected_count(run.stop, size, keep)
                 outputs = (
-                    output(run, codes[code_bytes(run.start, *form) : code_bytes(run.stop, *form)]),
+                    output(run, codes[first_byte:stop_byte]),
                     output(run, scales[run.blocks(size)]),
-                    output(
-                        run,
-                        steps[selected_count(run.start, size, keep) : selected_count(run.stop, size, keep)],
-                    ),
+                    output(run, steps[first_step:stop_step]),
                 )
-                with run.write(c) as rest:
-                    self._on(run.device).add_chunks(run.read(g), run.read(e), rest, *form, *outputs)
+                with run.write(c) as target:
+                    self._on(run.device).add_chunks(run.read(g), run.read(e), target, *form, *outputs)
 
 
 def overlapping_segments(bounds: Array, start: int, stop: int) -> tuple[slice, Array]:

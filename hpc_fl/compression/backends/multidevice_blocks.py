@@ -68,7 +68,10 @@ def runs_of(array: TensorArray, block: int = 1) -> list[Run]:
     """Return the non-empty runs that cover ``array``. Each starts at a multiple of ``block``."""
     cuts = {array.size}
     for span, _ in spans_of(array.tensor):
-        cuts |= {span.start // block * block, min(array.size, -(-span.start // block) * block)}
+        rounded_down = span.start // block * block
+        rounded_up = -(-span.start // block) * block
+        cuts |= {rounded_down, min(array.size, rounded_up)}
+
     runs = []
     for start, stop in pairwise(sorted(cuts)):
         first, *others = parts_of(array.tensor[start:stop])

@@ -53,9 +53,12 @@ class TorchBackend(Backend):
         if name not in KERNELS:
             raise ConfigError(self._reason)
         _warn_once(f"Compression runs as plain torch operations, which is slower, because {self._reason}.")
+
         arguments = SIGNATURES[name].bind(given, named)
         tensors = {key: self._on_device(value) for key, value in arguments.items()}
         result = KERNELS[name](*tensors.values())
+
+        # The kernel wrote to device copies of the NumPy outputs.
         for key in SIGNATURES[name].outputs:
             if isinstance(arguments[key], np.ndarray):
                 torch.from_numpy(arguments[key]).copy_(tensors[key])
@@ -80,9 +83,9 @@ def _add_topk(g: Tensor, e: Array, c: Array, indices: Tensor, values: Tensor, _h
     if k:
         # As integers, subnormals keep their order on a device that flushes them to zero.
         magnitudes = total.view(torch.int32) & 0x7FFFFFFF
-        least = magnitudes.topk(k, sorted=False).values.min()
-        larger = (magnitudes > least).nonzero()[:, 0]
-        ties = (magnitudes == least).nonzero()[:, 0]
+        threshold = magnitudes.topk(k, sorted=False).values.min()
+        larger = (magnitudes > threshold).nonzero()[:, 0]
+        ties = (magnitudes == threshold).nonzero()[:, 0]
         indices.copy_(torch.cat([larger, ties[: k - len(larger)]]).sort().values)
         values.copy_(total.index_select(0, indices))
     if c is not None:
@@ -123,7 +126,7 @@ def _add_sign(
 
 def _add_sign_sum(g: Tensor, weight: float, rows: Tensor, steps: Tensor, *rest: Array) -> None:
     total = g * weight
-    (_, _, _, bounds, _, _) = rest
+    _, _, _, bounds, _, _ = rest
     for row, step in zip(rows, steps, strict=True):
         _add_signs(row, bounds, step, 1.0, total)
     _add_sign(total, *rest)

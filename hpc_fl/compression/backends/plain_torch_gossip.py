@@ -55,13 +55,15 @@ def mix_lookahead(
     rest = (residual + x).sub_(public)
     trend.mul_(0.5)
     payloads = zip(rows.index_select(0, sources), scales.index_select(0, sources), weights, strict=True)
-    for place, (bits, sizes, weight) in enumerate(payloads):
-        sent = with_signs(sizes.repeat_interleave(SIGN_BLOCK)[: len(x)], bits)
-        if not place:
+    for position, (bits, block_scales, weight) in enumerate(payloads):
+        sent = with_signs(block_scales.repeat_interleave(SIGN_BLOCK)[: len(x)], bits)
+        is_own_payload = position == 0
+        if is_own_payload:
             rest -= sent
             public += sent
-        pull += (weight if place else weight - 1) * sent
+        pull += (weight - 1 if is_own_payload else weight) * sent
         trend += weight * sent
+
     x.copy_(public + step * pull + gain * trend + in_model * rest)
     residual.copy_(kept * rest)
 
@@ -78,14 +80,18 @@ def mix_sparse(
     """Compute :meth:`~.lookahead.LookaheadKernels.mix_sparse`."""
     flips, weight, step, gain, in_model, kept, x, public, pull, trend, residual = rest
     padded = x.new_zeros(2, len(x) + 2)  # Both ends take the indices outside the row.
-    for place, term in enumerate(map(slice, starts.tolist(), stops.tolist())):
-        at = indices[term].long().clamp(-1, len(x)) + 1
-        padded[min(place, 1)].index_add_(0, at, weights[place] * values[term])
+    for position, term in enumerate(map(slice, starts.tolist(), stops.tolist())):
+        columns = indices[term].long().clamp(-1, len(x)) + 1
+        # Row 0 takes the node's own term, and row 1 the sum of its neighbours' terms.
+        padded[min(position, 1)].index_add_(0, columns, weights[position] * values[term])
     sent, others = padded[:, 1:-1]
     if flips is not None:
         for decoded in (sent, others):
             rotate_blocks(decoded, flips, 1, decoded)
-    pull.add_(float(torch.tensor(weight, dtype=torch.float32, device="cpu") - 1) * sent).add_(others)
+
+    # The subtraction is in float32, as in the reference.
+    weight_minus_one = float(torch.tensor(weight, dtype=torch.float32, device="cpu") - 1)
+    pull.add_(weight_minus_one * sent).add_(others)
     trend.mul_(0.5).add_(weight * sent).add_(others)
     x.copy_(public.add_(sent)).add_(step * pull).add_(gain * trend).add_(in_model * residual.sub_(sent))
     residual.mul_(kept)
@@ -96,7 +102,8 @@ def rotate_blocks(x: Tensor, flips: Tensor, inverse: int, out: Tensor) -> None:
     whole = len(x) - len(x) % ROTATED_BLOCK
     factors = with_signs(x.new_full((ROTATED_BLOCK,), 1 / 16), flips)
     blocks = x[:whole].view(-1, ROTATED_BLOCK)
-    out[:whole] = (hadamard_(blocks.clone()).mul_(factors) if inverse else hadamard_(blocks * factors)).view(
-        -1
-    )
+    if inverse:
+        out[:whole] = hadamard_(blocks.clone()).mul_(factors).view(-1)
+    else:
+        out[:whole] = hadamard_(blocks * factors).view(-1)
     out[whole:] = x[whole:].clone()

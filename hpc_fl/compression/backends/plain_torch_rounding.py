@@ -43,6 +43,7 @@ def add_rounded(
     y = pad(total, (0, -len(total) % block)).view(len(scales), block)  # a copy, even without padding
     if width <= ROTATED_WIDTH:
         hadamard_(y.mul_(_factors(y.device, key)))
+
     if width == 1:
         _encode_signs(y, codes, scales)
     else:
@@ -63,6 +64,7 @@ def _encode_signs(y: Tensor, codes: Tensor, scales: Tensor) -> None:
     """Write the signs and the mean magnitude of each row of ``y``, which is overwritten."""
     bits = y.signbit().view(torch.uint8).view(-1, 8).mul_(_bit_values(y.device))
     top = sum_by_halves(y.abs_()) / ROTATED_BLOCK
+    # Adding 0x8000 before the shift rounds a float32 to the nearest bf16.
     scales.view(torch.int16).copy_(top.masked_fill_(_unsent(top), 0).view(torch.int32) + 0x8000 >> 16)
     torch.sum(bits, 1, dtype=torch.uint8, out=codes)
 
@@ -75,14 +77,19 @@ def _encode_levels(y: Tensor, g: Tensor | None, width: int, codes: Tensor, scale
     if g is not None:
         fresh = pad(g, (0, y.numel() - len(g))).view(y.shape) != 0
         unsent |= ~fresh.any(1, keepdim=True)
+
+    # Blocks that are not sent are filled with ones, which need no special arithmetic.
     sizes = sizes.masked_fill_(unsent, 1)
     top = top.masked_fill(unsent, 1)
     if g is not None:
         is_spread, *spread = _geometric_levels(sizes, fresh, width)
         pairs = zip(spread, _even_levels(sizes, top, width), strict=True)
         q, bits = (torch.where(is_spread, *pair) for pair in pairs)
+    elif width == ROTATED_WIDTH:
+        q, bits = _two_levels(sizes, top)
     else:
-        q, bits = _two_levels(sizes, top) if width == ROTATED_WIDTH else _even_levels(sizes, top, width)
+        q, bits = _even_levels(sizes, top, width)
+
     scales.view(torch.int16).copy_(bits.masked_fill_(unsent, 0).view(-1))
     code = q.to(torch.uint8).masked_fill_(unsent, 0) | y.signbit().to(torch.uint8) << width - 1
     codes.copy_(_regrouped(code, width, 8))
@@ -113,22 +120,26 @@ def _even_levels(sizes: Tensor, top: Tensor, width: int) -> tuple[Tensor, Tensor
 def _geometric_levels(sizes: Tensor, fresh: Tensor, width: int) -> tuple[Tensor, Tensor, Tensor]:
     """Compute :func:`~.geometric_levels.geometric_levels`, with scales that fit into int16."""
     heights = sizes.view(torch.int32) >> 16
-    last = 2 ** (width - 1) - 1
+    top_level = 2 ** (width - 1) - 1
     highest = heights.amax(1, keepdim=True)
+
     counted = fresh & (heights >= highest - COUNTED_DEPTH)
     depths = (highest - heights).mul_(counted)
     count = counted.sum(1, keepdim=True, dtype=torch.int32)
-    total = depths.sum(1, keepdim=True, dtype=torch.int32)
+    depth_sum = depths.sum(1, keepdim=True, dtype=torch.int32)
     deepest = depths.amax(1, keepdim=True)
     has_outlier = deepest > GREATEST_DEPTH
-    reach = torch.maximum(3 * total // (2 * count).clamp_min(1), deepest * has_outlier)
+
+    reach = torch.maximum(3 * depth_sum // (2 * count).clamp_min(1), deepest * has_outlier)
     spacing = ((reach + 3 * OCTAVE // 2) // (3 * OCTAVE) - 2).clamp(0, SPACINGS - 1)
     top = (highest + SPACINGS // 2) & -SPACINGS
     step = (spacing + 2) * STEP_UNITS[width]
+
     below_top = (top + step - (step // 2).clamp_max(MOST_ROUNDED_UP) - heights).floor_divide_(step)
-    is_sent = heights > (top - (last - 1) * step - OCTAVE).clamp_min(0)
-    levels = (last - below_top).clamp_min_(1).mul_(is_sent)
-    return (total > MEAN_DEPTH * count) | has_outlier, levels, top + spacing - GEOMETRIC
+    is_sent = heights > (top - (top_level - 1) * step - OCTAVE).clamp_min(0)
+    levels = (top_level - below_top).clamp_min_(1).mul_(is_sent)
+    is_spread = (depth_sum > MEAN_DEPTH * count) | has_outlier
+    return is_spread, levels, top + spacing - GEOMETRIC
 
 
 def _geometric_sizes(levels: Tensor, scales: Tensor, width: int) -> Tensor:
@@ -136,10 +147,12 @@ def _geometric_sizes(levels: Tensor, scales: Tensor, width: int) -> Tensor:
     bits = scales.int()
     top = bits & (GEOMETRIC - SPACINGS)
     step = (bits % SPACINGS + 2) * STEP_UNITS[width]
-    return _float_of((levels * step).add_(top - (2 ** (width - 1) - 1) * step).clamp_min_(0).mul_(levels > 0))
+    top_level = 2 ** (width - 1) - 1
+    return _float_of((levels * step).add_(top - top_level * step).clamp_min_(0).mul_(levels > 0))
 
 
 def _two_levels(sizes: Tensor, top: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the 2-bit levels and the bits of the scales. :mod:`.rounding` gives the formulas."""
     top_count = torch.full_like(top, 2047)
     counts = sizes.mul_(top_count / top).add_(0.5).floor_().int()
     squares = counts * counts
@@ -157,7 +170,10 @@ def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int, ke
     bits = scales.view(torch.int16)[:, :, None]
     if width in STEP_UNITS:  # Geometric levels include their scale.
         steps.masked_fill_(bits[:, :, 0] < 0, 1)
-    for row, own, step in zip(rows, bits, steps if shares is None else steps * shares[:, None], strict=True):
+
+    for row, scale_bits, step in zip(
+        rows, bits, steps if shares is None else steps * shares[:, None], strict=True
+    ):
         if width == 1:
             is_negative = (row[:, None] & _bit_values(row.device)).bool().view(total.shape)
             total += torch.where(is_negative, -step[:, None], step[:, None])
@@ -166,9 +182,12 @@ def _decoded(rows: Tensor, scales: Tensor, shares: Tensor | None, width: int, ke
         q = code & 2 ** (width - 1) - 1
         level = (2 * q + 1 if width <= ROTATED_WIDTH else q).float()
         if width in STEP_UNITS:
-            level = torch.where(own < 0, _geometric_sizes(q, own, width), level)
+            level = torch.where(scale_bits < 0, _geometric_sizes(q, scale_bits, width), level)
         total += torch.where(code > q, -level, level).mul_(step[:, None])
-    return (hadamard_(total).mul_(_factors(total.device, key)) if width <= ROTATED_WIDTH else total).view(-1)
+
+    if width <= ROTATED_WIDTH:
+        return hadamard_(total).mul_(_factors(total.device, key)).view(-1)
+    return total.view(-1)
 
 
 def _regrouped(numbers: Tensor, bits: int, new_bits: int) -> Tensor:

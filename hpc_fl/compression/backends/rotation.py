@@ -41,7 +41,10 @@ class RotationKernels:
         whole = len(x) - len(x) % ROTATED_BLOCK
         factors = factors_of(flips)
         blocks = x[:whole].reshape(-1, ROTATED_BLOCK)
-        out[:whole] = (hadamard(blocks) * factors if inverse else hadamard(blocks * factors)).reshape(-1)
+        if inverse:
+            out[:whole] = (hadamard(blocks) * factors).reshape(-1)
+        else:
+            out[:whole] = hadamard(blocks * factors).reshape(-1)
         out[whole:] = x[whole:]
 
     def encode_rotated(
@@ -59,10 +62,10 @@ class RotationKernels:
         that is not finite raises nothing, but gives a scale that is not finite.
         """
         with np.errstate(over="ignore", invalid="ignore"):
-            dealt = np.pad(x - sent, (0, -len(x) % ROTATED_BLOCK)).reshape(ROTATED_BLOCK, -1).T
+            dealt = np.pad(x - sent, (0, -len(x) % ROTATED_BLOCK)).reshape(ROTATED_BLOCK, -1).T  # (M, 256)
             y = hadamard(dealt * factors_of(flips))
-            length = np.maximum(_block_sums(np.abs(y)), np.finfo(np.float32).tiny)
-            scales[:] = (_block_sums(y * y) / length).view(np.uint32) >> 16
+            l1_norm = np.maximum(_block_sums(np.abs(y)), np.finfo(np.float32).tiny)
+            scales[:] = (_block_sums(y * y) / l1_norm).view(np.uint32) >> 16
         bits[:] = np.packbits(np.signbit(y).reshape(-1), bitorder="little")
         self.add_rotated(bits[None], scales[None], flips, sent)
 
@@ -76,8 +79,8 @@ class RotationKernels:
         """Sum the results of m calls of :meth:`encode_rotated` in order, decode them, and add to ``out``."""
         total = np.zeros((scales.shape[1], ROTATED_BLOCK), np.float32)
         with np.errstate(over="ignore", invalid="ignore"):
-            for row, of_row in zip(rows, scales, strict=True):
-                sizes = (of_row.astype(np.uint32) << 16).view(np.float32)[:, None]
+            for row, scale_bits in zip(rows, scales, strict=True):
+                sizes = (scale_bits.astype(np.uint32) << 16).view(np.float32)[:, None]
                 total += np.where(np.unpackbits(row, bitorder="little").reshape(total.shape), -sizes, sizes)
             out += (hadamard(total) * factors_of(flips)).T.reshape(-1)[: len(out)]
 

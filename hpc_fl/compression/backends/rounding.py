@@ -111,27 +111,36 @@ class RoundingKernels:
         y = np.zeros((len(scales), block), np.float32)
         y.reshape(-1)[: len(total)] = total
         with np.errstate(over="ignore", invalid="ignore"):
-            y = hadamard(y * rotation_factors(key)) if width <= ROTATED_WIDTH else y
-            top = (sum_by_halves(np.abs(y)) / ROTATED_BLOCK if width == 1 else np.abs(y).max(1))[:, None]
+            if width <= ROTATED_WIDTH:
+                y = hadamard(y * rotation_factors(key))
+            if width == 1:
+                top = (sum_by_halves(np.abs(y)) / ROTATED_BLOCK)[:, None]
+            else:
+                top = np.abs(y).max(1)[:, None]
         if not (top < MAGNITUDE_LIMIT).all():
             raise Refusal.NOT_FINITE()
+
         sent = top >= LEAST_MAGNITUDE
         adapts = adaptive and width in STEP_UNITS
         if adapts:
             fresh = np.pad(g != 0, (0, y.size - len(g))).reshape(y.shape)
             sent &= fresh.any(1, keepdims=True)
-        # Blocks that are not sent take the place of ones, which need no special arithmetic.
+
+        # Blocks that are not sent are filled with ones, which need no special arithmetic.
         sizes = np.where(sent, np.abs(y), np.float32(1))
         top = np.where(sent, top, np.float32(1))
         if width == 1:
             q = np.zeros_like(sizes)
             bits = _nearest_bf16(top)
+        elif width == ROTATED_WIDTH:
+            q, bits = _two_levels(sizes, top)
         else:
-            q, bits = _two_levels(sizes, top) if width == ROTATED_WIDTH else _even_levels(sizes, top, width)
+            q, bits = _even_levels(sizes, top, width)
         if adapts:
             is_spread, spread_q, spread_bits = geometric_levels(sizes, fresh, width)
             q = np.where(is_spread, spread_q, q)
             bits = np.where(is_spread, spread_bits, bits)
+
         scales[:] = (bits * sent).reshape(-1)
         signs = np.signbit(y).astype(np.uint8) << np.uint8(width - 1)
         codes[:] = pack_codes(((q * sent).astype(np.uint8) | signs).reshape(-1), width)
@@ -165,6 +174,7 @@ class RoundingKernels:
 
 def _even_levels(sizes: Array, top: Array, width: int) -> tuple[Array, Array]:
     """Return the nearest levels of the blocks' magnitudes, and the bits of their scales."""
+    # Adding 0xFFFF before the shift rounds a float32 up to bf16.
     bits = ((top / np.float32(2 ** (width - 1) - 1)).view(np.uint32) + np.uint32(0xFFFF)) >> np.uint32(16)
     return np.floor(sizes * (np.float32(1) / _float_of(bits)) + np.float32(0.5)), bits
 
@@ -173,6 +183,7 @@ def _two_levels(sizes: Array, top: Array) -> tuple[Array, Array]:
     """Return whether each magnitude reaches its block's root mean square, and the bits of the scales."""
     counts = np.floor(sizes * (_TOP_COUNT / top) + np.float32(0.5)).astype(np.int64)
     q = ROTATED_BLOCK * counts**2 >= (counts**2).sum(1, keepdims=True)
+    # These are S, D and N of add_rounded. With q in {0, 1}, (2q + 1)^2 = 8q + 1.
     squares, dot, norm = (
         terms.sum(1, keepdims=True).astype(np.float32)
         for terms in (counts**2, counts * (2 * q + 1), 8 * q + 1)
@@ -198,7 +209,10 @@ def _decoded(rows: Array, scales: Array, shares: Array | None, width: int, key: 
             scale = np.where(is_spread, np.float32(1), scale)
         step = scale * (np.float32(1) if shares is None else shares[number])
         total += np.where(code >> np.uint8(width - 1), -level, level) * step
-    return (hadamard(total) * rotation_factors(key) if width <= ROTATED_WIDTH else total).reshape(-1)
+
+    if width <= ROTATED_WIDTH:
+        return (hadamard(total) * rotation_factors(key)).reshape(-1)
+    return total.reshape(-1)
 
 
 def hadamard(blocks: Array) -> Array:

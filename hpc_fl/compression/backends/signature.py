@@ -69,6 +69,7 @@ class Signature:
         self._signature = inspect.signature(definition)
         self._names = tuple(self._signature.parameters)[1:]
         hints = get_type_hints(definition, include_extras=True)
+        # Each parameter has a (type, rule) pair. The rule is None for a type without ``Annotated``.
         kinds = {
             name: get_args(hints[name]) if get_origin(hints[name]) is Annotated else (hints[name], None)
             for name in self._names
@@ -127,14 +128,16 @@ def _array(name: str, x: Any, array: Array | None, rule: In, sizes: dict[str, An
         raise CodecError(f"{name}: {type(x).__name__} given, which is no array of this backend's device")
     size = array.shape[-1] if array.ndim else 0
     wanted = rule.length(sizes) if callable(rule.length) else sizes.setdefault(rule.length, size)
-    strided = "" if array.flags.c_contiguous else " with gaps"
+    is_contiguous = array.flags.c_contiguous
     matches = array.ndim == rule.dimensions and array.dtype == rule.dtype and size == wanted
     if matches and rule.dimensions == 2:
         matches = len(array) > 0 and len(array) == sizes.setdefault("m", len(array))
-    if strided or not matches:
+
+    if not is_contiguous or not matches:
+        gaps_note = "" if is_contiguous else " with gaps"
         shape = f"({wanted},)" if rule.dimensions == 1 else f"({sizes.get('m', '1 or more')}, {wanted})"
         raise CodecError(
-            f"{name}: {array.dtype} {tuple(array.shape)}{strided} given, "
+            f"{name}: {array.dtype} {tuple(array.shape)}{gaps_note} given, "
             f"contiguous {rule.dtype} {shape} expected"
         )
     if isinstance(rule, Out) and not getattr(array.flags, "writeable", True):  # CuPy's always are

@@ -173,7 +173,7 @@ class SparseKernels:
             WireError: If the code does not hold exactly len(indices) gaps, or an index is not below n.
                 ``indices`` is then undefined.
         """
-        found = 0
+        count = 0
         gap = 0
         shift = 0
         last = -1
@@ -182,16 +182,16 @@ class SparseKernels:
             shift += 7
             if byte < 0x80:
                 last += gap + 1
-                if found == len(indices) or last >= n:
+                if count == len(indices) or last >= n:
                     raise Refusal.GAPS_MANY(len(indices), n)
-                indices[found] = last
-                found = found + 1
+                indices[count] = last
+                count = count + 1
                 gap = 0
                 shift = 0
             elif shift > 28:
                 raise Refusal.GAPS_LONG()
-        if found != len(indices) or shift:
-            raise Refusal.GAPS_END(found, len(indices))
+        if count != len(indices) or shift:
+            raise Refusal.GAPS_END(count, len(indices))
 
     def encode_mask(self, indices: Indices, mask: Annotated[Array, Out("uint8", "nbytes")]) -> None:
         """Write a bitmask of ceil(n / 8) bytes in which only the bits at ``indices`` are set."""
@@ -209,10 +209,10 @@ class SparseKernels:
         Raises:
             WireError: If the number of set bits is not len(indices), or a bit at or beyond n is set.
         """
-        found = np.flatnonzero(np.unpackbits(mask, bitorder="little"))
-        if len(found) != len(indices) or (len(found) and found[-1] >= n):
-            raise Refusal.MASK_BITS(len(found), len(indices), n)
-        indices[:] = found
+        set_bits = np.flatnonzero(np.unpackbits(mask, bitorder="little"))
+        if len(set_bits) != len(indices) or (len(set_bits) and set_bits[-1] >= n):
+            raise Refusal.MASK_BITS(len(set_bits), len(indices), n)
+        indices[:] = set_bits
 
 
 def check_indices(indices: Array, n: int) -> None:

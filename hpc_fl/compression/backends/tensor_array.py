@@ -64,8 +64,8 @@ class TensorArray:
         if isinstance(key, slice):
             return TensorArray(self.tensor[key])
         values = torch.empty(len(key), dtype=torch.float32)
-        for part, inside, local in split_indices(self.tensor, key):
-            values[inside].copy_(part.index_select(0, torch.from_numpy(local).to(part.device)))
+        for part, entries, local_indices in split_indices(self.tensor, key):
+            values[entries].copy_(part.index_select(0, torch.from_numpy(local_indices).to(part.device)))
         return values.numpy()
 
     def fill(self, value: float) -> None:
