@@ -50,10 +50,10 @@ class ADMM(AdmmSpec, Dual):
     from_start: ClassVar[bool] = True
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
-        means = {_MEAN: torch.zeros(trainable, dtype=torch.float32, device=device)} if self.l1 else {}
+        lasso_state = {_MEAN: torch.zeros(trainable, dtype=torch.float32, device=device)} if self.l1 else {}
         return {
             **super().init(trainable, device),
-            **means,
+            **lasso_state,
             _RESIDUAL: torch.zeros((), dtype=torch.float32, device=device),
         }
 
@@ -65,8 +65,9 @@ class ADMM(AdmmSpec, Dual):
         move = update.mul_(self.round.share)
         if self.l1:
             state[_MEAN].add_(move)
-            wanted = softshrink(params + state[_MEAN] - state[WAY], self.l1 / self.rho)
-            move = wanted - params
-        for moving in (params, state[WAY]):
-            moving.add_(move)
+            new_params = softshrink(params + state[_MEAN] - state[WAY], self.l1 / self.rho)
+            move = new_params - params
+
+        params.add_(move)
+        state[WAY].add_(move)
         torch.mul(l2_norm(move), self.rho, out=state[_RESIDUAL])

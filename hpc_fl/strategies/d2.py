@@ -45,17 +45,19 @@ class D2(D2Spec, Decentralised):
 
     def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         model = own.model
-        before = own.kept[_BEFORE]
-        correction = model - before
-        torch.add(model, local.update, out=before).add_(correction)
-        model.copy_(_clear_low_bits(before))
-        own.kept[_REST] = before - model
-        before.sub_(correction)
+        psi = own.kept[_BEFORE]
+        correction = model - psi
+
+        # The buffer of psi briefly holds the value to mix, x + u + correction, and ends as x + u.
+        torch.add(model, local.update, out=psi).add_(correction)
+        model.copy_(_clear_low_bits(psi))
+        own.kept[_REST] = psi - model
+        psi.sub_(correction)
 
     def after_mixing(self, own: Own, mixed: Tensor, rate: float) -> None:
         own.model.add_(own.kept.pop(_REST))
 
 
 def _clear_low_bits(x: Tensor) -> Tensor:
-    bits = torch.int32 if x.dtype == torch.float32 else torch.int64
-    return x.view(bits).bitwise_and(-(1 << _LOW_BITS)).view(x.dtype)
+    int_dtype = torch.int32 if x.dtype == torch.float32 else torch.int64
+    return x.view(int_dtype).bitwise_and(-(1 << _LOW_BITS)).view(x.dtype)

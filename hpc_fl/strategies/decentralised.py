@@ -171,10 +171,11 @@ def schedule_of(strategy: Decentralised, topology: Topology, weights: Rule | Non
         TopologyError: If the weights are not doubly stochastic and the strategy has no push-sum, or if they
             are not symmetric and the strategy is exact diffusion.
     """
-    pushes = strategy.directed and topology.given is None
-    schedule = Schedule(topology, push_sum if pushes else weights, lazy=strategy.lazy)
+    uses_push_sum = strategy.directed and topology.given is None
+    schedule = Schedule(topology, push_sum if uses_push_sum else weights, lazy=strategy.lazy)
     if not (strategy.directed or schedule.doubly_stochastic):  # Rounding may have spared only the columns.
         schedule = Schedule(with_exact_sums(topology), weights, lazy=strategy.lazy)
+
     name = type(strategy).__name__
     if not (strategy.directed or schedule.doubly_stochastic):
         raise TopologyError(

@@ -66,8 +66,12 @@ PER_STEP: Final = SCRIPT._replace(sends="gradients", period="step")
 def momentum_of(strategy: Strategy) -> float:
     """Return the momentum of the server step, which a delay can drive into an oscillation."""
     # Users' strategies from before step_momentum rely on these names, which may also mean anything else.
-    found = strategy.step_momentum(), getattr(strategy, "momentum", None), getattr(strategy, "beta1", None)
-    return next((one for one in found if isinstance(one, int | float) and one), 0.0)
+    candidates = (
+        strategy.step_momentum(),
+        getattr(strategy, "momentum", None),
+        getattr(strategy, "beta1", None),
+    )
+    return next((value for value in candidates if isinstance(value, int | float) and value), 0.0)
 
 
 @dataclass(frozen=True)
@@ -106,8 +110,10 @@ class FeedbackDelay:
         self, momentum: float, warn: Callable[[str], object], *, always: bool = False
     ) -> OscillationGuard | None:
         """Return a new guard for one exchange if ``momentum`` can oscillate, or ``always``."""
-        if not (always or ((self.is_long or self.is_unknown) and momentum)):
+        needs_guard = always or ((self.is_long or self.is_unknown) and momentum)
+        if not needs_guard:
             return None
+
         sends, period, _, remedy = self.interface
         text = (
             f"the {sends} grow and undo each other, as when momentum and error feedback oscillate. The "
@@ -116,6 +122,7 @@ class FeedbackDelay:
         )
         if self.is_unknown and not always:
             text += " If your codec loses as much as 1-bit, declare coarse = True in its class."
+
         sparse = getattr(self.codec, "selects", False)
         options = _SPARSE_UPDATES if sparse and period != PER_STEP.period else {}
         return OscillationGuard(lambda: warn(text), sparse=sparse, **options)
@@ -128,28 +135,36 @@ class FeedbackDelay:
             return
         codec = getattr(self.codec, "name", "")
         local = "Adam" if local_is_adaptive else "SGD"
+
         lacks_step_ahead = (strategy, local) == _NEEDS_STEP_AHEAD and not starts_ahead
         if lacks_step_ahead and getattr(self.codec, "rotates_by_round", False):
             yield (
                 f"this run has no step-ahead error feedback, without which rotated 1-bit cost {strategy} "
                 f"with local {local} up to 21 points in our benchmark. Use {self.interface.four_bits}."
             )
-        keeps = {name: (strategy, local) not in losers for name, losers in _LOSERS.items()}
-        better = self.interface.named_codec.format("onebit") if keeps["onebit"] else self.interface.four_bits
-        if keeps["qtopk"]:
-            better += f" (or {self.interface.named_codec.format('qtopk')} on up to {_QTOPK_RANKS} ranks)"
-        advice = f"cost {strategy} with local {local} over 3 points in our benchmark. Use {better}"
+
+        keeps_accuracy = {name: (strategy, local) not in losers for name, losers in _LOSERS.items()}
+        if keeps_accuracy["onebit"]:
+            remedy = self.interface.named_codec.format("onebit")
+        else:
+            remedy = self.interface.four_bits
+        if keeps_accuracy["qtopk"]:
+            remedy += f" (or {self.interface.named_codec.format('qtopk')} on up to {_QTOPK_RANKS} ranks)"
+        advice = f"cost {strategy} with local {local} over 3 points in our benchmark. Use {remedy}"
         if (strategy, local) in _LOSERS.get(codec, ()):
             yield f"{codec} {advice}."
+
         ratio = getattr(self.codec, "ratio", None) if codec == "topk" else None
         if ratio is None or ratio >= _HARMLESS_RATIO:
             return
-        enough = _TOP_K_ROUNDS_AHEAD if starts_ahead else _TOP_K_ROUNDS
-        needed = enough.get((strategy, local), _USUAL_TOP_K_ROUNDS[local]) * _MEASURED_RATIO / ratio
-        if (_MEASURED_ROUNDS if rounds is None else rounds) < needed - 0.5:
-            wait = f"topk sends an average element only every {1 / ratio:.0f} rounds"
-            wait += "" if rounds is None else f", and this run has {rounds}"
+        fewest_rounds = _TOP_K_ROUNDS_AHEAD if starts_ahead else _TOP_K_ROUNDS
+        needed = fewest_rounds.get((strategy, local), _USUAL_TOP_K_ROUNDS[local]) * _MEASURED_RATIO / ratio
+        run_rounds = _MEASURED_ROUNDS if rounds is None else rounds
+        if run_rounds < needed - 0.5:
+            cause = f"topk sends an average element only every {1 / ratio:.0f} rounds"
+            if rounds is not None:
+                cause += f", and this run has {rounds}"
             if isinf(needed):
-                yield f"{wait}. That {advice}."
+                yield f"{cause}. That {advice}."
             else:
-                yield f"{wait}. In short runs, that {advice}, or train at least {needed:.0f} rounds."
+                yield f"{cause}. In short runs, that {advice}, or train at least {needed:.0f} rounds."

@@ -31,8 +31,8 @@ class Dual(OffsetStrategy):
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
         for party, update in zip(trained.party_ids, trained.update, strict=True):
-            own = parties.setdefault(party, {})
-            own[WAY] = update + own[WAY] if own else update.clone()
+            party_state = parties.setdefault(party, {})
+            party_state[WAY] = update + party_state[WAY] if party_state else update.clone()
         return {"update": trained.update}
 
     def reconcile(self, before: State, delivery: Delivery, state: ServerState) -> dict[str, Tensor]:
@@ -51,7 +51,7 @@ def proximal_dual_hook(strength: float, parties: PartyStates, origin: Tensor | N
         if origin is not None:
             grads.sub_(received - origin, alpha=strength)
         for party, row in zip(party_ids, grads, strict=True):
-            if own := parties.get(party):
-                row.add_(own[WAY], alpha=strength)
+            if party_state := parties.get(party):
+                row.add_(party_state[WAY], alpha=strength)
 
     return GradientHook(correct)

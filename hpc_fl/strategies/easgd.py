@@ -38,14 +38,14 @@ class EASGD(EasgdSpec, OffsetStrategy):
         starts = []
         for party in party_ids:
             starts.append(params.clone())
-            if own := parties.get(party):
-                starts[-1][: len(state[WAY])] += own[WAY] - state[WAY]
+            if party_state := parties.get(party):
+                starts[-1][: len(state[WAY])] += party_state[WAY] - state[WAY]
         return starts
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
-        left = 1 - self.rho * self.round.local_lr
-        for party, away in zip(trained.party_ids, trained.update, strict=True):
-            parties[party] = {WAY: state[WAY] + left * away}
+        pull = self.rho * self.round.local_lr
+        for party, update in zip(trained.party_ids, trained.update, strict=True):
+            parties[party] = {WAY: state[WAY] + (1 - pull) * update}
         return {"update": trained.update}
 
     def reconcile(self, before: State, delivery: Delivery, state: ServerState) -> dict[str, Tensor]:
@@ -54,5 +54,5 @@ class EASGD(EasgdSpec, OffsetStrategy):
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         pull = self.rho * self.round.local_lr * len(self.round.counted)
-        for moving in (params, state[WAY]):
-            moving.add_(update, alpha=pull)
+        params.add_(update, alpha=pull)
+        state[WAY].add_(update, alpha=pull)

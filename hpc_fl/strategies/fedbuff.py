@@ -42,8 +42,12 @@ class FedBuff(FedBuffSpec, Strategy):
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
         for party, update in zip(trained.party_ids, trained.update, strict=True):
-            if self.compensate and party in trained.behind and (length := self.round.step_length(party)):
-                update.addcmul_(update.square(), trained.behind[party], value=-self.compensate / length)
+            if self.compensate and party in trained.behind:
+                # The update stands for the gradient -update / step_length.
+                step_length = self.round.step_length(party)
+                if step_length:
+                    factor = -self.compensate / step_length
+                    update.addcmul_(update.square(), trained.behind[party], value=factor)
             update.mul_(self.discount(self.round.ages[party]))
         return {"update": trained.update}
 

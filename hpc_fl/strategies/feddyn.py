@@ -35,4 +35,8 @@ class FedDyn(FedDynSpec, Dual):
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         state[WAY].add_(update, alpha=self.round.share)
-        params.add_(update).add_(state[WAY].masked_fill(update == 0, 0) if self.round.sparse else state[WAY])
+        params.add_(update)
+        if self.round.sparse:
+            params.add_(state[WAY].masked_fill(update == 0, 0))
+        else:
+            params.add_(state[WAY])

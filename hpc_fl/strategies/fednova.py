@@ -40,7 +40,8 @@ class FedNova(FedNovaSpec, FedAvgM):
         steps = self.round.steps
         counted = self.round.counted
         if self.round.robust:
-            typical = median(steps[party] for party in counted)
+            typical_steps = median(steps[party] for party in counted)
         else:
-            typical = sum(weights[p] * steps[p] for p in counted) / sum(weights[p] for p in counted)
-        super().step(params, update.mul_(typical), state)
+            weighted_steps = sum(weights[party] * steps[party] for party in counted)
+            typical_steps = weighted_steps / sum(weights[party] for party in counted)
+        super().step(params, update.mul_(typical_steps), state)

@@ -30,9 +30,9 @@ class FedSGD(FedSgdSpec, Strategy):
         return self.momentum
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
-        return (
-            {"momentum": torch.zeros(trainable, dtype=torch.float32, device=device)} if self.momentum else {}
-        )
+        if not self.momentum:
+            return {}
+        return {"momentum": torch.zeros(trainable, dtype=torch.float32, device=device)}
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         if self.weight_decay:

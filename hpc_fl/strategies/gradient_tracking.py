@@ -54,19 +54,19 @@ class GradientTracking(GradientTrackingSpec, Decentralised):
     def hook(self, kept: PartyStates) -> StepHook | None:
         def correct(party_ids: Sequence[int], _: Tensor, grads: Tensor, __: Tensor) -> None:
             for party, row in zip(party_ids, grads, strict=True):
-                mine = kept[party]
-                mine[_STEPS] += 1
-                mine[_GRADIENTS].lerp_(row, 1.0 / mine[_STEPS].item())
-                row.add_(mine[_CORRECTION])
+                party_state = kept[party]
+                party_state[_STEPS] += 1
+                party_state[_GRADIENTS].lerp_(row, 1.0 / party_state[_STEPS].item())  # a running mean
+                row.add_(party_state[_CORRECTION])
 
         return GradientHook(correct)
 
     def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         own.model.add_(local.update)
-        mean = own.kept[_GRADIENTS]
+        mean_gradient = own.kept[_GRADIENTS]
         if not local.sound:
-            mean.zero_()
-        torch.add(mean, own.kept[_CORRECTION], out=own.mixed[_TRACKER])
+            mean_gradient.zero_()
+        torch.add(mean_gradient, own.kept[_CORRECTION], out=own.mixed[_TRACKER])
 
     def after_mixing(self, own: Own, mixed: Tensor, rate: float) -> None:
         torch.sub(own.mixed[_TRACKER], own.kept[_GRADIENTS], out=own.kept[_CORRECTION])

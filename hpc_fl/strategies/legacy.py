@@ -53,11 +53,11 @@ class DecentralisedNames:
 
 def adapt_global_strategy(strategy: S) -> S:
     """Wrap a global-model strategy in an adapter if it uses the first release's interface."""
-    last = [*signature(cast(Any, strategy).apply).parameters.values()][-1]
-    old = _overrides_any(strategy, AgreedNames) or (
-        last.name == "trainable" and last.default is Parameter.empty
-    )
-    return cast(S, _GlobalModelAdapter(strategy)) if old else strategy
+    last_parameter = [*signature(cast(Any, strategy).apply).parameters.values()][-1]
+    requires_trainable = last_parameter.name == "trainable" and last_parameter.default is Parameter.empty
+    if _overrides_any(strategy, AgreedNames) or requires_trainable:
+        return cast(S, _GlobalModelAdapter(strategy))
+    return strategy
 
 
 def adapt_gossip_strategy(strategy: S) -> S:
@@ -68,8 +68,8 @@ def adapt_gossip_strategy(strategy: S) -> S:
 def _overrides_any(strategy: object, names: type) -> bool:
     """Return whether the strategy's class overrides any public member of the class ``names``."""
     return any(
-        getattr(type(strategy), name, None) is not old
-        for name, old in vars(names).items()
+        getattr(type(strategy), name, None) is not member
+        for name, member in vars(names).items()
         if not name.startswith("_")
     )
 

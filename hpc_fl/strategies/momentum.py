@@ -25,8 +25,8 @@ by more than the error was, and so diverges.
 
 def newest_share(lookahead: float, beta: float, *, nesterov: bool = False) -> float:
     """Return the share of a step that follows the newest update, to extrapolate ``lookahead`` rounds."""
-    own = 1 - beta if nesterov else 0.0
-    return max(own, min(own + lookahead * (1 - beta), _MOST_SHARE)) if beta else 0.0
+    base_share = 1 - beta if nesterov else 0.0
+    return max(base_share, min(base_share + lookahead * (1 - beta), _MOST_SHARE)) if beta else 0.0
 
 
 def momentum_step(

@@ -52,27 +52,27 @@ class Scaffold(ScaffoldSpec, FedAvg):
         return {_VARIATE: torch.zeros(trainable, dtype=torch.float32, device=device)}
 
     def hook(self, state: ServerState, parties: PartyStates) -> StepHook | None:
-        common = state[_VARIATE]
+        server_variate = state[_VARIATE]
 
         def control(party_ids: Sequence[int], _: Tensor, grads: Tensor, __: Tensor) -> None:
-            grads.add_(common)
+            grads.add_(server_variate)
             for party, row in zip(party_ids, grads, strict=True):
-                if own := parties.get(party):
-                    row.sub_(own[_VARIATE])
+                if party_state := parties.get(party):
+                    row.sub_(party_state[_VARIATE])
 
         return GradientHook(control)
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
         change = torch.empty_like(trained.update)
         for party, update, row in zip(trained.party_ids, trained.update, change, strict=True):
-            before = parties.get(party, {}).get(_VARIATE, torch.zeros_like(update))
+            old_variate = parties.get(party, {}).get(_VARIATE, torch.zeros_like(update))
             if self.whole_gradient:
-                torch.sub(trained.gradients.get(party, before), before, out=row)
-            elif distance := self.round.step_length(party):
-                torch.div(update, -distance, out=row).sub_(state[_VARIATE])
+                torch.sub(trained.gradients.get(party, old_variate), old_variate, out=row)
+            elif step_length := self.round.step_length(party):
+                torch.div(update, -step_length, out=row).sub_(state[_VARIATE])
             else:  # At learning rate 0 the update says nothing about the gradient.
                 row.zero_()
-            parties[party] = {_VARIATE: before + row}
+            parties[party] = {_VARIATE: old_variate + row}
         return {"update": trained.update, _VARIATE: change}
 
     def reconcile(self, before: State, delivery: Delivery, state: ServerState) -> dict[str, Tensor]:

@@ -431,8 +431,8 @@ class AdpsgdSpec(GossipSpec):
 
 
 SPECS: Final[dict[str, type[Any]]] = {
-    one.name: one
-    for one in list(vars().values())
-    if isinstance(one, type) and issubclass(one, StrategySpec) and "made_by" in vars(one)
+    cls.name: cls
+    for cls in list(vars().values())
+    if isinstance(cls, type) and issubclass(cls, StrategySpec) and "made_by" in vars(cls)
 }
 """The specifications of all built-in strategies, by name."""

@@ -44,7 +44,11 @@ def write_shift(
     state: ServerState,
     shift: Shift = USUAL_SHIFT,
 ) -> None:
-    """Write the shift to ``out``. e is the residual ``unsent`` over its rank's share of the ``weight``."""
+    """Write the offset of a party's start from the global model to ``out``.
+
+    The offset is min(``shift.share`` G, ``shift.most``) e, with the server's gain G and e = unsent / weight.
+    ``unsent`` is the rank's residual, and ``weight`` is the rank's share of the weight.
+    """
     gain = strategy.step_gain(out.copy_(unsent), weight, state, shift.share)
     if isinstance(gain, Tensor):
         out.copy_(gain).clamp_(max=shift.most).mul_(unsent).div_(weight)

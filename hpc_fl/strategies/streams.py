@@ -36,14 +36,13 @@ def split_into_fragments(segments: Sequence[Segment], fragments: int) -> list[Se
             f"fragments: got {fragments}, and the model has {len(segments)} parameters; expected at most that"
         )
     ends = [segment.stop for segment in segments]
-    places = [0]
+    cuts = [0]
     for number in range(1, fragments):
-        free = range(
-            places[-1] + 1, len(ends) - (fragments - number) + 1
-        )  # leave one for each later fragment
-        wanted = ends[-1] * number / fragments
-        places.append(min(free, key=lambda place: abs(ends[place - 1] - wanted)))
-    return [segments[start:stop] for start, stop in pairwise([*places, len(ends)])]
+        # Leave at least one tensor for each later fragment.
+        possible_cuts = range(cuts[-1] + 1, len(ends) - (fragments - number) + 1)
+        ideal_end = ends[-1] * number / fragments
+        cuts.append(min(possible_cuts, key=lambda place: abs(ends[place - 1] - ideal_end)))
+    return [segments[start:stop] for start, stop in pairwise([*cuts, len(ends)])]
 
 
 class InFlight(Protocol):
@@ -138,9 +137,10 @@ class Streams:
 
     def _due_to_send(self, steps: int) -> list[Fragment]:
         """Return the fragments that are sent after step number ``steps``, counted from 1."""
-        times = [(number + 1) * self.every // len(self.fragments) for number in range(len(self.fragments))]
-        pairs = zip(self.fragments, times, strict=True)
-        return [fragment for fragment, at in pairs if steps and (steps - at) % self.every == 0]
+        # The fragments are spread evenly over a round, and the last is sent at its end.
+        offsets = [(number + 1) * self.every // len(self.fragments) for number in range(len(self.fragments))]
+        schedule = zip(self.fragments, offsets, strict=True)
+        return [fragment for fragment, offset in schedule if steps and (steps - offset) % self.every == 0]
 
     def meets(self, steps: int) -> bool:
         """Return whether any fragment is sent or applied after step number ``steps``."""
@@ -154,15 +154,15 @@ class Streams:
         ``round_`` and ``total`` are passed to :class:`Exchange`.
         """
         delay = self.strategy.delay
-        taken = False
+        any_applied = False
         for fragment in self._due_to_send(steps):
             self._send(fragment, parties, round_, total, wait=not delay)
             fragment.due = steps + delay
         for fragment in self.fragments:
             if fragment.due == steps:
                 self._apply(fragment, parties)
-                taken = True
-        return taken
+                any_applied = True
+        return any_applied
 
     def finish(
         self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
@@ -193,12 +193,13 @@ class Streams:
         return fragment.exchange.start(updates, round_, total=total)
 
     def _updates(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> Iterator[Updates]:
-        for party, own in parties.items():
-            change = own.model[fragment.place] - self.agreed[fragment.place]
-            yield Updates([party], {"update": change[None]}, own.weights, own.losses)
-            if party in fragment.exchange.left_out:
-                self.left_out(party, own.model - self.agreed)
-                own.model.copy_(self.agreed)
+        """Yield each party's update of a fragment. A party that the exchange excludes is then reset."""
+        for party_id, party in parties.items():
+            change = party.model[fragment.place] - self.agreed[fragment.place]
+            yield Updates([party_id], {"update": change[None]}, party.weights, party.losses)
+            if party_id in fragment.exchange.left_out:
+                self.left_out(party_id, party.model - self.agreed)
+                party.model.copy_(self.agreed)
 
     def _apply(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> None:
         fragment.wait()
@@ -216,23 +217,24 @@ class Streams:
             parties: The parties of this rank.
             counted: Whether any party contributed to ``update``. If not, the outer step is skipped.
         """
-        agreed = self.agreed[place]
-        update = place_like(update, agreed)
+        global_params = self.agreed[place]
+        update = place_like(update, global_params)
         if counted:
-            self._strategy_of(place).step(agreed, update, {"momentum": self.momentum[place]})
+            self._strategy_of(place).step(global_params, update, {"momentum": self.momentum[place]})
+
         for party in parties.values():
-            own = party.model[place]
-            merged = self.merge(agreed, own, update)
-            own.copy_(merged if merged.isfinite().all() else agreed)
+            local_params = party.model[place]
+            merged = self.merge(global_params, local_params, update)
+            local_params.copy_(merged if merged.isfinite().all() else global_params)
 
     def _strategy_of(self, place: slice) -> DiLoCo:
-        """Return the strategy for a step on a range, whose round counts undelayed elements from its start."""
+        """Return the strategy for a step on ``place``, with the undelayed ranges relative to ``place``."""
         undelayed = []
         for fragment in self.fragments:
             offset = fragment.place.start - place.start
-            for tensor in fragment.exchange.undelayed:
-                start = max(tensor.start + offset, 0)
-                stop = min(tensor.stop + offset, place.stop - place.start)
+            for span in fragment.exchange.undelayed:
+                start = max(span.start + offset, 0)
+                stop = min(span.stop + offset, place.stop - place.start)
                 if start < stop:
                     undelayed.append(slice(start, stop))
         if not undelayed:
@@ -242,7 +244,9 @@ class Streams:
     def merge(self, agreed: Tensor, own: Tensor, update: Tensor) -> Tensor:
         """Return the values that replace a party's ``own`` after ``update`` has led to ``agreed``."""
         merged = agreed.lerp(own, self.strategy.blend) if self.strategy.blend else agreed
-        return torch.where(place_like(update, agreed) != 0, merged, own) if self.local else merged
+        if self.local:
+            return torch.where(place_like(update, agreed) != 0, merged, own)
+        return merged
 
     def shared_state(self) -> dict[str, Tensor]:
         """Wait for fragments in flight and return the state that all ranks share, apart from ``agreed``."""
@@ -250,7 +254,9 @@ class Streams:
         for fragment in self.fragments:
             fragment.wait()
             fragment.expand_update(update[fragment.place])
-        due = torch.tensor([[one.due, one.weight] for one in self.fragments], dtype=torch.float64)
+        due = torch.tensor(
+            [[fragment.due, fragment.weight] for fragment in self.fragments], dtype=torch.float64
+        )
         return {"momentum": self.momentum, "update": update, "due": due}
 
     def restore_shared(self, shared: Mapping[str, Tensor]) -> None:
@@ -263,9 +269,8 @@ class Streams:
             raise CheckpointError("DiLoCo: this is the state of another model, or of other fragments")
         self.momentum.copy_(shared["momentum"])
         for fragment, (due, weight) in zip(self.fragments, shared["due"].tolist(), strict=True):
-            fragment.update = layout_of(self.agreed)[fragment.place].distribute(
-                shared["update"][fragment.place]
-            )
+            layout = layout_of(self.agreed)[fragment.place]
+            fragment.update = layout.distribute(shared["update"][fragment.place])
             fragment.due = int(due)
             fragment.weight = weight
             fragment.under_way = None
