@@ -37,7 +37,9 @@ def unusable_buffer_error(
     buf: object, why: str, kind: type[TransportError] = TransportError
 ) -> TransportError:
     """Return the error for a buffer that cannot be sent, naming its type, dtype and shape."""
-    details = [f"{k} {v}" for k in ("dtype", "shape") if (v := getattr(buf, k, None)) is not None]
+    details = [
+        f"{name} {value}" for name in ("dtype", "shape") if (value := getattr(buf, name, None)) is not None
+    ]
     return kind(f"cannot exchange a {' '.join([type(buf).__name__, *details])}: {why}")
 
 
@@ -49,7 +51,9 @@ def is_split(buf: object) -> bool:
 def is_device_buffer(buf: Any) -> bool:
     """Return whether `buf` is a CUDA tensor, a CuPy array or a tensor that is split across devices."""
     on_gpu: bool | None = getattr(buf, "is_cuda", None)
-    return hasattr(buf, "__cuda_array_interface__") if on_gpu is None else on_gpu or is_split(buf)
+    if on_gpu is None:  # not a torch tensor
+        return hasattr(buf, "__cuda_array_interface__")
+    return on_gpu or is_split(buf)
 
 
 def not_host_memory(buf: Any) -> TransportError:
@@ -85,9 +89,8 @@ def check_rank(rank: int, size: int, what: str) -> None:
 
 def check_length(what: str, received: int, expected: int, shorter: Shorter) -> None:
     """Raise TransportError if a message of `received` bytes is too long, or too short under `shorter`."""
-    if received > expected or (
-        received < expected and (shorter == "no" or (shorter == "empty" and received))
-    ):
+    is_too_short = received < expected and (shorter == "no" or (shorter == "empty" and received))
+    if received > expected or is_too_short:
         raise TransportError(
             f"{what}: a message of {received} bytes, a buffer of {expected}; {MISMATCH_HINT}"
         )
@@ -108,11 +111,12 @@ def gather_counts(send: Buffer, recv: Buffer, counts: Counts | None, rank: int, 
     not fit into `recv`, or if `send` does not have this rank's count.
     """
     check_same_dtype(send, recv)
-    mine = elements(send)
-    counts = [mine] * size if counts is None else counts
+    sent = elements(send)
+    if counts is None:
+        counts = [sent] * size
     _check_counts(counts, size, recv, "gather")
-    if mine != counts[rank]:
-        raise TransportError(f"gather: rank {rank} sends {mine} elements, the counts say {counts[rank]}")
+    if sent != counts[rank]:
+        raise TransportError(f"gather: rank {rank} sends {sent} elements, the counts say {counts[rank]}")
     return counts
 
 
@@ -138,9 +142,9 @@ def check_same_dtype(send: Buffer, recv: Buffer) -> None:
     for buf in (send, recv):
         if not (isinstance(buf, np.ndarray) or is_tensor(buf)):
             raise not_host_memory(buf)
-    ours, theirs = map(dtype_name, (send, recv))
-    if ours != theirs:
-        raise TransportError(f"send and receive buffers differ in dtype: {ours} and {theirs}")
+    send_dtype, recv_dtype = map(dtype_name, (send, recv))
+    if send_dtype != recv_dtype:
+        raise TransportError(f"send and receive buffers differ in dtype: {send_dtype} and {recv_dtype}")
 
 
 def dtype_name(buf: Buffer) -> str:
@@ -178,6 +182,7 @@ def host_array(buf: Buffer, *, written: bool = False) -> npt.NDArray[Any]:
         if buf.dtype.kind not in NUMERIC_KINDS:
             raise unusable_buffer_error(buf, "use arrays of numbers")
         return buf
+
     if not is_tensor(buf) or not buf.is_cpu or is_split(buf):
         raise not_host_memory(buf)
     if not buf.is_contiguous():

@@ -33,15 +33,19 @@ def verify_shared_key(transport: Transport, path: Path | None) -> None:
     Raises:
         ConfigError: On every rank, if a rank's key is missing, unreadable, too short or different.
     """
-    path = Path(os.environ[VARIABLE]) if os.environ.get(VARIABLE) else path
+    if os.environ.get(VARIABLE):
+        path = Path(os.environ[VARIABLE])
     key, problem = (b"", "") if path is None else _read_key(path)
-    # Every rank contributes a fresh challenge, so that an old response cannot be replayed.
-    mine = bytes([bool(path)]) + secrets.token_bytes(_SIZE - 1)
-    challenges = _allgather_digests(transport, mine)
+
+    # Every rank contributes a fresh challenge, so that an old response cannot be replayed. A challenge's
+    # first byte says whether its rank was given a key file.
+    local_challenge = bytes([bool(path)]) + secrets.token_bytes(_SIZE - 1)
+    challenges = _allgather_digests(transport, local_challenge)
     if not any(challenge[0] for challenge in challenges):
         return
     all_challenges = b"".join(challenges)
     responses = _allgather_digests(transport, _response(key, transport.rank, all_challenges))
+
     if problem:
         raise ConfigError(problem)
     if path is None:
@@ -72,9 +76,9 @@ def _read_key(path: Path) -> tuple[bytes, str]:
         return b"", f"comm.key: {error}"
     except OSError as error:
         return b"", f"comm.key: {path}: {error.strerror}"
-    return key, "" if len(
-        key
-    ) >= _MIN_KEY_BYTES else f"comm.key: {path} has {len(key)} bytes; 16 or more expected"
+    if len(key) >= _MIN_KEY_BYTES:
+        return key, ""
+    return key, f"comm.key: {path} has {len(key)} bytes; 16 or more expected"
 
 
 def _allgather_digests(transport: Transport, mine: bytes) -> list[bytes]:

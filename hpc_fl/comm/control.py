@@ -19,9 +19,9 @@ def allgather_integers(transport: Transport, *mine: int) -> NDArray[np.int64]:
 def allgather_bytes(transport: Transport, data: bytes) -> list[bytes]:
     """Return every rank's `data` in rank order. Lengths may differ or be zero. Every rank must call this."""
     lengths = allgather_integers(transport, len(data))[:, 0]
-    everything = np.empty(lengths.sum(), np.uint8)
-    transport.allgatherv(np.frombuffer(data, np.uint8), everything, lengths.tolist())
-    return [part.tobytes() for part in np.split(everything, np.cumsum(lengths)[:-1])]
+    gathered = np.empty(lengths.sum(), np.uint8)
+    transport.allgatherv(np.frombuffer(data, np.uint8), gathered, lengths.tolist())
+    return [part.tobytes() for part in np.split(gathered, np.cumsum(lengths)[:-1])]
 
 
 def allgather_json(transport: Transport, value: object) -> list[Any]:
@@ -44,10 +44,12 @@ def broadcast_bytes(
         data = b""
     elif data is None:
         raise ValueError("broadcast_bytes: the root must pass its data")
+
     length = np.array([len(data)], np.int64)
     transport.broadcast(length, root)
     if limit is not None and not 0 <= length[0] <= limit:
         raise OverflowError(f"it has {length[0]:,} bytes, and the limit is {limit:,}")
+
     buf = np.frombuffer(bytearray(data or int(length[0])), np.uint8)  # zeros on the other ranks
     transport.broadcast(buf, root)
     return buf.tobytes()

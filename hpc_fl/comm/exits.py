@@ -78,7 +78,8 @@ class _Exit(SystemExit):
         if name == "code" and sys._getframe().f_back is None:  # Python itself asks, in order to exit.
             for process, listener in _listeners:
                 if process == os.getpid():
-                    listener((value or 0) if isinstance(value, int | None) else EXIT_FAILURE)
+                    exit_code = (value or 0) if isinstance(value, int | None) else EXIT_FAILURE
+                    listener(exit_code)
         return value
 
 

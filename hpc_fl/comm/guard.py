@@ -107,7 +107,9 @@ def end_job_on_uncaught_errors(transport: "Transport") -> None:
 
 def drops_out(error: BaseException) -> bool:
     """Return whether an uncaught exception has interrupted elastic training, and so ends only this rank."""
-    in_training = ELASTIC_LOOPS or any(hasattr(one, "left_elastic_call") for one in (error, error.__cause__))
+    in_training = ELASTIC_LOOPS or any(
+        hasattr(raised, "left_elastic_call") for raised in (error, error.__cause__)
+    )
     return bool(in_training) and isinstance(error, Exception) and not isinstance(error, ConfigError)
 
 
@@ -133,11 +135,13 @@ def leave_job(transport: "Transport", agreement: "Transport", error: BaseExcepti
         raise error
     if isinstance(error, KeyboardInterrupt):
         end_job(transport, "interrupted", _INTERRUPTED)
+
     text, code = _describe_error(error)
     # A hash of a site's own text could be matched against guesses, so sites compare only the class.
     vote = _digest(text if gate_of(transport) is None else type(error).__name__)
     if not isinstance(error, HpcFlError) or not _all_ranks_agree(agreement, vote):
         end_job(transport, _printable(transport, error, text), code)
+
     if shown := _share_of_report(transport, agreement, error, text):
         log_displayed(__name__, logging.ERROR, shown)
         sys.stderr.write(f"{escape_controls(shown)}\n")
@@ -163,7 +167,9 @@ def _share_of_report(transport: "Transport", agreement: "Transport", error: Base
         digests = allgather_integers(agreement, _digest(text))[:, 0].tolist()
         if digests.index(_digest(text)) < transport.rank:
             return ""
-    return f"rank {transport.rank}: {_printable(transport, error, text)}" if transport.rank else text
+    if transport.rank:
+        return f"rank {transport.rank}: {_printable(transport, error, text)}"
+    return text
 
 
 def _printable(transport: "Transport", error: BaseException, text: str) -> str:
@@ -237,6 +243,7 @@ def _all_ranks_agree(transport: "Transport", vote: int) -> bool:
     """Return whether all ranks cast the same vote (an exit code or an error's digest) within 5 seconds."""
     import numpy as np
 
+    # One allreduce gives the smallest vote and, negated, the largest.
     votes = np.array([vote, -vote], np.int64)
     try:
         transport.iallreduce(votes, "min").wait(_AGREEMENT_SECONDS)

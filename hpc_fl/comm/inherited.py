@@ -33,9 +33,9 @@ def _digest(variables: Sequence[str]) -> str:
 
 def ancestor_uses_mpi(variables: Sequence[str]) -> bool:
     """Return whether an ancestor with the same ``variables`` has started MPI through mpi4py."""
-    mine = [os.environ.get(name) for name in variables]
+    current_values = [os.environ.get(name) for name in variables]
     for process, environment in lineage(os.getppid()):
-        if [environment.get(name) for name in variables] != mine:
+        if [environment.get(name) for name in variables] != current_values:
             break
         with suppress(OSError):
             if b"/mpi4py/MPI." in Path(f"/proc/{process}/maps").read_bytes():
@@ -49,4 +49,6 @@ def lineage(process: int) -> Iterator[tuple[int, dict[str, str]]]:
         while process:
             entries = os.fsdecode(Path(f"/proc/{process}/environ").read_bytes()).split("\0")
             yield process, dict(entry.split("=", 1) for entry in entries if "=" in entry)
-            process = int(Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1])
+            # The file reads "pid (command) state parent ...", and the command may contain any character.
+            fields_after_command = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
+            process = int(fields_after_command[1])

@@ -107,12 +107,13 @@ def _innermost_launch() -> tuple[Launch | None, str]:
         _Process.of_rank = True
         mpi = None
         marker = ""
-    for torch in filter(None, (_from_torch_variables(), _from_default_group())):
-        if mpi is not None and not _is_inside(torch, mpi, marker):
+
+    for torch_launch in filter(None, (_from_torch_variables(), _from_default_group())):
+        if mpi is not None and not _is_inside(torch_launch, mpi, marker):
             continue
-        if torch.size > 1:
-            return torch, ""
-        if torch.by == TORCHRUN:
+        if torch_launch.size > 1:
+            return torch_launch, ""
+        if torch_launch.by == TORCHRUN:
             mpi = None
             marker = ""
     return mpi, marker
@@ -120,8 +121,8 @@ def _innermost_launch() -> tuple[Launch | None, str]:
 
 def _belongs_to_ancestor(marker: str) -> bool:
     """Return whether the MPI rank in the variable ``marker`` is that of an ancestor of this process."""
-    rank = marker, *_JOB_VARIABLES
-    if is_inherited(rank) or ancestor_uses_mpi(rank):
+    variables = marker, *_JOB_VARIABLES
+    if is_inherited(variables) or ancestor_uses_mpi(variables):
         return True
     return marker == _PMIX_RANK and (_is_pool_worker() or os.environ.get(_OPEN_MPI_START) == "singleton")
 
@@ -155,7 +156,8 @@ def connectable_launch() -> Launch | None:
     launch = sized_launch()
     if launch is None or as_srun_tasks(launch) is None:
         return launch
-    if any(one and one.size == launch.size for one in (_from_torch_variables(), _from_default_group())):
+    torch_launches = _from_torch_variables(), _from_default_group()
+    if any(torch_launch and torch_launch.size == launch.size for torch_launch in torch_launches):
         _Process.lacks_mpi = world_size() != launch.size
     return launched()
 
@@ -163,8 +165,9 @@ def connectable_launch() -> Launch | None:
 def claim_launch() -> None:
     """Record in the environment that this process is the rank, so that no subprocess takes its place."""
     claim(_TORCH_RANK)
-    for rank in (*(rank for _, rank, _ in _MPI_LAUNCHERS), "SLURM_PROCID", _PMIX_RANK):
-        claim((rank, *_JOB_VARIABLES))
+    mpi_rank_variables = [variable for _, variable, _ in _MPI_LAUNCHERS]
+    for rank_variable in (*mpi_rank_variables, "SLURM_PROCID", _PMIX_RANK):
+        claim((rank_variable, *_JOB_VARIABLES))
 
 
 def is_subprocess_of_rank() -> bool:
@@ -192,15 +195,18 @@ def assign_device_rank(number: int | None) -> None:
 
 def _mpi_launch() -> tuple[Launch | None, str]:
     """Return the launch by mpirun or srun, if it is known, and the variable that holds its rank, or ""."""
-    for by, rank, size in _MPI_LAUNCHERS:
-        if rank in os.environ and size in os.environ:
-            return Launch(by, int(os.environ[rank]), int(os.environ[size])), rank
+    for launcher, rank_variable, size_variable in _MPI_LAUNCHERS:
+        if rank_variable in os.environ and size_variable in os.environ:
+            launch = Launch(launcher, int(os.environ[rank_variable]), int(os.environ[size_variable]))
+            return launch, rank_variable
     if srun := _srun_launch():
         return srun, "SLURM_PROCID"
     if not _is_client_of_pmix():
         return None, ""
     launch = Launch("mpiexec", int(os.environ[_PMIX_RANK]), _Process.pmix_size)
-    return launch if launch.size > 1 else None, _PMIX_RANK
+    if launch.size > 1:
+        return launch, _PMIX_RANK
+    return None, _PMIX_RANK
 
 
 def _is_client_of_pmix() -> bool:
@@ -238,7 +244,8 @@ def _from_torch_variables() -> Launch | None:
             f"RANK, WORLD_SIZE: got {rank!r}, {size!r}, expected integers with 0 <= RANK < WORLD_SIZE. "
             "Correct these environment variables, or unset them."
         )
-    return Launch(TORCHRUN if "TORCHELASTIC_RUN_ID" in os.environ else TORCH_VARIABLES, int(rank), int(size))
+    launcher = TORCHRUN if "TORCHELASTIC_RUN_ID" in os.environ else TORCH_VARIABLES
+    return Launch(launcher, int(rank), int(size))
 
 
 def _from_default_group() -> Launch | None:
@@ -260,13 +267,15 @@ def _is_inside(torch: Launch, mpi: Launch, marker: str) -> bool:
     if torch.by == TORCH_SCRIPT or (torch.by == TORCH_VARIABLES and process == os.getpid()):
         # The script has grouped MPI's ranks, for example by node, unless it has started processes itself.
         return torch.size > mpi.size or _is_pool_worker()
-    return marker in environment if environment else torch.by == TORCHRUN
+    if environment:
+        return marker in environment
+    return torch.by == TORCHRUN
 
 
 def torch_launcher_process() -> tuple[int, Mapping[str, str]]:
     """Return the id and environment of the process that set RANK. The environment is empty if unreadable."""
-    mine = [os.environ.get(name) for name in ("RANK", "WORLD_SIZE")]
+    current_values = [os.environ.get(name) for name in ("RANK", "WORLD_SIZE")]
     for process, environment in lineage(os.getpid()):
-        if [environment.get(name) for name in ("RANK", "WORLD_SIZE")] != mine:
+        if [environment.get(name) for name in ("RANK", "WORLD_SIZE")] != current_values:
             return process, environment
     return 0, {}

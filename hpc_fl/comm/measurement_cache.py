@@ -16,9 +16,9 @@ from hpc_fl.core.filesystem import user_folder
 
 def max_over_ranks(transport: Transport, seconds: float) -> float:
     """Return the maximum of ``seconds`` over all ranks. Every rank must call this."""
-    found = np.array([seconds])
-    transport.allreduce(found, "max")
-    return float(found[0])
+    longest = np.array([seconds])
+    transport.allreduce(longest, "max")
+    return float(longest[0])
 
 
 def cache_path(question: str) -> Path | None:
@@ -47,8 +47,10 @@ class CachedMeasurement:
         self._transport = transport
         self.path = cache_path(question)
         self._name = hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:32]
-        here = json.dumps(_read(self.path).get(self._name)).encode() if transport.rank == 0 else None
-        self.known: Any = json.loads(broadcast_bytes(transport, here))
+        entry: bytes | None = None
+        if transport.rank == 0:
+            entry = json.dumps(_read(self.path).get(self._name)).encode()
+        self.known: Any = json.loads(broadcast_bytes(transport, entry))
 
     def keep(self, answer: object) -> None:
         """Store a JSON-serialisable result for later runs. Only rank 0 writes, and it ignores I/O errors."""

@@ -205,8 +205,9 @@ class Announcement:
     @classmethod
     def decode(cls, text: bytes) -> Self:
         """Return the announcement that :meth:`encode` has written."""
-        found = json.loads(text)
-        return cls(**found | {key: [Contact(**one) for one in found[key]] for key in ("members", "roster")})
+        fields = json.loads(text)
+        contacts = {key: [Contact(**contact) for contact in fields[key]] for key in ("members", "roster")}
+        return cls(**fields | contacts)
 
 
 def encode_line(message: Mapping[str, object]) -> bytes:

@@ -27,16 +27,19 @@ def why_no_gpu() -> str:
     """Return why torch can use no GPU in this process, and what to do."""
     if not (torch.version.cuda or torch.version.hip):
         return f"torch {torch.__version__} is a CPU build. Install a build for CUDA or ROCm."
-    for name in _MASKS if torch.version.hip else _MASKS[:1]:
+    masks = _MASKS if torch.version.hip else _MASKS[:1]
+    for name in masks:
         if os.environ.get(name) in _NO_DEVICES:
             return f"{name}={os.environ[name]!r} hides all GPUs. Remove that setting."
     if _slurm_gives(_JOB_VARIABLES) and not _slurm_gives(_NODE_VARIABLES) and not _mask_names_gpus():
         return "Slurm gave this step none of the job's GPUs. Start it with srun --gpus-per-node."
+
     answer = "no device"
     try:
         torch.cuda.init()  # type: ignore[no-untyped-call]
     except RuntimeError as error:  # Only this message tells a missing driver from an old one.
         answer = " ".join(str(error).split()).partition(" Please ")[0].rstrip(".")
+
     build = f"CUDA {torch.version.cuda}"
     tool = "nvidia-smi"
     flag = "--nv"
@@ -58,11 +61,12 @@ def why_gpus_unused(cpu_setting: str = "") -> str:
             because no other job can use them.
     """
     # The groups of a heterogeneous job inherit the first group's variables, but not its GPUs.
-    reserved = _slurm_gives(_NODE_VARIABLES + (() if "SLURM_HET_SIZE" in os.environ else _JOB_VARIABLES))
+    job_variables = () if "SLURM_HET_SIZE" in os.environ else _JOB_VARIABLES
+    reserved = _slurm_gives(_NODE_VARIABLES + job_variables)
     if cpu_setting:
         return f"{cpu_setting} selects it. Remove that setting, or ask for no GPUs." if reserved else ""
-    given = reserved or _mask_names_gpus() or torch.cuda.device_count()
-    return why_no_gpu() if given and not usable_gpus() else ""
+    was_given_gpus = reserved or _mask_names_gpus() or torch.cuda.device_count()
+    return why_no_gpu() if was_given_gpus and not usable_gpus() else ""
 
 
 def unused_gpu_warnings(causes: Sequence[str]) -> list[str]:

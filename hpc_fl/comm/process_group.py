@@ -17,7 +17,10 @@ def backends_of(group: dist.ProcessGroup) -> dict[str, Any]:
     A group that is written in Python is its own backend.
     """
     backends = {device.type: unwrapped(group._get_backend(device)) for device in group._device_types}
-    return backends or {"cuda" if "nccl" in group.name().lower() else "cpu": group}
+    if backends:
+        return backends
+    device_type = "cuda" if "nccl" in group.name().lower() else "cpu"
+    return {device_type: group}
 
 
 def unwrapped(backend: Any) -> Any:
@@ -33,7 +36,7 @@ def uses_nccl(group: dist.ProcessGroup) -> bool:
 def timeout_of(group: dist.ProcessGroup) -> float | None:
     """Return the timeout of a process group in seconds, or None if none of its backends reveals one."""
     options = [getattr(backend, "options", None) for backend in backends_of(group).values()]
-    limits = [getattr(one, "_timeout", None) for one in options]
+    limits = [getattr(backend_options, "_timeout", None) for backend_options in options]
     return max((limit.total_seconds() for limit in limits if limit), default=None)
 
 
@@ -41,9 +44,9 @@ def store_of(group: dist.ProcessGroup) -> Store:
     """Return the store of a process group. Raises ConfigError if this torch does not reveal it."""
     if hasattr(group, "get_group_store"):
         return group.get_group_store()
-    if (known := dist.distributed_c10d._world.pg_map.get(group)) is None:
+    if (backend_and_store := dist.distributed_c10d._world.pg_map.get(group)) is None:
         raise ConfigError(
             f"a ProcessGroup that was constructed directly needs torch 2.9, and this is {torch.__version__}. "
             "Create the group with init_process_group or new_group, or upgrade torch."
         )
-    return known[1]
+    return backend_and_store[1]

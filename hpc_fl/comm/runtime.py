@@ -92,7 +92,9 @@ def _why_only_torch(comm: "Communicator | None") -> str:
     if comm is not None:
         return "the ranks are given as a ProcessGroup" if is_process_group(comm) else ""
     launch = launched()
-    return f"the ranks were started by {launch.by}" if launch is not None and launch.needs_torch else ""
+    if launch is not None and launch.needs_torch:
+        return f"the ranks were started by {launch.by}"
+    return ""
 
 
 def start(
@@ -130,20 +132,22 @@ def start(
         ```
     """
     require_member(comm)
-    of_worker = is_inherited([TICKET_VARIABLE])
-    if comm is None and os.environ.get(TICKET_VARIABLE) and not of_worker:
+    is_subprocess_of_worker = is_inherited([TICKET_VARIABLE])
+    if comm is None and os.environ.get(TICKET_VARIABLE) and not is_subprocess_of_worker:
         raise ConfigError(
             "hpc-fl run --elastic started this process, so its ranks can change and have no fixed transport. "
             "Use ElasticDiLoCo, hvd.elastic.run or train(elastic=True), or start it without --elastic."
         )
     keep_freed_memory()
+
     launch = connectable_launch() if comm is None and transport == "auto" else sized_launch()
     if comm is None and launch is None:
         from hpc_fl.comm.threads.transport import solo
 
-        if of_worker or is_subprocess_of_rank():
+        if is_subprocess_of_worker or is_subprocess_of_rank():
             _warn_once("This process was started by a rank of a job, so it runs alone, as rank 0 of 1.")
         return solo()
+
     claim_launch()
     if started := _start_without_mpi(comm, launch, timeout, transport, interface):
         try:
@@ -152,19 +156,20 @@ def start(
             started.close()
             raise
         return started
+
     world = _start_mpi(cast("MPI.Comm | None", comm), launch)
     if transport == "torch":
         from hpc_fl.comm.torch.bootstrap import over_mpi
 
         return over_mpi(world, timeout, interface)
     check_installed(transport)
-    make = TRANSPORTS[choose_transport(transport, world)]
+    create_transport = TRANSPORTS[choose_transport(transport, world)]
     if world.Get_size() == 1:
-        return make(world, timeout)
+        return create_transport(world, timeout)
     from hpc_fl.comm.stall_detector import start_stall_detector
 
     with start_stall_detector(world).collective("start"):
-        return make(world, timeout)
+        return create_transport(world, timeout)
 
 
 def _start_without_mpi(
@@ -299,33 +304,37 @@ def set_threads(transport: "Transport", threads: int | None) -> int:
 
     if threads is not None and threads < 1:
         raise ConfigError(f"threads: {threads} given, 1 or more expected")
+
+    # Ranks with the same host and CPU affinity share their cores.
     cores = available_cores()
     place = f"{os.uname().nodename} {sorted(os.sched_getaffinity(0))}"
-    mine = np.frombuffer(blake2b(place.encode(), digest_size=8).digest(), np.int64)
-    places = np.zeros(transport.size, np.int64)
-    transport.allgather(mine, places)
-    sharing = int((places == mine[0]).sum())
-    share = max(1, cores // sharing)
-    text = os.environ.get("OMP_NUM_THREADS", "")
-    given = int(text) if text.isdecimal() else 0
-    number = threads or given or share
+    place_hash = np.frombuffer(blake2b(place.encode(), digest_size=8).digest(), np.int64)
+    place_hashes = np.zeros(transport.size, np.int64)
+    transport.allgather(place_hash, place_hashes)
+    sharing_ranks = int((place_hashes == place_hash[0]).sum())
+    share = max(1, cores // sharing_ranks)
+
+    omp_setting = os.environ.get("OMP_NUM_THREADS", "")
+    omp_threads = int(omp_setting) if omp_setting.isdecimal() else 0
+    thread_count = threads or omp_threads or share
     if binding := _openmp_binding():
-        if transport.rank == 0 and (sharing > 1 or not (threads or given)):
+        if transport.rank == 0 and (sharing_ranks > 1 or not (threads or omp_threads)):
             _warn_once(
                 f"{binding} has bound the main thread to some of this rank's cores, so others stay idle. "
                 f"Unset {binding}, or bind each rank to its own cores and set OMP_NUM_THREADS."
             )
-    elif transport.rank == 0 and not threads and given > share:
+    elif transport.rank == 0 and not threads and omp_threads > share:
         _warn_once(
-            f"OMP_NUM_THREADS={given} exceeds a rank's share of the cores, which slows training down. "
+            f"OMP_NUM_THREADS={omp_threads} exceeds a rank's share of the cores, which slows training down. "
             f"Unset it, or set it to {share}."
         )
+
     torch = sys.modules.get("torch")
     if torch is None:
-        os.environ["OMP_NUM_THREADS"] = str(number)
+        os.environ["OMP_NUM_THREADS"] = str(thread_count)
     else:
-        torch.set_num_threads(number)
-    return number
+        torch.set_num_threads(thread_count)
+    return thread_count
 
 
 def _openmp_binding() -> str:

@@ -104,7 +104,7 @@ _detectors: Final[list[StallDetector]] = []
 def start_stall_detector(comm: MPI.Comm) -> CallCounters:
     """Start a stall detector for `comm` unless it has one. Every rank must call this.
 
-    Returns the Calls in which the caller records calls that it makes on `comm` directly.
+    Returns the CallCounters in which the caller records calls that it makes on `comm` directly.
     """
     for detector in _detectors:
         if MPI.Comm.Compare(comm, detector.transport.comm) in (MPI.IDENT, MPI.CONGRUENT):
@@ -116,27 +116,27 @@ def start_stall_detector(comm: MPI.Comm) -> CallCounters:
 @atexit.register
 def _wait_at_exit() -> None:
     """Wait until all ranks exit. The handler of `liveness.sign_in` is registered later, so it runs first."""
-    own = [detector for detector in _detectors if detector.process == os.getpid()]
-    if not own or MPI.Is_finalized():
+    detectors = [detector for detector in _detectors if detector.process == os.getpid()]
+    if not detectors or MPI.Is_finalized():
         return
     _detectors.clear()  # An exit handler of the script may still call MPI.Finalize().
-    for detector in own:
+    for detector in detectors:
         # This thread takes over, because MPICH no longer guards against a second one inside MPI_Finalize.
         detector.over.set()
         detector.thread.join()
         detector.state.ended = True
+
     with suppress(MPI.Exception):  # a rank has died: its launcher knows
         # Skip communicators with a dead rank, for which Open MPI would print an error.
-        barriers = [
-            comm.Ibarrier() for comm in (detector.transport.comm for detector in own) if not _dead_ranks(comm)
-        ]
+        comms = (detector.transport.comm for detector in detectors)
+        barriers = [comm.Ibarrier() for comm in comms if not _dead_ranks(comm)]
         began = checked = time.monotonic()
         while not MPI.Request.Testall(barriers):
             if (now := time.monotonic()) > began + exits.ALONE_AFTER:
                 exits.exits_alone()
             if now > checked + CHECK_INTERVAL:
                 checked = now
-                for detector in own:
+                for detector in detectors:
                     detector.check()
             time.sleep(_POLL_SECONDS)
 

@@ -81,7 +81,9 @@ class RankState:
         ]
         self._since = {wait: self._since.get(wait, now) for wait in waits}
         longest = min(waits, key=self._since.__getitem__, default=None)
-        return None if longest is None or now - self._since[longest] < REPORT_AFTER else longest
+        if longest is None or now - self._since[longest] < REPORT_AFTER:
+            return None
+        return longest
 
 
 class Reports:
@@ -98,7 +100,8 @@ class Reports:
         self._last_report = time.monotonic()
         self._reports.pop(rank, None)
         if state is not None:
-            self._reports[rank] = self._last_report, Wait(*state) if isinstance(state, list) else state
+            # JSON has turned a Wait into a list.
+            self._reports[rank] = (self._last_report, Wait(*state) if isinstance(state, list) else state)
 
     def all_ended(self) -> bool:
         """Return whether every rank has reported its end."""
@@ -110,25 +113,28 @@ class Reports:
         ended = {rank: state for rank, (_, state) in self._reports.items() if not isinstance(state, Wait)}
         if not waits:
             return None
+
+        # A rank that ended before it started a collective will never join that collective.
         now = time.monotonic()
-        missed = {
-            gone
-            for rank, wait in waits.items()
-            for gone, started in ended.items()
-            if started.get(wait.group, wait.collectives) < wait.collectives
-            and now - self._reports[rank][0] > _REPORT_GRACE
-        }
+        missed: set[int] = set()
+        for rank, wait in waits.items():
+            for ended_rank, collectives_by_group in ended.items():
+                ended_early = collectives_by_group.get(wait.group, wait.collectives) < wait.collectives
+                if ended_early and now - self._reports[rank][0] > _REPORT_GRACE:
+                    missed.add(ended_rank)
         # Point-to-point calls cannot be matched by count, so a deadlock in them takes longer to confirm.
         stuck = len(self._reports) == self._size and now - self._last_report > self._patience
         if missed or (ended and stuck):
             gone = format_ranks(sorted(missed or ended))
             return f"{gone} ended, but others wait for it: {_describe_waits(waits)}; the job was ended"
+
         waited = REPORT_AFTER + now - min(self._reports[rank][0] for rank in waits)
         if waited >= self._warn_after:
             self._warn_after *= 2
             working = sorted(set(range(self._size)) - set(self._reports))
             others = [f"{format_ranks(working)} not yet there"] if working else []
-            others += [f"{format_ranks(sorted(ended))} ended"] if ended else []
+            if ended:
+                others.append(f"{format_ranks(sorted(ended))} ended")
             text = f"waiting for {waited:.0f} s: {'; '.join([_describe_waits(waits), *others])}"
             print_and_log(__name__, logging.WARNING, text)
         return None
@@ -148,8 +154,10 @@ def _describe_waits(waits: dict[int, Wait]) -> str:
     for rank, wait in sorted(waits.items()):
         where = f"{wait.call} ({wait.line}collective {wait.collectives} of its group)"
         places.setdefault(where, []).append(rank)
-    said = [f"{format_ranks(ranks)} in {where}" for where, ranks in places.items()]
-    return "; ".join(said[:_MAX_LISTED] + ["..."] * (len(said) > _MAX_LISTED))
+    phrases = [f"{format_ranks(ranks)} in {where}" for where, ranks in places.items()]
+    if len(phrases) > _MAX_LISTED:
+        phrases = [*phrases[:_MAX_LISTED], "..."]
+    return "; ".join(phrases)
 
 
 def _script_line() -> str:

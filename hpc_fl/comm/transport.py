@@ -279,7 +279,7 @@ class CallCounters:
 
 
 CALLS_BY_GROUP: Final[dict[str, CallCounters]] = {}
-"""The Calls of every group by id, including closed groups, in which other ranks may still be waiting."""
+"""The counters of every group by id, including closed groups, in which other ranks may still be waiting."""
 
 
 def backoff_delays(longest: float = 50e-6) -> Iterator[float]:

@@ -12,7 +12,7 @@ from hpc_fl.comm.gate.kind import MessageKind
 def kinds_by_module() -> dict[str, list[MessageKind]]:
     """Return the kinds of each module of :mod:`hpc_fl.comm.gate.kinds`, in the order of their definition."""
     modules = {
-        one.name: import_module(f"{kinds.__name__}.{one.name}") for one in iter_modules(kinds.__path__)
+        info.name: import_module(f"{kinds.__name__}.{info.name}") for info in iter_modules(kinds.__path__)
     }
     return {
         name: [value for value in vars(module).values() if isinstance(value, MessageKind)]

@@ -49,11 +49,12 @@ def keep_at_site(transport: Transport, text: str, name: str) -> str:
     try:
         if gate is not None and gate.private_folder is not None:
             gate.private_folder.mkdir(parents=True, exist_ok=True)
-            with (gate.private_folder / f"{file_name}.txt").open("a", encoding="utf-8") as own:
-                own.write(f"{text}\n")
+            with (gate.private_folder / f"{file_name}.txt").open("a", encoding="utf-8") as private_file:
+                private_file.write(f"{text}\n")
             return f"see {file_name}.txt in that site's run folder"
     except OSError:
         pass  # The error at hand may be that the folder cannot be written.
+
     try:
         with tempfile.NamedTemporaryFile(
             "w", encoding="utf-8", prefix=f"hpc_fl-{file_name}-", suffix=".txt", delete=False
@@ -70,8 +71,8 @@ def show_own_notes(transport: Transport, notes: Sequence[str], shared: Collectio
     Rank 0 shows its notes with the run's other events, and without a gate it has those of all ranks. Every
     rank has the notes in ``shared``, so only a site with a console of its own repeats them.
     """
-    apart = getattr(transport, "apart", False)
-    notes = [note for note in notes if apart or note not in shared]
+    has_own_console = getattr(transport, "apart", False)
+    notes = [note for note in notes if has_own_console or note not in shared]
     if transport.rank == 0 or gate_of(transport) is None or not notes:
         return
     if not prints_at_site(transport):
@@ -79,4 +80,4 @@ def show_own_notes(transport: Transport, notes: Sequence[str], shared: Collectio
         notes = [f"notes about the data: {where}"]
     for note in notes:
         level = logging.WARNING if note.startswith("warning: ") else logging.INFO
-        print_and_log(__name__, level, note if apart else f"rank {transport.rank}: {note}")
+        print_and_log(__name__, level, note if has_own_console else f"rank {transport.rank}: {note}")

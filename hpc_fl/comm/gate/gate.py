@@ -97,7 +97,7 @@ class Gate:
     def flush(self, phase: Phase) -> None:
         """Append the traffic since the last line to the audit log, as a line that belongs to no round."""
         if self.open_log is not None and (traffic := self.take()):
-            messages = [one.entry(noise=None) for one in traffic]
+            messages = [tally.entry(noise=None) for tally in traffic]
             updates = form_of_updates(traffic) or "none"
             self.open_log().add_outside_rounds({"updates": updates, "phase": phase, "messages": messages})
 

@@ -38,7 +38,7 @@ class Traffic:
 
 def form_of_updates(traffic: Iterable[Traffic]) -> str | None:
     """Return the least protected form in which updates were sent, or None if none were."""
-    forms = {one.protection for one in traffic if one.kind.update and one.nbytes}
+    forms = {tally.protection for tally in traffic if tally.kind.update and tally.nbytes}
     if None in forms:
         return "in the clear"
     return next((form for form in ("encrypted", "masked") if form in forms), None)

@@ -130,12 +130,12 @@ class GatedTransport:
         self._inner.gather(send, recv, root)
 
     def alltoall(self, send: Buffer, recv: Buffer) -> None:
-        self.admit(_nbytes(send) // self.size * (self.size - 1))
+        self.admit(_nbytes(send) // self.size * (self.size - 1))  # One of the equal parts stays on this rank.
         self._inner.alltoall(send, recv)
 
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
-        leaving = sum(int(count) for rank, count in enumerate(send_counts) if rank != self.rank)
-        self.admit(leaving * _itemsize(send))
+        outgoing_elements = sum(int(count) for rank, count in enumerate(send_counts) if rank != self.rank)
+        self.admit(outgoing_elements * _itemsize(send))
         self._inner.alltoallv(send, send_counts, recv, recv_counts)
 
     def broadcast(self, buf: Buffer, root: int = 0) -> None:

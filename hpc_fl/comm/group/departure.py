@@ -67,6 +67,5 @@ def _close_connections(group: dist.ProcessGroup) -> None:
     for peer in range(group.size()):  # A receive from a peer that has left fails before its timeout.
         if backend is not None and peer != group.rank():
             with suppress(RuntimeError):
-                backend.recv([torch.zeros(1, dtype=torch.float32, device="cpu")], peer, _UNUSED_TAG).wait(
-                    timedelta(milliseconds=1)
-                )
+                unused_buffer = torch.zeros(1, dtype=torch.float32, device="cpu")
+                backend.recv([unused_buffer], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))

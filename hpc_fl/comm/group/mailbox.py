@@ -80,18 +80,21 @@ class Mailbox:
 
         ``alltoall`` launches that collective, as :meth:`GroupTransport.launch` does, from ``device``.
         """
-        rows, sent = self._pack(ranks, device)
-        coming = np.empty_like(sent)
-        request = alltoall(sent, coming)
+        # Both tables of sizes are (ranks, 2): the number of messages, and the bytes of the row.
+        rows, outgoing_sizes = self._pack(ranks, device)
+        incoming_sizes = np.empty_like(outgoing_sizes)
+        request = alltoall(outgoing_sizes, incoming_sizes)
         yield SOON
         request.wait()
-        counts, lengths = coming.T.tolist()
+
+        counts, lengths = incoming_sizes.T.tolist()
         received = rows.new_empty(sum(lengths))
-        request = alltoall(rows, received, sent[:, 1].tolist(), lengths)
+        request = alltoall(rows, received, outgoing_sizes[:, 1].tolist(), lengths)
         yield None
         request.wait()
+
         self._unpack(torch.split(received, lengths), counts)
-        return _ENTRY_BYTES * (ranks - 1 + int(sent[:, 0].sum()))
+        return _ENTRY_BYTES * (ranks - 1 + int(outgoing_sizes[:, 0].sum()))
 
     def _pack(self, ranks: int, device: torch.device) -> tuple[Tensor, np.typing.NDArray[np.int64]]:
         """Empty the queues. Return the joined rows, and each row's number of messages and of bytes."""
@@ -110,7 +113,8 @@ class Mailbox:
         entries = iter(tables.cpu().numpy().view(np.int64).reshape(-1, 2).tolist())
         for source, (row, count) in enumerate(zip(rows, counts, strict=True)):
             start = _ENTRY_BYTES * count
-            for tag, length in (next(entries) for _ in range(count)):
+            for _ in range(count):
+                tag, length = next(entries)
                 self._delivered[source, tag].append(row[start : start + length])
                 self._match(source, tag)
                 start += length

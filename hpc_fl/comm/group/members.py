@@ -1,4 +1,4 @@
-"""The facts about a process group that outlive a transport: its ranks' hosts, and its subgroups."""
+"""The metadata of a process group that outlives a transport: its ranks' hosts, and its subgroups."""
 
 from __future__ import annotations
 
@@ -46,16 +46,16 @@ class Members:
 
         ``register`` allows ``new_group``. It needs all ranks to have the same number of :func:`known_groups`.
         """
-        known = _SUBGROUPS.setdefault(group, {})
+        subgroups = _SUBGROUPS.setdefault(group, {})
         key = tuple(map(tuple, parts))
-        if key not in known:
-            number, mine = next((i, part) for i, part in enumerate(parts) if group.rank() in part)
-            name = f"{self.name}.{len(known)}.{number}"
-            known[key] = (
-                _create(group, parts, number, name, register=register),
-                Members([self.hosts[rank] for rank in mine], name),
+        if key not in subgroups:
+            part_index, part_ranks = next((i, part) for i, part in enumerate(parts) if group.rank() in part)
+            name = f"{self.name}.{len(subgroups)}.{part_index}"
+            subgroups[key] = (
+                _create(group, parts, part_index, name, register=register),
+                Members([self.hosts[rank] for rank in part_ranks], name),
             )
-        return known[key]
+        return subgroups[key]
 
     def on_host(self, group: dist.ProcessGroup) -> dist.ProcessGroup:
         """Return a gloo group of the same ranks that the script does not use. The first call is collective.
@@ -65,10 +65,11 @@ class Members:
         backend = backends_of(group).get("cpu")
         if not isinstance(backend, dist.ProcessGroupGloo) or group.size() == 1:
             return group
-        known = _SUBGROUPS.setdefault(group, {})
-        if _TWIN not in known:
-            known[_TWIN] = _construct(group, range(group.size()), f"{self.name}.host", {"cpu": backend}), self
-        return known[_TWIN][0]
+        subgroups = _SUBGROUPS.setdefault(group, {})
+        if _TWIN not in subgroups:
+            twin = _construct(group, range(group.size()), f"{self.name}.host", {"cpu": backend})
+            subgroups[_TWIN] = twin, self
+        return subgroups[_TWIN][0]
 
 
 def with_subgroups(groups: Iterable[dist.ProcessGroup]) -> Iterator[dist.ProcessGroup]:
@@ -95,17 +96,18 @@ def _create(
     ranks = parts[mine]
     is_registered = dist.is_initialized() and group in dist.distributed_c10d._world.pg_map
     is_the_job = is_registered and group.size() == dist.get_world_size()
-    can_construct = all(one.name().upper() in _CONSTRUCTED for one in backends.values())
+    can_construct = all(backend.name().upper() in _CONSTRUCTED for backend in backends.values())
     if not is_the_job or (can_construct and not register):
         return _construct(group, ranks, name, backends)
-    in_world = dist.get_process_group_ranks(group)
+
+    world_ranks = dist.get_process_group_ranks(group)
     create = partial(dist.new_group, timeout=_timeout(group), backend=dist.get_backend(group))
-    made: dist.ProcessGroup
+    subgroup: dist.ProcessGroup
     if can_construct:
-        made = create([in_world[rank] for rank in ranks], use_local_synchronization=True)
+        subgroup = create([world_ranks[rank] for rank in ranks], use_local_synchronization=True)
     else:  # Other backends, such as MPI, need all ranks for each part.
-        made = [create([in_world[rank] for rank in part]) for part in parts][mine]
-    return made
+        subgroup = [create([world_ranks[rank] for rank in part]) for part in parts][mine]
+    return subgroup
 
 
 def _construct(
@@ -114,7 +116,7 @@ def _construct(
     """Construct a subgroup from copies of ``backends``, since ``new_group`` needs all ranks of the job."""
     store = PrefixStore(name, store_of(group))
     rank = ranks.index(group.rank())
-    made: Any = dist.ProcessGroup(store, rank, len(ranks))
+    subgroup: Any = dist.ProcessGroup(store, rank, len(ranks))
     copies: dict[str, Any] = {}
     for device_type, backend in backends.items():
         # One gloo backend serves both "cpu" and "cuda". torch would drop a second copy at once, and so close
@@ -127,9 +129,9 @@ def _construct(
         if backend is group:
             return cast("dist.ProcessGroup", copies[kind])
         backend_type = getattr(dist.ProcessGroup.BackendType, kind)
-        made._set_default_backend(backend_type)
-        made._register_backend(torch.device(device_type), backend_type, copies[kind])
-    return cast("dist.ProcessGroup", made)
+        subgroup._set_default_backend(backend_type)
+        subgroup._register_backend(torch.device(device_type), backend_type, copies[kind])
+    return cast("dist.ProcessGroup", subgroup)
 
 
 def _copy_backend(backend: Any, store: Store, rank: int, size: int, name: str, timeout: timedelta) -> Any:
@@ -152,4 +154,5 @@ def _copy_backend(backend: Any, store: Store, rank: int, size: int, name: str, t
 
 
 def _timeout(group: dist.ProcessGroup) -> timedelta:
-    return timedelta(seconds=seconds) if (seconds := timeout_of(group)) else dist.default_pg_timeout
+    seconds = timeout_of(group)
+    return timedelta(seconds=seconds) if seconds else dist.default_pg_timeout
