@@ -102,14 +102,14 @@ def measure_fastest_executor(
     transport = declare(transport, SPEED)
     other_masks = bool(max_over_ranks(transport, float(_changes_masks(model, store, work, own_hooks))))
     cache_key = _cache_key(model, store, work, (cohort, rounds, transport.size, sparing, other_masks))
-    kept = CachedMeasurement(transport, "executor", cache_key)
-    known = kept.known
-    if known is not None and (
-        known["name"] == LoopExecutor.name or _vmap_works(model, store, work, transport)
+    cache = CachedMeasurement(transport, "executor", cache_key)
+    cached = cache.known
+    if cached is not None and (
+        cached["name"] == LoopExecutor.name or _vmap_works(model, store, work, transport)
     ):
-        return ExecutorChoice(
-            **known | {"reason": f"{known['reason']} (measured earlier, kept in {kept.path})"}
-        )
+        reason = f"{cached['reason']} (measured earlier, kept in {cache.path})"
+        return ExecutorChoice(**cached | {"reason": reason})
+
     if progress and transport.rank == 0:
         print_and_log(
             __name__,
@@ -123,7 +123,7 @@ def measure_fastest_executor(
         choice = _measure(model, received, store, work, threads, cohort, rounds, other_masks)
     model.load_local_state(local_state)
     model.load(received)
-    kept.keep(asdict(choice))
+    cache.keep(asdict(choice))
     return choice
 
 
@@ -144,7 +144,10 @@ def _largest_party(store: PartyStore) -> PartyStore:
 
 def _changes_masks(model: FlatModel, store: PartyStore, work: LocalWork, own_hooks: bool) -> bool:
     """Return whether vmap could draw other dropout masks than the loop, which a timing must not decide."""
-    if (model.device.type == "cpu" and not own_hooks) or not (size := batch_size_of(store, work)):
+    if model.device.type == "cpu" and not own_hooks:
+        return False
+    size = batch_size_of(store, work)
+    if not size:
         return False
     try:
         require_supported(model, work)
@@ -161,10 +164,10 @@ def _promising_vmap(model: FlatModel, store: PartyStore, work: LocalWork) -> Vma
     size = batch_size_of(store, work)
     if work.group_size is None and fixed_group_size(model.n) < 2:
         raise ModelError(_TOO_LARGE)
-    step = step_bytes(model, work, _largest_party(store), size) if size else 0
-    if work.group_size is not None and work.group_size(step) < 2:
+    peak_bytes = step_bytes(model, work, _largest_party(store), size) if size else 0
+    if work.group_size is not None and work.group_size(peak_bytes) < 2:
         raise ModelError(_TOO_LARGE)
-    if model.device.type == "cpu" and step - 4 * model.n > _MOST_ACTIVATIONS:
+    if model.device.type == "cpu" and peak_bytes - 4 * model.n > _MOST_ACTIVATIONS:
         raise ModelError("a step of this model is bound by arithmetic on a CPU: nothing to gain from vmap")
     if any(isinstance(layer, torch.nn.RNNBase) for layer in model.module.modules()):
         raise ModelError("vmap cannot batch torch's fused recurrent layers")
@@ -192,7 +195,9 @@ class _ThreadTrial:
             torch.set_num_threads(self.most)
         all_threads = max_over_ranks(self.transport, seconds)
         one_thread = max_over_ranks(self.transport, one_thread)
-        return (one_thread, 1) if one_thread <= _ONE_THREAD_TOLERANCE * all_threads else (all_threads, None)
+        if one_thread <= _ONE_THREAD_TOLERANCE * all_threads:
+            return one_thread, 1
+        return all_threads, None
 
 
 def _measure(
@@ -207,9 +212,10 @@ def _measure(
 ) -> ExecutorChoice:
     """Time the executors, training from ``received``. This overwrites the model's values."""
     parties = store.party_ids[: max(1, cohort)]
-    per_party = float(step_count(work).total(store.counts, store.party_ids).mean()) if parties else 0.0
-    trial = _with_steps(work, min(_TRIAL_STEPS, round(per_party)))
-    steps = rounds * cohort * per_party
+    steps_per_party = float(step_count(work).total(store.counts, store.party_ids).mean()) if parties else 0.0
+    trial = _with_steps(work, min(_TRIAL_STEPS, round(steps_per_party)))
+    steps = rounds * cohort * steps_per_party
+
     loop = LoopExecutor(model, store, trial, LocalBuffers(model))
     loop_seconds, loop_threads = threads.fewest(
         lambda: steps * _time_executor(loop, parties[:_TRIAL_PARTIES], received)[1]
@@ -219,6 +225,7 @@ def _measure(
     if loop_seconds < WORTH_MEASURING:
         reason = f"local training takes about {loop_seconds:.1f} s in all: little to gain from vmap"
         return ExecutorChoice("loop", reason, loop_threads)
+
     preparation = math.inf
     problem = "the model cannot be batched on another rank"
     try:
@@ -231,12 +238,14 @@ def _measure(
         problem = f"the trial of vmap failed: {error}".splitlines()[0]
     if not math.isfinite(max_over_ranks(threads.transport, preparation)):
         return ExecutorChoice("loop", problem, loop_threads)
+
     vmap_seconds, vmap_threads = threads.fewest(
         lambda: preparation + steps * _time_executor(vmap, parties, received)[1]
     )
     reason = f"local training would take {loop_seconds:.3g} s by loop, {vmap_seconds:.3g} s by vmap"
-    faster = vmap_seconds < _MARGIN * loop_seconds
-    return ExecutorChoice("vmap" if faster else "loop", reason, vmap_threads if faster else loop_threads)
+    if vmap_seconds < _MARGIN * loop_seconds:
+        return ExecutorChoice("vmap", reason, vmap_threads)
+    return ExecutorChoice("loop", reason, loop_threads)
 
 
 def _with_steps(work: LocalWork, steps: int) -> LocalWork:
@@ -260,11 +269,11 @@ def _time_executor(executor: Executor, parties: Sequence[int], received: Tensor)
     """Return the one-off warm-up seconds, and the seconds per party and step in the fastest of a few runs."""
     if not parties:
         return 0.0, 0.0
-    first, steps = _run(executor, parties, received)
+    first_run, steps = _run(executor, parties, received)
     runs = [_run(executor, parties, received)[0]]
     while len(runs) < _TRIALS and sum(runs) < _TRIAL_SECONDS:
         runs.append(_run(executor, parties, received)[0])
-    return max(0.0, first - min(runs)), min(runs) / max(1, steps)
+    return max(0.0, first_run - min(runs)), min(runs) / max(1, steps)
 
 
 def _run(executor: Executor, parties: Sequence[int], received: Tensor) -> tuple[float, int]:
@@ -280,7 +289,7 @@ def _cache_key(model: FlatModel, store: PartyStore, work: LocalWork, run: tuple[
     """Return everything that the cached choice depends on."""
     return {
         "rule": (_CACHE_VERSION, WORTH_MEASURING),
-        "shapes": [s.shape for s in model.segments],
+        "shapes": [segment.shape for segment in model.segments],
         "module": repr(model.module),
         "steps": asdict(work.steps),
         "optimizer": repr(work.optimizer),

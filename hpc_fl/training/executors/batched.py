@@ -81,17 +81,19 @@ class VmapExecutor:
         """Surrounds each call of :meth:`train`, given its round."""
         self._steps = PartySteps(model, work.loss)
         # The store may read on demand, so only the parties that the check needs are requested.
-        some = store.of(store.party_ids[: 1 + int(store.counts.cumsum().searchsorted(CHECKED_SAMPLES))])
-        check_batchable(model, work.loss, self._steps, some)
+        parties_needed = 1 + int(store.counts.cumsum().searchsorted(CHECKED_SAMPLES))
+        checked = store.of(store.party_ids[:parties_needed])
+        check_batchable(model, work.loss, self._steps, checked)
         self.ignores_channels_last = self._steps.ignored_channels_last
         """Whether the model's ``forward`` asks for a channels-last layout, which vmap lacks."""
-        self._steps.require_same_dropout(some.x, _extreme_batch_sizes(store, work))
-        self._labels_all_count = work.loss.shares(some.y[:0]) is None
+        self._steps.require_same_dropout(checked.x, _extreme_batch_sizes(store, work))
+
+        self._labels_all_count = work.loss.shares(checked.y[:0]) is None
         self._sgd: SgdGroup | None = None
         self._exact: set[int] = set()
         self.side_by_side = fixed_group_size(model.n)
-        if work.group_size is not None and len(some.x):
-            self.side_by_side = work.group_size(step_bytes(model, work, some, batch_size_of(store, work)))
+        if work.group_size is not None and len(checked.x):
+            self.side_by_side = work.group_size(step_bytes(model, work, checked, batch_size_of(store, work)))
         self._modules = list(model.module.modules())
         self._traced_with = self._constants()
         self._fused_sgd = work.optimizer.plain_sgd and not (work.clip_norm or work.gradient_only)
@@ -104,6 +106,7 @@ class VmapExecutor:
             self._traced_with = attributes
             self._sgd = None
             self._steps = PartySteps(self._model, self._work.loss)
+
         store = self._store.of(party_ids)
         starts, counts = store.extents(party_ids)
         steps = step_count(self._work, round_)
@@ -127,26 +130,29 @@ class VmapExecutor:
         round_: int,
         hook: StepHook | None,
     ) -> Trained:
-        (starts, counts) = extents
+        starts, counts = extents
         parties = len(ids)
         device = received.device
         plan = plan_batches(step_count(self._work, round_), counts, ids, self._work.seed, round_)
         has_dropout = plan.rows.size and self._steps.draws(store.x, plan.rows.shape[2])
         keys = self._seed(ids, round_) if has_dropout else None
+
         if len(self._exact) < EXACT_WIDTHS:
             self._exact.add(parties)
         width = parties if parties in self._exact else padded_width(parties)
         received = received.detach() if received.requires_grad else received
-        plain = self._fused_sgd and hook is None
+        uses_fused_sgd = self._fused_sgd and hook is None
+
         # Inference mode makes each operation a tenth faster, but torch's optimisers cannot run in it.
-        with torch.inference_mode() if plain else torch.no_grad():
+        with torch.inference_mode() if uses_fused_sgd else torch.no_grad():
             group: SgdGroup | RowGroup
-            if plain:
+            if uses_fused_sgd:
                 lr = self._work.optimizer.learning_rate(round_)
                 group = self._sgd_group(width).begin(received, width, lr)
             else:
                 self._sgd = None  # so that only one kind of group holds memory
                 group = RowGroup(self._model, self._steps, self._work, ids, received, width, round_, hook)
+
             batches = GroupBatches(store, self._steps, starts, plan, width, keys)
             losses = Losses(self._steps, batches, width, device)
             for step in range(batches.steps):
@@ -156,6 +162,7 @@ class VmapExecutor:
                     group.narrow(batch.width)
                 losses.add(group.step(batch))
             losses.add_up()
+
         steps = upload(torch.from_numpy(np.maximum(plan.steps, 1, dtype=np.float32)), device)
         loss = torch.div(losses.sums if parties == width else losses.sums[:parties], steps)
         samples = counts if self._labels_all_count else samples_of(store, self._work.loss, ids)
@@ -210,11 +217,11 @@ def fixed_group_size(elements: int) -> int:
 def _extreme_batch_sizes(store: PartyStore, work: LocalWork) -> list[int]:
     """Return the sizes of the smallest and the largest batch of the store's parties, if there are any."""
     counts = store.counts[store.counts > 0]
-    full = batch_size_of(store, work)
-    if not full:
+    full_size = batch_size_of(store, work)
+    if not full_size:
         return []
-    last = np.minimum(counts, full) if work.steps.drop_last else (counts - 1) % full + 1
-    return [int(last.min()), full]
+    last_sizes = np.minimum(counts, full_size) if work.steps.drop_last else (counts - 1) % full_size + 1
+    return [int(last_sizes.min()), full_size]
 
 
 def batch_size_of(store: PartyStore, work: LocalWork) -> int:

@@ -80,10 +80,10 @@ class Cocoa:
     def _solve(self, x: Tensor, wanted: Tensor) -> Tensor:
         """Solve (c I + s x x') step = wanted for the dual step, through a (features, features) system."""
         scale = np.count_nonzero(self._sizes) / (self._l2 * int(self._sizes.sum()))
-        half = self._outputs / 2
-        inner = half * torch.eye(x.shape[1], dtype=x.dtype, device=x.device) + scale * (x.t() @ x)
-        common: Tensor = torch.linalg.solve(inner, x.t() @ wanted)
-        return (wanted - scale * (x @ common)) / half
+        half_outputs = self._outputs / 2
+        inner = half_outputs * torch.eye(x.shape[1], dtype=x.dtype, device=x.device) + scale * (x.t() @ x)
+        solution: Tensor = torch.linalg.solve(inner, x.t() @ wanted)
+        return (wanted - scale * (x @ solution)) / half_outputs
 
     def gap(self, params: Tensor) -> float:
         """Return the duality gap P(w) - D(alpha), which bounds the error. Every rank must call this."""
@@ -97,11 +97,13 @@ class Cocoa:
             sums[0] += (y - x @ weights.t()).square().sum() / self._outputs
             sums[1] += (dual * y - self._outputs / 4 * dual.square()).sum()
             moment += dual.t() @ x
+
         message = torch.cat([sums, moment.flatten()]).cpu()
         if self._secure_sum is None:
             self._measure.reduce(message, "measuring", message=DUALITY_GAP)
         else:
             message = torch.from_numpy(self._secure_sum(message.numpy()))
+
         primal, dual_value = (message[:2] / int(self._sizes.sum())).tolist()
         moment = message[2:] / (self._l2 * int(self._sizes.sum()))
         return float(primal - dual_value + self._l2 / 2 * (weights.square().sum().cpu() + moment @ moment))
@@ -115,15 +117,15 @@ class Cocoa:
         return rows, y.double().reshape(len(y), self._outputs)
 
     def _dual(self, party: int, like: Tensor) -> Tensor:
-        kept = self.optimizers.get(party)
-        if kept is None:
+        state = self.optimizers.get(party)
+        if state is None:
             return torch.zeros_like(like)
-        if len(kept[_DUAL]) != len(like):
+        if len(state[_DUAL]) != len(like):
             raise DataError(
-                f"training.solver: cocoa: party {party} had {len(kept[_DUAL])} samples when the run began, "
+                f"training.solver: cocoa: party {party} had {len(state[_DUAL])} samples when the run began, "
                 f"and has {len(like)} now: resume with the same data, or begin a new run"
             )
-        return kept[_DUAL].to(like)
+        return state[_DUAL].to(like)
 
     def _matrix(self, params: Tensor) -> Tensor:
         """Reshape flat parameters into a float64 matrix (outputs, features), with the bias last."""

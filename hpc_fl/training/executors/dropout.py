@@ -115,8 +115,8 @@ class GroupMasks:
                 if shape == mask.shape and stride == mask.stride():
                     mask.bernoulli_(keep, generator=generator)
                 else:
-                    own = mask.new_empty_strided(shape, stride).bernoulli_(keep, generator=generator)
-                    without_padding(mask, shape).copy_(own)
+                    unpadded = mask.new_empty_strided(shape, stride).bernoulli_(keep, generator=generator)
+                    without_padding(mask, shape).copy_(unpadded)
 
     def _draw_by_hash(self, step: int, width: int) -> None:
         """Hash each pair of a party and an element, in four launches and one more for each mask."""

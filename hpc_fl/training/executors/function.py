@@ -129,7 +129,7 @@ class FunctionExecutor(LoopExecutor):
         self._function = function
         self._isolation = Isolation()
         self._parameters = dict(model.module.named_parameters())
-        self._frozen = {name for name, one in self._parameters.items() if not one.requires_grad}
+        self._frozen = {name for name, param in self._parameters.items() if not param.requires_grad}
 
     def train(
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
@@ -154,20 +154,23 @@ class FunctionExecutor(LoopExecutor):
         state = unpack_state(buffers.function_state.get(party_id, {}), model.device)
         rate = optimizer.learning_rate(feed.round_)
         context = LocalContext(feed.round_, party_id, model.device, state, rate, optimizer)
+
         try:
             with ExitStack() as opened:
                 batches = Batches(feed, party_id, self.before_step, opened)
                 metrics = self._call(batches, context) if len(batches) else {}
             # The state may hold views of the weights, which are about to be overwritten with the update.
             packed = pack_state(state) if state or party_id in buffers.function_state else None
-            loss = metrics.pop("loss", 0.0) if not len(batches) or buffers.leave(party_id) else nan
+            is_valid = not len(batches) or buffers.leave(party_id)
+            loss = metrics.pop("loss", 0.0) if is_valid else nan
         finally:
-            lasting = self._untouched.restore()
-        if lasting:
+            unrestored = self._untouched.restore()
+        if unrestored:
             raise ModelError(
-                f"training.local: the function has changed the {few(lasting)} object in the model, which "
-                "cannot be undone for the next party. Create it in the function, or use context.state."
+                f"training.local: the function has changed the {few(unrestored)} object in the model, "
+                "which cannot be undone for the next party. Create it in the function, or use context.state."
             )
+
         update = model.values.sub_(received)
         buffers.function_metrics[party_id] = metrics
         if packed is not None and isfinite(loss) and update.isfinite().all():
@@ -185,15 +188,18 @@ class FunctionExecutor(LoopExecutor):
         finally:
             for name, parameter in model.module.named_parameters():
                 parameter.requires_grad_(name not in self._frozen).grad = None
-        now = dict(model.module.named_parameters())
+
+        after = dict(model.module.named_parameters())
         before = self._parameters
-        if replaced := [name for name in now | before if now.get(name) is not before.get(name)]:
+        if replaced := [name for name in after | before if after.get(name) is not before.get(name)]:
             raise ModelError(
                 f"training.local: the function has replaced, added or removed {few(replaced)}. Change the "
                 "values of the model's parameters in place, for example with load_state_dict."
             )
-        if {one.device for one in now.values()} - {*model.devices}:  # Lightning ends by moving to the CPU.
+        # Lightning ends by moving the model to the CPU.
+        if {param.device for param in after.values()} - {*model.devices}:
             model.module.to(model.device)
+
         model.collect_parameters()
         model.collect_buffers()
         if changed := sorted(name for name, _ in self._digests().items() - self._constants.items()):
@@ -211,10 +217,18 @@ class FunctionExecutor(LoopExecutor):
 
 
 def _as_metrics(returned: Any) -> dict[str, float]:
-    named = returned if isinstance(returned, Mapping) else {} if returned is None else {"loss": returned}
+    named: Mapping[Any, Any]
+    if isinstance(returned, Mapping):
+        named = returned
+    elif returned is None:
+        named = {}
+    else:
+        named = {"loss": returned}
+
     try:
         return {
-            str(name): float(one.detach() if isinstance(one, Tensor) else one) for name, one in named.items()
+            str(name): float(value.detach() if isinstance(value, Tensor) else value)
+            for name, value in named.items()
         }
     except (TypeError, ValueError, RuntimeError):
         raise ModelError(

@@ -180,15 +180,15 @@ class PartySteps:
 
     def losses(self, kept: Sequence[Tensor], targets: Sequence[Tensor]) -> Tensor:
         """Return each party's loss (B,) summed over S steps, given their ``targets`` (S, B, b, ...)."""
-        together = torch.stack(list(kept))
-        return self._loss.value(together, *targets) if self._closed_form else together.sum(0)
+        stacked = torch.stack(list(kept))
+        return self._loss.value(stacked, *targets) if self._closed_form else stacked.sum(0)
 
     @torch.inference_mode(False)
     @torch.enable_grad()
     def _trace(self, parameters: Sequence[Tensor], x: Tensor, targets: Sequence[Tensor]) -> fx.GraphModule:
         """Trace and simplify the graph (x, *targets, *parameters) -> (kept, *gradients)."""
         # Autograd cannot use inference-mode tensors, and the model may overwrite x, so those are cloned.
-        inputs = (t.clone() if t.is_inference() else t for t in (*targets, *parameters))
+        inputs = (tensor.clone() if tensor.is_inference() else tensor for tensor in (*targets, *parameters))
         self._model.module.train()
         with _tracing(x.device):
             graph = make_fx(self._step)(x.clone(), *inputs)
@@ -207,7 +207,7 @@ class PartySteps:
             values = dict(zip(names, one, strict=True))
             return logits_of(functional_call(self._model.module, values, (samples,)))
 
-        leaves = tuple(p.detach().requires_grad_() for p in parameters)
+        leaves = tuple(param.detach().requires_grad_() for param in parameters)
         with (
             _WithoutChannelsLast() as layout,
             _FrozenPaddingRows(),
@@ -243,8 +243,10 @@ def first_rows(samples: Tensor, count: int) -> Tensor:
 
 def flattened(gradients: Sequence[Tensor | None], parameters: Sequence[Tensor]) -> list[Tensor]:
     """Flatten each gradient (B, *shape) into read-only rows, with zeros for a missing gradient."""
-    found = zip(gradients, parameters, strict=True)
-    return [p.new_zeros(1, 1).expand(len(p), p[0].numel()) if g is None else g.flatten(1) for g, p in found]
+    return [
+        param.new_zeros(1, 1).expand(len(param), param[0].numel()) if grad is None else grad.flatten(1)
+        for grad, param in zip(gradients, parameters, strict=True)
+    ]
 
 
 def require_stateless(model: FlatModel) -> None:
@@ -280,6 +282,7 @@ def check_batchable(model: FlatModel, loss: Loss, steps: PartySteps, store: Part
 
 
 def _matches_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyStore) -> bool:
+    # Three parties have the same real samples, and differ in their padding.
     rows = torch.arange(CHECKED_SAMPLES, device=store.x.device) % len(store.x)
     real = rows[:_SAMPLES]
     filled = torch.stack([rows, rows, torch.cat([real, real[:1].expand(_FILLERS)])])
@@ -291,22 +294,26 @@ def _matches_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyS
     targets = steps.targets(store.y[filled], weights)
     values = model.params.repeat(len(filled), 1)
     views = [segment.of(values) for segment in model.segments]
+
     masks = list[Tensor]()
-    own = list[Tensor]()
+    unpadded_masks = list[Tensor]()
     if draws := steps.draws(store.x, _SAMPLES):
         keys = np.full(len(x), _MASK_SEED, np.uint64)
         sizes = np.full((1, len(x)), _SAMPLES)
         masks = steps.masks(store.x, keys, sizes, x).draw(0, len(x))
-        own = [without_padding(mask[0], draw.shape) for mask, draw in zip(masks, draws, strict=True)]
-    expected = _reference_step(model, loss, store.x[real], store.y[real], own)
+        unpadded_masks = [
+            without_padding(mask[0], draw.shape) for mask, draw in zip(masks, draws, strict=True)
+        ]
+
+    expected = _reference_step(model, loss, store.x[real], store.y[real], unpadded_masks)
     kept, gradients = steps.gradients(views, x, (*targets, *masks))
     losses = steps.losses([kept], [target.unsqueeze(0) for target in targets])
-    found = torch.cat([losses.unsqueeze(1), *flattened(gradients, views)], 1)
-    by_filler = (found - found[0]).abs().max()
-    by_executor = (found - expected).abs().max()
+    actual = torch.cat([losses.unsqueeze(1), *flattened(gradients, views)], 1)
+    padding_error = (actual - actual[0]).abs().max()
+    executor_error = (actual - expected).abs().max()
     return not (
-        by_filler > _PADDING_TOLERANCE * expected.abs().max()
-        or by_executor > _EXECUTOR_TOLERANCE * expected.abs().max()
+        padding_error > _PADDING_TOLERANCE * expected.abs().max()
+        or executor_error > _EXECUTOR_TOLERANCE * expected.abs().max()
     )
 
 
@@ -320,24 +327,24 @@ def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor, masks: S
     model.module.train()
     with preserved_generators():
         model(x.clone())  # lets modules create their lazy attributes first
-        kept = [dict(vars(module)) for module in model.module.modules()]
+        attributes_before = [dict(vars(module)) for module in model.module.modules()]
         rng_before = _rng_states(model.device)
         with _tracing(x.device), given_masks(masks) if masks else nullcontext():
             outputs = model(x.clone())
-        value = batch_loss(loss, outputs, y)
+        mean_loss = batch_loss(loss, outputs, y)
         if _rng_states(model.device) != rng_before:
             raise _refusal("the model or the loss draws random numbers other than the model's dropout masks")
         if masks and x.is_cpu:  # Here the masks must also be those that the model draws by itself.
             torch.default_generator.manual_seed(_MASK_SEED)
-            value = batch_loss(loss, model(x), y)
-    for (name, module), before in zip(model.module.named_modules(), kept, strict=True):
-        for attribute, now in vars(module).items():
-            if now is not before.get(attribute):
-                raise _refusal(
-                    f"the model changes its attribute {f'{name}.{attribute}'.strip('.')} in each step"
-                )
-    gradients = torch.autograd.grad(value, model.parameters, materialize_grads=True)
-    return torch.cat([value.detach().reshape(1), *(g.flatten() for g in gradients)])
+            mean_loss = batch_loss(loss, model(x), y)
+
+    for (name, module), before in zip(model.module.named_modules(), attributes_before, strict=True):
+        for attribute, after in vars(module).items():
+            if after is not before.get(attribute):
+                path = f"{name}.{attribute}".strip(".")
+                raise _refusal(f"the model changes its attribute {path} in each step")
+    gradients = torch.autograd.grad(mean_loss, model.parameters, materialize_grads=True)
+    return torch.cat([mean_loss.detach().reshape(1), *(grad.flatten() for grad in gradients)])
 
 
 @torch.no_grad()

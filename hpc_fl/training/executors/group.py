@@ -59,17 +59,17 @@ class GroupBatches:
         self.steps = len(plan.rows)
         self._active = plan.active
         # An empty party at the end of the store would start past the last row.
-        first = np.minimum(starts, len(store.x) - 1)[:, None]
-        rows, weights = _padded(first, plan, width)
+        first_rows = np.minimum(starts, len(store.x) - 1)[:, None]
+        rows, weights = _padded(first_rows, plan, width)
         device = store.x.device
-        b = rows.shape[2]
+        batch_size = rows.shape[2]
         indices = upload(torch.from_numpy(rows.reshape(-1)), device)
         y = store.y.index_select(0, indices).view(*rows.shape, *store.y.shape[1:])
         self._targets = steps.targets(y, upload(torch.from_numpy(weights), device))
         self._by_step = list(zip(*[target.unbind(0) for target in self._targets], strict=True))
-        self._rows = indices.split_with_sizes([width * b] * self.steps)
-        self._samples = store.x.new_empty((width * b, *store.x.shape[1:]))
-        self._x = self._samples.view(width, b, *store.x.shape[1:])
+        self._rows = indices.split_with_sizes([width * batch_size] * self.steps)
+        self._samples = store.x.new_empty((width * batch_size, *store.x.shape[1:]))
+        self._x = self._samples.view(width, batch_size, *store.x.shape[1:])
         self._masks = None if keys is None else steps.masks(store.x, keys, plan.sizes, self._x)
 
     def __getitem__(self, step: int) -> Batch:
@@ -102,12 +102,12 @@ def _padded(
 
     Rows beyond the B parties repeat a sample with weight 0.
     """
-    steps, parties, b = plan.rows.shape
+    steps, parties, batch_size = plan.rows.shape
     if parties == width:
         return np.add(plan.rows, starts, out=plan.rows), plan.weights
-    rows = np.full((steps, width, b), starts[0], dtype=np.int64)
+    rows = np.full((steps, width, batch_size), starts[0], dtype=np.int64)
     np.add(plan.rows, starts, out=rows[:, :parties])
-    weights = np.zeros((steps, width, b), dtype=np.float32)
+    weights = np.zeros((steps, width, batch_size), dtype=np.float32)
     weights[:, :parties] = plan.weights
     return rows, weights
 
@@ -117,7 +117,8 @@ def padded_width(parties: int) -> int:
     """Round a number of parties up to the next width 1, 2, 3, 4, 6, 8, 12, ..., so at most a third idles."""
     width = 1
     while width < parties:
-        width = width * 3 // 2 if width & (width - 1) == 0 and width > 1 else -(-width * 4 // 3)
+        is_power_of_two = width & (width - 1) == 0 and width > 1
+        width = width * 3 // 2 if is_power_of_two else -(-width * 4 // 3)
     return width
 
 
@@ -226,8 +227,8 @@ class RowGroup:
         if old is not None:
             for state in list(old.state.values()):
                 self._optimizer.state[leaf] = {
-                    k: v[: self.width] if isinstance(v, Tensor) and v.dim() == leaf.dim() else v
-                    for k, v in state.items()
+                    key: item[: self.width] if isinstance(item, Tensor) and item.dim() == leaf.dim() else item
+                    for key, item in state.items()
                 }
 
     def narrow(self, width: int) -> None:
@@ -235,22 +236,24 @@ class RowGroup:
         self._bind(self._optimizer)
 
     def step(self, batch: Batch) -> Tensor:
-        kept, found = self.steps.gradients(self._views, batch.x, batch.targets)
+        kept, gradients = self.steps.gradients(self._views, batch.x, batch.targets)
         grads = self.grads[: batch.width]
-        torch.cat(flattened(found, self._views), 1, out=grads[:, : self.model.trainable])
+        torch.cat(flattened(gradients, self._views), 1, out=grads[:, : self.model.trainable])
+
         active = batch.active
         if self.hook is not None:
             rows = self.values[:active], grads[:active], self.received[:active]
             self.hook.gradient(self.ids[:active], *rows)
         if self.work.clip_norm is not None:
             clip_rows_(grads[:active], self.work.clip_norm)
+
         if self._optimizer is not None:
             # Momentum and weight decay must not move finished rows, nor an unused parameter unless the hook
             # gave it a gradient. The device decides that, so the host does not wait for the answer.
-            parts = zip(self.model.segments, found, strict=True)
+            parts = zip(self.model.segments, gradients, strict=True)
             unused = [
-                (s.of(self.values), s.of(self.values).clone(), s.of(grads).any())
-                for s, gradient in parts
+                (segment.of(self.values), segment.of(self.values).clone(), segment.of(grads).any())
+                for segment, gradient in parts
                 if gradient is None
             ]
             self.work.optimizer.set_rate(self._optimizer, self.round_, self._steps_taken)

@@ -40,12 +40,16 @@ class HogwildExecutor(LoopExecutor):
         plan = feed.plan(party_id)
         model.load(received)
         self._buffers.enter(party_id)
+
         steps = range(int(plan.steps[0]))
         batch_of = feed.steps(party_id, plan)
         lock = Lock()
         pending = ((batch_of(step), work.optimizer.learning_rate(round_, step)) for step in steps)
-        ids, shared = (party_id,), slice(model.shared)
-        params, start = model.params[shared].unsqueeze(0), received[shared].unsqueeze(0)
+
+        ids = (party_id,)
+        shared = slice(model.shared)
+        params = model.params[shared].unsqueeze(0)
+        start = received[shared].unsqueeze(0)
         if hook is not None:
             hook.start(ids, start)
             hook.project(ids, params, start)
@@ -63,13 +67,13 @@ class HogwildExecutor(LoopExecutor):
                 self._publish()
                 if (loss := self._loss(batch)) is None:
                     continue
-                found = torch.autograd.grad(loss, model.parameters, allow_unused=True)
-                found = tuple(None if part is None else as_real(part) for part in found)
+                gradients = torch.autograd.grad(loss, model.parameters, allow_unused=True)
+                gradients = tuple(None if part is None else as_real(part) for part in gradients)
                 if hook is not None:
-                    grads = self._flattened(found)
-                    hook.gradient(ids, params, grads[shared].unsqueeze(0), start)
-                    found = tuple(segment.of(grads) for segment in model.segments)
-                self._add(found, rate)
+                    flat_gradient = self._flattened(gradients)
+                    hook.gradient(ids, params, flat_gradient[shared].unsqueeze(0), start)
+                    gradients = tuple(segment.of(flat_gradient) for segment in model.segments)
+                self._add(gradients, rate)
                 if hook is not None:
                     hook.project(ids, params, start)
                 total += loss.detach()
@@ -78,6 +82,7 @@ class HogwildExecutor(LoopExecutor):
         total = _sum_over_threads(take_steps)
         if hook is not None:
             hook.end(ids, params, start)
+
         valid = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()
         update = model.values.sub_(received)

@@ -87,11 +87,11 @@ class Isolation:
         if not _has_other_ranks():
             yield
             return
-        of_script = {name: dict(state) for name, state in _accelerate_states().items()}
+        script_states = {name: dict(state) for name, state in _accelerate_states().items()}
         for name, state in _accelerate_states().items():
             if state:  # The script has made an Accelerator or TrainingArguments, which share this state.
-                alone = sys.modules["accelerate.utils"].DistributedType.NO
-                state.update(distributed_type=alone, backend=None, device=device)
+                not_distributed = sys.modules["accelerate.utils"].DistributedType.NO
+                state.update(distributed_type=not_distributed, backend=None, device=device)
                 state.update(num_processes=1, process_index=0, local_process_index=0)
             state.update(self._accelerate_states.get(name, {}))
         try:
@@ -100,7 +100,7 @@ class Isolation:
             for name, state in _accelerate_states().items():
                 self._accelerate_states[name] = dict(state)
                 state.clear()
-                state.update(of_script.get(name, {}))
+                state.update(script_states.get(name, {}))
 
 
 def _has_other_ranks() -> bool:

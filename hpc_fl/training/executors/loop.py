@@ -75,10 +75,11 @@ class LoopExecutor:
         backward: Backward | None = None,
     ) -> None:
         self._batched = reads_batches(model, store)
-        own = (
-            partial(backward_batches, model, work.loss) if self._batched else partial(_backward, model, work)
-        )
-        self._backward: Backward = backward or own
+        if self._batched:
+            default_backward = partial(backward_batches, model, work.loss)
+        else:
+            default_backward = partial(_backward, model, work)
+        self._backward: Backward = backward or default_backward
         self._model = model
         self._store = store
         self._work = work
@@ -97,8 +98,8 @@ class LoopExecutor:
     ) -> Iterator[Trained]:
         self._model.module.train()
         seed = key(self._work.seed, self.leg) if self.leg else self._work.seed
-        kind = BatchFeed if self._batched else TensorFeed
-        feed = kind(self._store.of(party_ids), self._work, party_ids, seed, round_, self.part)
+        feed_class = BatchFeed if self._batched else TensorFeed
+        feed = feed_class(self._store.of(party_ids), self._work, party_ids, seed, round_, self.part)
         with closing(feed), self.watch(round_):
             for place, party_id in enumerate(party_ids):
                 values = received if isinstance(received, Tensor) else received[place]
@@ -111,11 +112,12 @@ class LoopExecutor:
         model = self._model
         work = self._work
         round_ = feed.round_
-        part = [self.part.start] if self.part.start else []
-        seed_generators(key(feed.seed, Stream.LOCAL, round_, party_id, *part), model.devices)
+        part_key = [self.part.start] if self.part.start else []
+        seed_generators(key(feed.seed, Stream.LOCAL, round_, party_id, *part_key), model.devices)
         plan = feed.plan(party_id)
         model.load(received)
         self._buffers.enter(party_id)
+
         take_step = self._steps_of(feed, party_id, plan)
         steps = range(int(plan.steps[0]))[self.part]
         optimizer_state = dict(self.optimizers.get(party_id, {}))
@@ -123,30 +125,34 @@ class LoopExecutor:
         if keeps_optimizer:  # Only the rollback may hold the earlier tensors while the party trains.
             self.optimizers[party_id] = {}
         stepper = LocalStepper(model, work, party_id, received, round_, hook, optimizer_state, steps.start)
-        total = torch.zeros((), dtype=torch.float32, device=model.device)
+
+        loss_sum = torch.zeros((), dtype=torch.float32, device=model.device)
         for step in steps:
             self.before_step()
             activity.note_step(step, int(plan.steps[0]))
-            total += take_step(stepper, step)
+            loss_sum += take_step(stepper, step)
+
         model.require_joined()  # The forward pass may have assigned to a parameter's .data.
         # A party without samples has not trained, and is not in the mean of those that have.
         valid = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()
         if keeps_optimizer:
             self.optimizers[party_id] = stepper.remembered()
+
         update = stepper.update()
         if model.share.ranks > 1:  # All ranks that hold a party's layers must agree on its exclusion.
             invalid = ~_is_finite(update) | (not valid)
             valid = model.share.together(invalid.float()).item() == 0
         if not valid:
-            total.fill_(nan)
-        loss = (total / max(1, len(steps))).reshape(1)
+            loss_sum.fill_(nan)
+        loss = (loss_sum / max(1, len(steps))).reshape(1)
         samples = self._weight(feed.store, party_id)
         return Trained((party_id,), update.unsqueeze(0), loss, samples, np.array([len(steps)]))
 
     def _steps_of(self, feed: TensorFeed, party_id: int, plan: BatchPlan) -> Step:
         """Return the local step of a party, whose values the model holds."""
-        backward, batch_of = self._backward, feed.steps(party_id, plan)
+        backward = self._backward
+        batch_of = feed.steps(party_id, plan)
         if self._work.variance_reduced and plan.steps[0]:
             backward = VarianceReduced(self._model, backward, feed.epoch(party_id))
 
@@ -160,11 +166,9 @@ class LoopExecutor:
 
     def _weight(self, store: PartyStore, party_id: int) -> NDArray[np.int64] | NDArray[np.float64]:
         """Return the number of samples by which the party's update is weighted, with shape (1,)."""
-        return (
-            self._on_demand_samples(party_id)
-            if store.on_demand
-            else samples_of(store, self._work.loss, [party_id])
-        )
+        if store.on_demand:
+            return self._on_demand_samples(party_id)
+        return samples_of(store, self._work.loss, [party_id])
 
     @cached_property
     def _on_demand_samples(self) -> OnDemandSamples:
@@ -180,15 +184,16 @@ def _is_finite(values: Tensor) -> Tensor:
 def _backward(model: FlatModel, work: LocalWork, x: Tensor, y: Tensor) -> Tensor:
     parts = max(1, min(work.accumulate, y.shape[0] // work.steps.smallest))
     if parts == 1:
-        found = batch_loss(work.loss, model(x), y)
-        found.backward()  # type: ignore[no-untyped-call]
-        return found.detach()
+        loss = batch_loss(work.loss, model(x), y)
+        loss.backward()  # type: ignore[no-untyped-call]
+        return loss.detach()
+
     total = torch.zeros((), dtype=torch.float32, device=y.device)
     weight = batch_weight(work.loss, y)
     for samples, targets in zip(x.tensor_split(parts), y.tensor_split(parts), strict=True):
-        found = work.loss.per_sample(model(samples), targets).sum() / weight
-        found.backward()  # type: ignore[no-untyped-call]
-        total += found.detach()
+        loss = work.loss.per_sample(model(samples), targets).sum() / weight
+        loss.backward()  # type: ignore[no-untyped-call]
+        total += loss.detach()
     return total
 
 
@@ -213,10 +218,10 @@ class LocalStepper:
         plain = self.hook is None and work.clip_norm is None and not work.gradient_only and model.plain
         self._gathers = not plain
         self._leaves = self._master_leaves() if self._gathers else list(model.parameters)
+
         lr = work.optimizer.learning_rate(self.round_)
-        self._optimizer = work.optimizer.stepper(
-            self._leaves, lr, model.hidden, (one.name for one in model.segments)
-        )
+        names = (segment.name for segment in model.segments)
+        self._optimizer = work.optimizer.stepper(self._leaves, lr, model.hidden, names)
         for name in list(self.optimizer_state):  # Each tensor is released before the next one is copied.
             load_optimizer_state(self._optimizer, self._leaves, {name: self.optimizer_state.pop(name)})
         if self.hook is not None:
@@ -301,18 +306,18 @@ class LocalStepper:
         """Return the closure for an optimiser that evaluates several points in a step."""
         if again is None or not self.work.optimizer.searches:
             return None
-        known = [loss]
+        first_loss = [loss]  # The first evaluation is the backward pass that has already run.
 
         def evaluate() -> Tensor:
-            if known:
-                return known.pop()
+            if first_loss:
+                return first_loss.pop()
             with torch.no_grad():
                 self._publish()
             self.model.clear_grads()
-            found = again()
+            new_loss = again()
             with torch.no_grad():
                 self._take_gradients()
-            return found
+            return new_loss
 
         return evaluate
 

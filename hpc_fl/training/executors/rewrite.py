@@ -15,8 +15,8 @@ _aten = torch.ops.aten
 
 def _aten_ops(names: str) -> dict[OpOverload, str]:
     """Map ATen overloads to their names, given space-separated NAME or NAME.OVERLOAD entries."""
-    found = (word.partition(".") for word in names.split())
-    return {getattr(getattr(_aten, name), overload or "default"): name for name, _, overload in found}
+    entries = (word.partition(".") for word in names.split())
+    return {getattr(getattr(_aten, name), overload or "default"): name for name, _, overload in entries}
 
 
 _SHAPE_ONLY: Final = _aten_ops("view _unsafe_view expand reshape alias").keys()
@@ -72,22 +72,22 @@ class Descent:
     def bind(self, parameters: Sequence[Tensor], lr: float) -> Callable[..., Tensor]:
         """Return the step (x, *targets) -> kept, which updates ``parameters`` in place at rate ``lr``."""
         values = dict(zip(self._parameters, parameters, strict=True))
-        for place, view in self._views.items():
-            values[place] = view.target(values[view.source], *view.args)
+        for placeholder, view in self._views.items():
+            values[placeholder] = view.target(values[view.source], *view.args)
         return partial(self._function, -lr, *values.values())
 
 
 def _parameters_first(graph: fx.GraphModule, count: int) -> list[fx.Node]:
     """Move the last ``count`` placeholders to the front, after a new one for -lr, and return them."""
     nodes = graph.graph
-    places = [node for node in nodes.nodes if node.op == "placeholder"]
+    placeholders = [node for node in nodes.nodes if node.op == "placeholder"]
     moved = []
-    with nodes.inserting_before(places[0]):
+    with nodes.inserting_before(placeholders[0]):
         nodes.placeholder("minus_lr")
-        for number, place in enumerate(places[-count:]):
+        for number, placeholder in enumerate(placeholders[-count:]):
             moved.append(nodes.placeholder(f"parameter_{number}"))
-            place.replace_all_uses_with(moved[-1])
-            nodes.erase_node(place)
+            placeholder.replace_all_uses_with(moved[-1])
+            nodes.erase_node(placeholder)
     return moved
 
 
@@ -119,19 +119,24 @@ def _update_in_place(
     output = next(iter(reversed(nodes.nodes)))
     kept, *grads = output.args[0]
     with nodes.inserting_before(output):
+        moved = [
+            (placeholder, grad, example)
+            for placeholder, grad, example in zip(own, grads, parameters, strict=True)
+            if grad is not None
+        ]
         # A gradient that is (part of) a parameter would change with it.
-        moved = [moving for moving in zip(own, grads, parameters, strict=True) if moving[1] is not None]
         grads = [
             nodes.call_function(_aten.clone.default, (grad,)) if _alias_root(grad) in changing else grad
             for _, grad, _ in moved
         ]
-        for (place, _, example), grad in zip(moved, grads, strict=True):
-            joins = grads.count(grad) == 1 and example.is_contiguous()
-            factors = _fusable_factors(grad, changing) if joins else None
+        for (placeholder, _, example), grad in zip(moved, grads, strict=True):
+            can_fuse = grads.count(grad) == 1 and example.is_contiguous()
+            factors = _fusable_factors(grad, changing) if can_fuse else None
             update = _aten.add_.Tensor if factors is None else _aten.baddbmm_.default
-            nodes.call_function(update, (place, *(factors or (grad,))), {"alpha": minus_lr})
+            nodes.call_function(update, (placeholder, *(factors or (grad,))), {"alpha": minus_lr})
     output.args = (kept,)
-    # The products that are joined with their update are not needed by themselves.
+
+    # The products that are fused with their update are not needed by themselves.
     for grad in set(grads):
         if not grad.users:
             nodes.erase_node(grad)
@@ -153,7 +158,7 @@ def _alias_root(node: fx.Node) -> fx.Node:
     while node.op == "call_function" and node.args and isinstance(node.args[0], fx.Node):
         if node.target is not operator.getitem:
             assert isinstance(node.target, OpOverload)
-            if all(one.alias_info is None for one in node.target._schema.returns):
+            if all(result.alias_info is None for result in node.target._schema.returns):
                 return node
         node = node.args[0]
     return node
@@ -208,12 +213,12 @@ def _untransposed(node: fx.Node) -> fx.Node | None:
     left, right = product.args
     assert isinstance(left, fx.Node)
     assert isinstance(right, fx.Node)
-    first = _transposed(left)
-    if first is None:
+    left_source = _transposed(left)
+    if left_source is None:
         return None
     with node.graph.inserting_before(node):
-        turned = node.graph.call_function(_aten.transpose.int, (right, 1, 2))
-        return node.graph.call_function(_aten.bmm.default, (turned, first))
+        right_transposed = node.graph.call_function(_aten.transpose.int, (right, 1, 2))
+        return node.graph.call_function(_aten.bmm.default, (right_transposed, left_source))
 
 
 def _squeezed_sum(node: fx.Node) -> fx.Node | None:

@@ -36,11 +36,12 @@ class VarianceReduced:
     def __call__(self, *batch: object) -> Tensor:
         """Return a batch's loss, and leave the variance-reduced gradients in the parameters' ``.grad``."""
         model = self._model
-        now = model.params.clone()
+        current_params = model.params.clone()
         self._load_params(self._anchor)
         self._backward(*batch)
         correction = self._full_gradient - model.collect_grads()
-        self._load_params(now)
+
+        self._load_params(current_params)
         loss = self._backward(*batch)
         for segment, parameter in zip(model.segments, model.parameters, strict=True):
             if parameter.grad is not None:

@@ -42,10 +42,10 @@ class WholeGradients(StepHook):
     def gradient(self, party_ids: Sequence[int], params: Tensor, grads: Tensor, received: Tensor) -> None:
         for party, row in zip(party_ids, grads, strict=True):
             samples = int(self._samples[party])
-            before = self._seen[party]
+            seen = self._seen[party]
             size = self._work.steps.batch_size or samples
-            left = samples - before
-            now = left if left < size + self._work.steps.smallest else size
-            self._seen[party] = before + now
+            remaining = samples - seen
+            in_batch = remaining if remaining < size + self._work.steps.smallest else size
+            self._seen[party] = seen + in_batch
             total = self._sums.setdefault(party, torch.zeros_like(row))
-            total.add_(row, alpha=now / samples)
+            total.add_(row, alpha=in_batch / samples)
