@@ -81,18 +81,19 @@ class RandomCohort(Cohort):
     def __call__(self, round_: int) -> tuple[int, ...]:
         block, place = divmod(round_, self._block_rounds)
         if block != self._block:
-            self._block, self._cohorts = block, self._draw_block(block * self._block_rounds)
+            self._cohorts = self._draw_block(block * self._block_rounds)
+            self._block = block
         return self._cohorts[place]
 
     def _draw_by_rejection(self, stream: int) -> tuple[int, ...]:
         """Return the first ``size`` distinct party ids of a random stream, sorted."""
-        places = np.arange(0)
+        first_occurrences = np.arange(0)
         draws = 2 * self._size
-        while len(places) < self._size:
-            numbers = below(self._parties, stream, np.arange(1), draws)[0]
-            places = np.unique(numbers, return_index=True)[1]
+        while len(first_occurrences) < self._size:
+            party_ids = below(self._parties, stream, np.arange(1), draws)[0]
+            first_occurrences = np.unique(party_ids, return_index=True)[1]
             draws = 2 * draws
-        return tuple(np.sort(numbers[np.sort(places)[: self._size]]).tolist())
+        return tuple(np.sort(party_ids[np.sort(first_occurrences)[: self._size]]).tolist())
 
     def _draw_block(self, first: int) -> list[tuple[int, ...]]:
         """Return the cohorts of a block of rounds that starts at round ``first``."""
@@ -142,6 +143,7 @@ class Poisson(Cohort):
 
     def __call__(self, round_: int) -> tuple[int, ...]:
         stream = np.array([key(self._seed, Stream.COHORT, round_)], np.uint64)
+        # The top 53 bits of a draw give a float64 in [0, 1).
         uniforms = (columns_of(stream, self._parties)[0] >> np.uint64(11)).astype(np.float64) * 2.0**-53
         return tuple(np.flatnonzero(uniforms < self._rate).tolist())
 

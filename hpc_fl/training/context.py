@@ -100,8 +100,10 @@ class Round:
 
     def ended(self, came: Set[int], left_out: Set[int]) -> Round:
         """Return the finished round, given the parties that were in time and those that were excluded."""
-        found = [p for p in self.cohort if p in came and p not in left_out and self.weights[p]]
-        return self.updated(counted=tuple(found))
+        counted = [
+            party for party in self.cohort if party in came and party not in left_out and self.weights[party]
+        ]
+        return self.updated(counted=tuple(counted))
 
     def updated(self, **changes: object) -> Round:
         """Return a copy with some attributes changed. This is several times faster than ``replace``."""
@@ -117,10 +119,12 @@ def round_of(
     total: float,
 ) -> Round:
     """Describe a round before it begins. ``samples`` covers all parties, and ``weights`` the cohort."""
-    optimizer, counts = work.optimizer, step_count(work, number)
+    optimizer = work.optimizer
+    local_steps = step_count(work, number)
 
     def steps() -> list[float]:
-        return [optimizer.reach(n, number) for n in counts.total(samples[list(cohort)], cohort).tolist()]
+        step_counts = local_steps.total(samples[list(cohort)], cohort).tolist()
+        return [optimizer.reach(count, number) for count in step_counts]
 
     return Round(
         number=number,

@@ -22,11 +22,11 @@ def round_costs(steps: LocalSteps, counts: Int64Array, parties: Sequence[int]) -
 
     A CPU's time follows the samples and a GPU's the steps, so both count: a step adds half a mean batch.
     """
-    taken = steps.total(counts, parties)
+    total_steps = steps.total(counts, parties)
     per_epoch = steps.per_epoch(counts)
-    used = counts if steps.batch_size is None else np.minimum(counts, per_epoch * steps.batch_size)
-    samples = used * taken // np.maximum(per_epoch, 1)
-    costs: Int64Array = 2 * samples + taken * (samples.sum() // max(1, int(taken.sum())))
+    epoch_samples = counts if steps.batch_size is None else np.minimum(counts, per_epoch * steps.batch_size)
+    samples = epoch_samples * total_steps // np.maximum(per_epoch, 1)
+    costs: Int64Array = 2 * samples + total_steps * (samples.sum() // max(1, int(total_steps.sum())))
     return costs
 
 
@@ -44,14 +44,15 @@ def divide(costs: Int64Array, ranks: int) -> Int64Array:
         busiest = int(loads.argmax())
         if loads[busiest] * ranks <= _BALANCED * loads.sum():
             break
-        own = np.flatnonzero(rank_of == busiest)
-        shifted = costs[own, None] - costs
+
+        busiest_parties = np.flatnonzero(rank_of == busiest)
+        moved_cost = costs[busiest_parties, None] - costs
         # A swap gains what the busiest rank sheds, unless the other rank then has more.
-        gains = np.minimum(shifted, loads[busiest] - loads[rank_of] - shifted)
+        gains = np.minimum(moved_cost, loads[busiest] - loads[rank_of] - moved_cost)
         given, received = divmod(int(gains.argmax()), len(costs))
         if gains[given, received] <= 0:
             break
-        rank_of[own[given]] = rank_of[received]
+        rank_of[busiest_parties[given]] = rank_of[received]
         rank_of[received] = busiest
     return rank_of
 
@@ -78,8 +79,9 @@ class Division:
         """Return the parties that this rank trains in a round, in the cohort's order."""
         parties = np.asarray(cohort, np.int64)
         costs = round_costs(step_count(self.work, round_), self.sizes[parties], cohort)
-        found: list[int] = parties[self.trainers[divide(costs, len(self.trainers))] == self.rank].tolist()
-        return found
+        party_ranks = self.trainers[divide(costs, len(self.trainers))]
+        local_parties: list[int] = parties[party_ranks == self.rank].tolist()
+        return local_parties
 
     def turns(self, parties: Sequence[int]) -> Iterator[Sequence[int]]:
         """Yield ``parties`` in order, in groups whose samples are read together."""

@@ -151,11 +151,11 @@ class LocalBuffers:
         if not self._initial:
             return True
         before = self._kept.get(party_id, self._initial)
-        now = self._model.local_state()
-        self._kept[party_id] = now
+        after = self._model.local_state()
+        self._kept[party_id] = after
         valid = [
             (tensor.isfinite().all() | ~before[name].isfinite().all()).to(self._model.device)
-            for name, tensor in now.items()
+            for name, tensor in after.items()
             if tensor.is_floating_point()
         ]
         return not valid or bool(torch.stack(valid).all())
@@ -182,7 +182,7 @@ class LocalBuffers:
 
     def _load_flat(self, values: Tensor) -> None:
         """Load local state that is laid out as by :meth:`_flatten_on_host`, with integers rounded."""
-        sizes = [t.numel() for t in self._initial.values()]
+        sizes = [tensor.numel() for tensor in self._initial.values()]
         merged = {}
         for (name, like), part in zip(self._initial.items(), torch.split(values, sizes), strict=True):
             merged[name] = (
@@ -280,9 +280,10 @@ class OnDemandSamples:
         self._counted = dict[int, float]()
         example = None if store.collated else store.example(1)
         self._may_ignore = example is not None and self._shares(example) is not None
-        self._at_once = (
-            1 if example is None else _COUNTED_BYTES // sum(one.nbytes for one in example.tensors())
-        )
+        if example is None:
+            self._at_once = 1
+        else:
+            self._at_once = _COUNTED_BYTES // sum(tensor.nbytes for tensor in example.tensors())
 
     def __call__(self, party: int) -> NDArray[np.int64] | NDArray[np.float64]:
         """Return the party's sample count, with shape (1,)."""
@@ -293,7 +294,7 @@ class OnDemandSamples:
             self._counts = store.counts
             self._counted = {}
         if party not in self._counted:
-            size = self._at_once if store.repeats(party) else self._batch_size or store.samples(party)
+            size = self._at_once if store.repeats(party) else (self._batch_size or store.samples(party))
             batches = store.scan([party], max(1, size))
             shares = [share for _, batch in batches if (share := self._shares(batch)) is not None]
             self._counted[party] = float(torch.cat(shares).sum()) if shares else 0.0

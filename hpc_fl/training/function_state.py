@@ -25,7 +25,8 @@ def pack_state(state: Mapping[Any, Any]) -> dict[str, Tensor]:
 
     def describe(value: Any) -> Any:
         if isinstance(value, Tensor):
-            tensors[name := str(len(tensors))] = value.detach().to("cpu", copy=True).contiguous()
+            name = str(len(tensors))
+            tensors[name] = value.detach().to("cpu", copy=True).contiguous()
             return ["host" if value.is_cpu else "device", name]
         if isinstance(value, Mapping):
             return ["dict", list(map(describe, value.items()))]
@@ -54,4 +55,7 @@ def unpack_state(tensors: State, device: torch.device) -> dict[Any, Any]:
             return _CONTAINERS[kind](map(build, content))
         return tensors[content].to("cpu" if kind == "host" else device, copy=True)
 
-    return dict(build(json.loads(tensors[_STRUCTURE].cpu().numpy().tobytes()))) if tensors else {}
+    if not tensors:
+        return {}
+    structure = json.loads(tensors[_STRUCTURE].cpu().numpy().tobytes())
+    return dict(build(structure))

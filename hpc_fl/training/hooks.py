@@ -13,7 +13,9 @@ from hpc_fl.training.executor import StepHook
 def chain_hooks(hooks: Iterable[StepHook | None]) -> StepHook | None:
     """Return a hook that runs the given hooks in order, or None if all of them are None."""
     present = tuple(hook for hook in hooks if hook is not None)
-    return _Chain(present) if len(present) > 1 else present[0] if present else None
+    if len(present) > 1:
+        return _Chain(present)
+    return present[0] if present else None
 
 
 @dataclass(frozen=True)

@@ -92,6 +92,5 @@ def warmup_cosine(step: int, *, total_steps: int, warmup: int = 0, floor: float 
         raise ValueError(f"training.schedule.floor: got {floor}, expected a share of the rate from 0 to 1")
     if step < warmup:
         return (step + 1) / warmup
-    return (
-        floor + (1 - floor) * (1 + math.cos(math.pi * min(1.0, (step - warmup) / (total_steps - warmup)))) / 2
-    )
+    progress = min(1.0, (step - warmup) / (total_steps - warmup))
+    return floor + (1 - floor) * (1 + math.cos(math.pi * progress)) / 2

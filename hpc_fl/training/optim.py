@@ -50,12 +50,12 @@ class Sgd:
     @torch.no_grad()
     def step(self, _: Any = None) -> None:
         """Update every parameter that has a gradient."""
-        parameters = [p for p in self.parameters if p.grad is not None]
-        gradients = [p.grad for p in parameters if p.grad is not None]
+        parameters = [param for param in self.parameters if param.grad is not None]
+        gradients = [param.grad for param in parameters if param.grad is not None]
         if parameters and not (self.momentum or self.weight_decay or self.maximize):
             torch._foreach_add_(parameters, gradients, alpha=-self.lr)  # all of them in one call
             return
-        velocities: list[Tensor | None] = [self.state[p].get("momentum_buffer") for p in parameters]
+        velocities: list[Tensor | None] = [self.state[param].get("momentum_buffer") for param in parameters]
         settings = {name: getattr(self, name) for name in _OWN_SGD}
         sgd(parameters, gradients, velocities, **settings)
         for parameter, velocity in zip(parameters, velocities, strict=True):
@@ -103,17 +103,17 @@ class Combined(torch.optim.Optimizer):
     """
 
     def __init__(self, *optimizers: torch.optim.Optimizer) -> None:
-        super().__init__([group for one in optimizers for group in one.param_groups], {})
+        super().__init__([group for optimizer in optimizers for group in optimizer.param_groups], {})
         self._optimizers = optimizers
 
     def step(self, closure: Any = None) -> Any:
         with torch.enable_grad():
             loss = None if closure is None else closure()
         groups = iter(self.param_groups)  # load_state_dict() replaces the groups and the state
-        for one in self._optimizers:
-            one.param_groups = [next(groups) for _ in one.param_groups]
-            one.state = self.state
-            one.step()
+        for optimizer in self._optimizers:
+            optimizer.param_groups = [next(groups) for _ in optimizer.param_groups]
+            optimizer.state = self.state
+            optimizer.step()
         return loss
 
 
@@ -121,13 +121,14 @@ class _MultiDeviceLbfgs(torch.optim.LBFGS):
     """L-BFGS whose flat gradient and history are split like the parameters. Torch's needs a single device."""
 
     def _gather_flat_grad(self) -> Tensor:
-        grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in self.param_groups[0]["params"]]
+        params = self.param_groups[0]["params"]
+        grads = [torch.zeros_like(param) if param.grad is None else param.grad for param in params]
         return concatenate([grad.to_dense().view(-1) for grad in grads])
 
 
 @dataclass(frozen=True)
 class OptimizerSpec:
-    """A recipe for a local optimiser and its learning-rate schedule.
+    """The settings of a local optimiser and of its learning-rate schedule.
 
     Attributes:
         name: A class of :mod:`torch.optim`.
@@ -156,9 +157,8 @@ class OptimizerSpec:
         try:
             if self._base_rate < 0:
                 raise ValueError(f"lr: got {self._base_rate}, expected 0 or more")
-            self.stepper(
-                [nn.Parameter(torch.zeros(1, 1, dtype=torch.float32))], self.learning_rate(0), [True]
-            )
+            dummy = nn.Parameter(torch.zeros(1, 1, dtype=torch.float32))
+            self.stepper([dummy], self.learning_rate(0), hidden=[True])
         except (TypeError, ValueError, AttributeError) as error:
             raise ModelError(f"torch.optim.{self.name}({dict(self.options)}): {error}") from error
 
@@ -185,7 +185,8 @@ class OptimizerSpec:
             and not self.groups
             and not self.cycles_momentum
             and not any(
-                self.options.get(k) for k in ("momentum", "dampening", "weight_decay", "nesterov", "maximize")
+                self.options.get(option)
+                for option in ("momentum", "dampening", "weight_decay", "nesterov", "maximize")
             )
         )
 
@@ -202,12 +203,12 @@ class OptimizerSpec:
             return self.make(self._grouped(parameters, names, lr), lr)
         if self.rest is not None:
             parts: dict[bool, list[Tensor]] = {True: [], False: []}  # a rank may have only one of them
-            for parameter, one in zip(parameters, hidden, strict=True):
-                parts[one].append(parameter)
-            first, second = self._group_rates(lr)
+            for parameter, is_hidden in zip(parameters, hidden, strict=True):
+                parts[is_hidden].append(parameter)
+            hidden_lr, rest_lr = self._group_rates(lr)
             return Combined(
-                self.make([{"params": parts[True]}], first),
-                self.rest.make([{"params": parts[False]}], second),
+                self.make([{"params": parts[True]}], hidden_lr),
+                self.rest.make([{"params": parts[False]}], rest_lr),
             )
         if self.name == "SGD" and self.options.keys() <= _OWN_SGD:
             return Sgd(parameters, **{**self.options, "lr": lr})
@@ -215,15 +216,16 @@ class OptimizerSpec:
 
     def options_of(self, name: str) -> dict[str, Any]:
         """Return the options of the groups that a parameter is in. Raises ModelError if they conflict."""
-        found: dict[str, Any] = {}
-        for pattern in (pattern for pattern in self.groups if fnmatchcase(name, pattern)):
+        options: dict[str, Any] = {}
+        matching = (pattern for pattern in self.groups if fnmatchcase(name, pattern))
+        for pattern in matching:
             for key, value in self.groups[pattern].items():
-                if found.setdefault(key, value) != value:
+                if options.setdefault(key, value) != value:
                     raise ModelError(
-                        f"training.optimizer_groups: {name} gets both {key}={found[key]} and {key}={value}. "
-                        "Make the patterns more specific."
+                        f"training.optimizer_groups: {name} gets both {key}={options[key]} and "
+                        f"{key}={value}. Make the patterns more specific."
                     )
-        return found
+        return options
 
     def has_own_rate(self, name: str) -> bool:
         """Return whether a group gives a parameter another learning rate than the optimiser's."""
@@ -248,8 +250,8 @@ class OptimizerSpec:
     ) -> torch.optim.Optimizer:
         """Create the optimiser for ``parameters``, with its learning rate replaced by ``lr`` if given."""
         options = dict(self.options) if lr is None else {**self.options, "lr": max(lr, 0.0)}
-        kind = _MultiDeviceLbfgs if self.searches else getattr(torch.optim, self.name)
-        optimizer = kind(parameters, **options)
+        optimizer_class = _MultiDeviceLbfgs if self.searches else getattr(torch.optim, self.name)
+        optimizer = optimizer_class(parameters, **options)
         assert isinstance(optimizer, torch.optim.Optimizer)
         return optimizer
 
@@ -258,7 +260,7 @@ class OptimizerSpec:
         if self.schedule is None:
             return self._base_rate
         if step is None:
-            return fmean(self.learning_rate(round_, one) for one in range(self.steps))
+            return fmean(self.learning_rate(round_, local_step) for local_step in range(self.steps))
         return self._at(round_, step).lr
 
     def _at(self, round_: int, step: int) -> Scheduled:
@@ -309,12 +311,14 @@ class OptimizerSpec:
             momenta = tuple(self._at(round_, step).momentum or 0.0 for step in range(self.steps))
         else:
             momenta = (options.get("momentum", 0.0),)
+
         # A power of two lets parties with similar step counts share one cached table.
         distances = _distances(
             1 << steps.bit_length(), momenta, options.get("dampening", 0.0), bool(options.get("nesterov"))
         )
         if self.steps == 1 or not self.learning_rate(round_):
             return distances[steps]
+
         lengths = (after - before for before, after in pairwise(distances[: steps + 1]))
         moved = sum(self.learning_rate(round_, step) * length for step, length in enumerate(lengths))
         return moved / self.learning_rate(round_)

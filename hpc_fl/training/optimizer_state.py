@@ -18,8 +18,8 @@ _SIDE: Final = 4
 def extract_optimizer_state(stepper: Stepper, leaves: Sequence[Tensor]) -> dict[str, Tensor]:
     """Return the optimiser's state tensors, not copies, under keys such as "0.exp_avg" (leaf index, name)."""
     return {
-        f"{place}.{name}": value
-        for place, leaf in enumerate(leaves)
+        f"{index}.{name}": value
+        for index, leaf in enumerate(leaves)
         for name, value in stepper.state.get(leaf, {}).items()
         if value is not None
     }
@@ -28,8 +28,8 @@ def extract_optimizer_state(stepper: Stepper, leaves: Sequence[Tensor]) -> dict[
 def load_optimizer_state(stepper: Stepper, leaves: Sequence[Tensor], state: Mapping[str, Tensor]) -> None:
     """Load a copy of a result of :func:`extract_optimizer_state` into the optimiser."""
     for key, tensor in state.items():
-        place, _, name = key.partition(".")
-        stepper.state.setdefault(leaves[int(place)], {})[name] = tensor.clone()
+        index, _, name = key.partition(".")
+        stepper.state.setdefault(leaves[int(index)], {})[name] = tensor.clone()
 
 
 def has_state(optimizer: OptimizerSpec) -> bool:
@@ -42,12 +42,12 @@ def has_state(optimizer: OptimizerSpec) -> bool:
         raise ConfigError(
             f"training.keep_optimizer: {optimizer.name}'s state is valid for one batch only; expected false"
         )
-    return any(_state_after_one_step(one, torch.device("cpu")) for one in optimizer.of_groups())
+    return any(_state_after_one_step(spec, torch.device("cpu")) for spec in optimizer.of_groups())
 
 
 def state_elements_per_parameter(optimizer: OptimizerSpec) -> int:
     """Return the state's elements for each updated element, rounded down: 0 for Adafactor's factors."""
-    states = (_state_after_one_step(one, torch.device("cpu")) for one in optimizer.of_groups())
+    states = (_state_after_one_step(spec, torch.device("cpu")) for spec in optimizer.of_groups())
     return max(sum(value.numel() for value in state.values()) for state in states) // _SIDE**2
 
 
@@ -66,7 +66,7 @@ def _state_after_one_step(optimizer: OptimizerSpec, device: torch.device) -> dic
         optimizer = replace(optimizer, options={**optimizer.options, "capturable": False})
     leaf = nn.Parameter(torch.zeros(_SIDE, _SIDE, dtype=torch.float32, device=device))
     leaf.grad = torch.ones_like(leaf)
-    stepper = optimizer.stepper([leaf], optimizer.learning_rate(0), [True])
+    stepper = optimizer.stepper([leaf], optimizer.learning_rate(0), hidden=[True])
     optimizer.set_momentum(stepper, 0)
     stepper.step()
     return substate(extract_optimizer_state(stepper, [leaf]), "0")
@@ -77,5 +77,5 @@ def parameter_counts(optimizer: OptimizerSpec, model: FlatModel) -> list[tuple[O
     if optimizer.rest is None:
         return [(optimizer, model.trainable)]
     parts = zip(model.segments, model.hidden, strict=True)
-    hidden = sum(segment.stop - segment.start for segment, one in parts if one)
+    hidden = sum(segment.stop - segment.start for segment, is_hidden in parts if is_hidden)
     return [(optimizer, hidden), (optimizer.rest, model.trainable - hidden)]

@@ -31,10 +31,10 @@ class Stream(IntEnum):
 
 
 def permutations(keys: NDArray[np.uint64], counts: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Random orders, one a row: row i starts with a permutation of 0 .. counts[i]-1 named by keys[i].
+    """Return a random order in each row: row i starts with a permutation of 0 .. counts[i]-1.
 
-    ``keys`` and ``counts`` have shape (R,); the result has shape (R, max(counts)), its columns past counts[i]
-    are filler (the remaining numbers in increasing order). Row i depends on keys[i] and counts[i] alone.
+    ``keys`` and ``counts`` have shape (R,), and the result has shape (R, max(counts)). The columns past
+    counts[i] hold the remaining numbers in increasing order. Row i depends on keys[i] and counts[i] alone.
     """
     lengths = set(counts.tolist())
     width = max(lengths, default=0)

@@ -50,26 +50,29 @@ class LocalSteps:
     def per_epoch(self, counts: NDArray[np.int64]) -> NDArray[np.int64]:
         """Return the number of batches per epoch for parties with ``counts`` samples."""
         size = np.maximum(counts, 1) if self.batch_size is None else self.batch_size
-        whole, rest = np.divmod(counts, size)
-        own = (rest > 0) & ((whole == 0) | (rest >= self.smallest) & (not self.drop_last))
-        batches: NDArray[np.int64] = whole + own
+        full_batches, remainder = np.divmod(counts, size)
+        keeps_remainder = (remainder >= self.smallest) & (not self.drop_last)
+        has_short_batch = (remainder > 0) & ((full_batches == 0) | keeps_remainder)
+        batches: NDArray[np.int64] = full_batches + has_short_batch
         return batches
 
     def total(self, counts: NDArray[np.int64], parties: Sequence[int]) -> NDArray[np.int64]:
         """Return each party's local steps in a round, given its sample count. Empty parties take 0."""
         if self.each is not None:
-            found = np.where(counts > 0, np.array(self.each)[list(parties)], 0)
+            steps = np.where(counts > 0, np.array(self.each)[list(parties)], 0)
         elif self.steps is None:
-            found = self.epochs * self.per_epoch(counts)
+            steps = self.epochs * self.per_epoch(counts)
         else:
-            found = np.where(counts > 0, self.steps, 0)
-        return found if self.stream is None else self._cut_stragglers(found, parties)
+            steps = np.where(counts > 0, self.steps, 0)
+        return steps if self.stream is None else self._cut_stragglers(steps, parties)
 
     def _cut_stragglers(self, steps: NDArray[np.int64], parties: Sequence[int]) -> NDArray[np.int64]:
         """Return ``steps`` with each straggler's count reduced to a random part of it."""
         streams = extend_keys(np.array(self.stream, np.uint64), np.array(parties, np.int64))
-        late, part = (columns_of(streams, 2) >> np.uint64(11)).astype(np.float64).T * 2.0**-53
-        return np.where(late < self.stragglers, np.minimum(steps, 1 + (part * steps).astype(np.int64)), steps)
+        # Two uniform numbers in [0, 1) for each party.
+        straggler_draw, fraction = (columns_of(streams, 2) >> np.uint64(11)).astype(np.float64).T * 2.0**-53
+        reduced_steps = np.minimum(steps, 1 + (fraction * steps).astype(np.int64))
+        return np.where(straggler_draw < self.stragglers, reduced_steps, steps)
 
     def in_round(self, seed: int, round_: int) -> Self:
         """Return a copy whose stragglers are drawn for the given round."""
@@ -105,7 +108,8 @@ class BatchPlan:
 
         The indices of all steps go to a GPU in one asynchronous copy, so that no step waits for an upload.
         """
-        rows, sizes = self.rows[:, 0], self.sizes[:, 0].tolist()
+        rows = self.rows[:, 0]
+        sizes = self.sizes[:, 0].tolist()
         if device.type == "cpu":  # NumPy slices faster than PyTorch, which matters for tiny models.
             return lambda step: torch.from_numpy(rows[step, : sizes[step]])
         uploaded = upload(torch.from_numpy(rows), device)
@@ -138,25 +142,29 @@ def _plan_template(work: LocalSteps, packed_counts: bytes) -> tuple[int, NDArray
     steps = work.total(counts, range(len(counts)))
     longest = int(counts.max(initial=0))
     epochs = max(1, int((-(-steps // np.maximum(per_epoch, 1))).max(initial=0)))
-    most = int(steps.max(initial=0))
+    max_steps = int(steps.max(initial=0))
     require_memory(
-        f"the batches of a round of {most:,} local steps",
-        _PLAN_BYTES * most * len(counts) * min(work.batch_size or longest, longest),
+        f"the batches of a round of {max_steps:,} local steps",
+        _PLAN_BYTES * max_steps * len(counts) * min(work.batch_size or longest, longest),
         "lower training.epochs or training.steps, and train more rounds",
         ConfigError,
     )
-    step = np.arange(most)[:, None]
+
+    # The position and size of each party's batch at each step, (S, B).
+    step = np.arange(max_steps)[:, None]
     epoch, batch = np.divmod(step, np.maximum(per_epoch, 1))
     size = counts if work.batch_size is None else np.minimum(work.batch_size, counts)
-    first = batch * size
+    batch_start = batch * size
     takes_rest = (batch == per_epoch - 1) & (not work.drop_last)
-    sizes = np.where(step < steps, np.where(takes_rest, counts - first, size), 0)
+    sizes = np.where(step < steps, np.where(takes_rest, counts - batch_start, size), 0)
+
+    # The samples of each batch, (S, B, b).
     slot = np.arange(int(sizes.max(initial=0)))
-    real = slot < sizes[:, :, None]
+    is_real = slot < sizes[:, :, None]
     order = np.arange(len(counts)) * epochs + np.minimum(epoch, epochs - 1)
     # Filler is a sample of the batch itself: another might hold a NaN, which a weight of 0 does not stop.
-    filler = np.minimum(first, np.maximum(counts - 1, 0))[:, :, None]
-    places = order[:, :, None] * longest + np.where(real, first[:, :, None] + slot, filler)
-    weights = (real / np.maximum(sizes, 1)[:, :, None]).astype(np.float32)
+    filler = np.minimum(batch_start, np.maximum(counts - 1, 0))[:, :, None]
+    places = order[:, :, None] * longest + np.where(is_real, batch_start[:, :, None] + slot, filler)
+    weights = (is_real / np.maximum(sizes, 1)[:, :, None]).astype(np.float32)
     plan = BatchPlan(places, sizes, weights, steps, tuple((sizes > 0).sum(1).tolist()))
     return epochs, np.repeat(counts, epochs), plan

@@ -124,5 +124,5 @@ class BatchFeed(TensorFeed):
                 if parts == 1:
                     yield Request(party, rows, seed)
                     continue
-                for number, some in enumerate(np.array_split(rows, parts)):
-                    yield Request(party, some, key(seed, number))
+                for number, micro_batch_rows in enumerate(np.array_split(rows, parts)):
+                    yield Request(party, micro_batch_rows, key(seed, number))

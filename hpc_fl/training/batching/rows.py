@@ -34,7 +34,8 @@ class OnDemandRows:
         pairs = zip((store.party_ids[place] for place in places), rows - store.starts[places], strict=True)
         batches = store.batches(Request(party, np.array([row]), key(party, int(row))) for party, row in pairs)
         inputs = [batch.inputs for batch in batches if isinstance(batch.inputs, Tensor)]
-        if len(shapes := {tuple(one.shape[1:]) for one in inputs}) != 1:
+        shapes = {tuple(sample.shape[1:]) for sample in inputs}
+        if len(shapes) != 1:
             raise DataError(f"distillation needs inputs of one shape, but samples have the shapes {shapes}")
         return torch.cat(inputs)
 

@@ -123,12 +123,12 @@ class CrossEntropy(Loss):
         if targets.dim() > weights.dim():
             counted = targets != IGNORED
             shares = weights * _mean_over_positions(counted.to(weights.dtype), weights.dim())
-            counting = shares.sum(-1, keepdim=True).clamp(min=_SMALLEST_SHARE)
-            weights = weights * (weights.sum(-1, keepdim=True) / counting)
+            total_share = shares.sum(-1, keepdim=True).clamp(min=_SMALLEST_SHARE)
+            weights = weights * (weights.sum(-1, keepdim=True) / total_share)
             weights = _expand_weights(weights / prod(targets.shape[weights.dim() :]), targets) * counted
             targets = targets.clamp(min=0)
-        spread = weights.unsqueeze(-1)
-        return targets.unsqueeze(-1), spread, -spread
+        column_weights = weights.unsqueeze(-1)
+        return targets.unsqueeze(-1), column_weights, -column_weights
 
     def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
         index, weight, minus_weight = prepared
@@ -212,8 +212,8 @@ class MeanSquaredError(Loss):
 
 def one_output_each(outputs: Tensor, targets: Tensor) -> bool:
     """Return whether the shapes of outputs and targets differ at most in dimensions of size 1."""
-    one, other = ([size for size in part.shape if size != 1] for part in (outputs, targets))
-    return one == other
+    output_sizes, target_sizes = ([size for size in part.shape if size != 1] for part in (outputs, targets))
+    return output_sizes == target_sizes
 
 
 def _match_shape(targets: Tensor, outputs: Tensor) -> Tensor:
@@ -234,11 +234,11 @@ class BinaryCrossEntropy(Loss):
         return targets.float(), _expand_weights(weights / prod(targets.shape[weights.dim() :]), targets)
 
     def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
-        targets, weights = (_match_shape(one, outputs) for one in prepared)
+        targets, weights = (_match_shape(tensor, outputs) for tensor in prepared)
         return outputs, outputs.sigmoid().sub(targets).mul(weights)
 
     def value(self, kept: Tensor, *prepared: Tensor) -> Tensor:
-        targets, weights = (_match_shape(one, kept) for one in prepared)
+        targets, weights = (_match_shape(tensor, kept) for tensor in prepared)
         return _sum_per_party(_binary_cross_entropy(kept, targets).mul_(weights))
 
 

@@ -29,7 +29,11 @@ class OwnLoss(Loss):
 
     def __init__(self, task: str | None, classes_first: bool = False) -> None:
         self.classes_first = classes_first and task == "cross_entropy"
-        self.standard = CLASSES_FIRST if self.classes_first else None if task is None else LOSSES[task]
+        self.standard: Loss | None = None
+        if self.classes_first:
+            self.standard = CLASSES_FIRST
+        elif task is not None:
+            self.standard = LOSSES[task]
         self.classifies = self.standard is not None and self.standard.classifies
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -44,7 +48,7 @@ class OwnLoss(Loss):
 
 def standard_loss(loss: Loss) -> Loss:
     """Return the built-in loss that a model's own loss corresponds to, and otherwise ``loss`` itself."""
-    return loss.standard or loss if isinstance(loss, OwnLoss) else loss
+    return (loss.standard or loss) if isinstance(loss, OwnLoss) else loss
 
 
 def reads_batches(model: FlatModel, store: PartyStore) -> bool:
@@ -68,14 +72,16 @@ def mean_loss(call: ModelCall, loss: Loss, returned: object, targets: Tensor | N
     """Return the float32 mean loss of a batch, given what the model returned for it."""
     if not isinstance(loss, OwnLoss):
         assert targets is not None, "only a model's own loss needs no targets"
-        found = batch_loss(loss, *call.align(logits_of(returned), targets))
+        mean = batch_loss(loss, *call.align(logits_of(returned), targets))
         if isinstance(loss, CrossEntropy) and targets.dim() == 1 and loss.shares(targets) is None:
             # Unlike a sample, a row such as a graph's node may be ignored. Otherwise the factor is exactly 1.
-            return found * torch.full_like(found, len(targets)).div_((targets != IGNORED).sum().clamp(min=1))
-        return found
-    if (own := read_output(returned).loss) is None:
+            return mean * torch.full_like(mean, len(targets)).div_((targets != IGNORED).sum().clamp(min=1))
+        return mean
+
+    own_loss = read_output(returned).loss
+    if own_loss is None:
         raise ModelError("the model returned no loss for a batch, although it did for the first samples")
-    return own.float()
+    return own_loss.float()
 
 
 def summed_loss(call: ModelCall, loss: Loss, returned: object, batch: Batch, weight: int) -> Tensor:
@@ -98,14 +104,15 @@ def backward_batches(model: FlatModel, loss: Loss, batches: Sequence[Batch]) -> 
 
     A micro-batch whose labels are all ignored is skipped, because a model's own loss would be 0/0.
     """
-    alone = len(batches) == 1 and not isinstance(loss, OwnLoss)  # Its labels need not be counted.
+    is_single = len(batches) == 1 and not isinstance(loss, OwnLoss)  # Its labels need not be counted.
+    shares = [1.0] if is_single else loss_shares(model.call, loss, batches)
     total = None
-    for batch, share in zip(batches, [1.0] if alone else loss_shares(model.call, loss, batches), strict=True):
+    for batch, share in zip(batches, shares, strict=True):
         if share:
-            found = mean_loss(model.call, loss, model.run(batch.inputs, batch.targets), batch.targets)
-            found = found if share == 1 else found * share
-            found.backward()  # type: ignore[no-untyped-call]
-            total = found.detach() if total is None else total + found.detach()
+            part_loss = mean_loss(model.call, loss, model.run(batch.inputs, batch.targets), batch.targets)
+            part_loss = part_loss if share == 1 else part_loss * share
+            part_loss.backward()  # type: ignore[no-untyped-call]
+            total = part_loss.detach() if total is None else total + part_loss.detach()
     return torch.zeros((), dtype=torch.float32, device=model.device) if total is None else total
 
 

@@ -45,7 +45,7 @@ class _Watch(TorchFunctionMode):
     ) -> Any:
         result = func(*args, **(kwargs or {}))
         name = getattr(func, "__name__", "").strip("_")
-        is_followed = bool(args) and all(id(one) in self.followed for one in pytree.tree_leaves(args[0]))
+        is_followed = bool(args) and all(id(leaf) in self.followed for leaf in pytree.tree_leaves(args[0]))
         self.reached_bce |= is_followed and name == "binary_cross_entropy"
         # Cubic interpolation overshoots.
         resizes = name == "interpolate" and (kwargs or {}).get("mode") != "bicubic"

@@ -71,6 +71,7 @@ def find_call(module: nn.Module, batch: Batch) -> ModelCall:
     candidates = list(_candidates(module, batch))
     if candidates == [PLAIN_CALL] and batch.targets is not None and not _may_hide_classes(module, batch):
         return PLAIN_CALL
+
     modes = {layer: layer.training for layer in module.modules()}
     with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)):
         module.eval()
@@ -78,8 +79,10 @@ def find_call(module: nn.Module, batch: Batch) -> ModelCall:
         with nullcontext() if lazy else preserved_buffers(module):
             call = _first_working(module, batch, candidates)
             if isinstance(batch.inputs, Labelled) and not call.own_loss:
-                in_training = [replace(one, trains_for_loss=True) for one in candidates]
-                call = found if (found := _first_working(module, batch, in_training)).own_loss else call
+                in_training = [replace(candidate, trains_for_loss=True) for candidate in candidates]
+                training_call = _first_working(module, batch, in_training)
+                if training_call.own_loss:
+                    call = training_call
             if call.own_loss and call.label_key is not None and is_column(batch.targets):
                 call = _without_broadcast(module, call, batch)
             if _may_hide_classes(module, batch):
@@ -102,12 +105,13 @@ def labels_repeat_inputs(batch: Batch) -> bool | None:
     if not isinstance(x, Tensor) or y is None or x.shape != y.shape or x.dim() != 2:
         return None
     changes = x[:, 1:] != x[:, :-1]
-    if (
-        not changes.numel()
-        or not (telling := torch.cat([changes, changes[:, -1:]], 1) & (y != IGNORED)).any()
-    ):
+    if not changes.numel():
         return None
-    return bool((x == y)[telling].float().mean() > 0.5)
+    # Where a token equals the next one, both readings give the same label.
+    informative = torch.cat([changes, changes[:, -1:]], 1) & (y != IGNORED)
+    if not informative.any():
+        return None
+    return bool((x == y)[informative].float().mean() > 0.5)
 
 
 def _parameters(module: nn.Module) -> list[Parameter]:
@@ -139,14 +143,14 @@ def _ways_to_pass_inputs(parameters: Sequence[Parameter], batch: Batch) -> Itera
         yield PLAIN_CALL, len(inputs) if isinstance(inputs, tuple) else 1
         return
     names = {parameter.name for parameter in parameters if parameter.kind in _NAMED}
-    others = frozenset(name for name, value in inputs.items() if not isinstance(value, Tensor))
+    non_tensors = frozenset(name for name, value in inputs.items() if not isinstance(value, Tensor))
     if _takes_any_keyword(parameters):
         yield PLAIN_CALL, 0
-        yield ModelCall(dropped=others - names), 0
+        yield ModelCall(dropped=non_tensors - names), 0
     if names & inputs.keys():
         yield ModelCall(dropped=frozenset(inputs) - names), 0
-    if len(inputs) - len(others) == 1:
-        yield ModelCall("positional", others), 1
+    if len(inputs) - len(non_tensors) == 1:
+        yield ModelCall("positional", non_tensors), 1
     yield ModelCall("whole"), 1
 
 
@@ -159,7 +163,11 @@ def _label_key(parameters: Sequence[Parameter], batch: Batch, call: ModelCall, t
     if call.entries == "whole":
         return batch.target_key or TARGET_KEYS[0]
     given = batch.inputs.keys() if isinstance(batch.inputs, dict) and not taken else ()
-    free = {one.name: one for one in parameters[taken:] if one.kind in _NAMED and one.name not in given}
+    free = {
+        parameter.name: parameter
+        for parameter in parameters[taken:]
+        if parameter.kind in _NAMED and parameter.name not in given
+    }
     required = [name for name, parameter in free.items() if parameter.default is Parameter.empty]
     known = next((name for name in (batch.target_key, *TARGET_KEYS) if name in free), None)
     if known is None and taken and len(required) == 1:
@@ -181,9 +189,11 @@ def _first_working(module: nn.Module, batch: Batch, candidates: Sequence[ModelCa
         ):
             return replace(call, own_loss=True)
         if output.logits is not None:
-            without = replace(call, label_key=None, flat_labels=False)
-            needed = call.label_key is not None and attempt(module, without, batch).logits is None
-            return call if needed else without
+            without_labels = replace(call, label_key=None, flat_labels=False)
+            needs_labels = (
+                call.label_key is not None and attempt(module, without_labels, batch).logits is None
+            )
+            return call if needs_labels else without_labels
     return candidates[0]
 
 
@@ -191,13 +201,15 @@ def _without_broadcast(module: nn.Module, call: ModelCall, batch: Batch) -> Mode
     """Return the convention whose shape of targets, (b,) or (b, 1), the module's loss does not broadcast."""
     # In a larger batch too, since another dimension may have the size of the batch.
     doubled = batch.map(lambda one: torch.cat([one, one]) if one.shape[:1] == (batch.rows,) else one)
-    if (found := _broadcast(module, call, batch)) is None or (
-        _broadcast(module, call, doubled) is None and attempt(module, call, doubled).loss is not None
-    ):
+    problem = _broadcast(module, call, batch)
+    if problem is None:
         return call
+    if _broadcast(module, call, doubled) is None and attempt(module, call, doubled).loss is not None:
+        return call
+
     other = replace(call, flat_labels=not call.flat_labels)
     if _broadcast(module, other, batch) is not None or attempt(module, other, batch).loss is None:
-        raise ModelError(f"the model's own loss cannot be used: {found}. {BROADCAST_ADVICE}")
+        raise ModelError(f"the model's own loss cannot be used: {problem}. {BROADCAST_ADVICE}")
     return other
 
 
@@ -221,7 +233,7 @@ def _convolves_classes(module: nn.Module, call: ModelCall, batch: Batch) -> bool
 
     Raising its first channel changes the logits of one class at all positions, whichever way they lie.
     """
-    layers = [one for one in module.modules() if isinstance(one, (*_CONVOLUTIONS, nn.Linear))]
+    layers = [layer for layer in module.modules() if isinstance(layer, (*_CONVOLUTIONS, nn.Linear))]
     called: list[nn.Module] = []
     with eager_trial(), ExitStack() as hooks:
         for layer in layers:
@@ -231,6 +243,7 @@ def _convolves_classes(module: nn.Module, call: ModelCall, batch: Batch) -> bool
         return False
     if not all(scores_classes(logits, batch.targets, dim) for dim in (1, -1)):
         return False
+
     with (
         eager_trial(),
         called[-1].register_forward_hook(
@@ -241,8 +254,10 @@ def _convolves_classes(module: nn.Module, call: ModelCall, batch: Batch) -> bool
     if raised is None:
         return False
     change = (raised - logits).float()
-    first, last = (float((change.select(dim, 0).mean() - change.mean()).abs()) for dim in (1, -1))
-    return first > last
+    effect_if_first, effect_if_last = (
+        float((change.select(dim, 0).mean() - change.mean()).abs()) for dim in (1, -1)
+    )
+    return effect_if_first > effect_if_last
 
 
 def _loss_uses_targets(module: nn.Module, call: ModelCall, batch: Batch) -> bool:
@@ -258,8 +273,12 @@ def _loss_uses_targets(module: nn.Module, call: ModelCall, batch: Batch) -> bool
 def _why_unused(module: nn.Module, batch: Batch, call: ModelCall, tried: Sequence[ModelCall]) -> str | None:
     """Return why ``call`` leaves out ``forward``'s argument for the targets, or None if it has none."""
     names = {parameter.name for parameter in _parameters(module)}
-    alike = (one for one in tried if (one.entries, one.dropped) == (call.entries, call.dropped))
-    if (labelled := next((one for one in alike if one.label_key in names), None)) is None:
+    alike = (
+        candidate
+        for candidate in tried
+        if (candidate.entries, candidate.dropped) == (call.entries, call.dropped)
+    )
+    if (labelled := next((candidate for candidate in alike if candidate.label_key in names), None)) is None:
         return None
     try:
         loss = _output(module, labelled, batch).loss
@@ -306,7 +325,8 @@ class _LossProbe:
         self._batch = replace(batch, size=batch.rows)
         self._has_sample_rows = batch.rows == len(batch) and not batch.has_objects
         self._output = attempt(module, call, batch)
-        dtypes = {p.dtype for p in module.parameters() if p.is_floating_point()} or {torch.float32}
+        float_dtypes = {param.dtype for param in module.parameters() if param.is_floating_point()}
+        dtypes = float_dtypes or {torch.float32}
         self._tolerance = max(_TOLERANCE, *(_ROUNDINGS * torch.finfo(dtype).eps for dtype in dtypes))
 
     def described(self) -> ModelCall:
@@ -317,11 +337,12 @@ class _LossProbe:
             return replace(call, additive=self._is_mean(targets, [1, len(self._batch) - 1]))
         call = replace(call, task=self._task(targets))
         if call.task == "cross_entropy" and (logits := self._output.logits) is not None:
-            first = call.classes_first or not scores_classes(logits, targets, -1)
-            call = replace(call, classes_first=first)
+            classes_first = call.classes_first or not scores_classes(logits, targets, -1)
+            call = replace(call, classes_first=classes_first)
             # Labels that differ from each other reveal class weights, which equal ones would hide.
             places = torch.arange(targets.numel(), device=targets.device).view(targets.shape)
-            targets = places % logits.shape[1 if first else -1]
+            targets = places % logits.shape[1 if classes_first else -1]
+
         if targets.is_floating_point() or call.task in ("bce", "mse"):
             return replace(call, additive=self._is_mean(targets, [1, len(targets) - 1]))
         if not isfinite(self._loss(targets, (0, 1)) + self._loss(targets, (1, len(targets)))):
@@ -359,19 +380,22 @@ class _LossProbe:
         logits = self._output.logits
         if targets.shape[1] < 2:
             return False
-        first = torch.full_like(targets, IGNORED)
-        rest = targets.clone()
-        first[:, 0] = targets[:, 0].clamp(min=0)
-        rest[:, 0] = IGNORED
-        if isfinite(self._loss(rest)):
-            return not self._loss(first) > 0  # A mean over no labels is NaN, or 0 if it is guarded.
+        only_first = torch.full_like(targets, IGNORED)
+        without_first = targets.clone()
+        only_first[:, 0] = targets[:, 0].clamp(min=0)
+        without_first[:, 0] = IGNORED
+        if isfinite(self._loss(without_first)):
+            return not self._loss(only_first) > 0  # A mean over no labels is NaN, or 0 if it is guarded.
         if logits is None or logits.shape[:-1] != targets.shape or self._call.classes_first:
             return False
+
         # The module cannot ignore labels, so its loss is compared with both readings.
-        own = self._loss(targets)
+        own_loss = self._loss(targets)
         loss = LOSSES["cross_entropy"]
-        readings = (replace(self._call, shifted=one).align(logits, targets) for one in (False, True))
-        as_given, shifted = (abs(float(batch_loss(loss, *reading)) - own) for reading in readings)
+        readings = (
+            replace(self._call, shifted=is_shifted).align(logits, targets) for is_shifted in (False, True)
+        )
+        as_given, shifted = (abs(float(batch_loss(loss, *reading)) - own_loss) for reading in readings)
         return shifted < as_given
 
     def _already_shifted(self) -> bool:
@@ -384,10 +408,12 @@ class _LossProbe:
         """Return ``call`` with the weights that combine the losses of two parts into that of the batch."""
         if not self._has_sample_rows and self._is_mean_of_labels(call, targets):
             return replace(call, per_label=True)
+
         uneven = targets.clone()
         if targets.dim() > 1:
             uneven[0].view(-1)[2:] = IGNORED
-        targets = uneven if isfinite(self._loss(uneven)) else targets
+        if isfinite(self._loss(uneven)):
+            targets = uneven
         counted = call.predicted(targets) != IGNORED
         if len(targets) > 1 and self._is_mean(targets, [int(counted[:1].sum()), int(counted[1:].sum())]):
             return replace(call, per_label=True)

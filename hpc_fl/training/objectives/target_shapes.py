@@ -53,19 +53,21 @@ class BroadcastWatch(TorchFunctionMode):
         self, func: Any, types: Any, args: Any = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         result = func(*args, **(kwargs or {}))
-        operands = [one for one in _tensors((args, kwargs)) if one.shape[:1] == self._rows]
-        own = [one for one in operands if id(one) in self._of_targets]
-        others = [one for one in operands if id(one) not in self._of_targets]
-        if not others:
-            self._of_targets.update((id(one), one) for one in (_tensors(result) if own else ()))
-        for one, other in ((one, other) for one in own for other in others):
+        operands = [tensor for tensor in _tensors((args, kwargs)) if tensor.shape[:1] == self._rows]
+        from_targets = [tensor for tensor in operands if id(tensor) in self._of_targets]
+        others = [tensor for tensor in operands if id(tensor) not in self._of_targets]
+        if from_targets and not others:
+            self._of_targets.update((id(tensor), tensor) for tensor in _tensors(result))
+
+        pairs = ((target, other) for target in from_targets for other in others)
+        for target, other in pairs:
             # Functions such as mse_loss reduce the pairs before they return.
             reduces = getattr(func, "__name__", "").endswith("_loss")
-            shape = _crossed(one.shape, other.shape)
-            if shape and (reduces or any(made.shape == shape for made in _tensors(result))):
+            shape = _crossed(target.shape, other.shape)
+            if shape and (reduces or any(output.shape == shape for output in _tensors(result))):
                 self.found = self.found or (
-                    f"it broadcasts {tuple(other.shape)} with targets {tuple(one.shape)} to {tuple(shape)}, "
-                    "which compares each sample's output with the targets of all samples"
+                    f"it broadcasts {tuple(other.shape)} with targets {tuple(target.shape)} "
+                    f"to {tuple(shape)}, which compares each sample's output with the targets of all samples"
                 )
         return result
 
@@ -108,6 +110,7 @@ def with_target_shape(loss: CustomLoss, outputs: Tensor, targets: Tensor, *, fla
         if not is_column(targets):
             _refuse_broadcast(_problem(as_stored, outputs, targets))
             return loss
+
         forms = {False: as_stored, True: as_flat}
         problem = _problem(forms[flat], outputs, targets)
         if problem is None and not (flat and _mixes_samples(as_flat, outputs)):
@@ -177,11 +180,12 @@ def _problem(function: Compare, outputs: Tensor, targets: Tensor) -> _Problem | 
     failure = None
     for size in _SIZES:
         rows = torch.arange(size, device=outputs.device) % len(outputs)
-        some = outputs[rows]
-        watch = BroadcastWatch(own := targets[rows])
+        trial_outputs = outputs[rows]
+        trial_targets = targets[rows]
+        watch = BroadcastWatch(trial_targets)
         try:
             with watch:
-                function(some, own)
+                function(trial_outputs, trial_targets)
         except Exception as error:  # The user's code may raise anything.
             failure = _Problem(f"it fails ({str(error).partition(chr(10))[0]})")
         broadcasts.append(watch.found)
