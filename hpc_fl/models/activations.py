@@ -60,7 +60,7 @@ class _Allocations(TorchDispatchMode):
 
 
 def _storages(tree: object) -> set[torch.UntypedStorage]:
-    return {one.untyped_storage() for one in tensors_in(tree) if one.layout == torch.strided}
+    return {tensor.untyped_storage() for tensor in tensors_in(tree) if tensor.layout == torch.strided}
 
 
 def step_memory(
@@ -115,16 +115,16 @@ def evaluation_memory(
 def _timeline(
     module: nn.Module, loss: Callable[[int], Tensor], count: int, accumulates: bool
 ) -> list[tuple[int, int, int]]:
-    trained: list[Any] = [one for one in module.parameters() if one.requires_grad]
+    trained: list[Any] = [param for param in module.parameters() if param.requires_grad]
     allocations = _Allocations({})
-    allocations.add(sum(one.nbytes for one in trained) if accumulates else 0)
+    allocations.add(sum(param.nbytes for param in trained) if accumulates else 0)
 
     def drop_gradient(parameter: Tensor) -> None:
         """Free a gradient but keep counting it, so that measuring does not need the model's size."""
         allocations.add(0 if accumulates else parameter.nbytes)
         parameter.grad = None
 
-    handles = [one.register_post_accumulate_grad_hook(drop_gradient) for one in trained]
+    handles = [param.register_post_accumulate_grad_hook(drop_gradient) for param in trained]
     with allocations, torch.enable_grad():
         torch.autograd.backward(loss(count))
     for handle in handles:

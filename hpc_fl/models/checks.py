@@ -55,10 +55,11 @@ def require_no_device_map(module: nn.Module, device: torch.device) -> None:
     """
     hooks = [getattr(layer, "_hf_hook", None) for layer in module.modules()]
     hooks += [inner for hook in hooks for inner in getattr(hook, "hooks", ())]
-    targets = {
-        torch.device(one) for hook in hooks if (one := getattr(hook, "execution_device", None)) is not None
+    execution_devices = [getattr(hook, "execution_device", None) for hook in hooks]
+    targets = {torch.device(name) for name in execution_devices if name is not None}
+    elsewhere = {
+        target for target in targets if (target.type, target.index or 0) != (device.type, device.index or 0)
     }
-    elsewhere = {one for one in targets if (one.type, one.index or 0) != (device.type, device.index or 0)}
     if elsewhere or any(getattr(hook, "offload", False) for hook in hooks):
         places = ", ".join(sorted(map(str, targets)))
         raise ModelError(
@@ -117,24 +118,25 @@ def trial_forward(
         ModelError: If the forward pass fails (the message names the layer), or returns neither logits nor
             a loss.
     """
-    training = module.training
+    was_training = module.training
     x = pytree.tree_map_only(Tensor, _not_all_zero, x)
     gpus = list({leaf.device for leaf in pytree.tree_leaves(x) if isinstance(leaf, Tensor) and leaf.is_cuda})
     with torch.random.fork_rng(devices=gpus):
         if any(is_lazy(tensor) for tensor in (*module.parameters(), *module.buffers())):
             _forward(module.eval(), call, x, targets)  # initialises lazy layers, but no running statistics
         with preserved_buffers(module) as changed:
-            (logits, loss), others, call = _forward(module.train(), call, x, targets)
-            smallest = 1
+            (logits, loss), other_outputs, call = _forward(module.train(), call, x, targets)
+            smallest_batch = 1
             try:
                 call(module, *(single or (x[:1], None)))
             except Exception:  # the full batch worked, so the cause is the batch size
-                smallest = 2
-    module.train(training)
+                smallest_batch = 2
+    module.train(was_training)
+
     if loss is not None and not call.own_loss:  # The module has computed it without the targets.
         call = replace(call, own_loss=logits is None, unused_loss=logits is not None)
     outputs = torch.zeros(0, dtype=torch.float32) if logits is None else logits
-    return TrialResult(outputs, frozenset(changed), smallest, call, targets, others)
+    return TrialResult(outputs, frozenset(changed), smallest_batch, call, targets, other_outputs)
 
 
 def without_trial(module: nn.Module) -> TrialResult:
@@ -184,11 +186,11 @@ def _forward(
         raise ModelError(
             f"the model cannot take {given}: {cause}{_column_advice(x, call)}. {OWN_FUNCTIONS_ADVICE}"
         ) from error
-    output = (
-        Output(returned, None)
-        if isinstance(returned, Tensor) and not call.own_loss
-        else read_output(returned)
-    )
+
+    if isinstance(returned, Tensor) and not call.own_loss:
+        output = Output(returned, None)
+    else:
+        output = read_output(returned)
     if output.logits is None and output.loss is None:
         raise ModelError(
             f"the model gives a {type(returned).__name__} without logits for {given}; expected a tensor, a "
@@ -196,13 +198,17 @@ def _forward(
         )
     if any(leaf._version != version for leaf, version in versions):
         module.register_forward_pre_hook(_copy_inputs)  # the module would overwrite the stored samples
+
     unnamed = returned if isinstance(returned, tuple | list) and not hasattr(returned, "logits") else ()
-    shapes = [one.shape for one in unnamed if isinstance(one, Tensor) and one.dim() and not one.is_nested]
-    return output, tuple(torch.empty(shape, dtype=torch.float32, device="meta") for shape in shapes[1:]), call
+    shapes = [
+        item.shape for item in unnamed if isinstance(item, Tensor) and item.dim() and not item.is_nested
+    ]
+    other_outputs = tuple(torch.empty(shape, dtype=torch.float32, device="meta") for shape in shapes[1:])
+    return output, other_outputs, call
 
 
 def _copy_inputs(_module: nn.Module, inputs: tuple[object, ...]) -> tuple[object, ...]:
-    return tuple(one.clone() if isinstance(one, Tensor) else one for one in inputs)
+    return tuple(value.clone() if isinstance(value, Tensor) else value for value in inputs)
 
 
 def _describe_failing_layer(module: nn.Module, arguments: Arguments) -> str:
@@ -223,7 +229,7 @@ def _describe_failing_layer(module: nn.Module, arguments: Arguments) -> str:
     if not call_stack:
         return ""
     name, layer, inputs = call_stack[-1]
-    shapes = " and ".join(str(tuple(one.shape)) for one in inputs if isinstance(one, Tensor))
+    shapes = " and ".join(str(tuple(value.shape)) for value in inputs if isinstance(value, Tensor))
     return f"layer {name or 'forward()'}, {_first_line(layer)}, was given {shapes or 'keywords'}: "
 
 

@@ -51,7 +51,7 @@ class EnsembleModule(nn.Module):
     def forward(self, *arguments: Any, **keywords: Any) -> Tensor:
         combine: Combine = "vote" if self.votes else "mean"
         outputs = (logits_of(member(*arguments, **keywords)) for member in self.members.values())
-        ballots = sum(member_contribution(one, combine) for one in outputs)
+        ballots = sum(member_contribution(output, combine) for output in outputs)
         assert isinstance(ballots, Tensor)
         return combine_contributions(ballots, len(self.members), combine)
 

@@ -67,4 +67,6 @@ def _differs(parameter: Tensor, initial: Tensor) -> bool:
     if (parameter.shape, parameter.dtype, parameter.layout) != (initial.shape, initial.dtype, torch.strided):
         return False
     values = parameter.detach().cpu()
-    return not torch.equal(values, initial) and not torch.allclose(values, initial, 0, 0, equal_nan=True)
+    if torch.equal(values, initial):
+        return False
+    return not torch.allclose(values, initial, rtol=0, atol=0, equal_nan=True)

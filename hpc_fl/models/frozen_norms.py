@@ -22,7 +22,9 @@ def hold_frozen_norms(module: nn.Module) -> None:
 
 def held_norms(module: nn.Module) -> list[nn.Module]:
     """Return the layers that :func:`hold_frozen_norms` keeps in evaluation mode."""
-    return [one for one in module.modules() if getattr(one.train, "func", None) is _stay_in_evaluation_mode]
+    return [
+        layer for layer in module.modules() if getattr(layer.train, "func", None) is _stay_in_evaluation_mode
+    ]
 
 
 def release_norms(module: nn.Module) -> None:

@@ -33,9 +33,9 @@ def frozen_parameters(module: nn.Module) -> dict[str, Tensor]:
     tables = (layer for layer in module.modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag))
     renormed = {id(table.weight) for table in tables if table.max_norm is not None}
     return {
-        name: one
-        for name, one in module.named_parameters()
-        if not one.requires_grad and id(one) not in renormed and one.layout == torch.strided
+        name: param
+        for name, param in module.named_parameters()
+        if not param.requires_grad and id(param) not in renormed and param.layout == torch.strided
     }
 
 
@@ -48,28 +48,32 @@ def changed_in_trial(module: nn.Module, forward: Callable[[nn.Module], object]) 
     """
     frozen = frozen_parameters(module)
     parameters = list(module.parameters())
-    if not frozen or any(type(one) is not nn.Parameter for one in parameters):  # deferred or quantised
+    if not frozen or any(type(param) is not nn.Parameter for param in parameters):  # deferred or quantised
         return frozenset()
-    trained = sum(one.nbytes for one in parameters if one.requires_grad)
-    size = sum(one.numel() * one.element_size() for one in (*parameters, *module.buffers()))
-    if size > 2 * trained + _SMALL_BYTES:
+    trained_bytes = sum(param.nbytes for param in parameters if param.requires_grad)
+    total_bytes = sum(tensor.numel() * tensor.element_size() for tensor in (*parameters, *module.buffers()))
+    if total_bytes > 2 * trained_bytes + _SMALL_BYTES:
         return frozenset()
-    gpus = list({one.device for one in parameters if one.is_cuda})
+
+    gpus = list({param.device for param in parameters if param.is_cuda})
     with GLOBAL_GENERATORS, torch.random.fork_rng(devices=gpus), torch.no_grad():
         try:
             twin = deepcopy(module).train()
-            for one in twin.parameters():
-                if one.requires_grad:  # A teacher that equals its student would not move.
-                    one.mul_(0.5).add_(0.05)
-            numbers = _counters(twin)
+            for param in twin.parameters():
+                if param.requires_grad:  # A teacher that equals its student would not move.
+                    param.mul_(0.5).add_(0.05)
+            counters = _counters(twin)
             forward(twin)
         except Exception:
             return frozenset()
-    if _counters(twin) != numbers:
+    if _counters(twin) != counters:
         return frozenset()
+
     after = dict(twin.named_parameters())
     return frozenset(
-        name for name, one in frozen.items() if digest_in_place(one) != digest_in_place(after.get(name, one))
+        name
+        for name, param in frozen.items()
+        if digest_in_place(param) != digest_in_place(after.get(name, param))
     )
 
 
@@ -90,13 +94,13 @@ def overwritten_before_use(
     def forgets(*, training: bool) -> bool:
         for layer, mode in modes.items():
             layer.training = mode and training
-        for one in parameters:
-            one.data = torch.full_like(one, nan)
+        for param in parameters:
+            param.data = torch.full_like(param, nan)
         results = [*pytree.tree_leaves(forward()), *(parameters if training else ())]
-        has_nan = any(one.isnan().any() for one in results if isinstance(one, Tensor))
+        has_nan = any(result.isnan().any() for result in results if isinstance(result, Tensor))
         return not model.share.together(torch.tensor([int(has_nan)]))
 
-    values = [one.data for one in parameters]
+    values = [param.data for param in parameters]
     modes = {layer: layer.training for layer in module.modules()}
     with preserved_buffers(module):
         try:
@@ -105,8 +109,8 @@ def overwritten_before_use(
         except Exception:
             return None
         finally:
-            for one, value in zip(parameters, values, strict=True):
-                one.data = value
+            for param, value in zip(parameters, values, strict=True):
+                param.data = value
             for layer, mode in modes.items():
                 layer.training = mode
 
@@ -144,6 +148,7 @@ class FrozenWatch:
             for device in self._model.devices:
                 if device.type == "cuda":
                     torch.cuda.current_stream(device).synchronize()
+
         names = [
             slot.name
             for slot, old, new in zip(self._slots, before, after, strict=True)

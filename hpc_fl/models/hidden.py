@@ -30,32 +30,35 @@ def hidden_matrices(
         targets: The targets of the batch, for a module that takes them.
         call: How the module takes the batch.
     """
-    training = module.training
+    was_training = module.training
     parameters = dict(module.named_parameters())
+
     # Unfreeze everything for this pass, so that a frozen output layer also appears in the autograd graph.
-    frozen = [p for p in parameters.values() if p.is_floating_point() and not p.requires_grad]
+    frozen = [param for param in parameters.values() if param.is_floating_point() and not param.requires_grad]
     with torch.enable_grad():
-        for p in frozen:
-            p.requires_grad_()
+        for param in frozen:
+            param.requires_grad_()
         logits, loss = read_output(call(module.eval(), x, targets))
     outputs = loss if logits is None else logits
     assert outputs is not None
-    for p in frozen:
-        p.requires_grad = False
-    module.train(training)
+    for param in frozen:
+        param.requires_grad = False
+    module.train(was_training)
+
     layers = (layer for layer in module.modules() if isinstance(layer, _NO_MATRICES))
-    excluded = _last_factors(outputs) | {id(p) for layer in layers for p in layer.parameters(recurse=False)}
+    excluded = _last_factors(outputs)
+    excluded |= {id(param) for layer in layers for param in layer.parameters(recurse=False)}
     return frozenset(
         name
-        for name, p in parameters.items()
-        if p.requires_grad and p.dim() == 2 and min(p.shape) > 1
-        if "weight" in name.rpartition(".")[2] and id(p) not in excluded
+        for name, param in parameters.items()
+        if param.requires_grad and param.dim() == 2 and min(param.shape) > 1
+        if "weight" in name.rpartition(".")[2] and id(param) not in excluded
     )
 
 
 def _last_factors(outputs: Tensor) -> set[int]:
     """Return the ids of the parameters in the last matrix product on each path to ``outputs``."""
-    found = set[int]()
+    factor_ids = set[int]()
     seen = set[object]()
     pending = [outputs.grad_fn]
     while pending:
@@ -63,12 +66,14 @@ def _last_factors(outputs: Tensor) -> set[int]:
         if node is None or node in seen:
             continue
         seen.add(node)
-        parents = [one for one, _ in node.next_functions]
-        product = any(kind in node.name() for kind in _PRODUCTS)
-        factors = {id(leaf) for one in parents if (leaf := _leaf(one)) is not None} if product else set()
-        found |= factors
-        pending += [] if factors else parents
-    return found
+        parents = [parent for parent, _ in node.next_functions]
+        factors = set[int]()
+        if any(kind in node.name() for kind in _PRODUCTS):
+            factors = {id(leaf) for parent in parents if (leaf := _leaf(parent)) is not None}
+        factor_ids |= factors
+        if not factors:
+            pending += parents
+    return factor_ids
 
 
 def _leaf(node: Node | None) -> Tensor | None:

@@ -24,10 +24,12 @@ def attributes_of(module: nn.Module) -> Attributes:
 
 def emptied_caches(module: nn.Module, before: Attributes) -> Attributes:
     """Return the earlier values of the attributes that were assigned since, if any has gained a tensor."""
-    now = attributes_of(module)
-    earlier = {key: before.get(key, _ABSENT) for key in now if before.get(key, _ABSENT) is not now[key]}
+    current = attributes_of(module)
+    earlier = {
+        key: before.get(key, _ABSENT) for key in current if before.get(key, _ABSENT) is not current[key]
+    }
     earlier = {key: value for key, value in earlier.items() if not _holds_tensor(value)}
-    return earlier if any(_holds_tensor(now[key]) for key in earlier) else {}
+    return earlier if any(_holds_tensor(current[key]) for key in earlier) else {}
 
 
 def misleading_caches(
@@ -61,6 +63,7 @@ def misleading_caches(
     if with_cache is None:  # It has not reached all the attributes that each pass assigns.
         first()
     after = attributes_of(module)
+
     kept = {
         key: value
         for key, value in emptied.items()
@@ -72,9 +75,10 @@ def misleading_caches(
     objects.restore()
     if without_cache is None or _are_close(with_cache, without_cache):
         return [], False
+
     differing = [key for key in kept if not _are_close(filled.get(key), refilled.get(key))]
     stale = _tensors([filled.get(key) for key in differing])
-    is_unusable = with_cache is None or any(one.dtype is torch.int64 and one.dim() for one in stale)
+    is_unusable = with_cache is None or any(tensor.dtype is torch.int64 and tensor.dim() for tensor in stale)
     return [".".join(key).lstrip(".") for key in differing], is_unusable
 
 
@@ -90,10 +94,12 @@ def drawn_at_first_call(module: nn.Module, call: Callable[[int], object]) -> lis
     call(0)
     filled = attributes_of(module)
     emptied = emptied_caches(module, before)
+
     module.train().eval()  # This clears the caches of derived weights.
     call(0)
     later = attributes_of(module)
     kept = [key for key in emptied if later.get(key) is filled[key]]
+
     objects.restore()
     call(1)
     refilled = attributes_of(module)

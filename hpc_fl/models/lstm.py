@@ -63,8 +63,8 @@ def _unrolled(x: Tensor, weight_ih: Tensor, weight_hh: Tensor, bias_ih: Tensor, 
     """Return the hidden states (b, T, width) of one layer of ``nn.LSTM``, a position at a time."""
     hidden = cell = x.new_zeros(len(x), weight_hh.shape[1])
     states = []
-    for of_input in functional.linear(x, weight_ih, bias_ih + bias_hh).unbind(1):
-        gates = of_input + functional.linear(hidden, weight_hh)
+    for input_term in functional.linear(x, weight_ih, bias_ih + bias_hh).unbind(1):
+        gates = input_term + functional.linear(hidden, weight_hh)
         input_gate, forget_gate, candidate, output_gate = gates.chunk(4, dim=1)
         cell = forget_gate.sigmoid() * cell + input_gate.sigmoid() * candidate.tanh()
         hidden = output_gate.sigmoid() * cell.tanh()

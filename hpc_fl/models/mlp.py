@@ -25,10 +25,11 @@ def mlp(input_shape: tuple[int, ...], classes: int, *, hidden: Sequence[int] = (
     """
     check_outputs(classes)
     check_widths("hidden", hidden)
+    widths = (prod(input_shape), *hidden)
     layers: list[nn.Module] = [nn.Flatten()]
-    for inputs, outputs in pairwise((prod(input_shape), *hidden)):
+    for inputs, outputs in pairwise(widths):
         layers += [nn.Linear(inputs, outputs), nn.ReLU()]
-    return nn.Sequential(*layers, nn.Linear((prod(input_shape), *hidden)[-1], classes))
+    return nn.Sequential(*layers, nn.Linear(widths[-1], classes))
 
 
 def logistic(input_shape: tuple[int, ...], classes: int) -> nn.Module:

@@ -56,27 +56,29 @@ class ObjectState:
         seen: dict[int, object] = {}  # It keeps the objects alive, so that no address is used twice.
         pending: list[object] = [module]
         while pending:
-            one = pending.pop()
-            if id(one) in seen:
+            obj = pending.pop()
+            if id(obj) in seen:
                 continue
             with suppress(Exception):  # An object that refuses to be read is left as it is.
-                if not isinstance(one, _IMMUTABLE + _OF_THE_PROGRAM):
-                    seen[id(one)] = one
-                    pending += self._record(one)
+                if not isinstance(obj, _IMMUTABLE + _OF_THE_PROGRAM):
+                    seen[id(obj)] = obj
+                    pending += self._record(obj)
 
     def restore(self) -> list[str]:
         """Undo the changes since the record, and return the types of the objects whose change remains."""
         for undo in self._undo:
             undo()
-        return [type(one).__name__ for one, before in self._opaque if _fingerprint(one) != before]
+        return [type(obj).__name__ for obj, before in self._opaque if _fingerprint(obj) != before]
 
     def _record(self, one: Any) -> Iterable[object]:
         """Note how to restore one object, and return the objects that it holds."""
         if isinstance(one, dict):
-            self._undo.append(partial(_restore_items, one, saved := dict(one)))
+            saved = dict(one)
+            self._undo.append(partial(_restore_items, one, saved))
             return *saved.values(), getattr(one, "__dict__", None)
         if isinstance(one, list | deque | set | bytearray):
-            self._undo.append(partial(_restore_elements, one, elements := list(one)))
+            elements = list(one)
+            self._undo.append(partial(_restore_elements, one, elements))
             return elements
         if isinstance(one, tuple | frozenset):  # A subclass may have no length, as e3nn's Irrep has none.
             return iter(one)
@@ -105,6 +107,7 @@ class ObjectState:
             or any(isinstance(value, _RESOURCES) for value in (one, *(attributes or {}).values()))
         ):
             return ()
+
         slots = {
             slot: _read_slot(slot, one)
             for base in kind.__mro__

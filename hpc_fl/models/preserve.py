@@ -32,13 +32,14 @@ def preserved_buffers(module: nn.Module) -> Iterator[set[str]]:
     changed = set[str]()
     before = {name: _snapshot(buffer) for name, buffer in buffers.items()}
     yield changed
-    for name, found in list(module.named_buffers()):
+
+    for name, current in list(module.named_buffers()):
         if name not in buffers:
             continue
         buffer = buffers[name]
         saved = before[name]
         modified = not _equal(buffer, saved)
-        if modified or (found is not buffer and not _equal(found, saved)):
+        if modified or (current is not buffer and not _equal(current, saved)):
             changed.add(name)
         if modified and isinstance(saved, DeferredTensor):
             buffer.data = saved
@@ -50,12 +51,13 @@ def preserved_buffers(module: nn.Module) -> Iterator[set[str]]:
 
 def state_tensors(module: nn.Module) -> dict[str, Tensor]:
     """Return the module's parameters and buffers, and the tensors that its layers save as extra state."""
-    found = named_tensors(module)
+    tensors = named_tensors(module)
     for prefix, layer in module.named_modules():
         if type(layer).get_extra_state is not nn.Module.get_extra_state:
             extra = layer.get_extra_state()
-            found |= {f"{prefix}._extra_state".lstrip("."): extra} if isinstance(extra, Tensor) else {}
-    return found
+            if isinstance(extra, Tensor):
+                tensors[f"{prefix}._extra_state".lstrip(".")] = extra
+    return tensors
 
 
 def digest(tensor: Tensor) -> Digest:
@@ -81,10 +83,10 @@ def _weighted_sum(tensor: Tensor) -> int:
     """Sum a tensor's bits by rows and by columns as integers that wrap around, and weight the sums."""
     values = as_bytes(materialize(tensor))
     words = values.view(torch.int16) if tensor.element_size() > 1 else values
-    whole = len(words) - len(words) % _ROW_WORDS
-    table = words[:whole].view(-1, _ROW_WORDS)
+    table_words = len(words) - len(words) % _ROW_WORDS
+    table = words[:table_words].view(-1, _ROW_WORDS)
     # A sum in a wider type would first copy the tensor, for which a full GPU has no room.
-    sums = torch.cat([table.sum(0, dtype=words.dtype), table.sum(1, dtype=words.dtype), words[whole:]])
+    sums = torch.cat([table.sum(0, dtype=words.dtype), table.sum(1, dtype=words.dtype), words[table_words:]])
     odd = torch.arange(1, 2 * len(sums) + 1, 2, device=words.device)
     return int((sums * odd * odd).sum())
 
@@ -100,32 +102,38 @@ class ModuleState:
         for layer in module.modules():
             lazy = [*filter(is_lazy, (*layer.parameters(recurse=False), *layer.buffers(recurse=False)))]
             if not lazy:  # A lazy layer cannot be taken back to before its first call.
-                self._layers += [(one, dict(one)) for one in (vars(layer), layer._parameters, layer._buffers)]
+                registries: tuple[dict[str, Any], ...] = vars(layer), layer._parameters, layer._buffers
+                self._layers += [(registry, dict(registry)) for registry in registries]
             elif type(layer).__module__.startswith("torch.nn."):
                 self._shape_only.update(map(id, lazy))
+
         self._attributes = _tensor_attributes(module)
-        plain = (one for one in filter(_has_values, self._attributes.values()) if one.is_leaf)
+        plain = (tensor for tensor in filter(_has_values, self._attributes.values()) if tensor.is_leaf)
         self._values = {
-            id(one): (one, None if isinstance(one, DeferredTensor) else one.data, _snapshot(one))
-            for one in (*self._tensors.values(), *plain)
-            if _has_values(one)
+            id(tensor): (
+                tensor,
+                None if isinstance(tensor, DeferredTensor) else tensor.data,
+                _snapshot(tensor),
+            )
+            for tensor in (*self._tensors.values(), *plain)
+            if _has_values(tensor)
         }
 
     def changed(self) -> dict[str, Digest]:
         """Return the digests of those :func:`state_tensors` that are new or have other values now."""
-        found = {}
+        digests = {}
         for name, tensor in state_tensors(self._module).items():
-            before = id(self._tensors.get(name))
-            if before in self._shape_only or not _has_values(tensor):
+            recorded_id = id(self._tensors.get(name))
+            if recorded_id in self._shape_only or not _has_values(tensor):
                 continue
-            if before not in self._values or not _equal(tensor, self._values[before][2]):
-                found[name] = digest(tensor)
-        return found
+            if recorded_id not in self._values or not _equal(tensor, self._values[recorded_id][2]):
+                digests[name] = digest(tensor)
+        return digests
 
     def assigned_attributes(self) -> set[str]:
         """Return the names of the plain attributes that hold another tensor now."""
-        now = _tensor_attributes(self._module)
-        return {name for name, tensor in now.items() if tensor is not self._attributes.get(name)}
+        current = _tensor_attributes(self._module)
+        return {name for name, tensor in current.items() if tensor is not self._attributes.get(name)}
 
     def restore_values(self, keep: Collection[str] = ()) -> None:
         """Give the recorded tensors their values again, except those named in ``keep``.
@@ -142,6 +150,7 @@ class ModuleState:
             if memory is not None:  # An assignment to .data may have made the tensor a view of its inputs.
                 tensor.data = memory
             tensor.data.copy_(materialize(saved))
+
         for name, tensor in self._tensors.items():
             owner, _, key = name.rpartition(".")
             layer = self._module.get_submodule(owner)
@@ -188,7 +197,9 @@ def _snapshot(buffer: Tensor) -> Tensor:
 
 
 def _equal(tensor: Tensor, saved: Tensor) -> bool:
-    values = [one.deferred_storage.snapshot() for one in (tensor, saved) if isinstance(one, DeferredTensor)]
+    values = [
+        side.deferred_storage.snapshot() for side in (tensor, saved) if isinstance(side, DeferredTensor)
+    ]
     if len(values) == 2 and values[0] == values[1]:
         return True
     return tensor.shape == saved.shape and torch.equal(_bytes_on_host(tensor), _bytes_on_host(saved))

@@ -49,16 +49,17 @@ def resnet18(
     check_widths("width", (width,))
     if norm not in NORMS:
         raise ModelError(f"norm={norm!r}: use one of {', '.join(NORMS)}")
+
     make_norm = NORMS[norm]
     blocks: list[nn.Module] = []
     for stage, (inputs, outputs) in enumerate(pairwise((width, width, 2 * width, 4 * width, 8 * width))):
         for number in range(_BLOCKS_PER_STAGE):
-            first = number == 0
-            blocks.append(
-                _Block(inputs if first else outputs, outputs, 2 if first and stage > 0 else 1, make_norm)
-            )
+            is_first = number == 0
+            in_channels = inputs if is_first else outputs
+            stride = 2 if is_first and stage > 0 else 1
+            blocks.append(_Block(in_channels, outputs, stride, make_norm))
     return nn.Sequential(
-        nn.Conv2d(input_shape[0], width, 3, padding=1, bias=False),
+        nn.Conv2d(input_shape[0], width, kernel_size=3, padding=1, bias=False),
         make_norm(width),
         nn.ReLU(),
         *blocks,
@@ -74,16 +75,16 @@ class _Block(nn.Module):
     def __init__(self, inputs: int, outputs: int, stride: int, make_norm: Callable[[int], nn.Module]) -> None:
         super().__init__()
         self.residual = nn.Sequential(
-            nn.Conv2d(inputs, outputs, 3, stride, padding=1, bias=False),
+            nn.Conv2d(inputs, outputs, kernel_size=3, stride=stride, padding=1, bias=False),
             make_norm(outputs),
             nn.ReLU(),
-            nn.Conv2d(outputs, outputs, 3, padding=1, bias=False),
+            nn.Conv2d(outputs, outputs, kernel_size=3, padding=1, bias=False),
             make_norm(outputs),
         )
         self.shortcut: nn.Module = nn.Identity()
         if stride != 1 or inputs != outputs:
             self.shortcut = nn.Sequential(
-                nn.Conv2d(inputs, outputs, 1, stride, bias=False), make_norm(outputs)
+                nn.Conv2d(inputs, outputs, kernel_size=1, stride=stride, bias=False), make_norm(outputs)
             )
 
     def forward(self, x: Tensor) -> Tensor:

@@ -61,6 +61,7 @@ def build_deferred(
     if reason is not None:
         recorder.reset_generators()
         module = factory()
+
     disable_compilation(module)  # The compiler cannot work with deferred tensors.
     _defer_weights(module)
     _materialize_other_tensors(module)
@@ -78,8 +79,12 @@ class _Recorder(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.cache = Cache()
         generators = (torch.default_generator, *torch.cuda.default_generators)
-        self._torch_states = {one._cdata: (one, one.get_state()) for one in generators}  # type: ignore[attr-defined]
-        self._python_state, self._numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
+        self._torch_states = {
+            generator._cdata: (generator, generator.get_state())  # type: ignore[attr-defined]
+            for generator in generators
+        }
+        self._python_state = random.getstate()
+        self._numpy_state = np.random.get_state()  # noqa: NPY002
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -163,12 +168,14 @@ def _materialize_other_tensors(module: nn.Module) -> None:
 
 def deferred_tensors(module: nn.Module) -> dict[str, DeferredTensor]:
     """Return the module's parameters and buffers that hold no data, by name."""
-    return {name: one for name, one in named_tensors(module).items() if isinstance(one, DeferredTensor)}
+    return {
+        name: tensor for name, tensor in named_tensors(module).items() if isinstance(tensor, DeferredTensor)
+    }
 
 
 def host_bytes(module: nn.Module) -> int:
     """Return the bytes of host memory that back the module's deferred tensors, ignoring tiny ones."""
-    steps = steps_for(one.deferred_storage.value for one in deferred_tensors(module).values())
+    steps = steps_for(tensor.deferred_storage.value for tensor in deferred_tensors(module).values())
     sizes = {step.storage._cdata: step.storage.nbytes() for step in steps if isinstance(step, HostData)}
     return sum(size for size in sizes.values() if size >= MIN_ELEMENTS * torch.float64.itemsize)
 
@@ -176,7 +183,7 @@ def host_bytes(module: nn.Module) -> int:
 def host_memory_reason(module: nn.Module) -> str | None:
     """Explain why weights are in host memory if they exceed the largest parameter or half of the model."""
     held = host_bytes(module)
-    weights = [one.nbytes for one in deferred_tensors(module).values()]
+    weights = [tensor.nbytes for tensor in deferred_tensors(module).values()]
     if held <= min(max(weights, default=0), sum(weights) / 2):
         return None
     return (

@@ -43,7 +43,8 @@ class Cache:
     def trim(self, keep: Collection[DeferredStorage] = (), size: float = _CACHE_SIZE) -> None:
         """Evict the oldest storages, except those in ``keep``, until the others fit into ``size``."""
         room = size * self._largest
-        for storage in reversed([one for one in self._storages if one not in keep]):
+        evictable = [storage for storage in self._storages if storage not in keep]
+        for storage in reversed(evictable):
             room -= storage.nbytes
             if room < 0:
                 storage.evict()
@@ -141,8 +142,10 @@ class _Execution:
         self._cache = cache
         self._operands = tensors_in(arguments)
         self._targets = operators.written_by(operator, arguments)
-        self._written = {one.deferred_storage for one in self._targets if isinstance(one, DeferredTensor)}
-        used = [one.deferred_storage for one in self._operands if isinstance(one, DeferredTensor)]
+        self._written = {
+            tensor.deferred_storage for tensor in self._targets if isinstance(tensor, DeferredTensor)
+        }
+        used = [tensor.deferred_storage for tensor in self._operands if isinstance(tensor, DeferredTensor)]
         self._storages = list(dict.fromkeys(used))
         self._unread: DeferredStorage | None = None
         if isinstance(first := arguments.get("self"), DeferredTensor):
@@ -157,11 +160,14 @@ class _Execution:
         if not recordable:
             for storage in self._written:
                 storage.expose()
+
         draws = recordable and operators.is_random(self._operator)
         random = operators.generator_state(self._arguments) if draws else None
         loaded = {storage: self._load(storage) for storage in self._storages}
-        deferred = {id(one): one for one in self._operands if isinstance(one, DeferredTensor)}
-        real = {key: Geometry.of(one).view(loaded[one.deferred_storage]) for key, one in deferred.items()}
+        deferred = {id(tensor): tensor for tensor in self._operands if isinstance(tensor, DeferredTensor)}
+        real = {
+            key: Geometry.of(tensor).view(loaded[tensor.deferred_storage]) for key, tensor in deferred.items()
+        }
         output = self._operator(**tree_map_only(DeferredTensor, lambda one: real[id(one)], self._arguments))
 
         replacements = self._record(tensors_in(output), loaded, random) if recordable else {}
@@ -177,8 +183,8 @@ class _Execution:
         return (
             (self._cache is not None or bool(self._written))
             and operators.replayable(self._operator) is not None
-            and all(is_dense(one) for one in self._operands)
-            and all(isinstance(one, DeferredTensor) for one in self._targets)
+            and all(is_dense(tensor) for tensor in self._operands)
+            and all(isinstance(tensor, DeferredTensor) for tensor in self._targets)
             and not any(storage.exposed for storage in self._written)
         )
 
@@ -196,19 +202,23 @@ class _Execution:
         random: tuple[torch.device, Tensor] | None,
     ) -> dict[int, Tensor]:
         """Add the call to the graph, and return the deferred results by the ids of the real ones."""
-        if not all(is_dense(one) for one in results):
+        if not all(is_dense(result) for result in results):
             return {}
-        if not self._written and all(one.numel() < MIN_ELEMENTS for one in results):
+        if not self._written and all(result.numel() < MIN_ELEMENTS for result in results):
             return {}
+
         call = self._call(results, random)
         for place, storage in enumerate(self._storages):
             if storage in self._written:
                 storage.value = Value(call, place, storage.device)
         if self._cache is None:
             return {}
+
         owners = {data._cdata: storage for storage, data in loaded.items()}
         plain = {
-            one.untyped_storage()._cdata for one in self._operands if not isinstance(one, DeferredTensor)
+            tensor.untyped_storage()._cdata
+            for tensor in self._operands
+            if not isinstance(tensor, DeferredTensor)
         }
         deferred: dict[int, Tensor] = {}
         for place, result in enumerate(results, len(call.inputs)):
@@ -227,22 +237,25 @@ class _Execution:
         return (
             result.dtype == torch.get_default_dtype() != torch.float32
             and "dtype" not in call.arguments
-            and not any(one.is_floating_point() for one in self._operands)
+            and not any(tensor.is_floating_point() for tensor in self._operands)
         )
 
     def _call(self, results: list[Tensor], random: tuple[torch.device, Tensor] | None) -> RecordedCall:
-        inputs = [Input(self._value(one), one.device, one in self._written) for one in self._storages]
+        inputs = [
+            Input(self._value(storage), storage.device, storage in self._written)
+            for storage in self._storages
+        ]
 
         def operand(tensor: Tensor) -> Operand:
             if isinstance(tensor, DeferredTensor):
                 return Operand(self._storages.index(tensor.deferred_storage), Geometry.of(tensor))
-            partial = tensor.nbytes < tensor.untyped_storage().nbytes()
-            tensor = tensor.clone() if partial else tensor
-            inputs.append(Input(value_of(tensor.untyped_storage(), copy=not partial), tensor.device))
+            is_partial_view = tensor.nbytes < tensor.untyped_storage().nbytes()
+            tensor = tensor.clone() if is_partial_view else tensor
+            inputs.append(Input(value_of(tensor.untyped_storage(), copy=not is_partial_view), tensor.device))
             return Operand(len(inputs) - 1, Geometry.of(tensor))
 
         arguments = tree_map_only(Tensor, operand, self._arguments)
-        if {"dtype", "device"} <= {one.name for one in self._operator._schema.arguments}:
+        if {"dtype", "device"} <= {argument.name for argument in self._operator._schema.arguments}:
             # The default dtype and the current GPU may be different when the call is replayed.
             arguments |= {"dtype": results[0].dtype, "device": results[0].device}
         return RecordedCall(operators.replayable(self._operator), arguments, inputs, random)

@@ -107,22 +107,26 @@ def steps_for(values: Iterable[Value]) -> list[ReplayStep]:
         elif step not in seen:
             seen.add(step)
             stack.append((step, True))
-            stack += [(one.value.step, False) for one in reversed(step.inputs)]
+            stack += [(source.value.step, False) for source in reversed(step.inputs)]
     return order
 
 
 def evaluate(value: Value) -> UntypedStorage:
     """Replay the steps of ``value``, freeing each intermediate result after its last use."""
     steps = steps_for([value])
-    uses = Counter([value[:2], *(one.value[:2] for step in steps for one in step.inputs)])
+    # value[:2] is (step, output), which identifies a storage.
+    uses = Counter([value[:2], *(source.value[:2] for step in steps for source in step.inputs)])
     live: dict[tuple[ReplayStep, int], UntypedStorage] = {}
 
     def fetch(one: Input) -> UntypedStorage:
         return moved(live[one.value[:2]], one.device, copy=one.written and uses[one.value[:2]] > 1)
 
     for step in steps:
-        live |= {(step, i): made for i, made in enumerate(step.run([fetch(one) for one in step.inputs]))}
-        uses.subtract(one.value[:2] for one in step.inputs)
+        live |= {
+            (step, index): storage
+            for index, storage in enumerate(step.run([fetch(source) for source in step.inputs]))
+        }
+        uses.subtract(source.value[:2] for source in step.inputs)
         live = {key: storage for key, storage in live.items() if uses[key]}
     trim_heap(live[value[:2]].nbytes())
     return live[value[:2]]

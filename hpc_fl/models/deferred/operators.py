@@ -42,9 +42,10 @@ def written_by(operator: Operator, arguments: dict[str, Any]) -> list[Tensor]:
     """Return the tensors that a call modifies."""
     return [
         tensor
-        for one in operator._schema.arguments
-        if (one.alias_info is not None and one.alias_info.is_write) or one.name in _UNDECLARED_WRITES
-        for tensor in tensors_in(arguments.get(one.name))
+        for argument in operator._schema.arguments
+        if (argument.alias_info is not None and argument.alias_info.is_write)
+        or argument.name in _UNDECLARED_WRITES
+        for tensor in tensors_in(arguments.get(argument.name))
     ]
 
 
@@ -73,19 +74,19 @@ def replayable(operator: Operator) -> Operator | None:
         return operator
 
     def signature(overload: Operator) -> dict[str, str]:
-        return {one.name: str(one.type) for one in overload._schema.arguments}
+        return {argument.name: str(argument.type) for argument in overload._schema.arguments}
 
     wanted = signature(operator) | {"generator": "Optional[Generator]"}
     packet = operator.overloadpacket
     overloads = (getattr(packet, name) for name in packet.overloads())
-    return next((one for one in overloads if signature(one) == wanted), None)
+    return next((overload for overload in overloads if signature(overload) == wanted), None)
 
 
 def generator_state(arguments: dict[str, Any]) -> tuple[torch.device, Tensor]:
     """Return the device and the current state of the generator that a random call will draw from."""
     if (generator := arguments.get("generator")) is not None:
         return generator.device, generator.get_state()
-    device = arguments.get("device") or next((one.device for one in tensors_in(arguments)), CPU)
+    device = arguments.get("device") or next((tensor.device for tensor in tensors_in(arguments)), CPU)
     return device, (torch.cuda.get_rng_state(device) if device.type == "cuda" else torch.get_rng_state())
 
 

@@ -121,12 +121,14 @@ def assign_data(tensor: Tensor, value: Tensor) -> None:
             DATA.__set__(tensor, value)
         tensor.deferred_storage = value.deferred_storage
         return
+
     is_parameter = isinstance(tensor, nn.Parameter)
     trainable = tensor.requires_grad
     other = nn.Parameter(value.data, trainable) if is_parameter else value.data.requires_grad_(trainable)
     attributes = {
-        key: one for key, one in vars(tensor).items() if key not in ("deferred_storage", "_is_param")
+        key: item for key, item in vars(tensor).items() if key not in ("deferred_storage", "_is_param")
     }
+
     # torch.utils.swap_tensors rejects weakly referenced tensors, such as the weights of nn.LSTM.
     torch._C._swap_tensor_impl(tensor, other)
     tensor.__class__, other.__class__ = other.__class__, tensor.__class__
