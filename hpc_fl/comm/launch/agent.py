@@ -35,8 +35,9 @@ def main() -> int:
     if not (line := orders.readline()):
         return _CANNOT_START
     job = json.loads(line)
+
     libc = ctypes.CDLL(None)
-    ordered = set[int]()
+    ordered_signals = set[int]()
     activity = libc.memfd_create(b"activity", 0)  # conda-forge's Python has no os.memfd_create.
     job["variables"][job["activity_variable"]] = f"/proc/{os.getpid()}/fd/{activity}"
     try:
@@ -49,6 +50,7 @@ def main() -> int:
         problem = f"cannot start {job['command'][0]} in {job['folder']} on {os.uname().nodename}"
         _write(2, f"hpc-fl: {problem}: {error}. Every host needs both, at these paths.\n".encode())
         return _CANNOT_START
+
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):
         signal.signal(signum, lambda number, _: worker.send_signal(number))
@@ -58,14 +60,16 @@ def main() -> int:
         for target, pipe in ((1, worker.stdout), (2, worker.stderr))
         if pipe is not None
     ]
-    for thread in (*relays, threading.Thread(target=_obey, args=(orders, worker.pid, ordered), daemon=True)):
+    order_reader = threading.Thread(target=_obey, args=(orders, worker.pid, ordered_signals), daemon=True)
+    for thread in (*relays, order_reader):
         thread.start()
+
     code = worker.wait()
     _signal_group(worker.pid, signal.SIGKILL)  # its own children, such as data loaders
     ended.set()
     for thread in relays:
         thread.join()
-    if code < 0 and -code not in ordered:
+    if code < 0 and -code not in ordered_signals:
         clause = os.pread(activity, _CHUNK, 0).partition(b"\n")[0].decode(errors="replace")
         _write(2, f"{job['name']} {describe_kill(-code, clause)}\n".encode())
     return code if code >= 0 else 128 - code
@@ -73,7 +77,7 @@ def main() -> int:
 
 def describe_kill(signum: int, activity: str) -> str:
     """Return "was killed by" with the signal and the process's note (:mod:`hpc_fl.core.activity`)."""
-    name = next((f" ({one.name})" for one in signal.Signals if one == signum), "")
+    name = next((f" ({member.name})" for member in signal.Signals if member == signum), "")
     hint = ". The kernel does that when memory runs out." if signum == signal.SIGKILL else ""
     return f"was killed by signal {signum}{name} {activity}".rstrip() + hint
 
@@ -95,12 +99,12 @@ def _signal_group(group: int, signum: int) -> None:
 def _chunks(pipe: IO[bytes], ended: threading.Event) -> Iterator[bytes]:
     """Yield a pipe's data until it is closed, or is empty after the worker has ended."""
     while True:
-        last = ended.is_set()
+        had_ended = ended.is_set()
         if select.select([pipe], [], [], _POLL_SECONDS)[0]:
             if not (chunk := os.read(pipe.fileno(), _CHUNK)):
                 return
             yield chunk
-        elif last:
+        elif had_ended:
             return
 
 

@@ -99,16 +99,24 @@ class HorovodrunOptions:
         option = _OPTIONS[name]
         if option.refused:
             raise ConfigError(f"{name}: {option.refused}")
+
+        # An option in megabytes becomes a variable in bytes.
         size = str(int(value) << 20) if value.isdecimal() else value
         mpirun, ssh, variable = (
             text.format(shlex.quote(value), words=value, bytes=size)
             for text in (option.mpirun, option.ssh, option.variable)
         )
+
         self.mpirun += shlex.split(mpirun)
-        self.ssh += [ssh] if ssh else []
-        self.variables |= dict([shlex.split(variable)[0].split("=", 1)]) if variable else {}
-        self.unused += [] if mpirun or ssh or variable else [name]
-        self.mpirun_only += [name] if mpirun and not variable else []
+        if ssh:
+            self.ssh.append(ssh)
+        if variable:
+            variable_name, variable_value = shlex.split(variable)[0].split("=", 1)
+            self.variables[variable_name] = variable_value
+        if not (mpirun or ssh or variable):
+            self.unused.append(name)
+        if mpirun and not variable:
+            self.mpirun_only.append(name)
 
 
 def extract_horovodrun_options(
@@ -124,11 +132,13 @@ def extract_horovodrun_options(
     remaining = list(words)
     while remaining and remaining[0].startswith("-") and remaining[0] != "--":
         word = remaining.pop(0)
-        name, sign, value = word.partition("=")
+        name, equals_sign, value = word.partition("=")
         if name not in _OPTIONS:
-            rest += [word, *([remaining.pop(0)] if name in valued and not sign and remaining else [])]
+            rest.append(word)
+            if name in valued and not equals_sign and remaining:
+                rest.append(remaining.pop(0))
             continue
-        if not (_OPTIONS[name].alone or sign):
+        if not (_OPTIONS[name].alone or equals_sign):
             if not remaining:
                 raise ConfigError(f"{name}: it needs a value")
             value = remaining.pop(0)

@@ -62,13 +62,14 @@ def read_hostfile(path: Path) -> list[Host]:
 
 def _parse_entries(entries: Iterable[str], option: str, example: str) -> list[Host]:
     slots = Counter[str]()
-    own = ("localhost", "127.0.0.1", gethostname(), gethostname().partition(".")[0])
+    local_names = ("localhost", "127.0.0.1", gethostname(), gethostname().partition(".")[0])
     for entry in entries:
-        if not (found := _ENTRY.fullmatch(entry.strip())):
+        if not (parsed := _ENTRY.fullmatch(entry.strip())):
             raise ConfigError(
                 f"{option}: got {entry.strip()!r}, expected a host with 1 or more slots, as in {example}"
             )
-        slots["localhost" if found[1] in own else found[1]] += int(found[2] or 1)
+        host_name = "localhost" if parsed[1] in local_names else parsed[1]
+        slots[host_name] += int(parsed[2] or 1)
     return [
         this_host(count) if name == "localhost" else Host(name, count, "ssh", name.rpartition("@")[2])
         for name, count in slots.items()
@@ -88,17 +89,21 @@ def slurm_hosts(workers: int | None) -> list[Host]:
     Raises:
         ConfigError: If scontrol fails.
     """
+    # Slurm abbreviates repeated counts: "2(x3),1" stands for 2, 2, 2, 1.
     groups = re.findall(r"(\d+)(?:\(x(\d+)\))?", os.environ.get("SLURM_TASKS_PER_NODE", ""))
     tasks = [int(count) for count, times in groups for _ in range(int(times or 1))]
     nodes = slurm_nodes()
     if len(tasks) != nodes or workers not in (None, sum(tasks)):
-        each, more = divmod(workers or nodes, nodes)
-        tasks = [each + (index < more) for index in range(nodes)]
+        per_node, remainder = divmod(workers or nodes, nodes)
+        tasks = [per_node + 1 if index < remainder else per_node for index in range(nodes)]
+
     if nodes == 1 and "SLURMD_NODENAME" in os.environ:
         return [this_host(tasks[0])]
     described = _scontrol("--oneliner", "show", "node", os.environ["SLURM_JOB_NODELIST"])
-    found = re.findall(r"^NodeName=(\S+) .*?NodeAddr=(\S+)", described, re.MULTILINE)
-    return [Host(name, count, "srun", address) for (name, address), count in zip(found, tasks, strict=True)]
+    named_nodes = re.findall(r"^NodeName=(\S+) .*?NodeAddr=(\S+)", described, re.MULTILINE)
+    return [
+        Host(name, count, "srun", address) for (name, address), count in zip(named_nodes, tasks, strict=True)
+    ]
 
 
 def _scontrol(*arguments: str) -> str:

@@ -62,7 +62,9 @@ class MpirunJob:
 
         A rank that aborts writes its exit code and message to `report`. `roll` tracks the ranks' liveness.
         """
-        launcher_env = {REPORT_FILE: str(report)} | ({ROLL_FOLDER: str(roll.folder)} if roll.ranks else {})
+        launcher_env = {REPORT_FILE: str(report)}
+        if roll.ranks:
+            launcher_env[ROLL_FOLDER] = str(roll.folder)
         # No stdin: reading the terminal from a background process group would suspend mpirun.
         # If this process dies, mpirun gets SIGTERM and ends its ranks.
         self._process = process = subprocess.Popen(
@@ -74,12 +76,14 @@ class MpirunJob:
         )
         for signum in self._early_signals:
             self.on_signal(signum, None)
+
         watchdog = Watchdog(roll)
         trouble: str | None = None
         while trouble is None and process.poll() is None and not report.exists():
             with suppress(subprocess.TimeoutExpired):
                 process.wait(_POLL_SECONDS)
             trouble = watchdog.trouble(process.pid)
+
         if report.exists():
             return self._print_report(process, report)
         if trouble is not None:

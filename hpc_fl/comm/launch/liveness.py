@@ -142,13 +142,13 @@ def report_left() -> bool:
 
 def let_mpirun_read() -> None:
     """Wait until mpirun has read what this process printed: it drops the rest when a job aborts."""
-    waiting = bytearray(4)
+    unread_count = bytearray(4)  # a C int, in which FIONREAD returns the number of bytes in the pipe
     for fd, stream in ((1, sys.stdout), (2, sys.stderr)):
         stream.flush()
         end = time.monotonic() + _READ_WITHIN
         with suppress(OSError):  # closed by the program
             while stat.S_ISFIFO(os.fstat(fd).st_mode) and time.monotonic() < end:
-                ioctl(fd, FIONREAD, waiting)
-                if not any(waiting):
+                ioctl(fd, FIONREAD, unread_count)
+                if not any(unread_count):
                     break
                 time.sleep(_POLL_SECONDS)

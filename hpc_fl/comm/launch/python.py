@@ -16,4 +16,5 @@ def module_command(module: str = "hpc_fl") -> list[str]:
     """
     local = Path(_PACKAGE.name)
     is_hidden = local.exists() and not local.samefile(_PACKAGE)
-    return [sys.executable, *(["-P"] if is_hidden else []), "-m", module]
+    flags = ["-P"] if is_hidden else []
+    return [sys.executable, *flags, "-m", module]

@@ -77,7 +77,8 @@ def agent_command(host: Host, ssh_options: Sequence[str] = ()) -> list[str]:
         return [*_SRUN, f"--nodelist={host.name}", *_AGENT]
     # Without a terminal, ssh cannot ask for a password.
     ssh = shlex.split(os.environ.get(SSH_VARIABLE) or "ssh -o BatchMode=yes")
-    remote = [*(["sh", "-c", _READ_LIBRARIES, "sh"] if _libraries(host) else []), *_AGENT]
+    wrapper = ["sh", "-c", _READ_LIBRARIES, "sh"] if _libraries(host) else []
+    remote = [*wrapper, *_AGENT]
     return [*ssh, *ssh_options, host.name, shlex.join(remote)]
 
 
@@ -114,11 +115,11 @@ class Supervisor:
     def start(self, slot: int, place: Place, variables: Mapping[str, str]) -> None:
         """Start a worker with further environment variables. Raises ConfigError without ssh or srun."""
         defaults = {"TORCH_CPP_LOG_LEVEL": "ERROR", "PYTHONUNBUFFERED": "1", **terminal_variables()}
-        own = {"LOCAL_RANK": str(place.local_rank)}
+        placement = {"LOCAL_RANK": str(place.local_rank)}
         job = {
             "command": self._program,
             "folder": str(Path.cwd()),
-            "variables": {**defaults, **portable_variables(), **own, **variables},
+            "variables": {**defaults, **portable_variables(), **placement, **variables},
             "name": f"worker{slot}",
             "activity_variable": ACTIVITY_FILE,
             "label": f"[worker{slot}] " if self._labelled else "",
@@ -134,6 +135,7 @@ class Supervisor:
                 logins[self._starting[slot].host] += 1
             else:
                 del self._starting[slot]
+
         for slot, start in self._starting.items():
             is_due = slot not in self._running and start.at <= time.monotonic()
             if is_due and logins[start.host] < _LOGINS_AT_ONCE:
@@ -181,7 +183,8 @@ class Supervisor:
                 if process.stdin is not None:
                     process.stdin.close()
                 if not self._retries(slot, code):
-                    yield slot, 128 - code if 128 < code < 128 + signal.NSIG else code
+                    was_killed = 128 < code < 128 + signal.NSIG  # An agent reports signal N as 128 + N.
+                    yield slot, (128 - code if was_killed else code)
 
     def send(self, signum: signal.Signals) -> None:
         """Send a signal to all workers. Those that have not been started yet never are."""

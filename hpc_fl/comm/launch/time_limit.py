@@ -24,16 +24,17 @@ class TimeLimit:
     """Tells whether the job has time for more work. Without a known end it always has."""
 
     def __init__(self) -> None:
-        given = os.environ.get(END_TIME, "")
+        slurm_end = os.environ.get(END_TIME, "")
         # A shell that has outlived its job still has the variable, and so has a job in overtime.
-        self._end = float(given) if given.isdecimal() and int(given) > time.time() else inf
-        own = os.environ.get(OWN_END_TIME, "")
-        if own and not (own.isdecimal() and int(own) > _LEAST_UNIX_TIME):
+        self._end = float(slurm_end) if slurm_end.isdecimal() and int(slurm_end) > time.time() else inf
+
+        script_end = os.environ.get(OWN_END_TIME, "")
+        if script_end and not (script_end.isdecimal() and int(script_end) > _LEAST_UNIX_TIME):
             raise ConfigError(
-                f"{OWN_END_TIME}: got {own!r}, expected the job's end as Unix time, as from "
+                f"{OWN_END_TIME}: got {script_end!r}, expected the job's end as Unix time, as from "
                 "date -d '+2 hours' +%s"
             )
-        self._own_end = float(own or inf)
+        self._own_end = float(script_end or inf)
 
     def allows(self, seconds: float) -> bool:
         """Return whether the job lasts for this many more seconds."""

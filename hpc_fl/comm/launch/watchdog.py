@@ -74,22 +74,21 @@ class Watchdog:
         """Return a message if all survivors have finished, but hang in MPI_Finalize because a rank died."""
         missing = self._roll.not_ended()
         ranks = set(map(_rank_of_process, living)) if 0 < len(missing) < self._roll.ranks else set()
-        if (
-            self._duration("stranded", bool(ranks) and ranks.isdisjoint({None, *missing}))
-            <= _FINALIZE_SECONDS
-        ):
+        survivors_finished = bool(ranks) and ranks.isdisjoint({None, *missing})
+        if self._duration("stranded", survivors_finished) <= _FINALIZE_SECONDS:
             return None
         return f"{self._roll.lost()}; the others waited for it at their end, and were ended"
 
     def _check_unreported_exit(self, living: list[str]) -> str | None:
         """Return a message if a rank called os._exit or C's exit. MPI reports only deaths by signal."""
-        gone = self._roll.unheard(set(map(_rank_of_process, living))) if self._all_started and living else []
+        gone: list[int] = []
+        if self._all_started and living:
+            gone = self._roll.unheard(set(map(_rank_of_process, living)))
         if self._duration("unheard", bool(gone)) <= _UNREPORTED_SECONDS:
             return None
         return (
             f"{format_ranks(gone)} ended by an exit code of its own (os._exit or C's exit), "
-            "which MPI does not "
-            "report to the others; the job was ended: continue it with --resume"
+            "which MPI does not report to the others; the job was ended: continue it with --resume"
         )
 
 
@@ -105,7 +104,7 @@ def children(pid: int) -> list[str] | None:
 def _rank_of_process(pid: str) -> int | None:
     """Return the MPI rank of a child of mpirun, or None if it has exited or is not a rank."""
     try:
-        words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+        entries = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     except OSError:
         return None
-    return next((int(word[len(_RANK) :]) for word in words if word.startswith(_RANK)), None)
+    return next((int(entry[len(_RANK) :]) for entry in entries if entry.startswith(_RANK)), None)
