@@ -51,9 +51,10 @@ def transport_on(
         device: The device of the caller's tensors. The default is the current GPU if the group has NCCL.
     """
     if group not in _MEMBERS:
-        name = blake2b((host or socket.gethostname()).encode(), digest_size=7).digest()
+        # The ranks exchange a hash of their host's name and a random number. Rank 0's number names the group.
+        host_hash = blake2b((host or socket.gethostname()).encode(), digest_size=7).digest()
         unplaced = GroupTransport(group, Members([0] * group.size(), ""), device)
-        table = allgather_integers(unplaced, int.from_bytes(name, "little"), randbits(62))
+        table = allgather_integers(unplaced, int.from_bytes(host_hash, "little"), randbits(62))
         _MEMBERS[group] = Members(table[:, 0].tolist(), f"hpc_fl-{table[0, 1]:x}")
     try:
         on_host = _MEMBERS[group].on_host(group)
@@ -100,8 +101,10 @@ class GroupTransport(Transport):
         self.rank = group.rank()
         self.size = group.size()
         self._local = [rank for rank, host in enumerate(members.hosts) if host == members.hosts[self.rank]]
-        self.node, self.local_size = self._local[0], len(self._local)
+        self.node = self._local[0]
+        self.local_size = len(self._local)
         self.local_rank = self._local.index(self.rank)
+
         self._takes_host_memory = "cpu" in backends_of(group)
         on_gpu = torch.cuda.is_available() if device is None else device.type == "cuda"
         self.nccl = uses_nccl(group) and (on_gpu or not self._takes_host_memory)
@@ -129,9 +132,10 @@ class GroupTransport(Transport):
         if twin is group or twin is None:
             return group
         # The script may change its timeout at any time, as torchtitan does after the first step.
-        original, gloo = (unwrapped(one._get_backend(_HOST)) for one in (group, twin))
-        if (timeout := original.options._timeout) != gloo.options._timeout:
-            gloo._set_default_timeout(timeout)
+        script_backend = unwrapped(group._get_backend(_HOST))
+        twin_backend = unwrapped(twin._get_backend(_HOST))
+        if (timeout := script_backend.options._timeout) != twin_backend.options._timeout:
+            twin_backend._set_default_timeout(timeout)
         return twin
 
     def launch(
@@ -161,19 +165,22 @@ class GroupTransport(Transport):
         target = _bytes_of(recv)
         landing = target if target.device == source.device else source.new_empty(target.numel())
         is_short = source.is_cpu and target.numel() <= _SHORT_BYTES
+
         if kind == "allgather" and not is_short:
             method = "_allgather_base"
             arguments = (landing, source)
-            return partial(
-                self._start, kind, method, arguments, target, *self._ring((self.size - 1) * source.numel())
-            )
+            ring_traffic = self._ring((self.size - 1) * source.numel())
+            return partial(self._start, kind, method, arguments, target, *ring_traffic)
+
         if kind == "allgather":
             source = source.repeat(self.size)  # gloo's ring takes a hop per rank, and an all-to-all one.
         sizes = send_bytes or [source.numel() // self.size] * self.size
-        sent = source.numel() - sizes[self.rank]
-        link = source.numel() - sum(map(sizes.__getitem__, self._local))
-        split = landing, source, list(recv_bytes), list(send_bytes)
-        return partial(self._start, kind, "alltoall_base", split, target, sent, link)
+        off_rank_bytes = source.numel() - sizes[self.rank]
+        off_node_bytes = source.numel() - sum(map(sizes.__getitem__, self._local))
+        alltoall_args = landing, source, list(recv_bytes), list(send_bytes)
+        return partial(
+            self._start, kind, "alltoall_base", alltoall_args, target, off_rank_bytes, off_node_bytes
+        )
 
     def _start(
         self, what: str, method: str, arguments: tuple[Any, ...], target: Tensor, sent: float, link: float
@@ -198,7 +205,8 @@ class GroupTransport(Transport):
 
     def _for_backend(self, tensor: Tensor) -> Tensor:
         """Return the tensor if the backend takes its memory, and otherwise a copy that it takes."""
-        if self.nccl if tensor.is_cuda else self._takes_host_memory:
+        backend_takes_it = self.nccl if tensor.is_cuda else self._takes_host_memory
+        if backend_takes_it:
             return tensor
         if self.nccl:
             return tensor.pin_memory().to(self.device, non_blocking=True)
@@ -206,7 +214,8 @@ class GroupTransport(Transport):
 
     def _ring(self, nbytes: float) -> tuple[float, float]:
         """Return the :class:`Traffic` of a collective around a ring, which leaves each node once."""
-        return nbytes, nbytes / self.local_size if self.local_size < self.size else 0.0
+        link_bytes = nbytes / self.local_size if self.local_size < self.size else 0.0
+        return nbytes, link_bytes
 
     def iallreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Request:
         target = _tensor_of(buf)
@@ -219,7 +228,9 @@ class GroupTransport(Transport):
         target = _bytes_of(buf)
         options = dist.BroadcastOptions()
         options.rootRank = root
-        self._start("broadcast", "broadcast", ([self._for_backend(target)], options), target, 0, 0).wait()
+        self._start(
+            "broadcast", "broadcast", ([self._for_backend(target)], options), target, sent=0, link=0
+        ).wait()
 
     def barrier(self) -> None:
         self.allreduce(np.zeros(1, np.int32))  # NCCL's own barrier guesses the device.
@@ -229,17 +240,18 @@ class GroupTransport(Transport):
 
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         buffers.gather_counts(send, recv, counts, self.rank, self.size)
-        mine = _tensor_of(send)
+        source = _tensor_of(send)
         target = _tensor_of(recv)
-        rows = mine.new_empty(self.size, max(1, *counts))
-        self.allgather(torch.nn.functional.pad(mine, (0, rows.shape[1] - len(mine))), rows)
+        # Each rank pads its part to the longest count, and the padding is dropped afterwards.
+        rows = source.new_empty(self.size, max(1, *counts))
+        self.allgather(torch.nn.functional.pad(source, (0, rows.shape[1] - len(source))), rows)
         target[: sum(counts)].copy_(torch.cat([row[:count] for row, count in zip(rows, counts, strict=True)]))
 
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
-        mine = _tensor_of(send)
-        is_root = self.rank == root
-        counts = [len(mine) * (rank == root) for rank in range(self.size)]
-        self.alltoallv(mine, counts, mine[:0] if recv is None else recv, [len(mine) * is_root] * self.size)
+        source = _tensor_of(send)
+        send_counts = [len(source) if rank == root else 0 for rank in range(self.size)]
+        recv_counts = [len(source) if self.rank == root else 0] * self.size
+        self.alltoallv(source, send_counts, source[:0] if recv is None else recv, recv_counts)
 
     def alltoall(self, send: Buffer, recv: Buffer) -> None:
         self.launch("alltoall", send, recv).wait()
@@ -247,8 +259,9 @@ class GroupTransport(Transport):
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         source = _tensor_of(send)[: sum(send_counts)]
         target = _tensor_of(recv)[: sum(recv_counts)]
-        nbytes = ([count * source.itemsize for count in counts] for counts in (send_counts, recv_counts))
-        self.launch("alltoall", source, target, *nbytes).wait()
+        send_bytes = [count * source.itemsize for count in send_counts]
+        recv_bytes = [count * source.itemsize for count in recv_counts]
+        self.launch("alltoall", source, target, send_bytes, recv_bytes).wait()
 
     def isend(self, buf: Buffer, dest: int, tag: int = 0) -> Request:
         self._mailbox.send(_bytes_of(buf), dest, tag)
@@ -266,13 +279,12 @@ class GroupTransport(Transport):
         table = allgather_integers(self, color, known_groups())
         colors = table[:, 0]
         may_register = bool((table[:, 1:] == table[0, 1:]).all())
-        parts = [np.flatnonzero(colors == one).tolist() for one in np.unique(colors)]
+        parts = [np.flatnonzero(colors == part_color).tolist() for part_color in np.unique(colors)]
         if len(parts) == 1:
             return self.dup()
         try:
-            return GroupTransport(
-                *self.members.subgroup(self.group, parts, register=may_register), self.device, self.traffic
-            )
+            subgroup, members = self.members.subgroup(self.group, parts, register=may_register)
+            return GroupTransport(subgroup, members, self.device, self.traffic)
         except RuntimeError as error:
             raise translated("creating a subgroup", error) from error
 
@@ -316,7 +328,8 @@ class _Launched:
         except RuntimeError as error:
             raise translated(self._what, error) from error
         if copy is not None:
-            copy[0].copy_(copy[1])
+            target, landing = copy
+            target.copy_(landing)
 
     def done(self) -> bool:
         if self._work is not None and self._work.is_completed():
@@ -325,7 +338,7 @@ class _Launched:
 
 
 def translated(what: str, error: RuntimeError) -> RuntimeError:
-    """Return the error for one of torch's, whose types tell neither a timeout nor a lost rank from others."""
+    """Convert an error of torch by its text, because its type reveals neither a timeout nor a lost rank."""
     text = f"{what} on the script's process group: {error}"
     if isinstance(error, torch.OutOfMemoryError):
         return torch.OutOfMemoryError(text)

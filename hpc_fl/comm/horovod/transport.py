@@ -72,7 +72,8 @@ class HorovodTransport:
         hvd = start_horovod(comm)
         sets = {tuple(range(mpi.size)): hvd.global_process_set}
         self.direct_device = bool(hvd.nccl_built())
-        self.timeout, self._messages = timeout, operations.Messages(direct_device=self.direct_device)
+        self.timeout = timeout
+        self._messages = operations.Messages(direct_device=self.direct_device)
         # An operation can stay in Horovod's queue across a restart, so names must differ between starts.
         prefix = f"hpc_fl-{broadcast_bytes(mpi, os.urandom(4)).hex()}"
         self._init_group(hvd, mpi, tuple(range(mpi.size)), sets, prefix)
@@ -94,6 +95,7 @@ class HorovodTransport:
         self._members = members
         self._sets = sets
         self._prefix = prefix
+
         # Horovod has no equivalent of these operations.
         self.send = mpi.send
         self.recv = mpi.recv
@@ -104,6 +106,7 @@ class HorovodTransport:
         self.barrier = mpi.barrier
         self.window = mpi.window
         self.abort = mpi.abort
+
         self._set = sets[members]
         self._operations = count()
         self._children = count()
@@ -158,7 +161,7 @@ class HorovodTransport:
             raise TransportError(f"adasum: {self.size} ranks, but Horovod needs a power of two")
         with on_host(buf) as host:
             self._messages.moved(host, written=True)
-            if buffers.elements(host) >= 2**31:  # In pieces, the dot products would be others.
+            if buffers.elements(host) >= 2**31:  # Splitting the buffer would change the dot products.
                 raise buffers.unusable_buffer_error(buf, "Horovod's Adasum cannot count it; pass each layer")
             if buffers.dtype_name(host) not in ("float32", "float64"):
                 raise buffers.unusable_buffer_error(
@@ -195,16 +198,18 @@ class HorovodTransport:
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
         source = self._as_integers(send)
         target = self._as_integers(recv, written=True)
-        most = max(sum(send_counts), sum(recv_counts))
-        if source is None or target is None or not operations.fits_everywhere(self, most):
+        most_elements = max(sum(send_counts), sum(recv_counts))
+        if source is None or target is None or not operations.fits_everywhere(self, most_elements):
             self._mpi.alltoallv(send, send_counts, recv, recv_counts)
             return
 
         def place(got: tuple[Any, Any]) -> None:
-            if got[1].tolist() != list(recv_counts):
-                sent = {rank: n for rank, n in enumerate(got[1].tolist()) if n != recv_counts[rank]}
+            received = got[0]
+            actual_counts = got[1].tolist()
+            if actual_counts != list(recv_counts):
+                sent = {rank: n for rank, n in enumerate(actual_counts) if n != recv_counts[rank]}
                 raise TransportError(f"alltoall: ranks sent other counts than this one expects: {sent}")
-            target[: len(got[0])].copy_(got[0])
+            target[: len(received)].copy_(received)
 
         counts = sys.modules["torch"].tensor(send_counts, dtype=sys.modules["torch"].int32)
         parts = source[: sum(send_counts)], counts
@@ -223,18 +228,24 @@ class HorovodTransport:
     def split(self, color: int, key: int = 0) -> Transport:
         if color < 0:
             raise TransportError(f"split: color {color} is negative")
+
         groups: dict[int, list[tuple[int, int]]] = {}
-        for rank, (theirs, order) in enumerate(allgather_integers(self._mpi, color, key).tolist()):
-            groups.setdefault(theirs, []).append((order, rank))
-        members = {c: tuple(self._members[r] for _, r in sorted(groups[c])) for c in sorted(groups)}
-        whole = len(self._members) == self._hvd.size()
-        if whole:
+        for rank, (rank_color, rank_key) in enumerate(allgather_integers(self._mpi, color, key).tolist()):
+            groups.setdefault(rank_color, []).append((rank_key, rank))
+        members = {
+            group_color: tuple(self._members[peer] for _, peer in sorted(groups[group_color]))
+            for group_color in sorted(groups)
+        }
+
+        has_all_ranks = len(self._members) == self._hvd.size()
+        if has_all_ranks:
             for ranks in members.values():
                 try:
                     if ranks not in self._sets and list(ranks) == sorted(ranks):
                         self._sets[ranks] = self._hvd.add_process_set(list(ranks))
                 except ValueError as error:
                     raise horovod_error(f"rank {self.rank}: split", error) from None
+
         mpi = self._mpi.split(color, key)
         return self._child(mpi, members[color]) if members[color] in self._sets else mpi
 

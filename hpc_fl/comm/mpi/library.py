@@ -47,11 +47,11 @@ from 1.79 to 1.66 s (1.60), and our ring allreduce from 1.25 to 1.22 s (1.20).
 def open_mpi_defaults() -> dict[str, str]:
     """Return our Open MPI environment defaults that the user has not set. Set them before importing MPI."""
     # Idle ranks yield their core, also to other jobs, which mpirun knows nothing about.
-    found = {"OMPI_MCA_btl_tcp_eager_limit": str(EAGER_BYTES), "OMPI_MCA_mpi_yield_when_idle": "1"}
+    defaults = {"OMPI_MCA_btl_tcp_eager_limit": str(EAGER_BYTES), "OMPI_MCA_mpi_yield_when_idle": "1"}
     if not Path("/sys/class/infiniband").exists():
         # Open MPI 5.0.11 otherwise prints an error on every rank when the first window is made.
-        found["OMPI_MCA_osc"] = "^ucx"
-    return {name: value for name, value in found.items() if name not in os.environ}
+        defaults["OMPI_MCA_osc"] = "^ucx"
+    return {name: value for name, value in defaults.items() if name not in os.environ}
 
 
 def initialise() -> None:
@@ -73,10 +73,12 @@ def initialise() -> None:
         raise ConfigError("MPI cannot start again after MPI.Finalize(); call that after the last training")
     if MPI.Is_initialized():
         return
+
     if not deferred:
         # The script has turned mpi4py's start off, as Horovod's users do, and with it mpi4py's end.
         atexit.register(_finalise, os.getpid())
-    if lacks_gtl := os.environ.get(_CRAY_SWITCH) == "1" and _is_cray() and _GTL not in _mapped_files():
+    lacks_gtl = os.environ.get(_CRAY_SWITCH) == "1" and _is_cray() and _GTL not in _mapped_files()
+    if lacks_gtl:
         os.environ[_CRAY_SWITCH] = "0"
     level = os.environ.get("MPI4PY_RC_THREAD_LEVEL") or mpi4py.rc.thread_level
     MPI.Init_thread(getattr(MPI, f"THREAD_{level.upper()}"))
@@ -116,6 +118,7 @@ def supports_gpus() -> bool:
     from mpi4py import MPI
 
     if _is_open_mpi():
+        # The parameter lists the components to use or, after a ^, the components to exclude.
         selection = _mca("coll")
         is_named = not _COPYING_COMPONENTS.isdisjoint(selection.removeprefix("^").split(","))
         if selection and is_named == selection.startswith("^"):
@@ -174,24 +177,26 @@ def _mapped_files() -> str:
 
 def library_path() -> Path | None:
     """Return the file of the library, or None if none is loaded."""
-    found = _LIBRARY.search(_mapped_files())
-    return None if found is None else Path(found[0])
+    path_match = _LIBRARY.search(_mapped_files())
+    return None if path_match is None else Path(path_match[0])
 
 
 def hidden_mpi_warning() -> str:
     """Return a warning if the library is a wheel's although the environment offers another one, or ""."""
     loaded = library_path()
     wheels = " ".join(filter(version_of, _WHEELS))
-    own = Path(sys.prefix).resolve(), Path(site.getuserbase()).resolve()
-    if loaded is None or not wheels or not any(map(loaded.is_relative_to, own)):
+    python_folders = Path(sys.prefix).resolve(), Path(site.getuserbase()).resolve()
+    if loaded is None or not wheels or not any(map(loaded.is_relative_to, python_folders)):
         return ""
+
     # On a workstation, an MPI in /usr/bin is no better than the wheel.
-    ignored = own if "SLURM_JOB_ID" in os.environ else (*own, Path("/usr/bin"))
+    ignored = python_folders if "SLURM_JOB_ID" in os.environ else (*python_folders, Path("/usr/bin"))
     for variable, pattern in (("LD_LIBRARY_PATH", "libmpi*.so*"), ("PATH", "mpicc"), ("PATH", "mpirun")):
-        for name in filter(None, os.environ.get(variable, "").split(os.pathsep)):
-            if not any(map(Path(name).resolve().is_relative_to, ignored)) and glob(pattern, root_dir=name):  # noqa: PTH207
+        for folder in filter(None, os.environ.get(variable, "").split(os.pathsep)):
+            is_ignored = any(map(Path(folder).resolve().is_relative_to, ignored))
+            if not is_ignored and glob(pattern, root_dir=folder):  # noqa: PTH207
                 return (
-                    f"MPI comes from a wheel ({loaded}), which hides the MPI in {name} and its support for "
+                    f"MPI comes from a wheel ({loaded}), which hides the MPI in {folder} and its support for "
                     f"this cluster's network and GPUs. To use that one: pip uninstall {wheels}"
                 )
     return ""

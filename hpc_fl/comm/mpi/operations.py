@@ -96,7 +96,9 @@ class Messages:
         """Return :meth:`moved` for a send or a receive, which stays one message however long it is."""
         memory, datatype = message = self.moved(buf, written=written)
         n = elements(buf)
-        return message if n <= MAX_ELEMENTS else (memory, _joined(datatype.Get_size(), n))
+        if n <= MAX_ELEMENTS:
+            return message
+        return memory, _joined(datatype.Get_size(), n)
 
     def _tensor(self, tensor: Any, cache: dict[object, Message]) -> Message:
         try:
@@ -161,8 +163,9 @@ def pieces(buf: Buffer) -> Iterator[Buffer]:
 
 def fits_everywhere(transport: Transport, n: int) -> bool:
     """Return whether one MPI call can count each rank's `n` elements (collective)."""
-    transport.allreduce(most := np.array([n], np.int64), "max")
-    return bool(most[0] <= MAX_ELEMENTS)
+    largest = np.array([n], np.int64)
+    transport.allreduce(largest, "max")
+    return bool(largest[0] <= MAX_ELEMENTS)
 
 
 def pieces_by_rank(buf: Buffer, counts: Counts) -> Addressed:
@@ -186,10 +189,13 @@ def failure(comm: MPI.Comm, what: str, error: MPI.Exception) -> TransportError:
         return TransportError(f"{text}{error.Get_error_string()}; {MISMATCH_HINT}")
     if error.Get_error_class() not in RANK_FAILURE_ERRORS:
         return TransportError(text + error.Get_error_string())
+
     dead = comm.Get_failed()
-    here, everywhere = (dead.Translate_ranks(None, of.Get_group()) for of in (comm, MPI.COMM_WORLD))
-    died = f"{format_ranks(list(everywhere))} died ({error.Get_error_string()})"
-    return DeadRanksError(text + (died if len(here) else error.Get_error_string()), here)
+    dead_in_comm = dead.Translate_ranks(None, comm.Get_group())
+    dead_in_world = dead.Translate_ranks(None, MPI.COMM_WORLD.Get_group())
+    died = f"{format_ranks(list(dead_in_world))} died ({error.Get_error_string()})"
+    reason = died if len(dead_in_comm) else error.Get_error_string()
+    return DeadRanksError(text + reason, dead_in_comm)
 
 
 @contextmanager
@@ -315,7 +321,7 @@ def _free(requests: list[MPI.Prequest]) -> None:
 
 
 def repeated(comm: MPI.Comm, timeout: float | None, request: MPI.Prequest) -> RepeatedAllreduce:
-    """Wrap a persistent MPI allreduce request in a Repeated.
+    """Wrap a persistent MPI allreduce request in a RepeatedAllreduce.
 
     The caller records the wait for the stall detector, which would take longer here than the allreduce.
     """

@@ -85,15 +85,17 @@ class MpiTransport(Transport):
         self.reduces_on_host = self.direct_device and library.reduces_on_host()
         self.rank = comm.Get_rank()
         self.size = comm.Get_size()
+
         machine = comm.Split_type(MPI.COMM_TYPE_SHARED)
         self.local_rank = machine.Get_rank()
         self.local_size = machine.Get_size()
-        local = machine.Get_group()
-        everyone = comm.Get_group()
-        (self.node,) = local.Translate_ranks([0], everyone)
-        local.Free()
-        everyone.Free()
+        machine_group = machine.Get_group()
+        whole_group = comm.Get_group()
+        (self.node,) = machine_group.Translate_ranks([0], whole_group)
+        machine_group.Free()
+        whole_group.Free()
         machine.Free()
+
         vendor, version = MPI.get_vendor()
         self.name = f"{vendor} {'.'.join(map(str, version))}"
         self.concurrent = MPI.Query_thread() == MPI.THREAD_MULTIPLE
@@ -103,9 +105,10 @@ class MpiTransport(Transport):
         self._allreduce = comm.Allreduce
         self._addressed = messages.addressed
         self._groups: WeakSet[MpiTransport] = WeakSet()
-        group = bytearray(os.urandom(8))
-        comm.Bcast(group)
-        self.calls = CallCounters(group.hex())
+
+        group_id = bytearray(os.urandom(8))
+        comm.Bcast(group_id)
+        self.calls = CallCounters(group_id.hex())
 
     def _collective(self, what: str, call: str, *args: object) -> None:
         """Count a collective and run the communicator's method named `call`."""
@@ -179,7 +182,7 @@ class MpiTransport(Transport):
                 message = self._addressed(buf, written=True)
                 length = operations.ExpectedLength(buf, message[1], source, shorter)
                 incoming.append((self.comm.Recv_init(message, source, tag), length))
-            outgoing = [self.comm.Send_init(self._addressed(buf), to, tag) for buf, to in sends]
+            outgoing = [self.comm.Send_init(self._addressed(buf), dest, tag) for buf, dest in sends]
         except MPI.Exception as error:
             raise operations.failure(self.comm, what, error) from None
         return operations.persistent(self.comm, self.calls, what, incoming, outgoing)
@@ -229,7 +232,7 @@ class MpiTransport(Transport):
     def allgather(self, send: Buffer, recv: Buffer) -> None:
         counts = gather_counts(send, recv, None, self.rank, self.size)
         source = self._moved(send)
-        (memory, datatype) = self._moved(recv, written=True)
+        memory, datatype = self._moved(recv, written=True)
         if counts[0] * self.size > operations.MAX_ELEMENTS:
             self.allgatherv(send, recv, counts)
         else:
@@ -238,12 +241,13 @@ class MpiTransport(Transport):
     @stages_device_buffers
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         gather_counts(send, recv, counts, self.rank, self.size)
-        parts = self._moved(send), operations.with_displacements(self._moved(recv, written=True), counts)
+        source = self._moved(send)
+        target = operations.with_displacements(self._moved(recv, written=True), counts)
         if sum(counts) > operations.MAX_ELEMENTS:
             sends = [(piece, rank) for rank in range(self.size) for piece in operations.pieces(send)]
             self._as_messages(sends, operations.pieces_by_rank(recv, counts))
         else:
-            self._collective("allgather", "Allgatherv", *parts)
+            self._collective("allgather", "Allgatherv", source, target)
 
     @stages_device_buffers
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
@@ -259,6 +263,7 @@ class MpiTransport(Transport):
             gather_counts(send, recv, None, self.rank, self.size)
             memory, datatype = self._moved(recv, written=True)
             target = memory, n, datatype
+
         if n * self.size > operations.MAX_ELEMENTS:
             receives = [] if recv is None else operations.pieces_by_rank(recv, [n] * self.size)
             self._as_messages([(piece, root) for piece in operations.pieces(send)], receives)

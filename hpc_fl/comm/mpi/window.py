@@ -51,6 +51,7 @@ class MpiWindow(Window):
         sizes = np.empty(comm.Get_size(), np.int64)
         self._comm.Allgather(np.array([elements], np.int64), sizes)
         super().__init__(comm.Get_rank(), sizes.tolist())
+
         try:
             # If MPI allocates the memory, ranks on the same machine can reach it without messages.
             self._win = MPI.Win.Allocate(max(1, elements) * _ITEM, _ITEM, comm=self._comm)
@@ -63,6 +64,7 @@ class MpiWindow(Window):
         self._own[:] = 0
         self._win.Unlock(self.rank)
         self._comm.Barrier()  # no rank writes until all memory is zeroed
+
         self._sent = np.zeros(comm.Get_size(), np.int64)
         self._local_ranks = _same_machine(self._comm)
         self._notice = np.zeros(1, np.int8)
@@ -118,11 +120,11 @@ class MpiWindow(Window):
             self._win.Lock(target, MPI.LOCK_EXCLUSIVE)
             start = offset
             for piece in cast("Iterator[Floats]", pieces(values)):
-                where = (start, piece.size, MPI.FLOAT)
+                target_range = (start, piece.size, MPI.FLOAT)
                 if add:
-                    self._win.Accumulate((piece, MPI.FLOAT), target, where, MPI.SUM)
+                    self._win.Accumulate((piece, MPI.FLOAT), target, target_range, MPI.SUM)
                 else:
-                    self._win.Put((piece, MPI.FLOAT), target, where)
+                    self._win.Put((piece, MPI.FLOAT), target, target_range)
                 start += piece.size
             self._win.Unlock(target)
             self._announce(target, _END)

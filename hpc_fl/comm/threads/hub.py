@@ -143,7 +143,7 @@ class InProcessWindow(Window):
     def __init__(
         self, rank: int, memories: Sequence[WindowMemory], limit: float | None, leave: Callable[[], None]
     ) -> None:
-        super().__init__(rank, [shelf.memory.size for shelf in memories])
+        super().__init__(rank, [rank_memory.memory.size for rank_memory in memories])
         self._memories = memories
         self._own = memories[rank].memory
         self._limit = limit
@@ -159,7 +159,10 @@ class InProcessWindow(Window):
         self._acquire(target)
         part = self._memories[target].memory[offset : offset + values.size]
         flat = values.reshape(-1)
-        np.add(part, flat, out=part) if add else np.copyto(part, flat)
+        if add:
+            np.add(part, flat, out=part)
+        else:
+            np.copyto(part, flat)
         self._memories[target].lock.release()
 
     def _lock(self) -> None:

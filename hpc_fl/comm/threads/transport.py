@@ -51,10 +51,14 @@ class InProcessTransport(Transport):
         self.rank = rank
         self.size = len(members)
         hosts = hub.hosts
-        local = [at for at, one in enumerate(members) if not hosts or hosts[one] == hosts[members[rank]]]
-        self.node = local[0]
-        self.local_rank = local.index(rank)
-        self.local_size = len(local)
+        local_ranks = [
+            peer
+            for peer, world_rank in enumerate(members)
+            if not hosts or hosts[world_rank] == hosts[members[rank]]
+        ]
+        self.node = local_ranks[0]
+        self.local_rank = local_ranks.index(rank)
+        self.local_size = len(local_ranks)
         self._collectives = itertools.count()
         self._memberships = itertools.count()
         self._subgroups: WeakSet[InProcessTransport] = WeakSet()
@@ -144,10 +148,11 @@ class InProcessTransport(Transport):
                 raise TransportError("gather: the root must pass a receive buffer")
             buffers.gather_counts(send, recv, None, self.rank, self.size)
             whole = buffers.host_array(recv, written=True)
-        mine = buffers.host_array(send).reshape(-1).copy()
-        parts = self._allgather_objects(f"gather to {root}", mine if whole is None else mine[:0])
+
+        local_part = buffers.host_array(send).reshape(-1).copy()
+        parts = self._allgather_objects(f"gather to {root}", local_part if whole is None else local_part[:0])
         if whole is not None:  # The root's own part is not posted, because a hub may be remote.
-            parts[root] = mine
+            parts[root] = local_part
             _concatenate(parts, whole)
 
     @stages_device_buffers
@@ -161,9 +166,9 @@ class InProcessTransport(Transport):
         source = buffers.host_array(send)
         target = buffers.host_array(recv, written=True)
         parts = np.split(source.reshape(-1)[: sum(send_counts)].copy(), np.cumsum(send_counts)[:-1])
-        mine, parts[self.rank] = parts[self.rank], parts[self.rank][:0]  # It need not leave this rank.
-        received = [theirs[self.rank] for theirs in self._allgather_objects("alltoall", parts)]
-        received[self.rank] = mine
+        local_part, parts[self.rank] = parts[self.rank], parts[self.rank][:0]  # It need not leave this rank.
+        received = [peer_parts[self.rank] for peer_parts in self._allgather_objects("alltoall", parts)]
+        received[self.rank] = local_part
         _concatenate(received, target)
 
     @stages_device_buffers
@@ -182,6 +187,7 @@ class InProcessTransport(Transport):
     def split(self, color: int, key: int = 0) -> "InProcessTransport":
         if color < 0:
             raise TransportError(f"split: color {color} is negative")
+        # Each request is (color, key, random token). Rank 0's token makes the new group's name unique.
         requests = self._allgather_objects("split", (color, key, token_hex(8)))
         ranks = sorted(range(self.size), key=lambda rank: requests[rank][1])
         name = color, requests[0][2]
@@ -292,6 +298,7 @@ def run_ranks(
         thread.start()
     for thread in threads:
         thread.join(max(0.0, end - time.monotonic()))
+
     if failures:
         raise failures[0]
     if late := [str(rank) for rank, thread in enumerate(threads) if thread.is_alive()]:
