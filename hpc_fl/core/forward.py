@@ -79,18 +79,22 @@ def read_output(returned: object) -> Output:
         if (
             loss is None
             and returned
-            and all(isinstance(v, Tensor) and not v.dim() for v in returned.values())
+            and all(isinstance(term, Tensor) and not term.dim() for term in returned.values())
         ):
             loss = sum(returned.values())
     else:
         logits = getattr(returned, "logits", None)
         loss = getattr(returned, "loss", None)
+
     if logits is None and loss is None:
         values = returned if isinstance(returned, tuple | list) else (returned,)
         tensors = [value for value in values if isinstance(value, Tensor)]
         logits = next((tensor for tensor in tensors if tensor.dim()), None)
         loss = next((tensor for tensor in tensors if not tensor.dim()), None)
-    mean = (loss.mean() if loss.dim() else loss) if isinstance(loss, Tensor) else None
+
+    mean: Tensor | None = None
+    if isinstance(loss, Tensor):
+        mean = loss.mean() if loss.dim() else loss
     return Output(logits if isinstance(logits, Tensor) else None, mean)
 
 
@@ -111,7 +115,9 @@ def describe_inputs(inputs: Any) -> str:
         return str(tuple(inputs.shape))
     if isinstance(inputs, Mapping):
         return ", ".join(f"{name}={describe_inputs(value)}" for name, value in inputs.items())
-    return " and ".join(map(describe_inputs, inputs)) if isinstance(inputs, tuple) else type(inputs).__name__
+    if isinstance(inputs, tuple):
+        return " and ".join(map(describe_inputs, inputs))
+    return type(inputs).__name__
 
 
 @dataclass(frozen=True)
@@ -167,9 +173,11 @@ class ModelCall:
             inputs, targets = inputs
         if self.label_key is not None and targets is not None:
             labels[self.label_key] = targets.squeeze(1) if self.flat_labels else targets
+
         if isinstance(inputs, Tensor):
             positional: tuple[Any, ...] = (_cast(inputs, dtype),)
             return (*positional, Keywords(labels)) if labels else positional
+
         inputs = pytree.tree_map_only(Tensor, lambda tensor: _cast(tensor, dtype), inputs)
         if isinstance(inputs, dict):
             # Sorted, because a traced module takes its arguments by position.
@@ -187,7 +195,8 @@ class ModelCall:
         self, module: torch.nn.Module, arguments: Arguments, forward: Callable[..., Any] | None = None
     ) -> Any:
         """Call ``module``, or a ``forward`` that stands for it, with autograd if it ``differentiates``."""
-        forward = module if forward is None else forward
+        if forward is None:
+            forward = module
         if self.differentiates and not torch.is_grad_enabled():
             return call_with_autograd(module, partial(invoke, forward), arguments)
         return invoke(forward, arguments)
@@ -200,7 +209,11 @@ class ModelCall:
         as BatchNorm and dropout, stay in evaluation mode.
         """
         layers = module.modules() if self.trains_for_loss else ()
-        modes = {one: one.training for one in layers if one is module or any(True for _ in one.children())}
+        modes = {
+            layer: layer.training
+            for layer in layers
+            if layer is module or any(True for _ in layer.children())
+        }
         try:
             for layer in modes:
                 layer.training = True

@@ -89,12 +89,14 @@ def normal(stream: int, rows: Int64Array, columns: int) -> Float32Array:
     variance 1, is close to a Gaussian within three standard deviations, and never exceeds 3.47 in magnitude.
     """
     bits = words(stream, rows, columns)
+    # Add a word's four 16-bit numbers: first two in each 32-bit half, and then the halves.
     sums = bits & _PAIRS
     bits >>= np.uint64(16)
     bits &= _PAIRS
     sums += bits
     sums += sums >> np.uint64(32)
     sums &= _LOW
+
     variance = 4 * (65536.0**2 - 1) / 12
     # The sums stay below 2^18, so that these float32 are exact.
     result: Float32Array = sums.astype(np.uint32).astype(np.float32)

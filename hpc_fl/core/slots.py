@@ -64,8 +64,8 @@ class Slot:
 
     @property
     def tensor(self) -> Tensor:
-        found: Tensor = self._registry[self._key]
-        return found
+        tensor: Tensor = self._registry[self._key]
+        return tensor
 
 
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:
@@ -75,8 +75,10 @@ def named_tensors(module: nn.Module) -> dict[str, Tensor]:
 
 def named_weights(module: nn.Module) -> dict[str, Tensor]:
     """Return the parameters and the large buffers, which a split stores only where it uses them."""
-    buffers = ((name, one) for name, one in module.named_buffers() if not is_lazy(one))
-    large = {name: one for name, one in buffers if one.numel() * one.element_size() >= LARGE_BUFFER}
+    buffers = ((name, buffer) for name, buffer in module.named_buffers() if not is_lazy(buffer))
+    large = {
+        name: buffer for name, buffer in buffers if buffer.numel() * buffer.element_size() >= LARGE_BUFFER
+    }
     return {**dict(module.named_parameters()), **large}
 
 
@@ -96,6 +98,7 @@ def replace_tensors(module: nn.Module, tensors: Mapping[str, Tensor]) -> None:
         if wrap and old.requires_grad:
             for hook in (old._backward_hooks or {}).values():
                 replacements[id(old)].register_hook(hook)  # type: ignore[no-untyped-call]
+
     for layer in module.modules():
         registries: tuple[dict[str, Any], ...] = layer._parameters, layer._buffers
         for registry in registries:

@@ -31,7 +31,8 @@ def allocate(layout: DeviceLayout, segments: Sequence[Segment]) -> Tensor:
     device = layout.spans[0].device
     if len(layout.spans) > 1:
         return layout.empty()
-    margin = _MARGIN if device.type == "cuda" and any(4 * s.start % ALIGNMENT for s in segments) else 0
+    needs_margin = device.type == "cuda" and any(4 * segment.start % ALIGNMENT for segment in segments)
+    margin = _MARGIN if needs_margin else 0
     return torch.empty(margin + layout.n + ROOM, dtype=torch.float32, device=device)[margin:-ROOM]
 
 
@@ -42,13 +43,16 @@ def storage_offsets(values: Tensor, segments: Sequence[Segment]) -> dict[str, in
     An aligned tensor therefore also gets an offset if a misaligned one has its shape. So does a tensor at
     which another's storage would begin, because ``torch.export`` takes storages with one address for one.
     """
-    views = {s.name: s.of(values) for s in segments if s.dtype == torch.float32}
-    views = {k: view for k, view in views.items() if view.is_cuda and not isinstance(view, MultiDeviceTensor)}
-    shapes = {view.shape for view in views.values() if view.data_ptr() % ALIGNMENT}
+    views = {segment.name: segment.of(values) for segment in segments if segment.dtype == torch.float32}
+    views = {
+        name: view for name, view in views.items() if view.is_cuda and not isinstance(view, MultiDeviceTensor)
+    }
+    misaligned_shapes = {view.shape for view in views.values() if view.data_ptr() % ALIGNMENT}
+
     offsets = dict[str, int]()
     beginnings = set[int]()
     for name, view in reversed(views.items()):
-        if (view.shape in shapes or view.data_ptr() in beginnings) and view.storage_offset():
+        if (view.shape in misaligned_shapes or view.data_ptr() in beginnings) and view.storage_offset():
             offsets[name] = min(_OFFSET, int(view.storage_offset()))  # A split buffer has no margin.
             beginnings.add(view.data_ptr() - 4 * offsets[name])
     return offsets

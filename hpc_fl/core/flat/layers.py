@@ -60,7 +60,9 @@ class _Saver:
             return part
         # A copy of a buffer, unlike one of a parameter, would keep the offset.
         buffers = {name: self._unshifted(buffer) for name, buffer in part["_buffers"].items()}
-        return {k: v for k, v in part.items() if not isinstance(v, _Override)} | {"_buffers": buffers}
+        return {name: value for name, value in part.items() if not isinstance(value, _Override)} | {
+            "_buffers": buffers
+        }
 
     def _unshifted(self, tensor: Any) -> Any:
         if id(tensor) not in self.addresses or tensor.data_ptr() != self.addresses[id(tensor)]:
@@ -91,12 +93,14 @@ def adapt_layers(module: nn.Module, shifted: Collection[Tensor], owner: object) 
     saver = _Saver(shifted)
     if shifted:  # A layer cannot pickle aliases of its parameters, which an optimiser would then not share.
         copyreg.dispatch_table.setdefault(nn.Parameter, _reduce_parameter)
+
     for layer in module.modules():
         _remove_overrides(layer)
         methods: dict[str, Callable[..., Any]] = {}
         if isinstance(layer, nn.RNNBase):
             methods["flatten_parameters"] = _flatten_once_free(layer, weakref.ref(owner))
-        if any(id(one) in saver.addresses for one in (*layer._parameters.values(), *layer._buffers.values())):
+        tensors = (*layer._parameters.values(), *layer._buffers.values())
+        if any(id(tensor) in saver.addresses for tensor in tensors):
             methods["_save_to_state_dict"] = saver.save
         if methods:
             methods["__reduce_ex__"] = saver.reduce
@@ -115,7 +119,7 @@ def restore_layers(module: nn.Module) -> None:
     for layer in module.modules():
         _remove_overrides(layer)
     filters: Any = warnings.filters
-    filters[:] = [one for one in filters if getattr(one[1], "pattern", None) != _CUDNN_WARNING]
+    filters[:] = [entry for entry in filters if getattr(entry[1], "pattern", None) != _CUDNN_WARNING]
 
 
 def _remove_overrides(layer: nn.Module) -> None:

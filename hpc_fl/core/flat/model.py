@@ -96,19 +96,27 @@ class FlatModel:
         self.matrices = matrices
         self.call = call
         self._options: tuple[Any, ...] = rules, changing, None, personal, autocast, matrices, call
+
+        # Select this rank's tensors. The personal parameters come last.
         holds = self.share.holds
         personal_tensors = personal_names(personal, module)
-        trained = [(k, p) for k, p in module.named_parameters() if p.requires_grad and holds(k)]
+        trained = [
+            (name, param) for name, param in module.named_parameters() if param.requires_grad and holds(name)
+        ]
         parameters = dict(sorted(trained, key=lambda pair: pair[0] in personal_tensors))
-        buffers = {k: b for k, b in module.named_buffers() if holds(k)}
+        buffers = {name: buffer for name, buffer in module.named_buffers() if holds(name)}
         if changing is None:
             changing = running_statistics(module)
         check_rules(rules or {}, module)
         on_all_ranks = buffers_by_rule(dict(module.named_buffers()), rules or {}, changing, personal_tensors)
-        by_rule = {rule: {k: b for k, b in named.items() if holds(k)} for rule, named in on_all_ranks.items()}
+        by_rule = {
+            rule: {name: buffer for name, buffer in named.items() if holds(name)}
+            for rule, named in on_all_ranks.items()
+        }
         self._has_local_buffers = bool(on_all_ranks["local"])
         averaged = by_rule["mean"]
         check_tensors(parameters, buffers, by_rule["constant"])
+
         self.segments = lay_out(parameters)
         self.trainable = self.segments[-1].stop
         self.shared_segments = tuple(
@@ -117,6 +125,7 @@ class FlatModel:
         self.shared = self.shared_segments[-1].stop if self.shared_segments else 0
         self.buffer_segments = lay_out(averaged, self.trainable)
         self.n = self.buffer_segments[-1].stop if self.buffer_segments else self.trainable
+
         parts = [part for tensor in (parameters | averaged).values() for part in parts_of(tensor)]
         self.layout = DeviceLayout.of([(real_numel(part), part.device) for part in parts])
         values = self._memory = allocate(self.layout, (*self.segments, *self.buffer_segments))
@@ -128,19 +137,26 @@ class FlatModel:
         self.params = self.values[: self.trainable]
         self._grads: Tensor | None = None
         self._adopt(parameters | averaged)
+
         self._input_dtype = input_dtype(module)  # asked for once: it takes longer than a small batch
         self._forward: Callable[..., Any] = module
         if callable(share):
             self._forward = share
         elif len(self.devices) > 1:
             self._forward = DeviceDispatcher(module)
+
+        # Record where each tensor is, to notice later if the module replaces or changes one.
         self._parameters = tuple(module.get_parameter(name) for name in parameters)
         self.has_grad = [False] * len(parameters)
-        self._left_out = {k: p for k, p in module.named_parameters() if not p.requires_grad and holds(k)}
+        self._left_out = {
+            name: param
+            for name, param in module.named_parameters()
+            if not param.requires_grad and holds(name)
+        }
         self.changing_frozen = tuple(name for name in self._left_out if name in changing)
         self._places = [
-            (Slot(module, name), p, parts_of(p)[0], parts_of(p)[0].data)
-            for name, p in zip(parameters, self._parameters, strict=True)
+            (Slot(module, name), param, parts_of(param)[0], parts_of(param)[0].data)
+            for name, param in zip(parameters, self._parameters, strict=True)
         ]
         self._statistics = [(segment, Slot(module, segment.name)) for segment in self.buffer_segments]
         self._local = {name: Slot(module, name) for name in (*by_rule["local"], *self.changing_frozen)}
@@ -153,6 +169,7 @@ class FlatModel:
         segments = (*self.segments, *self.buffer_segments)
         self._offsets = storage_offsets(self._memory, segments)
         self.layout_warning = channels_last_warning(tensors)
+
         with torch.no_grad():
             for segment in segments:
                 tensor = tensors[segment.name]
@@ -164,6 +181,7 @@ class FlatModel:
                     sharded[segment.name] = view
                 elif tensor.dtype == torch.float32:
                     tensor.data = self._data_of(segment)
+
         if sharded:
             replace_tensors(self.module, sharded)
         adapt_layers(self.module, [tensors[name] for name in self._offsets], self)
@@ -236,7 +254,7 @@ class FlatModel:
     @property
     def plain(self) -> bool:
         """Whether all trainable parameters and averaged buffers are float32, and so views of ``values``."""
-        return all(s.dtype == torch.float32 for s in (*self.segments, *self.buffer_segments))
+        return all(segment.dtype == torch.float32 for segment in (*self.segments, *self.buffer_segments))
 
     @property
     def grads(self) -> Tensor:
@@ -266,7 +284,7 @@ class FlatModel:
 
     @torch.no_grad()
     def collect_parameters(self) -> None:
-        """Take over what foreign code has done to parameters of other dtypes, or by assigning to ``.data``.
+        """Bring ``values`` up to date with outside changes to non-float32 parameters, or to any ``.data``.
 
         Raises:
             ModelError: See :meth:`require_joined`.
@@ -311,8 +329,12 @@ class FlatModel:
         A parameter is unused if it had no gradient at the last :meth:`collect_grads` and its view is still
         zero. torch's optimisers skip None, whereas with zeros their momentum would keep moving it.
         """
-        parts = zip(self.segments, self.has_grad, strict=True)
-        return [view if has or view.any() else None for s, has in parts for view in (s.of(self.grads),)]
+        pairs = zip(self.segments, self.has_grad, strict=True)
+        return [
+            view if has_grad or view.any() else None
+            for segment, has_grad in pairs
+            for view in (segment.of(self.grads),)
+        ]
 
     def clear_grads(self) -> None:
         """Set every parameter's ``.grad`` to None, so that the next backward pass does not accumulate."""
@@ -353,8 +375,10 @@ class FlatModel:
 
     def frozen_segments(self) -> list[Segment]:
         """Return the segments that are frozen now, and had no gradient at :meth:`collect_grads`."""
-        found = zip(self.segments, self._parameters, self.has_grad, strict=True)
-        return [segment for segment, parameter, has in found if not (has or parameter.requires_grad)]
+        entries = zip(self.segments, self._parameters, self.has_grad, strict=True)
+        return [
+            segment for segment, parameter, has_grad in entries if not (has_grad or parameter.requires_grad)
+        ]
 
     def keep_constants(self) -> None:
         """Record the current values of the constant buffers as the reference for :meth:`require_joined`."""
@@ -404,20 +428,27 @@ class FlatModel:
         self._grads = None
         restore_layers(self.module)
         storages = [part.untyped_storage() for part in parts_of(self._memory)]
-        flat = [range(one.data_ptr(), one.data_ptr() + one.nbytes()) for one in storages]
+        flat_addresses = [
+            range(storage.data_ptr(), storage.data_ptr() + storage.nbytes()) for storage in storages
+        ]
+
         moved: dict[str, Tensor] = {}
         for name, tensor in named_tensors(self.module).items():
             tensor.grad = None
             if len(self.devices) > 1 and any(part.is_cuda for part in parts_of(tensor)):
                 moved[name] = tensor.detach().cpu()
-            elif not tensor.is_meta and any(tensor.untyped_storage().data_ptr() in part for part in flat):
+            elif not tensor.is_meta and any(
+                tensor.untyped_storage().data_ptr() in addresses for addresses in flat_addresses
+            ):
                 tensor.data = tensor.data.clone()
         if moved:
             replace_tensors(self.module, moved)
 
     def frozen(self) -> dict[str, Tensor]:
         """Return the frozen parameters and the constant buffers by name, without copying them."""
-        parameters = {k: p for k, p in self.module.named_parameters() if not p.requires_grad}
+        parameters = {
+            name: param for name, param in self.module.named_parameters() if not param.requires_grad
+        }
         return {**parameters, **{slot.name: slot.tensor for slot in self._unchanged}}
 
     def why_left_out(self, *updates: Tensor) -> str:
@@ -438,7 +469,7 @@ def _form(tensor: Tensor) -> tuple[object, ...]:
 
 def tensors_of(module: nn.Module) -> dict[str, Tensor]:
     """Return the tensors of the module's ``state_dict()``, without non-tensor extra state."""
-    tensors = {k: v for k, v in module.state_dict().items() if isinstance(v, Tensor)}
+    tensors = {name: value for name, value in module.state_dict().items() if isinstance(value, Tensor)}
     for name, parameter in module.named_parameters(remove_duplicate=False):
         # safetensors has no complex128, and the trained values are pairs of float32 in any case.
         if parameter.dtype == torch.complex128 and parameter.requires_grad and name in tensors:

@@ -27,13 +27,13 @@ def check_rules(rules: Mapping[str, Rule], module: nn.Module) -> None:
 def personal_names(patterns: Sequence[str], module: nn.Module) -> frozenset[str]:
     """Return the names of the tensors that match a pattern; raise ModelError if a pattern matches none."""
     names = [name for name, _ in (*module.named_parameters(), *module.named_buffers())]
-    found = {pattern: [name for name in names if fnmatchcase(name, pattern)] for pattern in patterns}
-    for pattern, matching in found.items():
+    matches = {pattern: [name for name in names if fnmatchcase(name, pattern)] for pattern in patterns}
+    for pattern, matching in matches.items():
         if not matching:
             raise ModelError(
                 f"training.personal: {pattern!r} matches no parameter of the model ({', '.join(names)})"
             )
-    return frozenset(name for matching in found.values() for name in matching)
+    return frozenset(name for matching in matches.values() for name in matching)
 
 
 def buffers_by_rule(
@@ -43,12 +43,13 @@ def buffers_by_rule(
     personal: Collection[str],
 ) -> dict[Rule, dict[str, Tensor]]:
     """Group buffers by their rule; the arguments are those of :class:`FlatModel`."""
-    found: dict[Rule, dict[str, Tensor]] = {"mean": {}, "local": {}, "constant": {}}
+    by_rule: dict[Rule, dict[str, Tensor]] = {"mean": {}, "local": {}, "constant": {}}
     for name, tensor in buffers.items():
         varying: Rule = "mean" if tensor.is_floating_point() and name not in personal else "local"
         default: Rule = varying if name in changing else "constant"
-        found[next((r for pattern, r in rules.items() if fnmatchcase(name, pattern)), default)][name] = tensor
-    return found
+        chosen: Rule = next((rule for pattern, rule in rules.items() if fnmatchcase(name, pattern)), default)
+        by_rule[chosen][name] = tensor
+    return by_rule
 
 
 def check_tensors(

@@ -35,11 +35,13 @@ class Operator:
         self.name: str = schema.name.removeprefix("aten::")
         if not self.name.endswith("__"):
             self.name = self.name.removesuffix("_")
-        self.parameters = [a.name for a in schema.arguments]
-        self.defaults = {a.name: a.default_value for a in schema.arguments if a.has_default_value()}
-        self.written = [a.name for a in schema.arguments if a.alias_info and a.alias_info.is_write]
-        self.outs = [a.name for a in schema.arguments if a.is_out]
-        self.returns_written = any(r.alias_info and r.alias_info.is_write for r in schema.returns)
+        self.parameters = [arg.name for arg in schema.arguments]
+        self.defaults = {arg.name: arg.default_value for arg in schema.arguments if arg.has_default_value()}
+        self.written = [arg.name for arg in schema.arguments if arg.alias_info and arg.alias_info.is_write]
+        self.outs = [arg.name for arg in schema.arguments if arg.is_out]
+        self.returns_written = any(
+            result.alias_info and result.alias_info.is_write for result in schema.returns
+        )
         self.changes_view = overload.is_view or torch.Tag.inplace_view in overload.tags
         self.composite = torch._C._dispatch_has_kernel(overload.name()) and (
             torch._C._dispatch_has_kernel_for_dispatch_key(overload.name(), _COMPOSITE)
@@ -116,6 +118,7 @@ def dispatch(split_type: type[Tensor], overload: Any, args: Sequence[Any], kwarg
     operator = _operator(overload)
     if operator.composite:
         return overload._op_dk(_COMPOSITE, *args, **kwargs)
+
     call = OperatorCall(operator, {**dict(zip(operator.parameters, args, strict=False)), **kwargs})
     result: Any = NotImplemented
     if operator.rule and (not operator.outs or operator.rule is _RULES[POINTWISE]):
@@ -124,6 +127,7 @@ def dispatch(split_type: type[Tensor], overload: Any, args: Sequence[Any], kwarg
         _compute_then_copy(call)
     elif result is NotImplemented:
         result = _compute_on_host(call, split_type)
+
     if operator.returns_written:
         written = call.tensors(operator.written)
         return written[0] if len(written) == 1 else tuple(written)
@@ -161,6 +165,7 @@ def _compute_on_host(call: OperatorCall, split_type: type[Tensor]) -> Any:
         HostFallbackWarning,
         stacklevel=4,
     )
+
     on_host = call.map(lambda tensor: tensor.cpu())
     results = on_host.run()
     for target, value in zip(call.tensors(operator.written), on_host.tensors(operator.written), strict=True):

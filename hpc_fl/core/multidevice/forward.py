@@ -43,10 +43,10 @@ class DeviceDispatcher(TorchFunctionMode):
     def __init__(self, module: nn.Module) -> None:
         super().__init__()
         self._module = module
-        held = [tensor for tensor in (*module.parameters(), *module.buffers()) if not tensor.is_meta]
-        self._weights = {id(tensor) for tensor in held}
-        self._devices = {part.device for tensor in held for part in parts_of(tensor)}
-        self._current = held[0].device if held else torch.device("cpu")
+        tensors = [tensor for tensor in (*module.parameters(), *module.buffers()) if not tensor.is_meta]
+        self._weights = {id(tensor) for tensor in tensors}
+        self._devices = {part.device for tensor in tensors for part in parts_of(tensor)}
+        self._current = tensors[0].device if tensors else torch.device("cpu")
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         given = arguments, keywords
@@ -76,6 +76,7 @@ class DeviceDispatcher(TorchFunctionMode):
         operands = [tensor for tensor in tensors_in((args, kwargs)) if tensor.device in self._devices]
         if not operands:
             return func(*args, **kwargs)
+
         device = self._device_for(func, operands, kwargs)
         if len(args) > 1 and isinstance(args[1], MultiDeviceTensor):
             devices = [part.device for part in args[1].parts]

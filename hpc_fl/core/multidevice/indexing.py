@@ -42,7 +42,7 @@ def _single_index(call: OperatorCall) -> tuple[int, Tensor] | None:
     given = [(dim, index) for dim, index in enumerate(call["indices"]) if index is not None]
     if len(given) != 1:
         return None
-    (dim, index) = given[0]
+    dim, index = given[0]
     shape = call["self"].shape
     if _is_mask(index) and index.shape != shape[dim : dim + index.ndim]:
         raise IndexError(
@@ -125,12 +125,12 @@ def _nonzero(call: OperatorCall) -> Any:
     tensor = call["self"]
     if tensor.split_dim:
         return NotImplemented
-    found = []
+    positions_by_part = []
     for span, part in located(tensor):
         positions = part.nonzero()
         positions[:, 0] += span.start
-        found.append(positions.to(tensor.device))
-    return torch.cat(found)
+        positions_by_part.append(positions.to(tensor.device))
+    return torch.cat(positions_by_part)
 
 
 def _expanded(values: Tensor, shape: tuple[int, ...]) -> Tensor:
@@ -213,15 +213,18 @@ def _gather_or_scatter(call: OperatorCall) -> Any:
     name = call.operator.name
     if not isinstance(tensor, MultiDeviceTensor):
         return _on_own_device(call)
+
     dim = wrap_index(call["dim"], tensor.ndim)
     split_dim = tensor.split_dim
     if dim != split_dim and all(t.size(split_dim) == tensor.size(split_dim) for t in call.tensors()):
         results = [call.map(partial(fetch, dim=split_dim, span=span)).run() for span in tensor.spans]
         return tensor if call.operator.written else join_results(results, split_dim)
+
     if tensor.ndim != 1 or index.ndim != 1 or call["reduce"]:
         return NotImplemented
     if name == "gather":
         return _read(tensor, 0, index)
     values = _values(call, "src")
-    values = values.narrow(0, 0, len(index)) if values.ndim else values
+    if values.ndim:
+        values = values.narrow(0, 0, len(index))
     return _write(call, 0, index, values, accumulate=name == "scatter_add")

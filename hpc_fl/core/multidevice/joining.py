@@ -48,6 +48,8 @@ def _concatenate(tensors: Sequence[Tensor], dim: int) -> Tensor:
     if len({(tensor.ndim, resized(tensor.shape, dim, 0)) for tensor in tensors}) > 1:
         shapes = listed(tuple(tensor.shape) for tensor in tensors)
         raise MultiDeviceError(f"Cannot concatenate the shapes {shapes} along dimension {dim}.")
+
+    # If a tensor is split along another dimension than `dim`, the result is split like that tensor.
     across = next((t for t in tensors if isinstance(t, MultiDeviceTensor) and t.split_dim != dim), None)
     if across is None:
         split_dim = dim
@@ -56,7 +58,7 @@ def _concatenate(tensors: Sequence[Tensor], dim: int) -> Tensor:
         split_dim = across.split_dim
         groups = [[fetch(tensor, split_dim, span) for tensor in tensors] for span in across.spans]
     joined: Tensor = join_results(
-        [torch.cat([p.to(dtype) for p in group], dim) for group in groups], split_dim
+        [torch.cat([part.to(dtype) for part in group], dim) for group in groups], split_dim
     )
     return joined
 

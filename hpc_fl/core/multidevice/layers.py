@@ -52,7 +52,9 @@ def split_rows(tensor: Tensor, devices: Devices) -> MultiDeviceTensor:
     """Return ``tensor``, detached, with an equal share of its rows on each of ``devices``."""
     split = isinstance(tensor, MultiDeviceTensor)
     parts = parts_of(tensor) if split else tensor.tensor_split(len(devices))
-    return MultiDeviceTensor([p.detach().to(device) for p, device in zip(parts, devices, strict=True)], 0)
+    return MultiDeviceTensor(
+        [part.detach().to(device) for part, device in zip(parts, devices, strict=True)], 0
+    )
 
 
 def column_parallel(devices: Devices, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> list[Tensor]:
@@ -66,8 +68,8 @@ def column_parallel(devices: Devices, x: Tensor, weight: Tensor, bias: Tensor | 
 def row_parallel(bias: Tensor, x: Tensor, weight: MultiDeviceTensor) -> Tensor:
     """Compute ``addmm`` for a weight stored as (inputs, outputs), as in GPT-2, on its first device."""
     first, *others = shards = shards_of(weight)
-    own, *slices = x.split([len(shard) for shard in shards], -1)  # type: ignore[no-untyped-call]
-    total = torch.addmm(bias.to(first.device), own.to(first.device), first)
+    first_slice, *slices = x.split([len(shard) for shard in shards], -1)  # type: ignore[no-untyped-call]
+    total = torch.addmm(bias.to(first.device), first_slice.to(first.device), first)
     for part, shard in zip(slices, others, strict=True):
         total = total + (part.to(shard.device) @ shard).to(first.device)
     return total
@@ -99,8 +101,8 @@ def vocabulary_parallel(devices: Devices, weight: Tensor, ids: Tensor, padding: 
         local = ids.to(rows.device) - start
         # Ids outside the vocabulary go to the first or last shard, whose lookup reports them.
         inside = ((local >= 0) | (number == 0)) & ((local < len(rows)) | (number == last))
-        skipped = padding - start if padding is not None and 0 <= padding - start < len(rows) else None
-        vectors = functional.embedding(local * inside, rows, skipped)
+        local_padding = padding - start if padding is not None and 0 <= padding - start < len(rows) else None
+        vectors = functional.embedding(local * inside, rows, local_padding)
         total = total + vectors.masked_fill(~inside.unsqueeze(-1), 0).to(devices[0])
         start += len(rows)
     return total

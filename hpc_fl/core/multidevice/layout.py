@@ -64,7 +64,9 @@ class DeviceLayout:
         def shifted(position: int) -> int:
             return max(0, min(position, stop) - start)
 
-        return DeviceLayout(DeviceSpan(shifted(s.start), shifted(s.stop), s.device) for s in self.spans)
+        return DeviceLayout(
+            DeviceSpan(shifted(span.start), shifted(span.stop), span.device) for span in self.spans
+        )
 
     def __add__(self, other: DeviceLayout) -> DeviceLayout:
         """Return the layout of the concatenation of two vectors."""
@@ -78,7 +80,9 @@ class DeviceLayout:
         for device in self.devices:
             sizes = [prod(leading) * span.length for span in self.spans if span.device == device]
             blocks[device] = iter(torch.empty(sum(sizes), dtype=dtype, device=device).split_with_sizes(sizes))
-        return from_parts([next(blocks[s.device]).view(*leading, s.length).detach() for s in self.spans])
+        return from_parts(
+            [next(blocks[span.device]).view(*leading, span.length).detach() for span in self.spans]
+        )
 
     def zeros(self, *leading: int, dtype: torch.dtype = torch.float32) -> Tensor:
         """Like :meth:`empty`, but filled with zeros."""

@@ -38,6 +38,7 @@ def unaliased(source: Tensor, targets: Sequence[Tensor]) -> Tensor:
     """Return ``source``, or a copy if writing one span of a target could change what a later span reads."""
     if not targets or any(source is target for target in targets):
         return source
+    # The ranges [a, b) and [c, d) overlap if each begins before the other ends.
     read = _extents(source)
     for written in map(_extents, targets):
         if read != written and any(a < d and c < b for a, b in read for c, d in written):
@@ -68,13 +69,16 @@ def _pointwise(call: OperatorCall, workplace: torch.device | None = None) -> Any
         if operator.outs:
             return NotImplemented
         raise MultiDeviceError(f"{operator.name}_: cannot write shape {shape} to {tuple(written[0].shape)}.")
+
     split = next(tensor for tensor in written + inputs if isinstance(tensor, MultiDeviceTensor))
     dim = split.split_dim - split.ndim
     if written and written[0] is not split:
         workplace = written[0].device
     call = call.map(partial(unaliased, targets=written))
+
     results = []
-    for span in split.spans if len(split.spans) > 1 else [DeviceSpan(0, shape[dim], split.device)]:
+    spans = split.spans if len(split.spans) > 1 else [DeviceSpan(0, shape[dim], split.device)]
+    for span in spans:
         local = call.map(
             partial(fetch_broadcast, dim=dim, span=span._replace(device=workplace or span.device))
         )
@@ -162,6 +166,7 @@ def _allocate(call: OperatorCall) -> Tensor:
             part.new_empty(resized(shape, dim, span.length), dtype=dtype) for span, part in located(like)
         ]
         result = from_parts(parts, dim)
+
     kind = call.operator.name.removeprefix("new_").removesuffix("_like")
     return result if kind == "empty" else result.fill_({"zeros": 0, "ones": 1}.get(kind, call["fill_value"]))
 

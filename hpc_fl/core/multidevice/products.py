@@ -35,11 +35,13 @@ def _multiply(left: Tensor, right: Tensor) -> Any:
     for dim, factor in enumerate((left, right)):
         if isinstance(factor, MultiDeviceTensor) and factor.ndim == 2 and factor.split_dim == dim:
             return join_results(
-                [torch.matmul(*_local_factors(left, right, dim, s)) for s in factor.spans], dim
+                [torch.matmul(*_local_factors(left, right, dim, span)) for span in factor.spans], dim
             )
     split = left if isinstance(left, MultiDeviceTensor) else right
     if not isinstance(split, MultiDeviceTensor):
         return left @ right
+
+    # The inner dimension is split, so the product is the sum of one product for each span.
     dtype = accumulator(left.dtype)
     total = torch.zeros(left.shape[:-1] + right.shape[1:], dtype=dtype, device=split.device)
     for span in split.spans:
@@ -56,6 +58,7 @@ def _product(call: OperatorCall) -> Any:
 def _add_product(call: OperatorCall) -> Any:
     if call["out_dtype"]:
         return NotImplemented
+
     target = call["self"]
     beta = call["beta"]
     alpha = call["alpha"]
@@ -65,6 +68,7 @@ def _add_product(call: OperatorCall) -> Any:
         target = target.expand(shape).clone(memory_format=torch.contiguous_format)
     if target.shape != shape:
         raise MultiDeviceError(f"Cannot add a product of shape {tuple(shape)} to {tuple(target.shape)}.")
+
     if not isinstance(target, MultiDeviceTensor):
         product = _multiply(left, right).to(target.device)
         return (target.mul_(beta) if beta else target.zero_()).add_(product, alpha=alpha)

@@ -38,6 +38,7 @@ def _along(*names: str) -> Callable[[_Combine], Rule]:
                 dims = []  # for all other operators, an empty list means every dimension
             if tensor.split_dim in dims:
                 return combine(call, tensor, dims)
+
             results = [call.run(self=part) for part in tensor.parts]
             first = results[0] if isinstance(results[0], Tensor) else results[0][0]
             dropped = sum(dim < tensor.split_dim for dim in dims) if first.ndim < tensor.ndim else 0
@@ -80,6 +81,7 @@ def _accumulate(call: OperatorCall, tensor: MultiDeviceTensor, _: list[int]) -> 
     if name == "mean" and len(results) > 1:
         for result, span in zip(results, tensor.spans, strict=True):
             result.mul_(span.length / tensor.shape[tensor.split_dim])
+
     partials = _stacked(results, tensor)
     if call["ord"]:
         total: Tensor = torch.linalg.vector_norm(partials, call["ord"], 0)
@@ -92,8 +94,8 @@ def _accumulate(call: OperatorCall, tensor: MultiDeviceTensor, _: list[int]) -> 
 def _spread(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
     mean = tensor.mean(dims, keepdim=True, dtype=accumulator(tensor.dtype))
     correction = 1 if call["correction"] is None else call["correction"]
-    freedom = max(0, prod(tensor.shape[dim] for dim in dims) - correction)
-    variance = (tensor - mean).abs().square_().sum(dims, call["keepdim"]) / freedom
+    degrees_of_freedom = max(0, prod(tensor.shape[dim] for dim in dims) - correction)
+    variance = (tensor - mean).abs().square_().sum(dims, call["keepdim"]) / degrees_of_freedom
     name = call.operator.name
     spread = (variance.sqrt() if name.startswith("std") else variance).to(tensor.dtype.to_real())
     return (spread, mean.view_as(spread).to(tensor.dtype)) if name.endswith("mean") else spread
@@ -107,9 +109,12 @@ def _extremum(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) ->
         if not name.startswith("arg"):
             return extremum(_stacked(map(extremum, tensor.parts), tensor))
         return extremum(tensor.reshape(-1), 0).indices.view([1] * tensor.ndim if call["keepdim"] else [])
-    found = [(extremum(part, dims[0], call["keepdim"]), span.start) for span, part in located(tensor)]
-    values, winners = extremum(_stacked((best.values for best, _ in found), tensor), 0)
-    indices = _stacked((best.indices + start for best, start in found), tensor).gather(0, winners[None])[0]
+
+    candidates = [(extremum(part, dims[0], call["keepdim"]), span.start) for span, part in located(tensor)]
+    values, winners = extremum(_stacked((best.values for best, _ in candidates), tensor), 0)
+    indices = _stacked((best.indices + start for best, start in candidates), tensor).gather(0, winners[None])[
+        0
+    ]
     return indices if name.startswith("arg") else (values, indices)
 
 
@@ -135,9 +140,11 @@ def _order_statistic(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[i
         return NotImplemented
     n = tensor.numel()
     nans = int(tensor.isnan().count_nonzero())
-    k = call["k"] if call.operator.name == "kthvalue" else n if nans else (n + 1) // 2
+    median_k = n if nans else (n + 1) // 2  # NaN sorts last, and a median with any NaN is NaN.
+    k = call["k"] if call.operator.name == "kthvalue" else median_k
     if not 1 <= k <= n:
         raise MultiDeviceError(f"kthvalue: k is {k}, but it must be between 1 and {n}.")
+
     value = tensor.new_full((), torch.nan if k > n - nans else _select(tensor, k))
     if call["dim"] is None:
         return value

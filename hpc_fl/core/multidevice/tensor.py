@@ -60,6 +60,7 @@ class MultiDeviceTensor(Tensor):
         if strides is None and not all(part.is_contiguous() for part in parts):
             # Strides with gaps in every dimension make contiguous() and reshape() copy.
             strides = [2 * prod(size + 1 for size in shape[d + 1 :]) for d in range(len(shape))]
+
         # A view of a normal tensor must be a normal tensor, even in inference mode.
         with torch._C._InferenceMode(first.is_inference()):
             self = Tensor._make_wrapper_subclass(cls, shape, strides, dtype=first.dtype, device=first.device)
@@ -136,8 +137,10 @@ def _check_parts(parts: Sequence[Tensor], dim: int) -> int:
         dim %= parts[0].ndim
         if len({(p.dtype, p.ndim, resized(p.shape, dim, 0)) for p in parts}) == 1:
             return dim
-    found = listed(f"{type(p).__name__} {tuple(p.shape)} {p.dtype}" for p in parts) or "none"
-    raise ValueError(f"Expected plain tensors of one dtype that differ only in dimension {dim}, got {found}.")
+    described = listed(f"{type(p).__name__} {tuple(p.shape)} {p.dtype}" for p in parts) or "none"
+    raise ValueError(
+        f"Expected plain tensors of one dtype that differ only in dimension {dim}, got {described}."
+    )
 
 
 def parts_of(tensor: Tensor) -> list[Tensor]:

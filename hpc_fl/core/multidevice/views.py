@@ -35,9 +35,9 @@ def _view_rule(*names: str) -> Callable[[_ViewRule], Rule]:
             unsplit = call.run(self=_unsplit(base))
             if not unsplit.numel():
                 return base.parts[0].new_empty(unsplit.shape, dtype=unsplit.dtype)
-            if (found := find_parts(call, base, unsplit.shape)) is None:
+            if (view_parts := find_parts(call, base, unsplit.shape)) is None:
                 return NotImplemented
-            parts, dim = found
+            parts, dim = view_parts
             return parts[0] if len(parts) == 1 else from_parts(parts, dim, unsplit.stride())
 
         return rule(*names)(make_view)
@@ -75,11 +75,16 @@ def _select(call: OperatorCall, base: MultiDeviceTensor, _: torch.Size) -> _Part
     if dim != base.split_dim:
         return _each(call), base.split_dim - (dim < base.split_dim)
     index = call["index"] % base.shape[dim]
-    return [part.select(dim, index - s.start) for s, part in located(base) if s.start <= index < s.stop], dim
+    return [
+        part.select(dim, index - span.start)
+        for span, part in located(base)
+        if span.start <= index < span.stop
+    ], dim
 
 
 @_view_rule("t", "transpose", "permute")
 def _permute(call: OperatorCall, base: MultiDeviceTensor, _: torch.Size) -> _Parts:
+    # The marker's only dimension of size 2 shows where the call moves the split dimension.
     marker = torch.empty(resized([1] * base.ndim, base.split_dim, 2), dtype=torch.float32, device="meta")
     return _each(call), call.run(self=marker).shape.index(2)
 
@@ -98,8 +103,8 @@ def _reshape(call: OperatorCall, base: MultiDeviceTensor, shape: torch.Size) -> 
     if len(base.parts) == 1:
         return [base.parts[0].view(shape)], 0
     leading = base.shape[: base.split_dim]
-    if found := _view_parts(base.parts, prod(leading), shape):
-        return found
+    if view_parts := _view_parts(base.parts, prod(leading), shape):
+        return view_parts
     # Merging the leading dimensions into the split one makes a part of each row of each part.
     return _view_parts([part[row] for row in product(*map(range, leading)) for part in base.parts], 1, shape)
 
