@@ -61,27 +61,27 @@ def own_addresses() -> list[tuple[str, str]]:
     """
     libc = ctypes.CDLL(None, use_errno=True)
     first = ctypes.c_void_p()
-    found = []
+    addresses = []
     if libc.getifaddrs(ctypes.byref(first)):
         raise OSError(ctypes.get_errno(), "cannot list the network interfaces")
-    place = first.value
-    while place:
-        entry = _InterfaceAddress.from_address(place)
+    pointer = first.value
+    while pointer:
+        entry = _InterfaceAddress.from_address(pointer)
         if entry.flags & _UP and entry.address and (part := _ADDRESS_BYTES.get(entry.address[0])):
             address = ip_address(ctypes.string_at(entry.address, part.stop)[part])
             if entry.address[0] == socket.AF_INET or not address.is_link_local:
-                found.append((os.fsdecode(entry.name), str(address)))
-        place = entry.next
+                addresses.append((os.fsdecode(entry.name), str(address)))
+        pointer = entry.next
     libc.freeifaddrs(first)
-    return found
+    return addresses
 
 
 def interfaces() -> dict[str, str]:
     """Return the first address of each network interface that has one, by name."""
-    found: dict[str, str] = {}
+    first_addresses: dict[str, str] = {}
     for name, address in own_addresses():
-        found.setdefault(name, address)
-    return found
+        first_addresses.setdefault(name, address)
+    return first_addresses
 
 
 def loopback() -> str:
@@ -125,15 +125,16 @@ def _chosen_for_nccl() -> str | None:
     excludes = value.startswith("^")
     exact = value.removeprefix("^").startswith("=")
     # NCCL reads a port after a colon, and ignores it for sockets.
-    entries = [entry.partition(":")[0] for entry in value[excludes + exact :].split(",")]
+    entries = [entry.partition(":")[0] for entry in value.removeprefix("^").removeprefix("=").split(",")]
     names = tuple(filter(None, entries))
     family = os.environ.get("NCCL_SOCKET_FAMILY")
-    allowed = [
-        address
-        for name, address in own_addresses()
-        if (name in names if exact else name.startswith(names)) != excludes
-        and (family not in ("AF_INET", "AF_INET6") or family == family_of(address).name)
-    ]
+
+    allowed: list[str] = []
+    for name, address in own_addresses():
+        is_listed = name in names if exact else name.startswith(names)
+        is_selected = not is_listed if excludes else is_listed
+        if is_selected and (family not in ("AF_INET", "AF_INET6") or family == family_of(address).name):
+            allowed.append(address)
     if not allowed:  # Clusters set the variable for all hosts, also those without the GPUs' network.
         _warn_once(
             f"NCCL_SOCKET_IFNAME={value} matches no interface of {socket.gethostname()}, so hpc_fl uses the "
@@ -149,7 +150,7 @@ def suggest_to_nccl(address: str) -> None:
 
 def interface_of(address: str) -> str:
     """Return the name of the interface that has `address`, or else loopback's."""
-    return next((name for name, found in own_addresses() if found == address), "lo")
+    return next((name for name, candidate in own_addresses() if candidate == address), "lo")
 
 
 def resolve_all(host: str) -> list[str]:
@@ -159,13 +160,13 @@ def resolve_all(host: str) -> list[str]:
         ConfigError: If the host has no address.
     """
     try:
-        found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
+        records = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise ConfigError(
             f"cannot resolve the host {host!r} ({getattr(error, 'strerror', error)}). Set MASTER_ADDR to the "
             "address of the host of rank 0."
         ) from error
-    unique = dict.fromkeys(str(place[0]) for *_, place in found)
+    unique = dict.fromkeys(str(socket_address[0]) for *_, socket_address in records)
     return sorted(unique, key=lambda address: (address_towards(address) is None, family_of(address)))
 
 
@@ -213,26 +214,29 @@ def outward_address(peer: str | None = None) -> str:
 
 
 def _default_route_interfaces() -> list[str]:
-    found = []
+    names = []
     with suppress(OSError):
         routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()]
-        found += [name for name, destination, *_ in routes if destination == "00000000"]
+        names += [name for name, destination, *_ in routes if destination == "00000000"]
         routes = [line.split() for line in Path("/proc/net/ipv6_route").read_text().splitlines()]
-        found += [name for _, prefix_length, *_, name in routes if prefix_length == "00"]
-    return found
+        names += [name for _, prefix_length, *_, name in routes if prefix_length == "00"]
+    return names
 
 
 def listening_sockets() -> list[tuple[str, int]]:
     """Return the address and port of every TCP socket on which this process listens."""
-    own = set()
+    open_files = set()
     for link in Path("/proc/self/fd").glob("*"):
         with suppress(OSError):  # closed meanwhile
-            own.add(str(link.readlink()))
-    found = []
+            open_files.add(str(link.readlink()))
+
+    # Column 1 of a table is the local address and port in hexadecimal, 3 is the state, and 9 the inode.
+    listening = []
     for table in Path("/proc/self/net").glob("tcp*"):
         for row in (line.split() for line in table.read_text().splitlines()[1:]):
-            if row[3] == _LISTENING and f"socket:[{row[9]}]" in own:
+            if row[3] == _LISTENING and f"socket:[{row[9]}]" in open_files:
                 address, port = row[1].split(":")
                 words = [int(address[start : start + 8], 16) for start in range(0, len(address), 8)]
-                found.append((str(ip_address(struct.pack(f"={len(words)}I", *words))), int(port, 16)))
-    return found
+                packed_address = struct.pack(f"={len(words)}I", *words)
+                listening.append((str(ip_address(packed_address)), int(port, 16)))
+    return listening

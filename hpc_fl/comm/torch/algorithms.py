@@ -38,35 +38,41 @@ def allgather(relay: Relay, mine: Array, counts: Sequence[int], out: Array) -> S
     """Write the ranks' arrays of ``counts`` elements to ``out``. Each step doubles what a rank holds."""
     rank = relay.rank
     size = relay.size
+
+    # `rotated` holds the arrays of ranks rank, rank + 1, ..., of which the first `held` have arrived.
     held = 1
     ends = list(accumulate([*counts[rank:], *counts[:rank]], initial=0))
     rotated = np.empty_like(out)
     rotated[: mine.size] = mine
     while held < size:
-        more = min(held, size - held)
-        arrival = relay.receive(rotated[ends[held] : ends[held + more]], rank + held)
-        relay.send(rotated[: ends[more]], rank - held)
+        incoming = min(held, size - held)
+        arrival = relay.receive(rotated[ends[held] : ends[held + incoming]], rank + held)
+        relay.send(rotated[: ends[incoming]], rank - held)
         yield arrival
-        held += more
-    wrap = ends[size - rank]
+        held += incoming
+
+    wrap = ends[size - rank]  # where rank 0's array begins
     out[out.size - wrap :], out[: out.size - wrap] = rotated[:wrap], rotated[wrap:]
 
 
 def _children(place: int, size: int) -> list[int]:
     """Return the distances to a place's children in a binomial tree. Each child's subtree follows it."""
-    span = min(place & -place or size, size - place)
-    return [1 << level for level in range((span - 1).bit_length())]
+    # place & -place is the lowest set bit, which is the distance to the parent. The root has none.
+    subtree_size = min(place & -place or size, size - place)
+    return [1 << level for level in range((subtree_size - 1).bit_length())]
 
 
 def gather(relay: Relay, mine: Array, out: Array | None, root: int) -> Steps:
     """Write the ranks' arrays of one length to ``out`` of ``root``, along a binomial tree."""
     place = (relay.rank - root) % relay.size
-    rows = np.empty((min(place & -place or relay.size, relay.size - place), mine.size), mine.dtype)
+    parent_distance = place & -place  # the lowest set bit, and 0 for the root
+    subtree_size = min(parent_distance or relay.size, relay.size - place)
+    rows = np.empty((subtree_size, mine.size), mine.dtype)
     rows[0] = mine
     for step in _children(place, relay.size):
         yield relay.receive(rows[step : 2 * step], relay.rank + step)
     if out is None:
-        relay.send(rows, relay.rank - (place & -place))
+        relay.send(rows, relay.rank - parent_distance)
     else:
         out[:] = np.roll(rows, root, 0).reshape(-1)
 
@@ -80,8 +86,9 @@ def tree_allreduce(relay: Relay, array: Array, combine: np.ufunc) -> Steps:
         yield relay.receive(term, rank + step)
         _combine(combine, array, term)
     if rank:
-        relay.send(array, rank - (rank & -rank))
-        yield relay.receive(array, rank - (rank & -rank))
+        parent = rank - (rank & -rank)  # the rank without its lowest set bit
+        relay.send(array, parent)
+        yield relay.receive(array, parent)
     for step in reversed(children):
         relay.send(array, rank + step)
 
@@ -93,10 +100,12 @@ def ring_allreduce(relay: Relay, array: Array, combine: np.ufunc) -> Steps:
     """
     rank = relay.rank
     size = relay.size
+    # The array has `per_rank` segments of `length` elements for each rank. -(-a // b) rounds a / b up.
     per_rank = max(_IN_FLIGHT, -(-array.nbytes // (_SEGMENT_BYTES * size)))
     length = -(-array.size // (per_rank * size))
 
-    total = 2 * (size - 1) * per_rank
+    # The first half of the steps is a reduce-scatter, and the second half an allgather.
+    total_steps = 2 * (size - 1) * per_rank
     term = np.empty(length, array.dtype)
 
     def segment(number: int) -> Array:
@@ -106,14 +115,14 @@ def ring_allreduce(relay: Relay, array: Array, combine: np.ufunc) -> Steps:
 
     for number in range(_IN_FLIGHT):
         relay.send(segment(number), rank - 1)
-    for number in range(total):
+    for number in range(total_steps):
         arriving = segment(number + per_rank)
-        if number < total // 2:
+        if number < total_steps // 2:
             yield relay.receive(term[: arriving.size], rank + 1)
             _combine(combine, arriving, term[: arriving.size])
         else:
             yield relay.receive(arriving, rank + 1)
-        if number + _IN_FLIGHT < total:
+        if number + _IN_FLIGHT < total_steps:
             relay.send(segment(number + _IN_FLIGHT), rank - 1)
 
 

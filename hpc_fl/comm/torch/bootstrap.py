@@ -65,7 +65,8 @@ def over_launch(
         TransportError: If the ranks cannot reach each other.
     """
     launch = as_srun_tasks(launch) or launch
-    rank, size = list(members).index(launch.rank), len(members)
+    rank = list(members).index(launch.rank)
+    size = len(members)
 
     def open_meeting() -> Meeting:
         return meeting_in(launcher_stores(launch, members, interface), _name_of(members), rank, size)
@@ -87,20 +88,22 @@ def over_group(group: dist.ProcessGroup, timeout: float | None, interface: str |
         # The ranks of a group that torch does not know may be threads, which no monitor can end.
         with watching(group) as patience:
             return connect(store, rank, size, timeout, interface=interface, nccl=nccl, check=patience.check)
+
     members = dist.get_process_group_ranks(group)
     with watching(group) as patience, connection_errors(rank, size):
         meeting = meeting_in([store], _name_of(members), rank, size, patience)
         # After a new init_process_group, the same numbers may stand for other processes.
-        mine = {job.name: job for job in _jobs.values() if (job.rank, job.size) == (rank, size)}
-        shared = meeting("jobs", {"names": list(mine)}, _find_shared_job)["name"]
-        job = mine[shared] if shared else Job(rank, size, meeting, interface, host_of(store))
+        candidates = {job.name: job for job in _jobs.values() if (job.rank, job.size) == (rank, size)}
+        shared_name = meeting("jobs", {"names": list(candidates)}, _find_shared_job)["name"]
+        job = candidates[shared_name] if shared_name else Job(rank, size, meeting, interface, host_of(store))
         _jobs.setdefault(tuple(members), job)
         _jobs[job.name] = job
     return job.transport(timeout, nccl=nccl)
 
 
 def _find_shared_job(offers: list[Message]) -> Message:
-    return {"name": min(set.intersection(*(set(offer["names"]) for offer in offers)), default=None)}
+    shared_names = set.intersection(*(set(offer["names"]) for offer in offers))
+    return {"name": min(shared_names, default=None)}
 
 
 def over_mpi(comm: "MPI.Comm", timeout: float | None, interface: str | None) -> TorchTransport:
@@ -163,6 +166,7 @@ class Job:
         self._listener: socket.socket
         self._roots: dict[bool, TorchTransport] = {}
         """The transports that stay open, by whether they may use NCCL. All others duplicate them."""
+
         self.name, self._address = introduce(meeting, rank, interface, master)
         root = meeting("ports", {}, lambda _: self._listen())
         token = bytes.fromhex(root["token"])
@@ -173,6 +177,7 @@ class Job:
             connection.sendall(token + rank.to_bytes(_RANK_BYTES))
             channel = Channel(connection)
             self._store = TCPStore(root["address"], root["store"], timeout=START_WITHIN)
+
         # The shell that set RANK by hand may exit before the job ends.
         supervised = launch is not None and launch.by not in (TORCH_VARIABLES, TORCH_SCRIPT)
         Monitor(rank, channel, follows_parent=supervised)
@@ -211,8 +216,8 @@ _jobs: Final[dict[Hashable, Job]] = {}
 
 def _start_coordinator(listener: socket.socket, size: int, token: bytes) -> Channel:
     """Accept the other ranks' connections and close the listener. Return rank 0's own channel."""
-    mine, theirs = socket.socketpair()
-    connections = {0: theirs}
+    monitor_end, coordinator_end = socket.socketpair()
+    connections = {0: coordinator_end}
     end = time.monotonic() + _CONNECT_SECONDS
     with listener:
         listener.settimeout(_GREETING_SECONDS)
@@ -228,4 +233,4 @@ def _start_coordinator(listener: socket.socket, size: int, token: bytes) -> Chan
                 else:
                     connection.close()
     Coordinator([Channel(connections[rank]) for rank in range(size)])
-    return Channel(mine)
+    return Channel(monitor_end)

@@ -21,18 +21,20 @@ def connect_all(
         OSError: If a rank cannot be reached, or has not connected within ``seconds``.
     """
     end = time.monotonic() + seconds
-    found = dict[int, socket.socket]()
+    connections = dict[int, socket.socket]()
     with ExitStack() as on_failure:
-        on_failure.callback(lambda: _close_all(found.values()))
+        on_failure.callback(lambda: _close_all(connections.values()))
         for peer in reversed(range(rank)):  # The nearest first, or all would begin with rank 0.
             try:
-                found[peer] = socket.create_connection(listeners[peer], max(end - time.monotonic(), 1e-3))
-                found[peer].sendall(_GREETING.pack(mesh_id.encode(), rank))
+                seconds_left = max(end - time.monotonic(), 1e-3)
+                connections[peer] = socket.create_connection(listeners[peer], seconds_left)
+                connections[peer].sendall(_GREETING.pack(mesh_id.encode(), rank))
             except OSError as error:
                 raise OSError(f"rank {peer} at {listeners[peer][0]}: {error.strerror or error}") from None
-        _accept(listener, mesh_id, set(range(rank + 1, len(listeners))), found, end)
+        higher_ranks = set(range(rank + 1, len(listeners)))
+        _accept(listener, mesh_id, higher_ranks, connections, end)
         on_failure.pop_all()
-    return found
+    return connections
 
 
 def _accept(
@@ -46,6 +48,7 @@ def _accept(
             if (left := end - time.monotonic()) <= 0:
                 raise TimeoutError(f"rank {min(expected)} has not connected in time")
             for key, _ in selector.select(left):
+                # A connection's data is (socket, greeting so far). The listener has none.
                 if key.data is None:
                     connection = listener.accept()[0]
                     selector.register(connection, selectors.EVENT_READ, (connection, bytearray()))

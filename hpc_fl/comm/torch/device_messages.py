@@ -59,20 +59,24 @@ class DeviceMessage:
     def _offer(self, posted: PostedTensor) -> Steps:
         group = self._group
         data = _flat_bytes(posted.tensor)
-        self._serial, gpu = group.mesh.allot(), self._nccl.gpu_id(data.device)
+        self._serial = group.mesh.allot()
+        gpu = self._nccl.gpu_id(data.device)
         offer = as_bytes(np.array([self._serial, gpu, data.numel()], np.int64))
         yield group.send(self._what, offer, self._peer, self._channel, self._tag, Kind.OFFER).future
-        their_gpu, their_time = _integers((yield self._listen(None)))
-        if their_time == _DECLINED:
-            self._nccl.notice_staging(SHARED_GPU if their_gpu == gpu else MIXED_DEVICES)
+
+        peer_gpu, peer_time = _integers((yield self._listen(None)))
+        if peer_time == _DECLINED:
+            self._nccl.notice_staging(SHARED_GPU if peer_gpu == gpu else MIXED_DEVICES)
             with posted.stream(data):
                 host = data.cpu().numpy()
             yield group.send(self._what, host, self._peer, Channel.DEVICE, self._serial).future
             return []
+
         ticket = self._nccl.order.propose()
-        time = max(ticket.time, their_time)
+        time = max(ticket.time, peer_time)
         self._tell(time)
-        members = [(group.mesh.rank, gpu), (group.scope.members[self._peer], their_gpu)]
+        members = [(group.mesh.rank, gpu), (group.scope.members[self._peer], peer_gpu)]
+        # In this communicator, the sender is rank 0 and the receiver is rank 1. The last argument is the tag.
         launch = self._nccl.launcher(members, posted, data, lambda backend: backend.send([data], 1, 0))
         return [(yield self._nccl.order.decide(ticket, time, launch))]
 
@@ -88,12 +92,13 @@ class DeviceMessage:
         target = _flat_bytes(posted.tensor)
         message = yield self._match(None, shorter)
         if message.offer:
-            self._serial, their_gpu, length = _integers(message)
+            self._serial, peer_gpu, length = _integers(message)
             gpu = self._nccl.gpu_id(target.device)
-            if gpu != their_gpu and _fits(length, target.numel(), shorter):
-                return (yield from self._accept(posted, target[:length], their_gpu))
+            if gpu != peer_gpu and _fits(length, target.numel(), shorter):
+                return (yield from self._accept(posted, target[:length], peer_gpu))
             self._tell(gpu, _DECLINED)
             message = yield self._listen(None)
+
         check_length(self._what, message.data.size, target.numel(), shorter)
         with posted.stream(target):
             target[: message.data.size].copy_(torch.from_numpy(message.data))

@@ -68,6 +68,7 @@ class Group:
             receipt = mesh.links.send(kind, key, data)
             if data.size > FRAME_BYTES:
                 return self.receive(what, None, dest, Channel.RECEIPT, receipt)
+
         sent = Pending(what, None, self.calls)
         if error is None:
             sent.future.set_result(None)
@@ -137,7 +138,8 @@ class Group:
         """Start gathering the ranks' flat arrays of one length into ``out``, which only ``root`` has."""
         if self.size > FEW_RANKS and mine.nbytes * self.size <= _RELAYED_BYTES:
             return self.relay(what, lambda relay: algorithms.gather(relay, mine, out, root))
-        return self.exchange(what, {root: mine}, {} if out is None else cut(out, [mine.size] * self.size))
+        receives = {} if out is None else cut(out, [mine.size] * self.size)
+        return self.exchange(what, {root: mine}, receives)
 
     def allgather(self, what: str, *mine: int, channel: Channel = Channel.COLLECTIVE) -> list[list[int]]:
         """Return every rank's integers, in rank order."""

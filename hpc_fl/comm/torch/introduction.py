@@ -37,14 +37,17 @@ def introduce(
     Raises:
         ConfigError: On all ranks, if a rank lacks its interface, or other hosts cannot reach that interface.
     """
-    found = meeting("hosts", {"host": addresses.host_id()}, _count_hosts)
-    if found["hosts"] == 1:
-        return Introduction(found["name"], address or addresses.loopback())
+    job = meeting("hosts", {"host": addresses.host_id()}, _count_hosts)
+    if job["hosts"] == 1:
+        return Introduction(job["name"], address or addresses.loopback())
+
     offer = _offer(interface, master or os.environ.get("MASTER_ADDR"), address)
     root = meeting("addresses", offer, _choose_for_rank_0)
     if "error" in root:
         raise ConfigError(root["error"])
-    return Introduction(found["name"], _address_for(offer, root["address"]) if rank else root["address"])
+    if rank == 0:
+        return Introduction(job["name"], root["address"])
+    return Introduction(job["name"], _address_for(offer, root["address"]))
 
 
 def host_of(store: Store) -> str | None:
@@ -85,4 +88,6 @@ def _choose_for_rank_0(offers: list[Message]) -> Message:
 
 def _address_for(offer: Message, peer: str) -> str:
     """Return the offered address if the user chose it, and otherwise the one on the route to `peer`."""
-    return (not offer["chosen"] and addresses.address_towards(peer)) or str(offer["address"])
+    if not offer["chosen"] and (routed := addresses.address_towards(peer)):
+        return routed
+    return str(offer["address"])

@@ -118,6 +118,8 @@ class _Link:
                 if sent == len(header) + data.size:
                     return self._serial
                 self._poller.modify(self.socket, select.EPOLLIN | select.EPOLLOUT)
+
+            # Queue what the socket has not taken. Only a short message is copied.
             rest = data[max(0, sent - len(header)) :]
             self._unsent += filter(len, (header[sent:], rest if data.size > FRAME_BYTES else rest.copy()))
             return self._serial
@@ -165,7 +167,9 @@ class Links:
         self._mailbox = mailbox
         self._on_failure = on_failure
         self._poller = select.epoll()
-        self._links = {peer: _Link(peer, one, self._poller) for peer, one in connections.items()}
+        self._links = {
+            peer: _Link(peer, connection, self._poller) for peer, connection in connections.items()
+        }
         self._scratch = np.empty(_SCRATCH_BYTES, np.uint8)
         self._leaving = False
         self._thread = threading.Thread(target=self._serve, name="hpc_fl links", daemon=True)
@@ -226,8 +230,10 @@ class Links:
     def _end(self, link: _Link, *, crashed: bool) -> None:
         link.close()
         self._mailbox.lose(link.peer, crashed=crashed)
-        if (cut := link.arriving) is not None and cut.receive is not None:
-            cut.receive.future.set_exception(self._mailbox.failure(cut.key, cut.receive.what))
+        if (unfinished := link.arriving) is not None and unfinished.receive is not None:
+            unfinished.receive.future.set_exception(
+                self._mailbox.failure(unfinished.key, unfinished.receive.what)
+            )
         link.arriving = None
         self._on_failure()
 
@@ -241,6 +247,8 @@ class Links:
                 link.arriving = None
                 self._complete(arriving)
             return True
+
+        # Read after the bytes of an incomplete header, and handle each message whose header is now complete.
         kept = len(link.head)
         self._scratch.data[:kept] = link.head
         data = self._scratch[: kept + _receive_into(link.socket, self._scratch[kept:])]
@@ -283,6 +291,7 @@ class Links:
                     self._mailbox.post(key, receive)
                 raise _too_long(length) from None
             data[: start.data.size] = start.data
+
         receipt = partial(self.send, Kind.DATA, key._replace(channel=Channel.RECEIPT, tag=serial))
         message = Message(data, start.offer, receipt if length > FRAME_BYTES else None)
         return _Arriving(key, message, receive, start.data.size)

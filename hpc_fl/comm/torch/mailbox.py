@@ -184,13 +184,14 @@ class Mailbox:
             return TransportError(f"{what}: the transport is closed")
         if not (self._gone or self._revoked or self._missed):
             return None
+
         # A collective may wait for a living rank that itself waits for the crashed one.
-        shared = key.channel in (Channel.COLLECTIVE, Channel.SUM)
+        is_collective = key.channel in (Channel.COLLECTIVE, Channel.SUM)
         dead = [
             rank
             for rank, peer in enumerate(scope.members)
             if (peer == key.peer and peer in self._gone)
-            or (shared and (self._gone.get(peer) or (key.context, peer) in self._missed))
+            or (is_collective and (self._gone.get(peer) or (key.context, peer) in self._missed))
         ]
         for rank in dead:
             if sent := self._rejected.get(scope.members[rank]):
@@ -256,7 +257,11 @@ class Mailbox:
     def _fail_hopeless(self) -> None:
         with self._lock:
             hopeless = [key for key in self._posted if self.failure(key, "") is not None]
-            failed = [(one, self.failure(key, one.what)) for key in hopeless for one in self._posted.pop(key)]
+            failed = [
+                (posted, self.failure(key, posted.what))
+                for key in hopeless
+                for posted in self._posted.pop(key)
+            ]
         for receive, error in failed:
             receive.future.set_exception(error)
 

@@ -34,4 +34,4 @@ def gather_living(group: Group, what: str, value: int) -> dict[int, int]:
             send(slice(None))
         else:
             receive(slice(None), rank)
-    return {rank: found for rank, found in enumerate(table.tolist()) if found >= 0}
+    return {rank: rank_value for rank, rank_value in enumerate(table.tolist()) if rank_value >= 0}

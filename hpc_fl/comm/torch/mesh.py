@@ -70,12 +70,13 @@ class Mesh:
         self._connect_limit = connect_within or timeout or _CONNECT_SECONDS
         self.abandoned = threading.Event()
         self._closing = threading.Lock()
+
         reserve_open_files(size, f"each of {size:,} ranks of the torch transport")
         with connection_errors(rank, size):
             everyone = self._gather("rank", [host or socket.gethostname(), nccl, token_hex(8)])
-            self.hosts: list[str] = [other[0] for other in everyone]
-            self.nccl: bool = all(other[1] for other in everyone)
-            self.id: str = everyone[0][2]
+            self.hosts: list[str] = [host_name for host_name, _, _ in everyone]
+            self.nccl: bool = all(has_nccl for _, has_nccl, _ in everyone)
+            self.id: str = everyone[0][2]  # rank 0's random token
             connections = {} if size == 1 else self._connect(address)
         self.links = Links(connections, self.mailbox, self.report_failure)
         atexit.register(self.close)  # Without a goodbye, the peers would take this rank's exit for a crash.
@@ -180,7 +181,8 @@ def connection_errors(rank: int, size: int) -> Iterator[None]:
         timed_out = isinstance(error, TransportTimeout | TimeoutError)
         if isinstance(error, HpcFlError) and not timed_out:
             raise
-        raise (TransportTimeout if timed_out else TransportError)(
+        error_class = TransportTimeout if timed_out else TransportError
+        raise error_class(
             f"rank {rank} of {size} cannot connect to the other ranks: {first_line(error)}. Check that all "
             "ranks are running, and that comm.interface or GLOO_SOCKET_IFNAME names a network that they share"
         ) from None

@@ -119,7 +119,8 @@ class Coordinator:
                     if "state" in message:
                         self._reports.add(rank, message["state"])
                     elif first is None:
-                        self._broadcast(failed=(first := (rank, message["claim"])))
+                        first = (rank, message["claim"])
+                        self._broadcast(failed=first)
                 if channel.closed:
                     selector.unregister(channel.connection)
                     if first is None:
@@ -187,6 +188,8 @@ class Monitor:
             if self._parent is not None:
                 stalls.exit_if_orphaned(self._parent)
             self.report()
+
+        # The connection to the coordinator has closed, so the job has failed.
         if self.first is None:
             self.first = None, EXIT_FAILURE
             self.decided.set()
@@ -214,7 +217,9 @@ def _watch_process() -> None:
 
 def _print_once(text: str, besides: Monitor | None = None) -> None:
     """Print why the job ends, unless a rank is known to print its own error."""
-    if all(one.first is None or one.first[0] is None for one in _monitors if one is not besides):
+    if all(
+        monitor.first is None or monitor.first[0] is None for monitor in _monitors if monitor is not besides
+    ):
         print_failure(text, EXIT_FAILURE)
 
 

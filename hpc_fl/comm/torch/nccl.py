@@ -159,7 +159,8 @@ class Nccl:
             backend: Any = dist.ProcessGroupNCCL
             name = f"hpc_fl-{self._mesh.id}-{self.scope.context}-{digest(members)}"
             options = backend.Options()
-            options._timeout, options.group_name = FOREVER, name  # Its watchdog would end the process.
+            options._timeout = FOREVER  # Its watchdog would end the process.
+            options.group_name = name
             rank = [member for member, _ in members].index(self._mesh.rank)
             store = PrefixStore(name, self._mesh.store)
             with _without_error_handling():
@@ -181,7 +182,7 @@ class Nccl:
         self.order.fail(DeadRanksError(ABORTED, ()))
         with self._aborting, ExitStack() as group:
             taken = [self._communicators.pop(members, None) for members in list(self._communicators)]
-            communicators = [one for one in taken if one is not None]
+            communicators = [communicator for communicator in taken if communicator is not None]
             if len(communicators) > 1:  # Outside of one NCCL group, their aborts can wait for each other.
                 communicators[0]._group_start()
                 group.callback(communicators[0]._group_end)
@@ -206,4 +207,5 @@ def _without_error_handling() -> Iterator[None]:
             yield
         finally:  # The script's own process groups keep their setting.
             del os.environ[_ERROR_HANDLING]
-            os.environ.update({} if before is None else {_ERROR_HANDLING: before})
+            if before is not None:
+                os.environ[_ERROR_HANDLING] = before

@@ -31,12 +31,19 @@ def over_process_group(group: dist.ProcessGroup, host: str | None = None) -> Tor
     """
     if group not in _CONNECTED:
         existing = dist.distributed_c10d._world.pg_map
-        if any(earlier() not in existing for earlier in list(_LEASES.values())):
+        if any(group_ref() not in existing for group_ref in list(_LEASES.values())):
             # A destroyed group's reductions have reference cycles, and Python seldom collects old objects.
             gc.collect()
         with watching(group) as patience:
-            place = store_of(group), group.rank(), group.size()
-            root = connect(*place, patience.seconds, nccl=uses_nccl(group), host=host, check=patience.check)
+            root = connect(
+                store_of(group),
+                group.rank(),
+                group.size(),
+                patience.seconds,
+                nccl=uses_nccl(group),
+                host=host,
+                check=patience.check,
+            )
             lease = root.close_when_unreferenced()
         if group in existing:
             _LEASES[lease] = weakref.ref(group)
@@ -52,13 +59,14 @@ def watching(group: dist.ProcessGroup) -> Iterator[Patience]:
     A store cannot tell that a rank has exited, but gloo's connections can. If the group has them, each rank
     therefore sends a byte to every other, and the check raises DeadRanksError if that has failed.
     """
-    timeout, began = timeout_of(group), time.monotonic()
-    gloo: Any = next(
-        (one for one in backends_of(group).values() if isinstance(one, dist.ProcessGroupGloo)), None
-    )
+    timeout = timeout_of(group)
+    began = time.monotonic()
+    backends = backends_of(group).values()
+    gloo: Any = next((backend for backend in backends if isinstance(backend, dist.ProcessGroupGloo)), None)
     if gloo is None or group.size() == 1:
         yield Patience(timeout)
         return
+
     sent, received = torch.zeros(2, group.size(), dtype=torch.uint8, device="cpu")
     work = gloo.alltoall_base(received, sent, [], [])
 

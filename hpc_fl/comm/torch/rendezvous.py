@@ -93,8 +93,10 @@ def meet(
     """
     if rank == 0:
         return _answer_offers(stores, size, offer, answer, patience)
+
     (store,) = stores
-    ticket, calls = secrets.token_hex(8), set()
+    ticket = secrets.token_hex(8)
+    calls: set[str] = set()
     results: list[Message] = []
 
     def missing() -> list[int]:
@@ -103,7 +105,8 @@ def meet(
             store.set(f"{call}/{rank}", json.dumps([ticket, offer]))
         if store.check(["answer"]):
             tickets, result = json.loads(store.get("answer"))
-            results.extend([result] if ticket in tickets else [])
+            if ticket in tickets:
+                results.append(result)
         return [] if results else [0]
 
     _wait(missing, size, patience, speaks=rank == 1, silenced=lambda: bool(calls))
@@ -119,7 +122,7 @@ def _answer_offers(
     while received != earlier:
         earlier = received
         received = _call_for_offers(stores, size, patience)
-    result = answer([offer, *(theirs for _, theirs in received)])
+    result = answer([offer, *(peer_offer for _, peer_offer in received)])
     for store in stores:
         store.set("answer", json.dumps([[ticket for ticket, _ in received], result]))
     return result
@@ -127,7 +130,9 @@ def _answer_offers(
 
 def _call_for_offers(stores: Sequence[Store], size: int, patience: Patience) -> list[tuple[str, Message]]:
     """Return the ticket and the offer of each rank from 1 on, as sent after this call began."""
-    call, others, received = secrets.token_hex(8), range(1, size), {}
+    call = secrets.token_hex(8)
+    others = range(1, size)
+    received: dict[int, Any] = {}
 
     def missing() -> list[int]:
         for store, rank in product(stores, others):
@@ -156,13 +161,13 @@ def _wait(
         waited = time.monotonic() - began
         text = f"{format_ranks(ranks)} not yet there"
         if waited > (limit := patience.seconds or START_WITHIN.total_seconds()):
-            text = "another rank not yet there" if silenced() else text
+            if silenced():
+                text = "another rank not yet there"
             raise TransportTimeout(f"start: {text} after {limit:g} s. Every rank must make the same calls.")
         patience.check()
         # The ranks of a host look one after the other, so that torchrun stops the rest after the first error.
-        if waited > stalls.REPORT_AFTER + 2 * int(os.environ.get("LOCAL_RANK", "0")) and _sibling_exited(
-            size
-        ):
+        look_after = stalls.REPORT_AFTER + 2 * int(os.environ.get("LOCAL_RANK", "0"))
+        if waited > look_after and _sibling_exited(size):
             raise TransportError(
                 f"start: a rank on {socket.gethostname()} has exited, but the others wait for it. Every rank "
                 "must make the same calls."
@@ -221,7 +226,9 @@ def launcher_stores(launch: Launch, members: Sequence[int], interface: str | Non
     if dist.is_initialized() and dist.get_world_size() == launch.size:
         return [dist.distributed_c10d._get_default_store()]
     # Two job steps can be given the same port. They must not take each other's ranks for their own.
-    step = ".".join(os.environ[name] for name in ("SLURM_JOB_ID", "SLURM_STEP_ID") if launch.by == SRUN)
+    step = ""
+    if launch.by == SRUN:
+        step = f"{os.environ['SLURM_JOB_ID']}.{os.environ['SLURM_STEP_ID']}"
     return [PrefixStore(step, store) for store in _open_stores(launch, members, interface)]
 
 
@@ -229,7 +236,7 @@ def _open_stores(launch: Launch, members: Sequence[int], interface: str | None) 
     host, port = _master(launch)
     candidates = _store_addresses(host, launch, interface)
     # After destroy_process_group, the script's own store lives on for as long as something refers to it.
-    if launch.rank == members[0] and all(port != own for _, own in addresses.listening_sockets()):
+    if launch.rank == members[0] and all(port != used_port for _, used_port in addresses.listening_sockets()):
         try:
             return [serve_store(address, port) for address in candidates]
         except OSError as error:
@@ -238,6 +245,7 @@ def _open_stores(launch: Launch, members: Sequence[int], interface: str | None) 
                 f"({os.strerror(error.errno or 0)}). Set MASTER_ADDR to the address of its host, and "
                 "MASTER_PORT to a free port."
             ) from error
+
     # A TCPStore retries by itself, but prints a stack trace if the wait is long.
     address = candidates[0]
     speaks = launch.rank == members[1] or launch.by == TORCH_VARIABLES
@@ -280,10 +288,11 @@ def _store_addresses(host: str, launch: Launch, interface: str | None) -> list[s
     one_node = launch.by == SRUN and os.environ.get("SLURM_STEP_NUM_NODES") == "1"
     if host == "localhost" or local_size == str(launch.size) or one_node:
         return [addresses.loopback()]
+
     first, *others = addresses.resolve_all(host)
-    own = [address for _, address in addresses.own_addresses() if not addresses.is_loopback(address)]
+    outward = [address for _, address in addresses.own_addresses() if not addresses.is_loopback(address)]
     if host == first or not addresses.is_loopback(first):
-        return [first, *(address for address in others if address in own)]
+        return [first, *(address for address in others if address in outward)]
     # The name is this host's own. The other hosts resolve it to an address that is unknown here.
-    likely = addresses.chosen_address(interface), addresses.outward_address(), *own
+    likely = addresses.chosen_address(interface), addresses.outward_address(), *outward
     return list(dict.fromkeys(filter(None, likely)))

@@ -13,6 +13,7 @@ def advance(steps: Steps, outcome: Future[Any], finished: Future[Any] | None = N
     try:
         while finished is None or finished.done():
             error = None if finished is None else finished.exception()
+            # The first step has no earlier future, so it is sent None.
             finished = steps.throw(error) if error else steps.send(finished and finished.result())
     except StopIteration as end:
         outcome.set_result(end.value)

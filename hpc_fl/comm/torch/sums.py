@@ -62,6 +62,7 @@ class Sums:
             array = buffers.host_array(buf, written=True).reshape(-1)
         _ = _OPS[op]  # This rejects an unknown operation, also on a single rank.
         buffers.check_reducible(buf if posted is None else posted.tensor)
+
         if group.size == 1:
             return RequestGroup([])
         if posted is not None:
@@ -132,7 +133,7 @@ class Sums:
 
     def _sum_on_host(self, array: Array, op: ReduceOp, channel: Channel) -> Request:
         group = self._group
-        (combine, _) = _OPS[op]
+        combine, _ = _OPS[op]
         if array.nbytes <= CONTROL_BYTES or array.nbytes * (group.size - 1) <= SHORT_BYTES:
             return _ShortSum(group, array, combine, channel)
         # Gradients take the ring at any size, whose order of additions is that of plain DDP.
@@ -144,9 +145,8 @@ class Sums:
 def _checked_ring(array: Array, op: ReduceOp, relay: Relay) -> Steps:
     """Run the ring, unless the ranks' calls differ, which only some of them would notice in it."""
     table = np.empty((relay.size, 2), np.int64)
-    yield from allgather(
-        relay, np.array(_signature(array, op), np.int64), [2] * relay.size, table.reshape(-1)
-    )
+    signature = np.array(_signature(array, op), np.int64)
+    yield from allgather(relay, signature, [2] * relay.size, table.reshape(-1))
     _require_same_call(array, op, table.tolist())
     yield from ring_allreduce(relay, array, _OPS[op][0])
 
@@ -158,9 +158,9 @@ def _signature(buf: Buffer, op: ReduceOp) -> list[int]:
 def _require_same_call(buf: Buffer, op: ReduceOp, table: list[list[int]]) -> None:
     """Raise TransportError unless each rank's row begins with this call's :func:`_signature`."""
     n, kind = _signature(buf, op)
-    for rank, (theirs, their_kind, *_) in enumerate(table):
-        if (theirs, their_kind) != (n, kind):
-            other = f"{theirs} elements" if theirs != n else "another dtype or operation"
+    for rank, (peer_length, peer_kind, *_) in enumerate(table):
+        if (peer_length, peer_kind) != (n, kind):
+            other = f"{peer_length} elements" if peer_length != n else "another dtype or operation"
             raise TransportError(
                 f"allreduce: this rank passed {buffers.dtype_name(buf)}[{n}] and {op!r}, but rank {rank} "
                 f"passed {other}; all ranks must pass the same length, dtype and operation"
@@ -181,7 +181,7 @@ class _ShortSum:
         self._request.wait(timeout)
         if self._array is not None:
             with np.errstate(all="ignore"):  # Infinities and NaNs are ordinary values here.
-                self._combine.reduce(self._table, 0, self._array.dtype, self._array)
+                self._combine.reduce(self._table, axis=0, dtype=self._array.dtype, out=self._array)
             self._array = None
 
     def done(self) -> bool:

@@ -85,11 +85,16 @@ def connect(
     with connection_errors(rank, size):
         meeting = meeting_in([store], "hpc_fl/connect", rank, size, Patience(timeout, check))
         name, address = introduce(meeting, rank, interface, host_of(store), address)
-    unused = PrefixStore(f"hpc_fl/{name}", store)
-    mesh = Mesh(unused, rank, size, timeout, address=address, nccl=nccl and nccl_is_usable(), host=host)
+    mesh_store = PrefixStore(f"hpc_fl/{name}", store)
+    mesh = Mesh(mesh_store, rank, size, timeout, address=address, nccl=nccl and nccl_is_usable(), host=host)
+
     if size > 1 and rank == 0 and not mesh.nccl and torch.cuda.is_available():
-        reason = "a rank has no GPU or no NCCL" if nccl else "the process group does not use NCCL"
-        reason = reason if dist.is_nccl_available() else "this build of torch has no NCCL"
+        if not dist.is_nccl_available():
+            reason = "this build of torch has no NCCL"
+        elif nccl:
+            reason = "a rank has no GPU or no NCCL"
+        else:
+            reason = "the process group does not use NCCL"
         logger.warning("GPU tensors are staged through host memory, because %s.", reason)
     return TorchTransport(mesh, Scope(0, range(size)))
 
@@ -230,12 +235,17 @@ class TorchTransport(Transport):
         def call(backend: Any) -> Any:
             if kind == "alltoall":
                 return backend.alltoall_base(*flat, [], [])
-            return (backend._allgather_base if kind == "allgather" else backend._reduce_scatter_base)(*flat)
+            if kind == "allgather":
+                return backend._allgather_base(*flat)
+            return backend._reduce_scatter_base(*flat)
 
         work = nccl.launch_on_all(kind, group, Channel.COLLECTIVE, PostedTensor(send, nccl), send, call)
         if work is None:
             nccl.notice_staging(SHARED_GPU)
-            self.allreduce(send) if kind == "reduce_scatter" else getattr(self, kind)(send.clone(), recv)
+            if kind == "reduce_scatter":
+                self.allreduce(send)
+            else:
+                getattr(self, kind)(send.clone(), recv)
             return RequestGroup([])
         request = BackendRequest(kind, group, group.others, nccl)
         request.order_stream_after(work)
@@ -249,6 +259,9 @@ class TorchTransport(Transport):
         what = f"broadcast from rank {root}"
         place = (self.rank - root) % self.size
         self.calls.collectives += 1
+
+        # `step` is the smallest power of two above `place`. The parent is at place - step / 2, and the
+        # children are at place + step, place + 2 step, place + 4 step, and so on.
         step = 1 << place.bit_length()
         if place:
             self._receive(what, buf, (self.rank - step // 2) % self.size, Channel.COLLECTIVE).wait()
@@ -264,6 +277,7 @@ class TorchTransport(Transport):
     def split(self, color: int, key: int = 0) -> "TorchTransport":
         if color < 0:
             raise TransportError(f"split: color {color} is negative")
+        # Each row is (color, key, unused id). The first member's id becomes the subgroup's context.
         table = self._group.allgather("split", color, key, self._mesh.allot())
         scope = self._group.scope
         ranks = sorted((rank for rank, row in enumerate(table) if row[0] == color), key=lambda r: table[r][1])
