@@ -25,6 +25,7 @@ def lazy_exports(package: str) -> tuple[Callable[[str], Any], Callable[[], list[
 
 @cache
 def _homes(package: str) -> dict[str, str]:
+    """Map each name that the package imports inside a top-level ``if`` to the module that it comes from."""
     return {
         alias.name: line.module
         for block in ast.parse(getsource(sys.modules[package])).body

@@ -97,9 +97,9 @@ def remove(path: Path, holder: Holder) -> None:
         claim.open("x").close()
     except FileExistsError:
         with suppress(FileNotFoundError):
-            before = claim.stat().st_ino
-            end = time.monotonic() + SILENCE
-            while claim.stat().st_ino == before and time.monotonic() < end:
+            inode = claim.stat().st_ino
+            deadline = time.monotonic() + SILENCE
+            while claim.stat().st_ino == inode and time.monotonic() < deadline:
                 time.sleep(_GLANCE)
             claim.unlink()  # whoever made it is gone
         return
@@ -116,10 +116,10 @@ def wait_for_dead_holder(
     is_superseded: Callable[[Holder], bool] = lambda _: False,
 ) -> Holder | None:
     """Watch the lock, and return its holder once that is dead or superseded, or None once it is released."""
-    end = time.monotonic() + SILENCE
-    before = None
+    deadline = time.monotonic() + SILENCE
+    last_renewed = None
     holder = Holder()
-    while time.monotonic() < end:
+    while time.monotonic() < deadline:
         try:
             holder, renewed = read_holder(path)
         except OSError as error:
@@ -130,10 +130,10 @@ def wait_for_dead_holder(
             break
         if holder.get("place") == me["place"] and not is_running(str(holder.get("pid"))):
             break
-        if before not in (None, renewed):
+        if last_renewed not in (None, renewed):
             on_renewal(holder)
-            end = time.monotonic() + SILENCE
-        before = renewed
+            deadline = time.monotonic() + SILENCE
+        last_renewed = renewed
         time.sleep(_GLANCE)
     return holder
 

@@ -30,16 +30,18 @@ def address_space_left() -> int | None:
     """Return the bytes that ``ulimit -v`` still allows this process, or None without that limit."""
     if (limit := resource.getrlimit(resource.RLIMIT_AS)[0]) == resource.RLIM_INFINITY:
         return None
-    return max(0, limit - os.sysconf("SC_PAGE_SIZE") * int((_read(_PROC / "statm") or "0").split()[0]))
+    page_size = os.sysconf("SC_PAGE_SIZE")
+    mapped_pages = int((_read(_PROC / "statm") or "0").split()[0])
+    return max(0, limit - page_size * mapped_pages)
 
 
 def _cgroup_limits() -> Iterator[int]:
     for line in _read(_PROC / "cgroup").splitlines():
         _, controllers, group = line.split(":", 2)
-        own = Path(group.lstrip("/"))
+        cgroup = Path(group.lstrip("/"))
         name = "memory.limit_in_bytes" if controllers else "memory.max"
         if not controllers or "memory" in controllers.split(","):
-            limits = (_read(_CGROUPS / controllers / folder / name) for folder in (own, *own.parents))
+            limits = (_read(_CGROUPS / controllers / folder / name) for folder in (cgroup, *cgroup.parents))
             yield from (int(limit) for limit in limits if limit.isdigit())
 
 

@@ -24,8 +24,8 @@ def l2_norm(x: Tensor, dim: int | None = None) -> Tensor:
         norm = torch.linalg.vector_norm(x, dim=dim)
         return norm
     blocks = torch.split(x.flatten(), _BLOCK) if dim is None else torch.split(x, _BLOCK, dim)
-    of_blocks = torch.stack([torch.linalg.vector_norm(block, dim=dim) for block in blocks])
-    norm = torch.linalg.vector_norm(of_blocks, dim=0, dtype=torch.float64)
+    block_norms = torch.stack([torch.linalg.vector_norm(block, dim=dim) for block in blocks])
+    norm = torch.linalg.vector_norm(block_norms, dim=0, dtype=torch.float64)
     return norm.to(x.dtype)
 
 
@@ -34,4 +34,4 @@ def dot(x: Tensor, y: Tensor) -> Tensor:
     if len(x) <= _LONGEST_DOT or not x.is_cpu:
         return x @ y
     pairs = zip(torch.split(x, _BLOCK), torch.split(y, _BLOCK), strict=True)
-    return torch.stack([one @ other for one, other in pairs]).sum()
+    return torch.stack([x_block @ y_block for x_block, y_block in pairs]).sum()

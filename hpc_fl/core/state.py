@@ -35,5 +35,5 @@ def flatten_party_states(parts: Mapping[str, PartyStates]) -> PartyStates:
 
 def party_substates(states: PartyStates, part: str) -> PartyStates:
     """Apply :func:`substate` to each party, omitting the parties that have no state for ``part``."""
-    found = {party: substate(state, part) for party, state in states.items()}
-    return {party: state for party, state in found.items() if state}
+    substates = {party: substate(state, part) for party, state in states.items()}
+    return {party: state for party, state in substates.items() if state}

@@ -45,8 +45,8 @@ def release() -> str:
     """Return hpc_fl's version with a checksum of its source, which is equal only for the same code."""
     package = Path(__file__).parents[1]
     checksum = 0
-    for name in sorted(path for path in package.rglob("*.py") if "_kernels" not in path.parts):
-        checksum = crc32(name.read_bytes(), checksum)
+    for source in sorted(path for path in package.rglob("*.py") if "_kernels" not in path.parts):
+        checksum = crc32(source.read_bytes(), checksum)
     return f"{version_of('hpc_fl')}+{checksum:08x}"
 
 
@@ -55,9 +55,9 @@ def git_commit() -> str | None:
     """Return hpc_fl's git commit, with "+changes" if files are modified, or None outside a checkout."""
     command = ["git", "describe", "--always", "--abbrev=40", "--exclude=*", "--dirty=+changes"]
     try:
-        found = subprocess.run(
+        completed = subprocess.run(
             command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=5, check=True
         )
     except (OSError, subprocess.SubprocessError):
         return None
-    return found.stdout.strip()
+    return completed.stdout.strip()

@@ -110,11 +110,9 @@ def _extremum(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) ->
             return extremum(_stacked(map(extremum, tensor.parts), tensor))
         return extremum(tensor.reshape(-1), 0).indices.view([1] * tensor.ndim if call["keepdim"] else [])
 
-    candidates = [(extremum(part, dims[0], call["keepdim"]), span.start) for span, part in located(tensor)]
-    values, winners = extremum(_stacked((best.values for best, _ in candidates), tensor), 0)
-    indices = _stacked((best.indices + start for best, start in candidates), tensor).gather(0, winners[None])[
-        0
-    ]
+    by_part = [(extremum(part, dims[0], call["keepdim"]), span.start) for span, part in located(tensor)]
+    values, winners = extremum(_stacked((best.values for best, _ in by_part), tensor), 0)
+    indices = _stacked((best.indices + start for best, start in by_part), tensor).gather(0, winners[None])[0]
     return indices if name.startswith("arg") else (values, indices)
 
 

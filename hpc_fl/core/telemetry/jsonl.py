@@ -169,12 +169,15 @@ def _keep_by_tail(path: Path, last_round: int) -> Iterator[bytes]:
             return last_round + 1
 
     with path.open("rb") as file, _mapped_or_read(file) as text:
+        # Search backwards for the last line of a round that is kept.
         end = text.rfind(b"\n") + 1
         while end:
             start = text.rfind(b"\n", 0, end - 1) + 1
             if (round_ := round_of(text[start:end])) is not None and round_ <= last_round:
                 break
             end = start
+
+        # Keep everything up to that line, and after it only the complete lines that belong to no round.
         yield from chunks_of(path, end)
         file.seek(end)
         yield from (line for line in file if line.endswith(b"\n") and round_of(line) is None)
@@ -199,8 +202,8 @@ def _lines(path: Path) -> Iterator[tuple[str, dict[str, Any]]]:
                 record = None
             if not isinstance(record, dict):
                 unreadable = number
-            elif not isinstance(at := record.get("round", 0), (int, float)):
+            elif not isinstance(round_ := record.get("round", 0), (int, float)):
                 advice = "expected a number; fix or remove that line"
-                raise HpcFlError(f"{path}, line {number}: round is {at!r}, {advice}")
+                raise HpcFlError(f"{path}, line {number}: round is {round_!r}, {advice}")
             else:
                 yield text.rstrip("\n"), record

@@ -9,11 +9,10 @@ def start_rows(event: RunStarted) -> dict[str, str]:
     """Return the settings with which a run starts, as texts by label."""
     parties = f"{event.parties:,} {'party' if event.parties == 1 else 'parties'}"
     ranks = f"{event.world_size:,} rank{'' if event.world_size == 1 else 's'}"
+    rounds = f"{event.first_round} to {event.rounds}" if event.first_round <= event.rounds else "none left"
     return {
         "federation": f"{parties} on {ranks}",
-        "rounds": f"{event.first_round} to {event.rounds}"
-        if event.first_round <= event.rounds
-        else "none left",
+        "rounds": rounds,
         "parameters": f"{event.parameters:,}",
         **event.facts,
     }

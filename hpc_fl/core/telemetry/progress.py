@@ -236,7 +236,8 @@ class ProgressSink:
 
     def _show_in_time(self, event: events.RoundFinished) -> None:
         """Show a round unless the last one was shown a moment ago. One without a record has no metrics."""
-        self._passed, now = event.round, self._clock()
+        now = self._clock()
+        self._passed = event.round
         if self._origin is None:
             self._origin = (now, event.round)
         if now >= self._next_show or event.round == event.rounds:
@@ -251,24 +252,27 @@ class ProgressSink:
         """Return the fields of a status line (scores, bytes, speed), empty for those that do not apply."""
         totals = self._totals
         seconds = self._seconds_per_round(event, now)
-        left = event.rounds - event.round
+        rounds_left = event.rounds - event.round
         recovered = self._started is not None and self._started.recovered
         # The first round alone predicts nothing, because it includes start-up costs such as vmap's traces.
-        predicts = left > 0 and self._origin is not None and event.round > self._origin[1]
+        predicts = rounds_left > 0 and self._origin is not None and event.round > self._origin[1]
         sent = event.metrics["bytes_so_far"] if recovered else totals.bytes_total
+        if not event.metrics:
+            traffic = ""
+        elif totals.simulated and not sent:
+            traffic = f"would send {format_bytes(totals.bytes_training)}"
+        else:
+            traffic = f"sent {format_bytes(sent)}"
+
         return [
             self._format_score("accuracy", "accuracy"),
             self._format_score("own models", "model_accuracy"),
             self._format_score("parties' test", "party_test_accuracy"),
             self._format_score("loss", "loss") or self._format_score("train loss", "train_loss"),
             self._format_score("distance", "consensus_distance", ".3g"),
-            ""
-            if not event.metrics
-            else f"would send {format_bytes(totals.bytes_training)}"
-            if totals.simulated and not sent
-            else f"sent {format_bytes(sent)}",
+            traffic,
             f"{format_seconds(seconds)}/round" if seconds or event.metrics else "",
-            f"ETA {format_clock(seconds * left)}" if predicts else "",
+            f"ETA {format_clock(seconds * rounds_left)}" if predicts else "",
             f"left out {totals.left_out:,} updates" if totals.left_out else "",
         ]
 
@@ -278,9 +282,8 @@ class ProgressSink:
         if score is None:
             return ""
         about = "~" if key in self._totals.estimated | self._totals.sampled else ""
-        return (
-            f"{name} {about}{score.value:{digits}}{'' if score.round == self._shown else f' @{score.round}'}"
-        )
+        old_round = "" if score.round == self._shown else f" @{score.round}"
+        return f"{name} {about}{score.value:{digits}}{old_round}"
 
     def _seconds_per_round(self, event: events.RoundFinished, now: float) -> float:
         """Return the mean wall time per round, excluding the first round with its start-up costs."""

@@ -44,8 +44,8 @@ class TensorBoardSink(BackgroundSink):
                     start = SessionLog(status=SessionLog.START)
                     writer.add_event(Record(wall_time=now, step=event.first_round, session_log=start))
                 else:
-                    found = scalars(event.metrics).items()
-                    summary = Summary(value=[Summary.Value(tag=tag, simple_value=x) for tag, x in found])
+                    tagged = scalars(event.metrics).items()
+                    summary = Summary(value=[Summary.Value(tag=tag, simple_value=x) for tag, x in tagged])
                     writer.add_event(Record(wall_time=now, step=event.round, summary=summary))
 
 

@@ -110,6 +110,7 @@ class Totals:
         self.bytes_training += training_bytes(record)
         self.simulated |= "bytes_simulated" in record
         self.gossip = describe_gossip(record) or self.gossip
+
         if "loss" in record:
             self.estimated = set(record.get("estimated", ()))
             self.sampled = set(record.get("sampled", ()))
@@ -117,6 +118,7 @@ class Totals:
                 self.sampled.update(("party_test_accuracy", "party_train_accuracy"))
             if "metrics" in self.estimated:
                 self.estimated.update(METRICS + name for name in record.get("metrics") or ())
+
         for key in SCORES:
             holder, name = (record.get(key) or {}, "mean") if key in _SPREADS else (record, key)
             if name in holder:
@@ -154,7 +156,7 @@ class Totals:
 
 
 def _sum_by_rank(*counts: list[int]) -> list[int]:
-    return [sum(each) for each in zip_longest(*counts, fillvalue=0)]
+    return [sum(rank_counts) for rank_counts in zip_longest(*counts, fillvalue=0)]
 
 
 def outcome_table(finished: RunFinished, started: RunStarted | None, totals: Totals) -> "Table":
@@ -179,6 +181,7 @@ def outcome_table(finished: RunFinished, started: RunStarted | None, totals: Tot
     }
     if first == 1:  # The run has printed these scores when it began.
         rows.pop("before training", None)
+
     name = "" if started is None else f"{started.name}: "
     rounds = _describe_rounds(first, finished.rounds_done)
     title = Text(f"{name}{finished.reason}, {rounds} in {format_seconds(finished.seconds)}")
@@ -205,9 +208,10 @@ def _traffic_rows(totals: Totals, span: str) -> dict[str, str]:
     kinds = {kind: sum(sent) for kind, sent in totals.bytes_sent.items() if any(sent)}
     largest_first = sorted(kinds.items(), key=lambda item: -item[1])
     least, mean, most = map(format_bytes, (min(by_rank), total / len(by_rank), max(by_rank)))
+    per_rank = f"{mean} mean, {least} to {most}" if least != most else f"{mean} each"
     return {
         "bytes sent": f"{format_bytes(total)} {span}" if total else "",
-        "  by rank": (f"{mean} mean, {least} to {most}" if least != most else f"{mean} each") * bool(total),
+        "  by rank": per_rank if total else "",
         "  by kind": ", ".join(f"{kind} {format_bytes(sent)}" for kind, sent in largest_first),
         "parties would send": f"{format_bytes(totals.bytes_training)} in training, from a rank each"
         if totals.simulated
@@ -220,15 +224,15 @@ def _time_rows(totals: Totals) -> dict[str, str]:
         return {}
     mean = totals.round_seconds / totals.rounds
     # Each phase reports its slowest rank, so the phases can add up to more than the round.
-    parts = "; slowest rank in each phase:" if len(totals.bytes_by_rank) > 1 else ""
+    remark = "; slowest rank in each phase:" if len(totals.bytes_by_rank) > 1 else ""
     whole = totals.round_seconds or 1.0
-    return {
-        "time in rounds": f"{format_seconds(totals.round_seconds)}, {format_seconds(mean)} a round{parts}"
-    } | {
+    overall = f"{format_seconds(totals.round_seconds)}, {format_seconds(mean)} a round{remark}"
+    by_phase = {
         f"  {phase}": f"{format_seconds(seconds):>7} {100 * seconds / whole:>4.0f} %"
         for phase, seconds in totals.phase_seconds.items()
         if round(100 * seconds / whole)
     }
+    return {"time in rounds": overall} | by_phase
 
 
 def _score_text(totals: Totals, key: str) -> str:
@@ -236,8 +240,13 @@ def _score_text(totals: Totals, key: str) -> str:
     best = totals.best.get(key)
     if last is None:
         return ""
-    text = f"{last.value:{'.3g' if key == 'consensus_distance' else '.4f'}} (round {last.round})"
-    text += ", estimated" if key in totals.estimated else ", of a sample" if key in totals.sampled else ""
+
+    digits = ".3g" if key == "consensus_distance" else ".4f"
+    text = f"{last.value:{digits}} (round {last.round})"
+    if key in totals.estimated:
+        text += ", estimated"
+    elif key in totals.sampled:
+        text += ", of a sample"
     return text if best in (None, last) else f"{text}, best {best.value:.4f} (round {best.round})"
 
 

@@ -25,8 +25,11 @@ def track(steps: Mapping[str, T]) -> Iterator[T]:
     began = time.perf_counter()
     with _progress_display(len(steps)) as show:
         for done, (name, step) in enumerate(steps.items()):
-            left = (time.perf_counter() - began) / done * (len(steps) - done) if done else 0.0
-            show(done, f"{done + 1}/{len(steps)} {name}{f', {format_clock(left)} left' if done else ''}")
+            status = f"{done + 1}/{len(steps)} {name}"
+            if done:
+                seconds_left = (time.perf_counter() - began) / done * (len(steps) - done)
+                status += f", {format_clock(seconds_left)} left"
+            show(done, status)
             yield step
 
 
@@ -42,9 +45,11 @@ def _progress_display(steps: int) -> Iterator[Callable[[int, str], None]]:
     columns = BarColumn(bar_width=12), TimeElapsedColumn(), TextColumn("{task.description}", markup=False)
     # Drawn once a second: more would take time from what is measured. Standard output passes through the
     # bar's console only where both are the terminal, and not where it goes to a file.
-    out = sys.stdout.isatty()
-    err = Console(stderr=True)
-    progress = Progress(*columns, console=err, refresh_per_second=1, transient=True, redirect_stdout=out)
+    stdout_is_terminal = sys.stdout.isatty()
+    console = Console(stderr=True)
+    progress = Progress(
+        *columns, console=console, refresh_per_second=1, transient=True, redirect_stdout=stdout_is_terminal
+    )
     with progress:
         task = progress.add_task("", total=steps)
         yield lambda done, text: progress.update(task, completed=done, description=text, refresh=True)

@@ -102,5 +102,5 @@ def _run_parameters(run: RunStarted) -> dict[str, str | int]:
     return {**run.facts, "ranks": run.world_size, "parties": run.parties, "parameters": run.parameters}
 
 
-TRACKERS: Final[dict[str, type[_Tracker]]] = {one.package: one for one in (MLflowSink, WandbSink)}
+TRACKERS: Final[dict[str, type[_Tracker]]] = {sink.package: sink for sink in (MLflowSink, WandbSink)}
 """The tracker sinks by their key in the ``telemetry`` section."""

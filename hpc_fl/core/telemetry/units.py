@@ -47,7 +47,12 @@ def format_clock(seconds: float) -> str:
 
 
 def _three_digits(value: float) -> str:
-    return f"{value:.{2 if value < 9.995 else 1 if value < 99.95 else 0}f}"
+    # From these limits on, rounding would give a fourth digit, as in 10.00.
+    if value < 9.995:
+        return f"{value:.2f}"
+    if value < 99.95:
+        return f"{value:.1f}"
+    return f"{value:.0f}"
 
 
 def terminal(**options: Any) -> Console:
