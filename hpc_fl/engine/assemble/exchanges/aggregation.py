@@ -37,11 +37,12 @@ def _rule(config: Config, strategy: Strategy) -> Aggregator:
         return rule
     if section.bucket > 1:
         rule = Bucketing(rule, section.bucket)
+
     # A rule that is the mean even in the largest possible round stays as configured, and the run warns of it.
     size = getattr(strategy, "buffer", 0) or config.cohort.first
-    largest = int(size or config.cohort.options().get("size", config.parties))
-    fewest = next((count for count in range(1, largest + 1) if not section.is_mean(count)), 1)
-    return rule if fewest == 1 else Quorum(rule, fewest)
+    most_updates = int(size or config.cohort.options().get("size", config.parties))
+    quorum = next((count for count in range(1, most_updates + 1) if not section.is_mean(count)), 1)
+    return rule if quorum == 1 else Quorum(rule, quorum)
 
 
 def make_statistics_rule(config: Config) -> StatisticsMedian | None:

@@ -67,17 +67,20 @@ def build_codec(section: CodecSection, segments: Sequence[Segment], seed: int) -
     lengths = tuple(segment.stop - segment.start for segment in segments)
     shapes = tuple(segment.shape for segment in segments)
     with _as_config_error():
-        codec: Codec = (
-            component(section, "exchange.codec")()
-            if isinstance(section, Custom)
-            else section.make(CODECS, lengths, seed=seed, shapes=shapes)
-        )
+        codec: Codec
+        if isinstance(section, Custom):
+            codec = component(section, "exchange.codec")()
+        else:
+            codec = section.make(CODECS, lengths, seed=seed, shapes=shapes)
         codec.nbytes(sum(lengths))  # Validates the options that depend on the length.
     return codec
 
 
 def declared_codec(section: CodecSection) -> Spec:
-    """Return what the codec declares. A user's codec is built for that, and a duck-typed one says nothing."""
+    """Return the codec's declared properties.
+
+    A user's codec is built to read them. If it is not a :class:`Codec`, the section's defaults apply.
+    """
     with _as_config_error():
         codec = component(section, "exchange.codec")() if isinstance(section, Custom) else None
     return codec if isinstance(codec, Codec) else section.spec
@@ -99,6 +102,7 @@ def with_own_codec_collective(config: Config, ranks: int) -> Config:
     undecided = isinstance(section.codec, Custom) and section.collective == "auto"
     if not undecided or section.topology is not None or ranks == 1:
         return config
+
     codec = declared_codec(section.codec)
     if not isinstance(codec, Codec) or not codec.carried_by:
         return config
@@ -106,6 +110,7 @@ def with_own_codec_collective(config: Config, ranks: int) -> Config:
         return config
     if codec.carried_by[0] == "sharded" and not _encodes_slices(codec):
         return config
+
     tree = config.model_dump(mode="json")
     tree["exchange"]["collective"] = codec.carried_by[0]
     try:
@@ -136,7 +141,9 @@ def _why_on_host(devices: Sequence[torch.device]) -> str | None:
     """Return why an update on these devices has no NumPy or CuPy view, or None if it has one."""
     if len(devices) > 1:
         return "the model is split across devices. The built-in codecs run on the devices"
-    return (any(device.type == "cuda" for device in devices) and why_no_cupy()) or None
+    if any(device.type == "cuda" for device in devices):
+        return why_no_cupy() or None
+    return None
 
 
 def _require_kernels(codec: Codec, device: torch.device) -> None:

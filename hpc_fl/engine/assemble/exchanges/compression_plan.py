@@ -1,4 +1,16 @@
-"""Decides once how a run compresses. The exchange, the header and the memory plan read the result."""
+"""Plans how a run applies its codec: whether parties start ahead, and which parameters bypass the codec.
+
+The configuration's validators have already chosen the encoding:
+
+- ``ExchangeSection._gossip_defaults`` in :mod:`hpc_fl.config.exchange` adds the codec's defaults for gossip.
+- ``ExchangeSection._codec_defaults`` in that module adds the defaults for training, such as 1-bit's block.
+- ``RunSchema._unrotated_signs`` in :mod:`hpc_fl.config.schema` replaces the rotation of 1-bit by plain blocks
+  under gossip, robust aggregation or pruning.
+
+The codec ``auto`` is resolved in :mod:`hpc_fl.engine.assemble.placed_model`. The plan changes the encoding
+only to drop the rotation where an embedding's padding row cannot be sent as float32. The exchange, the
+run's header and the memory plan all read the result.
+"""
 
 from __future__ import annotations
 
@@ -103,6 +115,7 @@ def plan_compression(
     if why_not_ahead is None and (hook := watching_hook()):
         why_not_ahead = f"a callback has {hook}"
     plan = CompressionPlan(config.exchange.codec, why_not_ahead, extrapolates_exact=before.extrapolates_exact)
+
     rotates_ahead = plan.starts_ahead and plan.codec.spec.rotates_by_round
     if rotates_ahead and is_adaptive(config) and has_outer_momentum(config) and not before.usual_shift:
         if before.overshoots:
@@ -110,14 +123,17 @@ def plan_compression(
         else:
             # The long shift and the extrapolation both make up for the delay. In full, they overshoot.
             plan = replace(plan, shift=LONG_SHIFT, bounds_extrapolation=True)
+
     if module is None or config.mode in (Mode.GOSSIP, Mode.VERTICAL):
         return plan
+
     # A server rate that suits a codec's own units would hardly move a tensor that bypasses the codec.
     suits_codec = declared_codec(config.exchange.codec).keeps_units or before.exact_under_signs
     takes_default = config.exchange.exact is None and suits_codec and not before.encodes_all
     exact = default_exact(config, module) if takes_default else named_exact(config, module)
     if config.exchange.compresses and not codec_is_idle(config, ranks):
         plan = replace(plan, exact=exact)
+
     padding = padding_rows(config, module)
     if tracked_buffers(config, make_strategy(config)) or config.attack is not None:
         # The parties' accounts and a simulated attack must see all of an update in one buffer. Plain blocks

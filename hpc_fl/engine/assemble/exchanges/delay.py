@@ -59,7 +59,8 @@ def compensation_options(
             print_and_log(__name__, logging.WARNING, f"warning: {text}")
 
     delay = delay_of(config, transport.size)
-    if guard := None if tracked else delay.guard(momentum_of(strategy), warn):
+    guard = None if tracked else delay.guard(momentum_of(strategy), warn)
+    if guard:
         guard.is_bounded = is_adaptive(config)
     lookahead = delay.extrapolation(strategy, local_is_adaptive=is_adaptive(config))
     if bounds_extrapolation:

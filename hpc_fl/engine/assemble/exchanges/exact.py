@@ -25,21 +25,22 @@ def named_exact(config: Config, module: nn.Module) -> frozenset[str]:
         ConfigError: If a pattern matches no parameter that is sent, or the run cannot send any apart.
     """
     names = list(_shared_parameters(config, module))
-    found: set[str] = set()
+    exact_names: set[str] = set()
     for pattern in config.exchange.exact or ():
         if not (matching := [name for name in names if fnmatchcase(name, pattern)]):
             raise ConfigError(
                 f"exchange.exact: {pattern!r} matches no parameter that is sent. Their names are "
                 f"{few(names)}; correct the pattern, or remove it."
             )
-        found.update(matching)
-    if found and config.exchange.compresses and tracked_buffers(config, make_strategy(config)):
+        exact_names.update(matching)
+
+    if exact_names and config.exchange.compresses and tracked_buffers(config, make_strategy(config)):
         raise ConfigError(
             f"exchange.exact: given with strategy: {config.strategy.name} and cohort: {config.cohort.name}, "
             "whose parties must account for what this run's transforms or codec drop from a whole update. "
             "Remove exchange.exact, or use no transform and a codec with plain error feedback."
         )
-    return frozenset(found)
+    return frozenset(exact_names)
 
 
 def default_exact(config: Config, module: nn.Module) -> frozenset[str]:
@@ -52,7 +53,7 @@ def default_exact(config: Config, module: nn.Module) -> frozenset[str]:
     ):
         return frozenset()
     optimizer = optimizer_of(config.training)
-    small = (name for name, one in _shared_parameters(config, module).items() if one.numel() < _SMALL)
+    small = (name for name, param in _shared_parameters(config, module).items() if param.numel() < _SMALL)
     return frozenset(filter(optimizer.has_own_rate, small))
 
 
@@ -74,5 +75,7 @@ def padding_rows(config: Config, module: nn.Module) -> dict[str, int]:
 def _shared_parameters(config: Config, module: nn.Module) -> dict[str, nn.Parameter]:
     personal = personal_names(personal_patterns(config), module)
     return {
-        name: one for name, one in module.named_parameters() if one.requires_grad and name not in personal
+        name: param
+        for name, param in module.named_parameters()
+        if param.requires_grad and name not in personal
     }

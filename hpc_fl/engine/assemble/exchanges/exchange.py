@@ -108,10 +108,13 @@ def make_exchange(
     layouts = dict.fromkeys(strategy.travels, model.layout[start:stop])
     if model.buffer_segments:
         layouts[STATISTICS] = model.layout[model.trainable :]
-    codec = plan.codec_of(one.name for one in parameters)
+
+    # From here on, the configuration names the codec that the plan has for these parameters.
+    codec = plan.codec_of(segment.name for segment in parameters)
     section = context.config.exchange.model_copy(update={"codec": codec})
     config = context.config.model_copy(update={"exchange": section})
     context = replace(context, config=config)
+
     tracked = tracked_buffers(config, strategy)
     exact = ExactRows.of(parameters, strategy.travels, plan.exact, plan.padding)
     layouts = exact.layouts(layouts)
@@ -129,7 +132,8 @@ def make_exchange(
     if tracked:
         damping = damping_of(context, parameters)
         options["tracked"] = tracked
-        options["damping"] = dict.fromkeys(paired_buffers(config, strategy) if damping < 1 else (), damping)
+        damped_buffers = paired_buffers(config, strategy) if damping < 1 else ()
+        options["damping"] = dict.fromkeys(damped_buffers, damping)
     if config.exchange.secure is None:
         options |= compensation_options(
             context,
@@ -143,6 +147,7 @@ def make_exchange(
             options["lookahead"] = 0.0  # Nothing is delayed, so every strategy takes its dense step.
     if config.attack is not None and config.attack.name == "nan" and not model.shared:
         options["failing"] = config.attack.parties
+
     build = EXCHANGES["sharded" if config.comm.servers else config.exchange.carrier]
     plain = partial(build, _Request(context, strategy, parameters))
     if config.exchange.secure is not None or config.exchange.noise is not None:
@@ -154,22 +159,23 @@ def make_exchange(
 def _dense(request: _Request, options: dict[str, Any]) -> Exchange:
     context = request.context
     collective = DENSE[context.config.dense_algorithm](context.transport, context.ledger)
-    made = exchange.DenseExchange(context.transport, collective, **options)
+    dense_exchange = exchange.DenseExchange(context.transport, collective, **options)
     if isinstance(collective, collectives.AutoDense):
-        collective.choice(made.length)  # This measures now rather than in the first round.
-    return made
+        collective.choice(dense_exchange.length)  # This measures now rather than in the first round.
+    return dense_exchange
 
 
 def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
     context = request.context
     config = request.context.config
     codec = request.codec()
-    encoders = {
-        name: exchange.Plain(compression.Identity())
-        if name in _UNCOMPRESSED
-        else make_encoder(config.exchange, codec, streams=config.streams)
-        for name in options["lengths"]
-    }
+    encoders: dict[str, exchange.Encoder] = {}
+    for name in options["lengths"]:
+        if name in _UNCOMPRESSED:
+            encoders[name] = exchange.Plain(compression.Identity())
+        else:
+            encoders[name] = make_encoder(config.exchange, codec, streams=config.streams)
+
     return exchange.PayloadExchange(
         context.transport,
         encoders,
@@ -186,15 +192,17 @@ def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
     if isinstance(context.config.exchange.codec, CustomCodec):
         _require_collective(context.config.exchange, codec)
     _require_levels(context, request.strategy)
+
     # A single rank encodes nothing.
     paired = paired_buffers(context.config, request.strategy) if context.transport.size > 1 else ()
     retained = retained_residual(context, request.segments) if paired else 1.0
-    reductions = {
-        name: _plain_sum(context)
-        if name in _UNCOMPRESSED
-        else _reduction(codec, context, paired=name in paired)
-        for name in options["lengths"]
-    }
+    reductions: dict[str, collectives.Reduction] = {}
+    for name in options["lengths"]:
+        if name in _UNCOMPRESSED:
+            reductions[name] = _plain_sum(context)
+        else:
+            reductions[name] = _reduction(codec, context, paired=name in paired)
+
     return exchange.ReducedExchange(
         context.transport,
         reductions,
@@ -228,8 +236,8 @@ def _require_collective(section: ExchangeSection, codec: Codec) -> None:
     """Raise :class:`ConfigError` unless a user's codec supports the configured reduction."""
     declared = getattr(codec, "carried_by", ())  # A duck-typed codec may declare nothing.
     # The other reductions need the codec itself, and not its adapter for host copies.
-    usable = [one for one in declared if one == "sharded" or not isinstance(codec, HostCodec)]
-    supported = [one for one in usable if one in section.codec.spec.carried_by and one != "allgather"]
+    usable = [name for name in declared if name == "sharded" or not isinstance(codec, HostCodec)]
+    supported = [name for name in usable if name in section.codec.spec.carried_by and name != "allgather"]
     if section.carrier not in supported:
         raise ConfigError(
             f"exchange.collective: got {section.carrier!r} with exchange.codec: {short_name(section.codec)}, "
@@ -254,6 +262,7 @@ def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> colle
     options["deferred"] = context.is_lean
     options["levels"] = section.levels
     options["decay"] = 1.0 if paired else section.error_feedback.decay
+
     feedback = uses_feedback(section, codec) or (paired and section.compresses)
     compressed = collectives.reduction(
         context.transport, codec, feedback=feedback, mean=False, ledger=context.ledger, **options
@@ -285,7 +294,8 @@ def _float_sum(context: ExchangeContext) -> SumOverRanks:
     )
 
     def add(values: Tensor) -> None:
-        sharded.allreduce(values, float(transport.rank < transport.size - servers))
+        is_worker = transport.rank < transport.size - servers  # The servers are the last ranks.
+        sharded.allreduce(values, float(is_worker))
 
     return add
 

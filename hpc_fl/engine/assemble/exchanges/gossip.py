@@ -57,6 +57,7 @@ def make_gossip_exchange(
         )
     if config.exchange.gossip.radius is not None:
         _check_clipping(context, strategy, schedule)
+
     lengths = {MODEL: model.shared, **strategy.travels(model.shared)}
     if model.buffer_segments:
         lengths[STATISTICS] = model.n - model.trainable
@@ -96,7 +97,8 @@ def _mixer_of(
 def _run_of(config: Config, codec: Codec, n: int, schedule: Schedule, *, is_earlier: bool) -> GossipRun:
     steps = config.training.steps
     optimizer = config.training.optimizer
-    if is_earlier := is_earlier or config.exchange.gossip.method == "lookahead":
+    is_earlier = is_earlier or config.exchange.gossip.method == "lookahead"
+    if is_earlier:
         lasts = config.keeps_optimizer and (steps or FEW_STEPS) < FEW_STEPS
     else:
         groups = optimizer.options(), *config.training.optimizer_groups.values()
@@ -109,7 +111,9 @@ def _configured_choice(config: Config, run: GossipRun) -> Choice:
     section = config.exchange
     # The section of a user's codec may have another default than the codec itself.
     is_default = section.method == next(iter(run.codec.mixed_by), None)
-    method = section.gossip.method if is_default or section.gossip.method != "auto" else section.method
+    method: str = section.gossip.method
+    if method == "auto" and not is_default:
+        method = section.method
     return choose(run, method, section.gossip.step)
 
 
@@ -118,7 +122,9 @@ def _choice_of(context: ExchangeContext, schedule: Schedule, n: int) -> tuple[Go
     codec = make_codec(config.exchange.codec, context.model, config.seed)
     run = _run_of(config, codec, n, schedule, is_earlier=context.unnamed_gossip_rules)
     choice = _configured_choice(config, run)
-    return run, choice.unrotated() if context.unrotated_gossip else choice
+    if context.unrotated_gossip:
+        return run, choice.unrotated()
+    return run, choice
 
 
 def configured_mixers(config: Config, codec: Codec, n: int, schedule: Schedule) -> TrainingMixers:
@@ -127,7 +133,7 @@ def configured_mixers(config: Config, codec: Codec, n: int, schedule: Schedule) 
 
 
 def recorded_choice(context: ExchangeContext, schedule: Schedule) -> dict[str, str]:
-    """Return the record's entries about the rule. It is also the method, unless a plain one does the same."""
+    """Return the record's ``gossip_rule``, and also its ``gossip_method`` unless a plain method is equal."""
     run, choice = _choice_of(context, schedule, context.model.shared)
     if choice.rule is None or run.n <= 1:
         return {}
@@ -135,7 +141,9 @@ def recorded_choice(context: ExchangeContext, schedule: Schedule) -> dict[str, s
     plain = choose(earlier, str(choice.models.method), context.config.exchange.gossip.step)
     has_others = bool(make_decentralised(context.config).travels(run.n))
     is_plain = plain.models == choice.models and (plain.others == choice.others or not has_others)
-    return {"gossip_rule": choice.rule} | ({} if is_plain else {"gossip_method": choice.rule})
+    if is_plain:
+        return {"gossip_rule": choice.rule}
+    return {"gossip_rule": choice.rule, "gossip_method": choice.rule}
 
 
 def gossip_notices(context: ExchangeContext, schedule: Schedule) -> Iterator[str]:

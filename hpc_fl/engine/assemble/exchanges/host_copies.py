@@ -41,9 +41,10 @@ def host_copy_warnings(
             "rank) or a CUDA-aware MPI."
         )
         return
+
     over_mpi = not is_torch(world) and world.name != InProcessTransport.name
-    own_gpus = all(use["gpus"] for use in ranks) and not any(shared_gpus(ranks))
-    if elements < LARGE_UPDATE or not (over_mpi and own_gpus and dist.is_nccl_available()):
+    has_exclusive_gpus = all(use["gpus"] for use in ranks) and not any(shared_gpus(ranks))
+    if elements < LARGE_UPDATE or not (over_mpi and has_exclusive_gpus and dist.is_nccl_available()):
         return
     if _mpi_copies(config, world) and _nccl_sends(config.exchange) and not any(options_that_need_mpi(config)):
         # An elastic run's backend decides its transport.

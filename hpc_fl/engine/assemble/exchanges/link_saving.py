@@ -54,15 +54,17 @@ def warn_of_full_link(context: ExchangeContext, *, prints: bool) -> None:
     transport = context.transport
     if transport.local_size == transport.size or not config.exchange.compresses:
         return
-    counts = {transport.local_size}
+
+    node_sizes = {transport.local_size}
     if gate_of(transport) is None:  # Sites do not describe their machines to each other.
-        counts = set(allgather_integers(transport, transport.local_size)[:, 0].tolist())
+        node_sizes = set(allgather_integers(transport, transport.local_size)[:, 0].tolist())
     if not model.shared:
         return
+
     device = model.device if len(model.devices) == 1 else torch.device("cpu")
-    link = replace(NodeLink.of(transport, device), per_node=max(counts))
+    link = replace(NodeLink.of(transport, device), per_node=max(node_sizes))
     paired = config.exchange.topology is None and bool(paired_buffers(config, make_strategy(config)))
-    text = _Estimate(context, link, equal_nodes=len(counts) == 1, paired=paired).warning()
+    text = _Estimate(context, link, equal_nodes=len(node_sizes) == 1, paired=paired).warning()
     if text and prints:
         print_and_log(__name__, logging.WARNING, f"warning: {text}")
 
@@ -105,9 +107,11 @@ class _Estimate:
 
     def _candidates(self) -> Iterator[tuple[str, ...]]:
         """Yield settings that may help, from the smallest change to the largest."""
-        allows_two = self.equal_nodes and not self.paired and all(self.context.placement)
-        routes = [one for one in _ROUTES if allows_two or one != _TWO_LEVELS]
-        for codec in ((), *zip(_OTHER_CODECS)):
+        allows_two_levels = self.equal_nodes and not self.paired and all(self.context.placement)
+        routes = [route for route in _ROUTES if allows_two_levels or route != _TWO_LEVELS]
+        # The empty change keeps the run's codec.
+        codec_changes: list[tuple[str, ...]] = [(), *((setting,) for setting in _OTHER_CODECS)]
+        for codec in codec_changes:
             for count in range(len(routes) + 1):
                 yield from (codec + chosen for chosen in combinations(routes, count))
 

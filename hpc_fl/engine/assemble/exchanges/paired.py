@@ -34,6 +34,7 @@ def tracked_buffers(config: Config, strategy: Strategy) -> tuple[str, ...]:
     altered = bool(section.transforms) or section.aggregator.name != "mean"
     if strategy.is_of_family("distillation"):  # The teachers are the models that the server has accepted.
         return ("update",) if altered or config.attack is not None else ()
+
     feedback = section.error_feedback
     secure = section.secure
     delivers_all = not section.compresses or (section.keeps and feedback.decay == 1 and not feedback.momentum)
@@ -50,7 +51,9 @@ def damping_of(context: ExchangeContext, segments: Sequence[Segment]) -> float:
     section = context.config.exchange
     encodes = section.carrier == "allgather" or section.secure is not None or context.transport.size > 1
     variance = _variance(context, segments) if encodes else 0.0
-    return 1 / (1 + variance) if variance > _MOST_VARIANCE or declared_codec(section.codec).linear else 1.0
+    if variance > _MOST_VARIANCE or declared_codec(section.codec).linear:
+        return 1 / (1 + variance)
+    return 1.0
 
 
 def retained_residual(context: ExchangeContext, segments: Sequence[Segment]) -> float:
@@ -63,7 +66,10 @@ def retained_residual(context: ExchangeContext, segments: Sequence[Segment]) -> 
     """
     section = context.config.exchange
     if not context.config.comm.servers:
-        return 1.0 if not section.compresses else section.error_feedback.decay if section.keeps else 0.0
+        if not section.compresses:
+            return 1.0
+        return section.error_feedback.decay if section.keeps else 0.0
+
     if _variance(context, segments) > _MOST_VARIANCE:
         raise ConfigError(
             f"comm.servers: strategy {context.config.strategy.name} needs error feedback on the servers, "

@@ -63,7 +63,7 @@ def make_private_exchange(
     require_packages()
     section = context.config.exchange
     transport = context.transport
-    exact = None if section.secure is None else _secure_sum(context, section.secure, 32)
+    exact = None if section.secure is None else _secure_sum(context, section.secure, bits=32)
     in_sum = _sums_integers(context.config)
     with_transforms = options | {"transforms": make_transforms(context, segments, exact, in_sum=in_sum)}
     if in_sum:
@@ -76,15 +76,15 @@ def make_private_exchange(
             threshold=1.0 if section.secure is None else section.secure.threshold,
             **_sum_options(context, with_transforms, segments),
         )
-    made = (
-        plain(with_transforms)
-        if exact is None
-        else _secure_exchange(context, exact, with_transforms, segments)
-    )
+
+    if exact is None:
+        exchange = plain(with_transforms)
+    else:
+        exchange = _secure_exchange(context, exact, with_transforms, segments)
     if section.noise is None or section.noise.where != "local":
-        return made
+        return exchange
     return LocalNoiseExchange(
-        transport, made, ledger=context.ledger, hosted=context.hosted, **with_transforms
+        transport, exchange, ledger=context.ledger, hosted=context.hosted, **with_transforms
     )
 
 
@@ -104,17 +104,16 @@ def _secure_exchange(
 ) -> Exchange:
     section = context.config.exchange.secure
     assert section is not None
-    short = exact if section.bits == 32 else _secure_sum(context, section, section.bits)
+    update_sum = exact if section.bits == 32 else _secure_sum(context, section, section.bits)
     if context.model.has_local_state:
-        of_state = _secure_sum(
-            replace(context, transport=declare(context.transport, LOCAL_STATE)), section, 32
-        )
-        context.buffers.secure_sum = partial(_sum_local_state, context, of_state)
+        state_context = replace(context, transport=declare(context.transport, LOCAL_STATE))
+        state_sum = _secure_sum(state_context, section, bits=32)
+        context.buffers.secure_sum = partial(_sum_local_state, context, state_sum)
     return SecureExchange(
         context.transport,
         context.ledger,
         exact=exact,
-        sums={**dict.fromkeys(options["lengths"], short), STATISTICS: exact},
+        sums={**dict.fromkeys(options["lengths"], update_sum), STATISTICS: exact},
         threshold=section.threshold,
         **_sum_options(context, options, segments),
     )

@@ -44,40 +44,55 @@ _GUARDED_GROWTH: Final = 4.0
 
 
 def why_no_step_ahead(config: Config, ranks: int) -> str | None:
-    """Return why a run's options rule out step-ahead error feedback, or None if they allow it."""
+    """Return why a run's options rule out step-ahead error feedback, or None if they allow it.
+
+    The first reason that applies is returned. It completes the header's "no step-ahead, because ...".
+    """
     exchange = config.exchange
     if config.mode is not Mode.SYNCHRONOUS:
         return f"of {config.mode} mode"
+
+    # These calls may build a user's codec or strategy. Every rank makes them, whichever reason applies.
     delay = delay_of(config, ranks)
     is_rotated = exchange.codec.spec.rotates_by_round
-    reasons = {
-        "exchange.delay_compensation is false": exchange.delay_compensation is False,
-        "of data.local": config.data.local,
-        **{f"of {option}": True for option in _unlisted_options(config)},
-        "the strategy streams": streams(make_strategy(config)),
-        f"of the {exchange.carrier} collective": exchange.carrier not in ("sharded", "sparse"),
-        "the codec does not rotate": exchange.carrier == "sharded" and not is_rotated,
-        "there is no error feedback": not delay.has_residuals,
-        "the codec is not coarse": not delay.is_long,
-    }
-    return next((reason for reason, applies in reasons.items() if applies), None)
+    unlisted_options = _unlisted_options(config)
+    strategy_streams = streams(make_strategy(config))
+
+    reason: str | None = None
+    if exchange.delay_compensation is False:
+        reason = "exchange.delay_compensation is false"
+    elif config.data.local:
+        reason = "of data.local"
+    elif unlisted_options:
+        reason = f"of {unlisted_options[0]}"
+    elif strategy_streams:
+        reason = "the strategy streams"
+    elif exchange.carrier not in ("sharded", "sparse"):
+        reason = f"of the {exchange.carrier} collective"
+    elif exchange.carrier == "sharded" and not is_rotated:
+        reason = "the codec does not rotate"
+    elif not delay.has_residuals:
+        reason = "there is no error feedback"
+    elif not delay.is_long:
+        reason = "the codec is not coarse"
+    return reason
 
 
 def _unlisted_options(config: Config) -> list[str]:
     """Return the options that are set and not allowed. A user's strategy may declare ``steps_ahead``."""
     # What the strategy inherits from a built-in one stands in a specification, and does not count.
-    own = (vars(kind) for kind in type(make_strategy(config)).__mro__ if issubclass(kind, Strategy))
-    declares = next((one["steps_ahead"] for one in own if "steps_ahead" in one), False)
+    namespaces = (vars(kind) for kind in type(make_strategy(config)).__mro__ if issubclass(kind, Strategy))
+    declares = next((members["steps_ahead"] for members in namespaces if "steps_ahead" in members), False)
     allowed = PLAIN_OPTIONS | {"strategy=custom"} if declares else PLAIN_OPTIONS
-    return [one.option for one in restricted_settings(config) if one.option not in allowed]
+    return [setting.option for setting in restricted_settings(config) if setting.option not in allowed]
 
 
 def watching_hook(callbacks: Sequence[Callback], transport: Transport) -> str | None:
-    """Return a hook by which a callback of any rank may take the global model for a party's start.
+    """Return a hook, of any rank's callbacks, that may assume that parties start from the global model.
 
     Every rank must call this, because often only rank 0 has a callback.
     """
-    watchers = [one for one in callbacks if not getattr(one, "allows_step_ahead", False)]
+    watchers = [callback for callback in callbacks if not getattr(callback, "allows_step_ahead", False)]
     counts = [len(implemented_hooks(watchers, [hook])) for hook in TRAINING_HOOKS]
     on_any_rank = allgather_integers(declare(transport, UPDATES), *counts).sum(axis=0)
     return next(compress(TRAINING_HOOKS, on_any_rank.tolist()), None)

@@ -71,32 +71,38 @@ def make_transforms(
     hides_counts = secure is not None and section.noise is None and bool(section.transforms)
     if hides_counts:  # Whether a site's update was clipped would bound its norm.
         arguments["counts"] = Ledger()
-    made: list[Any] = [NanAttack(attack.parties)] if attack is not None and attack.name == "nan" else []
-    for one in section.transforms:
-        clip = {"clip": made[-1]} if made else {}
-        made.append(component(one, "exchange.transforms", **arguments, **clip)())
+
+    transforms: list[Any] = [NanAttack(attack.parties)] if attack is not None and attack.name == "nan" else []
+    for transform_section in section.transforms:
+        # A factory with a `clip` parameter gets the preceding transform.
+        clip = {"clip": transforms[-1]} if transforms else {}
+        transforms.append(component(transform_section, "exchange.transforms", **arguments, **clip)())
     if hides_counts:
         published = context.counts if context.transport.rank == 0 else Ledger()
-        made.append(SummedClipCounts(arguments["counts"], published, arguments["add_up"]))
-    return Transforms(made)
+        transforms.append(SummedClipCounts(arguments["counts"], published, arguments["add_up"]))
+    return Transforms(transforms)
 
 
 def _check_noise_covers_all(context: ExchangeContext) -> None:
     config = context.config
     model = context.model
-    if any(isinstance(one, AdaptiveClipSection) for one in config.exchange.transforms[:-2]):
+    if any(isinstance(transform, AdaptiveClipSection) for transform in config.exchange.transforms[:-2]):
         context.record.no_bound(
             "an adaptive_clip that is not directly before the noise also reads the updates"
         )
     if not model.buffer_segments and not model.local_state():
         return
-    what = "training.personal: the final model holds the mean of the personal parameters. Remove that option"
+
     if model.buffer_segments or model.shared == model.trainable:
-        what = (
+        problem = (
             "the model has buffers (BatchNorm) that are sent without noise. Use GroupNorm or LayerNorm, or "
             "training.buffers: constant"
         )
-    raise ConfigError(f"exchange.transforms: noise covers only the updates, but {what}.")
+    else:
+        problem = (
+            "training.personal: the final model holds the mean of the personal parameters. Remove that option"
+        )
+    raise ConfigError(f"exchange.transforms: noise covers only the updates, but {problem}.")
 
 
 def _amplifying(context: ExchangeContext) -> SecretCohort | None:
@@ -126,8 +132,7 @@ def _add_up(context: ExchangeContext, secure: SecureSum | None, number: float, d
     if deviation:
         if context.transport.rank == 0:
             norm = float(context.config.parties)
-            total[:] = GaussianMechanism(norm, Event("party", deviation / norm), context.record).release_sum(
-                total
-            )
+            mechanism = GaussianMechanism(norm, Event("party", deviation / norm), context.record)
+            total[:] = mechanism.release_sum(total)
         declare(context.transport, OPENED_SUMS).broadcast(total)
     return total.item()
