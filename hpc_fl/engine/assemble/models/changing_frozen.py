@@ -82,7 +82,7 @@ def _assigns(module: nn.Module, names: Collection[str], forward: Callable[[nn.Mo
     before = {name: twin.get_parameter(name).data for name in names}
     with GLOBAL_GENERATORS, torch.random.fork_rng(devices=[]):
         forward(twin)
-    return any(twin.get_parameter(name).data_ptr() != one.data_ptr() for name, one in before.items())
+    return any(twin.get_parameter(name).data_ptr() != tensor.data_ptr() for name, tensor in before.items())
 
 
 def changing_frozen_notices(names: Collection[str]) -> Iterator[str]:
@@ -111,17 +111,17 @@ def make_frozen_watch(
         return bool(model.share.together(torch.tensor(present)).max() > 1)
 
     def report(names: list[str]) -> None:
-        found = f"training has changed the frozen parameter {few(names)}"
+        change = f"training has changed the frozen parameter {few(names)}"
         if refuses and can_leak(names):
-            raise ModelError(f"{found}, which would leak from each party of a rank into the next. {_ADVICE}")
+            raise ModelError(f"{change}, which would leak from each party of a rank into the next. {_ADVICE}")
         if refuses and is_on_several_ranks(names):
             raise ModelError(
-                f"{found}, but a write does not reach the party's other ranks that use it. Set parallel.cuts "
-                "so that one stage has all of its uses."
+                f"{change}, but a write does not reach the party's other ranks that use it. Set "
+                "parallel.cuts so that one stage has all of its uses."
             )
         if warns:
             warnings.warn(
-                f"{found}. Each rank has its own value, which is neither averaged nor resumed. {_ADVICE}",
+                f"{change}. Each rank has its own value, which is neither averaged nor resumed. {_ADVICE}",
                 stacklevel=2,
             )
 

@@ -55,11 +55,13 @@ def _devices(config: Config, local_rank: int) -> list[torch.device]:
     groups = max(1, gpus // section.shards)
     interleaved = on_gpus and stages % groups == 0
     names = section.devices or ("auto",) * ((groups if interleaved else stages) * section.shards)
-    first = (
-        pick_device(config.device, 0).index if ":" in config.device else device_rank(local_rank) * len(names)
-    )
+    if ":" in config.device:
+        first_gpu = pick_device(config.device, 0).index
+    else:
+        first_gpu = device_rank(local_rank) * len(names)
+
     devices = []
-    for number, name in enumerate(names, first):
+    for number, name in enumerate(names, first_gpu):
         if name == "cuda" or (name == "auto" and on_gpus):
             devices.append(torch.device("cuda", number % max(1, gpus)))
         else:

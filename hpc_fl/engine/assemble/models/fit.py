@@ -63,7 +63,7 @@ def require_whole_fit(
     sizes = list(tensor_sizes(module).values())
     demand = Demand(footprint.lower_bound(sizes), footprint.peak(sizes, 0), allocated_on(module, device))
     on_host = footprint.on_host * sum(size.master for size in sizes)
-    require_fit(with_host_demand({device: demand}, on_host), sum(one.nbytes for one in sizes), world)
+    require_fit(with_host_demand({device: demand}, on_host), sum(size.nbytes for size in sizes), world)
 
 
 @contextmanager

@@ -100,7 +100,7 @@ class RunBuffers:
         """Return the copies in each phase, from which the peak of any device follows."""
         config = self.config
         needs = self.needs()
-        per_rank = sum(need.rank for need in needs) - 2
+        per_rank = sum(need.rank for need in needs) - 2  # without the working model and its gradients
         per_party = sum(need.party for need in needs)
         seen = self.hosted if self._gossip else min(self.hosted, self._active * config.rounds)
         resident = per_rank + seen * per_party + self._feature_state()
@@ -128,13 +128,13 @@ class RunBuffers:
         config = self.config
         trained = min(config.parties, config.expected_updates * config.rounds)
         parties = config.parties if self._gossip else trained
-        own = parties * sum(need.party for need in self.needs())
+        rank_copies = parties * sum(need.party for need in self.needs())
         shared = 2.0  # The flat global model, and the module's file.
         if not self._gossip:
             # Streaming also stores the updates in flight.
             shared += self._shared * (self._server_state + config.streams)
-            own += self._shared * self._stored_residuals(nodes)
-        return round(4 * self._elements * shared), round(4 * self._elements * own)
+            rank_copies += self._shared * self._stored_residuals(nodes)
+        return round(4 * self._elements * shared), round(4 * self._elements * rank_copies)
 
     def _stored_residuals(self, nodes: int) -> int:
         """Count the residuals that belong to ranks or nodes, and not to parties."""
@@ -182,11 +182,8 @@ class RunBuffers:
             return 1 + self._shared
         everybody = self._active == self.hosted and config.cohort.name == "all"
         parties = self.hosted if everybody or self._gossip else 1
-        return (
-            sum(need.rank + parties * need.party for need in needs)
-            - 2
-            - self._late_state * self._flat_gradient
-        )
+        copies = sum(need.rank + parties * need.party for need in needs)
+        return copies - 2 - self._late_state * self._flat_gradient
 
     def _global_model_needs(self) -> list[Need]:
         config = self.config
@@ -209,9 +206,8 @@ class RunBuffers:
 
     def _gossip_needs(self) -> list[Need]:
         mixed, state = self._gossip_buffers
-        of_model, of_others = (
-            _MIXER_STATE.get(one, 0) for one in (self._method, self.config.exchange.method)
-        )
+        of_model = _MIXER_STATE.get(self._method, 0)
+        of_others = _MIXER_STATE.get(self.config.exchange.method, 0)
         per_party = (of_model + of_others * (mixed - 1)) * self._links
         return [
             Need("party models and mixed buffers", party=mixed),
@@ -242,6 +238,7 @@ class RunBuffers:
         elif exchange.carrier in ("sharded", "vote") and self.ranks > 1 and not self._has_several_gpus:
             # The sums of the own shard. On several GPUs, they take the place of that shard's residual.
             copies += (1 if self._on_cpu else 2) / self.ranks
+
         if self.compression.starts_ahead and self._is_lean:
             copies += config.training.executor not in ("auto", "loop")  # The others need a stored start.
         elif self.compression.starts_ahead:
@@ -250,6 +247,7 @@ class RunBuffers:
             names = (name for name, _ in self.built.module.named_buffers())
             is_partial = exchange.levels == 2 or (config.parallel.splits and exchange.carrier == "sharded")
             copies += is_partial or self._shared < 1 or any(name.endswith("running_mean") for name in names)
+
         if config.keeps_pace != "synchronous" or exchange.overlap or config.cohort.late == "next":
             copies += min(3, config.parties)  # The global models that parties have started from.
         if exchange.overlap:
@@ -296,6 +294,7 @@ class RunBuffers:
             return max(local, 2 * self.hosted + 3)  # The payloads, the rows before mixing, and differences.
         if self._gossip:
             return max(local, 0 if exchange.method == "dense" else self._payload * (self.hosted + 2))
+
         updates = config.expected_updates
         exchanging = 0.0
         if self._secure_sparse:
@@ -338,7 +337,7 @@ class RunBuffers:
             or any(
                 (spec.corrects, spec.gradient_only, spec.adds_local_momentum, spec.family == "distillation")
             )
-            or any(one.dtype != torch.float32 for one in self._trained.values())
+            or any(param.dtype != torch.float32 for param in self._trained.values())
         )
 
     @cached_property
@@ -377,14 +376,13 @@ class RunBuffers:
         if config.keeps_pace != "synchronous":
             return min(1, self.hosted)
         if config.cohort.name in _COHORT_TEMPORARIES:  # All candidates train before some are chosen.
-            return ceil(
-                self.hosted * (config.cohort.options().get("candidates") or config.parties) / config.parties
-            )
+            candidates: int = config.cohort.options().get("candidates") or config.parties
+            return ceil(self.hosted * candidates / config.parties)
         return ceil(self.hosted * config.expected_updates / config.parties)
 
     @cached_property
     def _trained(self) -> dict[str, torch.Tensor]:
-        return {name: one for name, one in self.built.module.named_parameters() if one.requires_grad}
+        return {name: param for name, param in self.built.module.named_parameters() if param.requires_grad}
 
     @cached_property
     def _elements(self) -> int:
@@ -421,9 +419,9 @@ class RunBuffers:
         """The numbers of buffers that a party mixes, and that it keeps to itself."""
         strategy = make_decentralised(self.config)
         lengths = {MODEL: _PROBE, **strategy.travels(_PROBE)}
-        own = Own({name: torch.zeros(length, dtype=torch.float32) for name, length in lengths.items()}, {})
-        strategy.init(own)
-        return _copies(own.mixed.values()), _copies(own.kept.values())
+        party = Own({name: torch.zeros(length, dtype=torch.float32) for name, length in lengths.items()}, {})
+        strategy.init(party)
+        return _copies(party.mixed.values()), _copies(party.kept.values())
 
     @cached_property
     def _method(self) -> str | None:
@@ -485,4 +483,4 @@ def _state_per_parameter(optimizer: OptimizerSpec) -> int:
 
 
 def _copies(tensors: Iterable[torch.Tensor]) -> int:
-    return sum(one.numel() // _PROBE for one in tensors if one.numel() % _PROBE == 0)
+    return sum(tensor.numel() // _PROBE for tensor in tensors if tensor.numel() % _PROBE == 0)

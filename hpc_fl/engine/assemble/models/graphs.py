@@ -95,7 +95,7 @@ def cache_warnings(
     # One of two parties has other samples than the trial.
     for party in [party for party in store.party_ids if store.samples(party)][:2]:
         (batch,) = store.batches([Request(party, np.arange(min(2, store.samples(party))), 0)])
-        own = partial(_repeatable_pass, module, call, batch.to(device))
+        party_pass = partial(_repeatable_pass, module, call, batch.to(device))
         with (
             GLOBAL_GENERATORS,
             torch.no_grad(),
@@ -103,7 +103,7 @@ def cache_warnings(
             evaluation_mode(module),
             preserved_buffers(module),
         ):
-            names, is_unusable = misleading_caches(module, emptied, trial, own)
+            names, is_unusable = misleading_caches(module, emptied, trial, party_pass)
         if not names:
             continue
         text = (

@@ -38,4 +38,4 @@ class KeptModule:
         """Also copy the frozen parameters that training will change, for the next :meth:`get`."""
         parameters = built.module.named_parameters()
         changing = built.trial.changing
-        self._frozen = {name: one.to("cpu", copy=True) for name, one in parameters if name in changing}
+        self._frozen = {name: param.to("cpu", copy=True) for name, param in parameters if name in changing}

@@ -38,5 +38,5 @@ def is_lean(config: Config, device: torch.device, hosted: int, ranks: int, *, ow
         and config.mode in (Mode.SYNCHRONOUS, Mode.DEADLINE)
         and config.exchange.carrier != "allgather"
         and not (own_hooks or config.parallel.splits or isinstance(config.exchange.codec, Custom))
-        and all(one.option in _ALLOWED for one in restricted_settings(config))
+        and all(setting.option in _ALLOWED for setting in restricted_settings(config))
     )

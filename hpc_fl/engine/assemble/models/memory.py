@@ -84,25 +84,26 @@ class MemoryPlan:
 
     def __init__(self, config: Config, ranks: int | None = None) -> None:
         self._idle = _resident()
-        config, made = read_divided(config)
+        config, opened = read_divided(config)
         self.ranks = ranks or config.parallel.party_ranks * max(1, 2 * config.comm.servers)
         require_party_size(config, self.ranks)
         self._device = main_device(config, 0)
         self._workers = make_workers(config, 0)
-        alone = config.model_copy(update={"comm": config.comm.model_copy(update={"servers": 0})})
-        self._parties = make_parties(alone, made, solo(), _CPU)
+
+        without_servers = config.model_copy(update={"comm": config.comm.model_copy(update={"servers": 0})})
+        self._parties = make_parties(without_servers, opened, solo(), _CPU)
         self._config = config.model_copy(update={"parties": len(self._parties.sizes)})
         sharded = self._workers is not None and self._workers.sharded
         self._built = build_within_memory(
             config, self._parties.dataset, self._device, None, deferred=True, sharded=sharded
         )
         self.fallback = self._built.fallback
+
         peers = self.ranks // config.parallel.party_ranks
         hosts = 1 if config.data.local else max(1, peers - config.comm.servers)
         compression = plan_compression(self._config, peers, self._built.module)
-        self.buffers = RunBuffers(
-            self._config, self._built, self._device, -(-self._config.parties // hosts), peers, compression
-        )
+        hosted = -(-self._config.parties // hosts)  # Rounded up, for the busiest rank.
+        self.buffers = RunBuffers(self._config, self._built, self._device, hosted, peers, compression)
 
     @property
     def is_split(self) -> bool:
@@ -117,8 +118,8 @@ class MemoryPlan:
         personal = personal_names(personal_patterns(self._config), module)
         buffers = dict(module.named_buffers())
         averaged = buffers_by_rule(buffers, rules, self._built.trial.changing, personal)["mean"]
-        trained = (one for one in module.parameters() if one.requires_grad)
-        return sum(real_numel(one) for one in (*trained, *averaged.values()))
+        trained = (param for param in module.parameters() if param.requires_grad)
+        return sum(real_numel(tensor) for tensor in (*trained, *averaged.values()))
 
     @cached_property
     def stages(self) -> Plan:
@@ -145,7 +146,7 @@ class MemoryPlan:
         loaded = sample_bytes(store)
         data = loaded * self.buffers.hosted // self._config.parties + self._other_data_bytes()
         # Planning has loaded the libraries and the data source that a rank loads, so their size is measured.
-        weights = sum(one.nbytes for one in self._built.module.parameters()) if self.fallback else 0
+        weights = sum(param.nbytes for param in self._built.module.parameters()) if self.fallback else 0
         libraries = max(0, _resident() - self._idle - loaded - weights)
         return [
             Peak(rank, device, nbytes, data * (device == self._device) + libraries * (device == _CPU))
@@ -189,10 +190,10 @@ class MemoryPlan:
 
     def describe_checkpoints(self) -> str:
         """Return a line on the disk space that the checkpoints need, without frozen weights."""
-        each = sum(self.buffers.checkpoint_bytes(nodes=self.buffers.ranks))
+        checkpoint_bytes = sum(self.buffers.checkpoint_bytes(nodes=self.buffers.ranks))
         count = self._config.checkpoint.most_at_once(self._config.rounds)
-        total = format_bytes(count * each)
-        line = f"checkpoints: about {format_bytes(each)} each, and {total} for {count} at once"
+        total = format_bytes(count * checkpoint_bytes)
+        line = f"checkpoints: about {format_bytes(checkpoint_bytes)} each, and {total} for {count} at once"
         if self._config.exchange.levels == 2:
             line += " (less where the ranks of a node share a residual)"
         return line
@@ -226,8 +227,11 @@ class MemoryPlan:
             per_sample = evaluation_memory(self._built.module.eval(), self._forward, stages)
         self._built.module.train()
         test = self._parties.test
-        own = int(self._parties.sizes.sum())
-        samples = own if test is None else max(len(test), own * self._config.evaluate.parties)
+        train_samples = int(self._parties.sizes.sum())
+        if test is None:
+            samples = train_samples
+        else:
+            samples = max(len(test), train_samples if self._config.evaluate.parties else 0)
         most = max(self._batch_size, BATCH_BYTES // max(1, per_sample.widest))
         return [peak * min(most, samples / self.buffers.ranks) for peak in per_sample.peaks]
 

@@ -164,7 +164,8 @@ def make_module(
         dtype = config.training.dtype
         if deferred:
             module, fallback = build_deferred(factory, device, dtype and getattr(torch, dtype))
-            module.to(device := planning_device(module, device, sharded))
+            device = planning_device(module, device, sharded)
+            module.to(device)
         else:
             module = CASTS[dtype](factory().to(device))
             fallback = None
@@ -177,6 +178,7 @@ def make_module(
         else:
             tried = BuiltModule(module, without_trial(module), frozenset(), (), None)
         fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
+
     if config.calls_model and config.training.rest is not None and not tried.matrices:
         raise ModelError(
             f"training.optimizer: {config.training.optimizer.name} updates hidden matrices, and the model "
@@ -187,6 +189,7 @@ def make_module(
             "the model cannot be split, because its forward pass differentiates through its own layers. "
             "Remove parallel.stages, parallel.shards and parallel.party_ranks."
         )
+
     patterns = personal_patterns(config)
     personal = personal_names(patterns, module)
     trained = {name: real_shape(p) for name, p in module.named_parameters() if p.requires_grad}
@@ -220,6 +223,7 @@ def _try_module(
         matrices = frozenset[str]()
         if config.training.rest is not None:
             matrices = _muon_parameters(config, module, batch, call)
+
     built = BuiltModule(module, trial, matrices, (), None, findings, has_node_masks=has_node_masks(single))
     if weights is None:  # With noise, no further pass may see private rows.
         return built
@@ -230,7 +234,7 @@ def _try_module(
 
 def _check_complex_parameters(config: Config, module: nn.Module) -> None:
     """Raise ModelError if the module trains complex parameters under an option that needs real ones."""
-    names = [name for name, one in module.named_parameters() if one.requires_grad and one.is_complex()]
+    names = [name for name, param in module.named_parameters() if param.requires_grad and param.is_complex()]
     options = {
         "a split model (parallel)": config.parallel.splits,
         "training.dp": config.training.dp is not None,
@@ -315,19 +319,21 @@ def _values_of_rank_zero(tensors: Sequence[torch.Tensor], transport: Transport) 
         yield from tensors
         return
     transport = declare(transport, INITIAL_MODEL)
-    digests = [sha256(as_bytes(materialize(one)).cpu().numpy().data).digest() for one in tensors]
+    digests = [sha256(as_bytes(materialize(tensor)).cpu().numpy().data).digest() for tensor in tensors]
     notes = handshake(transport, {"tensors of the model": len(tensors)}, note=b"".join(digests)).notes
-    is_whole = True
+
+    is_intact = True
     for place, (tensor, digest) in enumerate(zip(tensors, digests, strict=True)):
-        by_rank = [note[32 * place :][:32] for note in notes]
-        if all(theirs == digest for theirs in by_rank):
+        by_rank = [note[32 * place :][:32] for note in notes]  # A SHA-256 digest has 32 bytes.
+        if all(rank_digest == digest for rank_digest in by_rank):
             yield tensor
             continue
         received = as_bytes(materialize(tensor)).cpu()
         transport.broadcast(received)
-        is_whole &= transport.rank == 0 or sha256(received.numpy().data).digest() == by_rank[0]
+        is_intact &= transport.rank == 0 or sha256(received.numpy().data).digest() == by_rank[0]
         yield received.view(tensor.dtype).view(tensor.shape) if transport.rank else tensor
-    if len(set(notes)) > 1 and (damaged := np.flatnonzero(allgather_integers(transport, not is_whole))).size:
+
+    if len(set(notes)) > 1 and (damaged := np.flatnonzero(allgather_integers(transport, not is_intact))).size:
         raise TransportError(
             f"the initial model arrived damaged on {format_ranks(damaged.tolist())}: {transport.name} did "
             "not deliver what rank 0 sent. Use another MPI library or comm.transport, or build the model "

@@ -43,8 +43,8 @@ class OwnLossCheck:
         self._stages = stages
         self._loss = loss
         self._steps = 0
-        dtypes = {one.dtype for one in model.module.parameters() if one.is_floating_point()}
-        epsilon = max(torch.finfo(one).eps for one in (*dtypes, model.autocast or torch.float32))
+        dtypes = {param.dtype for param in model.module.parameters() if param.is_floating_point()}
+        epsilon = max(torch.finfo(dtype).eps for dtype in (*dtypes, model.autocast or torch.float32))
         self._tolerance = max(_TOLERANCE if model.device.type == "cpu" else _GPU_TOLERANCE, 2 * epsilon)
         self._written_frozen: list[str] = []
         self._watch = FrozenWatch(model, self._written_frozen.extend)
@@ -58,8 +58,8 @@ class OwnLossCheck:
         if (weights := self._class_weights) is None:
             return loss_shares(call, self._loss, parts)
         labels = (call.predicted(part.host_targets()) for part in parts if part.targets is not None)
-        sums = [float(weights[one[(one >= 0) & (one < len(weights))]].sum()) for one in labels]
-        return [one / (sum(sums) or 1) for one in sums]
+        sums = [float(weights[y[(y >= 0) & (y < len(weights))]].sum()) for y in labels]
+        return [part_sum / (sum(sums) or 1) for part_sum in sums]
 
     @torch.no_grad()
     def __call__(self, batch: Batch, parts: Sequence[Batch]) -> None:
@@ -67,20 +67,23 @@ class OwnLossCheck:
         self._steps += 1
         if self._steps > _FIRST_STEPS and isqrt(self._steps) ** 2 != self._steps:
             return
+
         largest = torch.tensor([max(cost.kept + cost.given for cost in self._stages.plan.costs)])
         parts = parts[: compared_together(int(self._stages.together(largest)) // self._stages.ranks)]
         joint = replace(batch, size=batch.rows).narrow(0, sum(part.rows for part in parts))
         counted = [(part, share) for part, share in zip(parts, self.shares(parts), strict=True) if share]
         if not counted:
             return
+
         # A term such as a router's balance may exist only in training mode. That mode tells nothing if it is
         # random, and must not advance an EMA teacher again.
         for training in (False,) if self._written_frozen else (True, False):
+            # The first micro-batch runs twice, which shows whether the loss is random.
             batches = [joint, counted[0][0], *(part for part, _ in counted)]
-            whole, again, *each = self._losses(batches, training=training)
-            terms = [share * value for (_, share), value in zip(counted, each, strict=True)]
+            whole, again, *part_losses = self._losses(batches, training=training)
+            terms = [share * value for (_, share), value in zip(counted, part_losses, strict=True)]
             allowed = self._tolerance * max(0.1, sum(map(abs, terms)))  # A loss near zero is mostly rounding.
-            is_random = abs(again - each[0]) > allowed / 100
+            is_random = abs(again - part_losses[0]) > allowed / 100
             if isfinite(whole) and not is_random:
                 if not abs(sum(terms) - whole) <= allowed:
                     warnings.warn(_NO_MEAN, stacklevel=1)
@@ -93,8 +96,8 @@ class OwnLossCheck:
         failures = suppress(Exception) if self._stages.ranks == 1 else nullcontext()
         with self._watch(self._steps), _probing(model, training=training), draws, failures:
             return [
-                float(mean_loss(model.call, self._loss, model.run(one.inputs, one.targets), one.targets))
-                for one in (batch.map(torch.clone) for batch in batches)
+                float(mean_loss(model.call, self._loss, model.run(copy.inputs, copy.targets), copy.targets))
+                for copy in (batch.map(torch.clone) for batch in batches)
             ]
         return [nan] * len(batches)
 
@@ -142,7 +145,9 @@ def _probing(model: FlatModel, *, training: bool) -> Iterator[None]:
     tables: list[dict[str, Any]] = [table for layer in layers for table in (vars(layer), layer._buffers)]
     entries = [dict(table) for table in tables]
     buffers = {
-        one: one.to("cpu", copy=True) for one in model.module.buffers() if training and not one.is_meta
+        buffer: buffer.to("cpu", copy=True)
+        for buffer in model.module.buffers()
+        if training and not buffer.is_meta
     }
     gpus = [device for device in model.devices if device.type == "cuda"]
     try:

@@ -90,7 +90,7 @@ def options_with_partial_norms(config: Config) -> list[str]:
         f"cohort={config.cohort.name}": config.cohort.name in ("norm", "lazy", "ornstein_uhlenbeck"),
         "exchange.gossip.radius": exchange.gossip.radius is not None,
     }
-    return [option for option, partial_ in chosen.items() if partial_ and config.parallel.party_ranks > 1]
+    return [option for option, is_chosen in chosen.items() if is_chosen and config.parallel.party_ranks > 1]
 
 
 def unsharded_warning(plan: Plan) -> str | None:
@@ -128,6 +128,7 @@ def make_stages(
     stages = Split(module, plan, workers, party)
     if not is_distributed(config, workers):
         return flatten_whole(config, materialized(built), world), stages
+
     trained = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
     if len(trained) < config.parallel.party_ranks:
         raise ConfigError(
@@ -166,15 +167,22 @@ def plan_split(
     module = built.module
     collated = parties.store.collated or not built.trial.call.plain
     options = replace(_options(config, workers), footprint=footprint, collated=collated)
+
     by_rank = allgather_json(world, free_per_group(module, workers, world))
     if world.size == 1:  # A process that plans alone stands for every rank of a party.
         by_rank *= config.parallel.party_ranks
     size = config.parallel.party_ranks
     by_party = [list(chain(*by_rank[first : first + size])) for first in range(0, len(by_rank), size)]
-    free = [min(theirs[place % len(theirs)] for theirs in by_party) for place in range(len(options.devices))]
+    # All parties share one plan, so each device counts with the least memory that it has in any party.
+    free = [
+        min(party_free[place % len(party_free)] for party_free in by_party)
+        for place in range(len(options.devices))
+    ]
+
     with single_layers_fit(workers.devices[0]):
         example = example_batch(config, built, parties)
-        if by_default := config.parallel.microbatches is None and options.stages > 1:
+        by_default = config.parallel.microbatches is None and options.stages > 1
+        if by_default:
             options = with_default_microbatches(options, module.train(), example)
         with _graph_advice(example, options):
             plan = make_plan(module.train(), example, options, workers, groups, free=free)
@@ -189,9 +197,9 @@ def _graph_advice(example: Arguments, options: PipelineOptions) -> Iterator[None
     except (MicrobatchError, torch.OutOfMemoryError):
         raise
     except (ModelError, RuntimeError, IndexError) as error:
-        inputs = [one for one in pytree.tree_leaves(example) if hasattr(one, "to")]
-        rows = {len(one) for one in inputs if isinstance(one, Tensor) and one.dim()}
-        if options.microbatches == 1 or (len(rows) == 1 and all(isinstance(one, Tensor) for one in inputs)):
+        inputs = [leaf for leaf in pytree.tree_leaves(example) if hasattr(leaf, "to")]
+        rows = {len(leaf) for leaf in inputs if isinstance(leaf, Tensor) and leaf.dim()}
+        if options.microbatches == 1 or (len(rows) == 1 and all(isinstance(leaf, Tensor) for leaf in inputs)):
             raise
         raise ModelError(
             f"{str(error).removesuffix('.')}. A batch of graphs cannot be divided into micro-batches, and "
@@ -245,10 +253,12 @@ def require_separable_loss(config: Config, model: FlatModel, loss: Loss, dataset
     """
     if config.parallel.total == 1 or config.parallel.microbatches == 1:
         return
-    own = isinstance(loss, OwnLoss)
-    if not (_is_own_mean(model, dataset) if own else _scores_each_sample(model, loss, dataset)):
+    is_own_loss = isinstance(loss, OwnLoss)
+    is_separable = _is_own_mean(model, dataset) if is_own_loss else _scores_each_sample(model, loss, dataset)
+    if not is_separable:
+        source = "the model" if is_own_loss else "training.loss"
         raise MicrobatchError(
-            f"parallel.microbatches: {'the model' if own else 'training.loss'} compares the samples of a "
+            f"parallel.microbatches: {source} compares the samples of a "
             "batch with each other or is no plain mean over them, so micro-batches would give another "
             "gradient: set it to 1"
         )
@@ -262,22 +272,23 @@ def _is_own_mean(model: FlatModel, dataset: Dataset) -> bool:
 
 @torch.no_grad()
 def _scores_each_sample(model: FlatModel, loss: Loss, dataset: Dataset) -> bool:
-    """Return whether two samples have the losses that they have alone, or else share only targets."""
+    """Return whether a sample's loss is independent of the other samples' outputs, judged on two samples."""
     batch = example_of(dataset.train, 2, model.device)
     training = model.module.training
     assert batch.targets is not None, "only a model's own loss needs no targets"
     model.module.eval()
     logits, targets = model.call.align(logits_of(model.run(batch.inputs, batch.targets)), batch.targets)
     model.module.train(training)
+
     together = loss.per_sample(logits, targets)
     alone = torch.cat(list(map(loss.per_sample, logits.chunk(2), targets.chunk(2))))
-    if torch.allclose(together, alone, 1e-3, 1e-4, equal_nan=True):
+    if torch.allclose(together, alone, rtol=1e-3, atol=1e-4, equal_nan=True):
         return True
     if not torch.allclose(together, loss.per_sample(logits, targets), equal_nan=True):
         return True  # A random loss shows nothing here.
     # A weighted mean divides by the weights of all targets, but ignores the other samples' outputs.
     repeated = loss.per_sample(logits[:1].expand_as(logits).contiguous(), targets)
-    return torch.allclose(together[0], repeated[0], 1e-3, 1e-4, equal_nan=True)
+    return torch.allclose(together[0], repeated[0], rtol=1e-3, atol=1e-4, equal_nan=True)
 
 
 def pipeline_backward(
@@ -337,7 +348,7 @@ def _backward_batches(
     batches: Sequence[Batch],
 ) -> Tensor:
     """Like :func:`_backward`, for batches of any form and for a model's own loss."""
-    parts = [part for one in batches for part in one.split(_microbatches(stages, one.rows, smallest))]
+    parts = [part for batch in batches for part in batch.split(_microbatches(stages, batch.rows, smallest))]
     if check is not None and len(parts) > 1:
         check(batches[0], parts)
     shares = loss_shares(model.call, loss, parts) if check is None else check.shares(parts)
@@ -360,7 +371,8 @@ def _backward(model: FlatModel, stages: Split, loss: Loss, smallest: int, x: Ten
     """Accumulate the gradients of a batch over its micro-batches, and return the loss of the whole batch."""
     count = _microbatches(stages, len(y), smallest)
     y = y.to(stages.loss_device)
-    targets, weight = torch.tensor_split(y, count), batch_weight(loss, y)
+    targets = torch.tensor_split(y, count)
+    weight = batch_weight(loss, y)
     with model.casting():
         total = stages.accumulate(
             cast_input(model.module, x),
@@ -381,7 +393,8 @@ def require_same_rows(parties: Parties, party: Transport) -> None:
     else:
         tensors = [store.x, store.y]
     numbers = [*store.party_ids, store.counts.sum()]
-    if not (_close_sums if gate_of(party) is None else _equal_in_private)(numbers, tensors, party):
+    are_equal = _close_sums if gate_of(party) is None else _equal_in_private
+    if not are_equal(numbers, tensors, party):
         raise DataError(
             "the ranks of one party (parallel.party_ranks) have different data: give them the same"
         )

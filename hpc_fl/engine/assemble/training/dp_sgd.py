@@ -98,6 +98,7 @@ def with_calibrated_noise(
             "Set one of the two."
         )
     require_packages()
+
     spent = _spent(record, transport)
     planned = _planned_rounds(config, sizes, cohort)
     unit = dp_sgd_of(_with_multiplier(config, 1.0), sizes)
@@ -107,6 +108,7 @@ def with_calibrated_noise(
         earlier = spent.get(None, Counter()) + spent.get(party, Counter())
         profile = event, frozenset(earlier.items())
         counts[profile] = max(counts[profile], count * int(planned[party]))
+
     multiplier = 0.0
     # The cost grows roughly as rate^2 * count, so the first party usually decides.
     for (event, before), count in sorted(counts.items(), key=lambda i: -((i[0][0].rate or 1) ** 2) * i[1]):
@@ -116,6 +118,7 @@ def with_calibrated_noise(
                 multiplier = calibrate(calls, budget.epsilon, budget.delta)
             except ConfigError as error:
                 raise ConfigError(f"privacy.epsilon: {error}") from error
+
     # Machines may round differently, and all ranks must record the same event.
     agreed = broadcast_bytes(declare(transport, SHARED_SETTINGS), repr(multiplier).encode())
     return _with_multiplier(config, float(agreed))
@@ -134,12 +137,12 @@ def _with_multiplier(config: Config, multiplier: float) -> Config:
 
 def _spent(record: PrivacyRecord, transport: Transport) -> dict[Group, Counter[Event]]:
     """Return the calls that all ranks have recorded so far, by group."""
-    found: dict[Group, Counter[Event]] = {}
-    mine = json.dumps(encode_calls(record.calls())).encode()
-    for encoded in allgather_bytes(declare(transport, PRIVACY_ACCOUNT), mine):
+    by_group: dict[Group, Counter[Event]] = {}
+    rank_calls = json.dumps(encode_calls(record.calls())).encode()
+    for encoded in allgather_bytes(declare(transport, PRIVACY_ACCOUNT), rank_calls):
         for (group, event), count in decode_calls(json.loads(encoded)).items():
-            found.setdefault(group, Counter())[event] += count
-    return found
+            by_group.setdefault(group, Counter())[event] += count
+    return by_group
 
 
 def _planned_rounds(config: Config, sizes: Int64Array, cohort: Cohort) -> Int64Array:

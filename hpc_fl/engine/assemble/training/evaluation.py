@@ -54,22 +54,29 @@ def make_metrics(context: RunContext, given: Mapping[str, Metric] | None) -> Use
         raise ConfigError(
             "metrics: given with evaluate.function, which computes all scores. Return the metrics from it."
         )
-    found = {name: _load_metric(name, path) for name, path in named.items()} | dict(given or {})
+
+    by_name = {name: _load_metric(name, path) for name, path in named.items()} | dict(given or {})
     if config.mode is Mode.VERTICAL:
-        _require_auroc(config, found, targets_of(context.parties.recipe, context.work.loss))
-    if not found:
+        _require_auroc(config, by_name, targets_of(context.parties.recipe, context.work.loss))
+    if not by_name:
         return None
     if config.mode is Mode.VERTICAL:  # The label owner has all predictions, and computes the scores alone.
-        return UserMetrics(found, solo(), context.ledger)
+        return UserMetrics(by_name, solo(), context.ledger)
+
     masked = masked_sum(context.transport, context.ledger, METRIC_STATES) if masks_scores(config) else None
-    metrics = UserMetrics(found, context.transport, context.ledger, masked)
-    private = "data.local" if config.data.local else "exchange.secure" if config.exchange.secure else None
-    if private and metrics.unsummable and context.transport.size > 1:
+    metrics = UserMetrics(by_name, context.transport, context.ledger, masked)
+    privacy_key: str | None = None
+    if config.data.local:
+        privacy_key = "data.local"
+    elif config.exchange.secure:
+        privacy_key = "exchange.secure"
+    if privacy_key and metrics.unsummable and context.transport.size > 1:
         if context.parties.test is None:
             raise ConfigError(
-                f"metrics {few(metrics.unsummable)}: under {private} no prediction or label may leave its "
-                "rank, but these metrics need all of them in one place. Use metrics whose state is a sum, "
-                "such as torchmetrics' F1Score or AUROC(thresholds=...), or give all ranks a shared test set."
+                f"metrics {few(metrics.unsummable)}: under {privacy_key} no prediction or label may leave "
+                "its rank, but these metrics need all of them in one place. Use metrics whose state is a "
+                "sum, such as torchmetrics' F1Score or AUROC(thresholds=...), or give all ranks a shared "
+                "test set."
             )
         metrics.replicated = True
     return metrics
@@ -77,14 +84,14 @@ def make_metrics(context: RunContext, given: Mapping[str, Metric] | None) -> Use
 
 def _load_metric(name: str, path: str) -> Metric:
     """Import a metric. A class, or a function without required arguments, is called to make it."""
-    found = import_function(path, f"evaluate.metrics.{name}")
-    if is_stateful(found):
-        return found
+    imported = import_function(path, f"evaluate.metrics.{name}")
+    if is_stateful(imported):
+        return imported
     try:
-        signature(found).bind()
+        signature(imported).bind()
     except (TypeError, ValueError):
-        return found
-    return found()
+        return imported
+    return imported()
 
 
 def evaluation_loss(loss: Loss) -> Loss:
@@ -131,12 +138,14 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         function=context.scorer,
         **options,
     )
+
     if context.scorer is None:
         _require_auroc(context.config, () if metrics is None else metrics.names, evaluator.targets)
     if evaluator.pooling.withheld is not None:
         _require_watched_score(context.config, evaluator)
         if context.world.rank == 0:
             _log.warning(f"warning: the run withholds {evaluator.pooling.withheld}")
+
     # Sites send nothing about their own test samples before the first round, whose sum their rules record.
     is_confidential = parties.test is None and (context.config.data.local or evaluator.masking is not None)
     if context.continues or is_confidential:
@@ -166,8 +175,9 @@ def _require_auroc(config: Config, metrics: Collection[str], targets: Sequence[T
 def _require_watched_score(config: Config, evaluator: Evaluator) -> None:
     """Raise :class:`ConfigError` if early stopping or the monitor depends on a score that is withheld."""
     monitor = config.evaluate.monitor
-    own = () if evaluator.metrics is None else evaluator.metrics.names
-    by_class = monitor in own or monitor not in (None, "accuracy", "loss", "own_accuracy", "own_loss")
+    user_metrics = () if evaluator.metrics is None else evaluator.metrics.names
+    is_basic_score = monitor in (None, "accuracy", "loss", "own_accuracy", "own_loss")
+    by_class = monitor in user_metrics or not is_basic_score
     if by_class or (evaluator.pooling.withholds_all and (monitor or config.stop)):
         raise ConfigError(
             f"{'evaluate.monitor' if monitor else 'stop'}: it needs a score that the run does not have. "
@@ -210,6 +220,7 @@ def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: User
             "strategy.combine: got 'vote', which needs cross-entropy over classes in the logits' last "
             "dimension; expected mean"
         )
+
     ranks = context.world.local_size
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     needed = 4 * context.model.n * context.config.parties * ranks

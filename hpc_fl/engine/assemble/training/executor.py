@@ -117,6 +117,7 @@ def choose_executor(
         needs_loop = "samples are read on demand" if store.on_demand else "the model takes its targets"
     if needs_loop is not None and name not in ("auto", _LOOP):
         raise ConfigError(f"training.executor: got {name!r}, but {needs_loop}. Use loop or auto.")
+
     if needs_loop is not None or name != "auto":
         reason = needs_loop if needs_loop is not None and name == "auto" else "as configured"
         choice = auto.ExecutorChoice(_LOOP if name == "auto" else name, reason, config.comm.threads)
@@ -189,9 +190,10 @@ def make_executor(
         secure = masks_scores(context.config)
         masked = masked_sum(context.transport, context.ledger, DUALITY_GAP) if secure else None
         return Cocoa(model, store, context.sizes, training.solver.options()["l2"], measure, masked)
+
     executor = _gradient_executor(context, model, work, buffers)
-    shared = len(context.sizes) > context.transport.size or len(store.party_ids) > 1
-    refuses = shared and not context.shares_frozen
+    parties_share_module = len(context.sizes) > context.transport.size or len(store.party_ids) > 1
+    refuses = parties_share_module and not context.shares_frozen
     # Whether a write happens may depend on the samples, so a site gives no warning that others could read.
     warns = not context.config.data.local
     if refuses or warns:
@@ -215,11 +217,11 @@ def _gradient_executor(
         return VmapExecutor(model, store, work)
     if training.executor == HogwildExecutor.name:
         return HogwildExecutor(model, store, work, buffers)
-    backward = (
-        None
-        if context.stages is None
-        else pipeline_backward(
+
+    if context.stages is None:
+        backward = None
+    else:
+        backward = pipeline_backward(
             model, context.stages, work, batched=reads_batches(model, store), by_size=context.weighs_by_size
         )
-    )
     return LoopExecutor(model, store, work, buffers, backward)

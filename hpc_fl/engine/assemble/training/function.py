@@ -49,7 +49,14 @@ def evaluation_function(config: Config, given: EvaluationFunction | None) -> Eva
 def _function(
     key: str, name: str | None, argument: str, given: Callable[..., Any] | None
 ) -> Callable[..., Any] | None:
-    """Return the function that ``key`` has as ``name``, or that ``train`` was ``given`` as ``argument``."""
+    """Return the ``given`` function or import the configured one, and check its signature.
+
+    Args:
+        key: The configuration key, for error messages.
+        name: The value of that key.
+        argument: The argument of ``train`` that takes the function, for error messages.
+        given: The function that was passed to ``train``, if any.
+    """
     if (name == FROM_PYTHON) != (given is not None):
         raise ConfigError(
             f"{key}: the run has {name}, but this rank was given {'a' if given else 'no'} function "

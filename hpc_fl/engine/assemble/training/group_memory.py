@@ -51,8 +51,9 @@ class GroupMemory:
 
     def party_bytes(self, step: int) -> int:
         """Return the peak bytes that each party of a group adds."""
-        copy = 4 * self._elements
-        return round(step + _MORE_ACTIVATIONS * max(0, step - copy) + copy * self.buffers.batched_copies())
+        copy_bytes = 4 * self._elements
+        activations = max(0, step - copy_bytes)
+        return round(step + _MORE_ACTIVATIONS * activations + copy_bytes * self.buffers.batched_copies())
 
     def planned_size(self, step: int) -> int:
         """Return the most parties of a group. It follows from the total memory, so every run agrees."""
@@ -90,7 +91,7 @@ class GroupMemory:
 
     @property
     def _elements(self) -> int:
-        return sum(one.numel() for one in self.buffers.built.module.parameters() if one.requires_grad)
+        return sum(param.numel() for param in self.buffers.built.module.parameters() if param.requires_grad)
 
     @property
     def _sharing_ranks(self) -> int:

@@ -118,12 +118,13 @@ def output_notices(trial: TrialResult, loss: Loss, parties: Parties) -> Iterator
             "warning: in evaluation mode alone, the model returns probabilities and no logits, so its scores "
             "are wrong. Apply the sigmoid in both modes, or in neither."
         )
+
     targets = trial.targets
     dim = 1 if loss.classes_first else -1
     if targets is None or not loss.classifies or not scores_classes(trial.outputs, targets, dim):
         return
-    widths = [one.shape[dim] for one in trial.other_outputs if scores_classes(one, targets, dim)]
-    widths += [2 for one in trial.other_outputs if one_output_each(one, targets)]  # a binary logit
+    widths = [output.shape[dim] for output in trial.other_outputs if scores_classes(output, targets, dim)]
+    widths += [2 for output in trial.other_outputs if one_output_each(output, targets)]  # a binary logit
     width = _width(trial.outputs, loss)
     classes = parties.dataset.classes
     if width != classes and classes in widths:
@@ -158,21 +159,24 @@ def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Los
             "the model gives one number for a whole batch; expected outputs for each sample. If that is its "
             "loss, return it as {'loss': loss}."
         )
-    last, first = (scores_classes(outputs, targets, dim) for dim in (-1, 1))
-    first = first and (trial.call.classes_first or not last)
-    usual = trial.call.task or ("cross_entropy" if first or last else _task(dataset, targets))
+
+    classes_last = scores_classes(outputs, targets, -1)
+    classes_first = scores_classes(outputs, targets, 1) and (trial.call.classes_first or not classes_last)
+    has_class_scores = classes_first or classes_last
+    usual = trial.call.task or ("cross_entropy" if has_class_scores else _task(dataset, targets))
     if name in ("mse", "bce") and one_output_each(outputs, targets):
         usual = name
     binary = outputs.shape == targets.shape and (dataset.classes or 2) <= 2
-    loss = _named_loss(name, dataset, usual, predicts=first or last or binary)
+    loss = _named_loss(name, dataset, usual, predicts=has_class_scores or binary)
     if loss is LOSSES["bce"] and not targets.is_floating_point() and len(odd := targets[targets // 2 != 0]):
         raise DataError(
             f"{dataset.name}: label {odd[0]} in the first samples; expected 0 to 1 for bce. {_NO_LABELS}"
         )
+
     if not isinstance(loss, CustomLoss):
-        return CLASSES_FIRST if first and loss is LOSSES["cross_entropy"] else loss
-    loss.classes_first = first
-    if first or last:  # The shapes are as they should be, and logits are too large to try again.
+        return CLASSES_FIRST if classes_first and loss is LOSSES["cross_entropy"] else loss
+    loss.classes_first = classes_first
+    if has_class_scores:  # The shapes are as they should be, and logits are too large to try again.
         return loss
     aligned = trial.call.align(outputs, targets)
     return with_target_shape(loss, *aligned, flat=has_flat_targets(dataset.train))
@@ -184,7 +188,7 @@ def _named_loss(name: str, dataset: data.Dataset, usual: str, *, predicts: bool 
         return CustomLoss(import_function(name, "training.loss"), classifies=usual != "mse" and predicts)
     if name != "auto" and (name in ONE_CLASS) != (usual in ONE_CLASS):
         what = "has one class a sample" if usual == "cross_entropy" else "has no classes"
-        other = f", or your own model with one output for each target for {name}" * (name not in ONE_CLASS)
+        other = "" if name in ONE_CLASS else f", or your own model with one output for each target for {name}"
         floats = float_label_advice(dataset.train)
         raise ConfigError(
             f"training.loss: got {name!r}, but {dataset.name} {what}; expected {usual} or auto{other}"
@@ -204,23 +208,29 @@ def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None
     single = trial.targets is not None and one_output_each(trial.outputs, trial.targets)
     by_class = loss.classifies and (not single or isinstance(standard_loss(loss), CrossEntropy | Hinge))
     if by_class and classes is not None and (1 if single else _width(trial.outputs, loss)) < classes:
-        unless = (
-            ", unless training.loss is bce or mse. bce takes a logit, or the probability of a final sigmoid"
-        )
+        advice = ""
+        if single:
+            advice = (
+                ", unless training.loss is bce or mse. bce takes a logit, or the probability of a final "
+                "sigmoid"
+            )
+        if trial.other_outputs:
+            advice += f". {_FIRST_IS_SCORED}"
         raise ModelError(
             f"{given} for a sample, but the data have {classes} classes: its last layer needs {classes} "
-            f"outputs{unless * single}{f'. {_FIRST_IS_SCORED}' * bool(trial.other_outputs)}"
+            f"outputs{advice}"
         )
     if isinstance(loss, OwnLoss) or trial.targets is None:
         return
+
     outputs, targets = trial.call.align(trial.outputs, trial.targets.clone())
     try:
-        before = targets._version
+        version = targets._version
         loss.per_sample(outputs, targets)
-        if targets._version != before:
+        if targets._version != version:
             raise ValueError("it changes them in place: let it begin with targets = targets.clone()")
     except (RuntimeError, IndexError, ValueError) as error:
-        advice = f". {_FIRST_IS_SCORED}" * bool(trial.other_outputs)
+        advice = f". {_FIRST_IS_SCORED}" if trial.other_outputs else ""
         if targets.shape[1:2] == (1,) and scores_classes(outputs, targets.squeeze(1), 1):
             advice = ". If the targets are classes, remove their dimension of size 1."
         if outputs.shape[1:].numel() > 1 and (floats := float_label_advice(dataset.train)):
@@ -244,11 +254,12 @@ def check_shift(call: ModelCall, store: PartyStore) -> None:
     if not (call.shifted or call.preshifted) or (batch := store.example(_CHECKED_SAMPLES)) is None:
         return
     if labels_repeat_inputs(batch) is call.preshifted:
-        found = "repeat the inputs" if call.preshifted else "are the next tokens"
+        observed = "repeat the inputs" if call.preshifted else "are the next tokens"
         raise DataError(
-            f"the targets of the samples (x, y) {found}, which the first two samples do not show, or cannot "
-            "show under data.local. The model would be trained to predict the wrong position. Give all "
-            "samples the next tokens as targets, or use dictionaries with 'input_ids' and unshifted 'labels'."
+            f"the targets of the samples (x, y) {observed}, which the first two samples do not show, or "
+            "cannot show under data.local. The model would be trained to predict the wrong position. Give "
+            "all samples the next tokens as targets, or use dictionaries with 'input_ids' and unshifted "
+            "'labels'."
         )
 
 
@@ -260,15 +271,16 @@ def balanced(loss: Loss, parties: Parties, transport: Transport) -> Loss:
         labels = [store.labels(party) for party in store.party_ids]
     else:
         labels = [store.y.cpu().numpy() if store.whole and store.y.dim() == 1 else None]
-    known = [one for one in labels if one is not None]
+    known = [party_labels for party_labels in labels if party_labels is not None]
     unknown = allgather_integers(declare(transport, LABELS_KNOWN), len(labels) > len(known)).any()
     if standard_loss(loss) is not LOSSES["cross_entropy"] or classes is None or unknown:
         raise ConfigError(
             "training.balance_classes: needs one class a sample, and data that fit into memory or whose "
             "labels are known without reading the samples"
         )
-    every = torch.from_numpy(np.concatenate([np.empty(0, np.int64), *known]))
-    counts = torch.bincount(every[every != IGNORED], minlength=classes)
+
+    all_labels = torch.from_numpy(np.concatenate([np.empty(0, np.int64), *known]))
+    counts = torch.bincount(all_labels[all_labels != IGNORED], minlength=classes)
     gate = gate_of(transport)
     values = counts.numpy()
     add = statistics_sum(declare(transport, CLASS_COUNTS), secure=gate is not None and gate.secure)
@@ -294,7 +306,11 @@ def check_targets(loss: Loss, parties: Parties, transport: Transport, outputs: T
         classes = _width(outputs, loss)
     if not binary and (dataset.train.labels is not None or not classes or loss is LOSSES["mse"]):
         return  # the data set itself has looked at labels (n,); a regression takes any number
-    top, ignored = (1, 0) if binary or classes is None else (classes - 1, IGNORED)
+
+    if binary or classes is None:
+        top, ignored = 1, 0
+    else:
+        top, ignored = classes - 1, IGNORED
     checked = store.party_ids[:_CHECKED_PARTIES]
     if store.on_demand:
         known = [labels for party in checked if binary and (labels := store.labels(party)) is not None]
@@ -302,7 +318,9 @@ def check_targets(loss: Loss, parties: Parties, transport: Transport, outputs: T
     else:
         held_out = store_of(dataset.test, rank_sample_indices(dataset.test, transport), torch.device("cpu"))
         # of() gives all parties, where they are in memory.
-        parts = {"training": store.of(checked).y} | ({} if held_out.on_demand else {"held-out": held_out.y})
+        parts = {"training": store.of(checked).y}
+        if not held_out.on_demand:
+            parts["held-out"] = held_out.y
     for part, y in parts.items():
         wrong = y[~((y >= 0) & (y <= top) | (y == ignored))]
         if len(wrong):

@@ -21,12 +21,12 @@ def masks_scores(config: Config) -> bool:
 
 def masked_sum(transport: Transport, ledger: Ledger, kind: MessageKind) -> Sum:
     """Return a collective that sums arrays under masks, and counts its bytes as "control"."""
-    own = Ledger()
-    add = statistics_sum(declare(transport, kind), secure=True, ledger=own)
+    sum_ledger = Ledger()
+    add = statistics_sum(declare(transport, kind), secure=True, ledger=sum_ledger)
 
     def counted(values: NDArray[Any]) -> NDArray[Any]:
         total = add(values)
-        ledger.add("control", sum(own.take().values()))
+        ledger.add("control", sum(sum_ledger.take().values()))
         return total
 
     return counted

@@ -50,6 +50,7 @@ def choose_own_test(
     wanted = is_personalised(context) or (gossips and (has_metrics or monitor.startswith(OWN)))
     if not wanted or not (scores_parties if gossips else config.evaluate.parties):
         return None
+
     monitored = monitor.startswith(OWN) and monitor not in SIGNS
     # The rules for what sites may send have counted the samples of the shared test set, if there is one.
     restricted = (config.data.local or config.exchange.secure is not None) and parties.test is not None
@@ -57,6 +58,7 @@ def choose_own_test(
         return OwnTest(shared=False, monitored=monitored)
     if parties.test is None:
         return None
+
     samples = len(parties.test)
     budget = max(_CHEAP_PREDICTIONS, int(parties.sizes.sum()))
     parts = min(ceil(config.parties * samples / budget), max(1, samples // _SMALLEST_PART))
@@ -78,12 +80,15 @@ def judges_by_own_models(context: RunContext, test: OwnTest | None) -> bool:
 
 
 def own_model_notices(context: RunContext, test: OwnTest | None) -> Iterator[str]:
-    """Yield what a personalised run is judged by."""
+    """Yield a notice of which scores decide a personalised run's early stopping and best checkpoint."""
     config = context.config
     monitor = context.config.evaluate.monitor
     if not is_personalised(context) or (monitor or "").startswith(OWN):
         return
-    mean = "early stopping and the best checkpoint use the global or mean model, and not the parties' own"
+
+    uses_mean = (
+        "early stopping and the best checkpoint use the global or mean model, and not the parties' own"
+    )
     if judges_by_own_models(context, test):
         shared = " on the shared test set (evaluate.holdout gives each party its own)"
         yield (
@@ -91,9 +96,9 @@ def own_model_notices(context: RunContext, test: OwnTest | None) -> Iterator[str
             + (shared if test is not None and test.shared else "")
         )
     elif is_private(config):
-        yield f"{mean}, which have no noise"
+        yield f"{uses_mean}, which have no noise"
     elif test is not None:
         name = monitor or context.default_score
-        yield f"{mean}. For those, set evaluate.monitor={OWN}{'loss' if name == 'auroc' else name}."
+        yield f"{uses_mean}. For those, set evaluate.monitor={OWN}{'loss' if name == 'auroc' else name}."
     else:
-        yield f"{mean}, which are not scored (evaluate.parties)"
+        yield f"{uses_mean}, which are not scored (evaluate.parties)"

@@ -60,23 +60,27 @@ def plan_party_scoring(context: RunContext) -> PartyScoring:
 
 
 def _sample(context: RunContext) -> ScoreSample | None:
+    """Return the limit on the scored samples and parties, or None if all of them are scored."""
     config = context.config
     parties = context.parties
     sizes = context.parties.sizes
     # The parties' test samples are scored whole if there is no other test set, or if they judge own models.
     is_test_set = parties.judged.held_out and (parties.test is None or is_personalised(context))
     # Only its rank knows the number of a party's test samples, which the training samples then stand for.
-    own = np.zeros_like(sizes) if is_test_set else sizes
-    gossips = config.mode is Mode.GOSSIP
-    tested = 0 if not gossips else int(sizes.sum()) if parties.test is None else len(parties.test)
+    party_samples = np.zeros_like(sizes) if is_test_set else sizes
+    test_samples = 0
+    if config.mode is Mode.GOSSIP:
+        test_samples = int(sizes.sum()) if parties.test is None else len(parties.test)
+
     size = config.evaluate.samples
     chosen = None
     if not isinstance(size, int):
         budget = _SHARE_OF_TRAINED * _trained_per_round(context) * (config.evaluate.every or 1)
-        passes = int(own.sum()) + config.parties * tested
+        passes = int(party_samples.sum()) + config.parties * test_samples
         if passes <= budget or _is_cheap(context, passes):
             return None
-        for_each_set = int(budget / (bool(own.any()) + bool(tested)))
+        set_count = bool(party_samples.any()) + bool(test_samples)
+        for_each_set = int(budget / set_count)
         least = _LEAST_AT_SITES if config.data.local else _LEAST_SAMPLES
         size = max(least, for_each_set // config.parties)
         scored = max(_LEAST_PARTIES, for_each_set // least)
@@ -84,10 +88,11 @@ def _sample(context: RunContext) -> ScoreSample | None:
             chosen = frozenset(
                 np.random.default_rng(0).choice(config.parties, scored, replace=False).tolist()
             )
-    of_own, of_test = (
-        count > size or (count > 0 and chosen is not None) for count in (int(own.max()), tested)
-    )
-    return ScoreSample(size, chosen, of_own, of_test) if of_own or of_test else None
+
+    largest_party = int(party_samples.max())
+    limits_own = largest_party > size or (largest_party > 0 and chosen is not None)
+    limits_test = test_samples > size or (test_samples > 0 and chosen is not None)
+    return ScoreSample(size, chosen, limits_own, limits_test) if limits_own or limits_test else None
 
 
 def _trained_per_round(context: RunContext) -> float:
@@ -96,19 +101,19 @@ def _trained_per_round(context: RunContext) -> float:
     steps = context.work.steps
     if context.work.gradient_only or steps.steps is not None:
         batches = np.minimum(sizes, steps.batch_size or sizes)
-        each = batches * (1 if context.work.gradient_only else steps.steps or 1)
+        per_party = batches * (1 if context.work.gradient_only else steps.steps or 1)
     else:
-        each = sizes * (steps.epochs or 1)
-    return float(each.mean()) * context.drawn.expected()
+        per_party = sizes * (steps.epochs or 1)
+    return float(per_party.mean()) * context.drawn.expected()
 
 
 def _is_cheap(context: RunContext, passes: int) -> bool:
     """Return whether so many forward passes of a sample are too few to matter (collective)."""
     tensors = list(example_of(context.parties.dataset.train, 1, torch.device("cpu")).tensors())
     # Each token passes through all weights. This underestimates convolutions, which the elements then limit.
-    tokens = max([1, *(one.numel() for one in tensors if not one.is_floating_point())])
-    weights = sum(one.numel() for one in context.model.module.parameters())
-    elements = sum(one.numel() for one in tensors)
+    tokens = max([1, *(tensor.numel() for tensor in tensors if not tensor.is_floating_point())])
+    weights = sum(param.numel() for param in context.model.module.parameters())
+    elements = sum(tensor.numel() for tensor in tensors)
     is_costly = passes * elements > _SMALL_ELEMENTS or passes * tokens * weights > _SMALL_PRODUCTS
     if not context.parties.judged.on_demand:  # All ranks have samples of one shape.
         return not is_costly
@@ -124,5 +129,5 @@ def _scored_by_format_6(context: RunContext) -> bool:
     if 2 * min(read, total) * context.drawn.expected() >= total * config.parties:
         return True
     sample = example_of(parties.dataset.train, 1, torch.device("cpu"))
-    nbytes = sum(one.nbytes for one in sample.tensors())
+    nbytes = sum(tensor.nbytes for tensor in sample.tensors())
     return total * max_over_ranks(declare(context.transport, SAMPLE_SIZE), nbytes) <= _LARGE_BYTES

@@ -55,7 +55,9 @@ class Student:
         Returns:
             The student's scores on the held-out samples.
         """
-        context, model, opened = self.context, self.model, make_opened_sums(self.context)
+        context = self.context
+        model = self.model
+        opened = make_opened_sums(context)
         purpose = self._purpose()
         parties = present_parties(context)
         claim = opened.claim(purpose, parties, {"values": (model.n,)})
@@ -65,6 +67,7 @@ class Student:
             claim.record()
             self._distil(teacher, self._trainer(opened.min_sites))
             claim.keep(lambda: {"values": model.values.detach().cpu().numpy()})
+
         if "scores" in claim.result:
             return Scores(party_accuracy=None, **pooled_scores(claim))
         if claim.repeated:  # Scores of these sites would differ from any earlier ones by single sites'.
@@ -111,6 +114,8 @@ class Student:
             batches = samples.x.split(_BATCH) if len(samples.x) else ()
             answers = [logits_of(forward(cast_input(teacher, x))).float() for x in batches]
         trainer.learn(samples, torch.cat(answers) if answers else torch.zeros(0, dtype=torch.float32), 0)
+
+        # Average the student's running statistics over the ranks.
         model.collect_buffers()
         statistics = model.values[model.trainable :].clone()
         if len(statistics):

@@ -66,13 +66,14 @@ def make_work(
             f"training.loss: got {config.training.loss!r}, but the table's target has classes, each of which "
             "gets an output. Use auto, or set data.task=regression."
         )
-    first = standard_loss(loss) is CLASSES_FIRST
+    classes_first = standard_loss(loss) is CLASSES_FIRST
     require_supported_batches(
-        config, example, trial.call, collated=parties.store.collated, classes_first=first
+        config, example, trial.call, collated=parties.store.collated, classes_first=classes_first
     )
     if config.calls_model:
         check_targets(loss, parties, transport, trial.outputs)
     check_shift(trial.call, parties.store)
+
     section = config.training
     if section.balance_classes:
         loss = balanced(loss, parties, transport)
@@ -80,18 +81,18 @@ def make_work(
     # Over a topology there is no server that could step.
     gradient_only = config.exchange.topology is None and make_strategy(config).gradient_only
     smallest = _smallest_batch(config, trial.smallest_batch, parties)
-    each = steps_per_party(section)
+    party_steps = steps_per_party(section)
     steps = LocalSteps(
         section.step_size,
         section.epochs,
         section.steps,
         section.drop_last,
         smallest,
-        each,
+        party_steps,
         section.stragglers,
     )
-    keep = config.keeps_optimizer and section.local is None and has_state(optimizer)
-    reduced = section.solver is not None and section.solver.name == "svrg"
+    keep_optimizer = config.keeps_optimizer and section.local is None and has_state(optimizer)
+    variance_reduced = section.solver is not None and section.solver.name == "svrg"
     return LocalWork(
         steps,
         optimizer,
@@ -99,8 +100,8 @@ def make_work(
         config.seed,
         section.clip_norm,
         gradient_only,
-        keep,
-        reduced,
+        keep_optimizer,
+        variance_reduced,
         section.accumulate,
     )
 
@@ -108,8 +109,8 @@ def make_work(
 def _require_same_call(call: ModelCall, transport: Transport) -> None:
     """Raise DataError if the model's loss means different things for the ranks' own data (collective)."""
     names = "own_loss", "task", "shifted", "per_label"
-    found = allgather_json(declare(transport, MODEL_CALL), {name: getattr(call, name) for name in names})
-    if difference := disagreement({f"rank {rank}": theirs for rank, theirs in enumerate(found)}):
+    by_rank = allgather_json(declare(transport, MODEL_CALL), {name: getattr(call, name) for name in names})
+    if difference := disagreement({f"rank {rank}": properties for rank, properties in enumerate(by_rank)}):
         raise DataError(
             f"the model computes another loss for the batches of different ranks: {difference}. Give all "
             "ranks the same model and batches of the same form."
@@ -124,7 +125,9 @@ def targets_of(recipe: Preprocessing | None, loss: Loss) -> tuple[Target, ...]:
         or (recipe.task == "regression" and loss is not LOSSES["mse"])
     ):
         return ()
-    return tuple(Target(one.name, "".join(one.words[1:]), one.deviation) for one in recipe.targets)
+    return tuple(
+        Target(target.name, "".join(target.words[1:]), target.deviation) for target in recipe.targets
+    )
 
 
 def optimizer_of(section: Training) -> OptimizerSpec:
@@ -141,10 +144,11 @@ def _with_schedule(optimizer: OptimizerSpec, config: Config, own: ScheduleSectio
     per_round = config.training.rates
     if schedule is None:
         return optimizer
-    run = config.rounds * per_round
+
+    total_steps = config.rounds * per_round
     options = schedule.options()
     if schedule.name == WARMUP_COSINE:
-        options.setdefault("total_steps", run)
+        options.setdefault("total_steps", total_steps)
     if schedule.cycles_momentum and config.forbids_momentum:  # The run warns of this.
         options["cycle_momentum"] = False
     for key, name in schedule.functions.items():
@@ -157,11 +161,13 @@ def _with_schedule(optimizer: OptimizerSpec, config: Config, own: ScheduleSectio
                 f"training.schedule.{key}: the run has a function from Python, which this rank lacks. Pass "
                 "a configuration with that function to hpc_fl.train on every rank, and when you resume."
             )
+
     optimizer = replace(optimizer, schedule=schedule.name, schedule_options=options, steps=per_round)
-    if optimizer.longest < run:
+    if optimizer.longest < total_steps:
         raise ConfigError(
             f"training.schedule: {schedule.name} ends after total_steps={optimizer.longest} "
-            f"{schedule.per}s, and the run has {run} {schedule.per}s: set training.schedule.total_steps={run}"
+            f"{schedule.per}s, and the run has {total_steps} {schedule.per}s: set "
+            f"training.schedule.total_steps={total_steps}"
         )
     return optimizer
 
@@ -169,7 +175,7 @@ def _with_schedule(optimizer: OptimizerSpec, config: Config, own: ScheduleSectio
 def require_usable_groups(optimizer: OptimizerSpec, model: FlatModel) -> None:
     """Raise ConfigError for an unusable group or option, and ModelError for options that torch rejects."""
     specs = [*optimizer.of_groups(), *([] if optimizer.rest is None else [optimizer.rest])]
-    if model.device.type == "cpu" and any(one.options.get("capturable") for one in specs):
+    if model.device.type == "cpu" and any(spec.options.get("capturable") for spec in specs):
         raise ConfigError("training.optimizer: capturable needs a GPU. Remove it, or set device=cuda.")
     names = [name for name, parameter in model.module.named_parameters() if parameter.requires_grad]
     for pattern in optimizer.groups:
@@ -203,13 +209,14 @@ def with_speeds(
     Returns:
         The configuration with ``training.speeds``, relative to the fastest party.
     """
-    mine = np.array([auto.measure_steps_per_second(model, parties.store, work)])
+    rank_speed = np.array([auto.measure_steps_per_second(model, parties.store, work)])
     by_rank = np.zeros(transport.size)
-    declare(transport, SPEED).allgather(mine, by_rank)
-    found = np.ones(config.parties)
+    declare(transport, SPEED).allgather(rank_speed, by_rank)
+
+    by_party = np.ones(config.parties)
     for speed, hosted in zip(by_rank.tolist(), parties.placement, strict=True):
-        found[list(hosted)] = speed
-    speeds = tuple(round(speed, 3) for speed in (found / found.max()).tolist())
+        by_party[list(hosted)] = speed
+    speeds = tuple(round(speed, 3) for speed in (by_party / by_party.max()).tolist())
     return config.model_copy(update={"training": config.training.model_copy(update={"speeds": speeds})})
 
 
