@@ -128,6 +128,9 @@ def make_distillation(
         ConfigError: If the shared samples do not fit the data, or differ between ranks.
     """
     pattern = strategy.shared
+    shared: Tensor | None = None
+    if pattern is not None:
+        shared = _shared_samples(pattern, parties.dataset, transport).to(model.device)
     return Distillation(
         options=strategy,
         model=model,
@@ -138,19 +141,17 @@ def make_distillation(
         placement=parties.placement,
         sizes=parties.sizes,
         store=parties.store,
-        shared=None
-        if pattern is None
-        else _shared_samples(pattern, parties.dataset, transport).to(model.device),
+        shared=shared,
     )
 
 
 def _shared_samples(pattern: str, dataset: data.Dataset, transport: Transport) -> Tensor:
     x, _ = empty_batch(dataset)
     try:
-        found = data_hooks().read_unlabelled(pattern, x.shape[1:], x.dtype)
+        samples = data_hooks().read_unlabelled(pattern, x.shape[1:], x.dtype)
     except DataError as error:
         raise ConfigError(f"strategy.shared: {error}") from error
-    digests = allgather_bytes(declare(transport, PUBLIC_SAMPLES), blake2b(found.tobytes()).digest())
+    digests = allgather_bytes(declare(transport, PUBLIC_SAMPLES), blake2b(samples.tobytes()).digest())
     if len(set(digests)) > 1:
         raise ConfigError(f"strategy.shared: {pattern} holds other samples on other ranks; give all the same")
-    return torch.from_numpy(found)
+    return torch.from_numpy(samples)

@@ -50,6 +50,7 @@ class Checkpointer:
         self._store = store
         self._world = declare(context.world, CHECKPOINTS)
         self.module = context.model.module
+
         config = context.config
         fragmenter = (
             partial(split_into_fragments, fragments=config.strategy.options()["fragments"])
@@ -62,6 +63,7 @@ class Checkpointer:
         self._spread = context.stages is not None and any(allgather_json(self._world, spread))
         self._model_file: Path | None = None
         self._host_tensors: dict[str, Tensor] = {}
+
         strategy = getattr(rounds, "strategy", config.strategy.spec)
         # These runs end with another module than the one that they train.
         assembles = config.mode is Mode.VERTICAL or strategy.is_of_family("ensemble")
@@ -147,13 +149,14 @@ class Checkpointer:
         self._rounds.restore(RoundState(shared, parties))
         if self._context.party is None and snapshot.meta.get("party_ranks", 1) == 1:
             return
+
         early = EARLY in shared and len(shared[EARLY]) > 0
         lost.discard("drift.watch")  # It affects no weight, and takes a new baseline.
         reports = allgather_json(self._world, (sorted(lost), early))
         changed = "the model is split over ranks differently than in the checkpoint"
-        if names := sorted({name for of_rank, _ in reports for name in of_rank}):
+        if names := sorted({name for lost_on_rank, _ in reports for name in lost_on_rank}):
             warn(f"{changed}, so this state is reset: {listed(names)}. parallel.cuts pins the split.")
-        if any(of_rank for _, of_rank in reports):
+        if any(early_on_rank for _, early_on_rank in reports):
             warn(f"{changed}, so the updates that were in flight are applied without their delay.")
 
     def finish(self, round_: int, meta: dict[str, Any]) -> None:
@@ -190,7 +193,8 @@ class Checkpointer:
             state = open_frozen(self._model_file.parent, self._frozen.meta()) | open_tensors(self._model_file)
         else:
             state = tensors_of(self.module)
-            state = state if self._context.config.checkpoint.frozen else self._frozen.without(state)
+            if not self._context.config.checkpoint.frozen:
+                state = self._frozen.without(state)
         write_model(state, path)
 
     def release(self) -> None:

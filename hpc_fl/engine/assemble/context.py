@@ -244,10 +244,11 @@ def make_context(
     evaluate = evaluation_function(asked, evaluate)
 
     def read(round_: int) -> _Opened:
-        made = open_data(lambda: _as_begun(reader(round_), before))
-        return with_float64_inputs(made) if float64 else made
+        round_data = open_data(lambda: _as_begun(reader(round_), before))
+        return with_float64_inputs(round_data) if float64 else round_data
 
-    float64, device = False, main_device(asked, world.local_rank)
+    float64 = False  # `read` sees the change below, so data that are reloaded get the model's precision.
+    device = main_device(asked, world.local_rank)
     opened = read(0)
     if not before.resumed and is_by_site(asked, opened):  # Rank 0's settings count.
         asked = with_sites_as_parties(asked, opened, allgather_json(world, unset)[0])
@@ -255,6 +256,7 @@ def make_context(
     try:
         built = module_for_parties(asked, model, parties, world, kept, before)
         on_built(built)
+
         # A model needs the data's shapes, so the precision of its inputs is known only now. Tables are
         # standardised, which float32 holds well.
         if takes_float64(built.module, before) and parties.recipe is None and parties.linked is None:
@@ -268,6 +270,7 @@ def make_context(
             rounded = blurred.warnings(opened.name, float64=float64)
             parties = replace(parties, notes=(*parties.notes, *rounded))
         del opened
+
         given = _FromPython(model is not None, local, own_schedule, callbacks)
         with deterministic_cudnn([device], enabled=asked.deterministic):  # Executors are timed here.
             placed = place_model(asked, built, parties, world, transport, party, before, callbacks)
@@ -350,9 +353,11 @@ def _with_training(
     schedule = make_schedule(placed.config, transport, parties.placement, parties.node_names)
     for reason in filter(None, (*parties.unbounded, why_no_epsilon(placed.config, parties.placement))):
         record.no_bound(reason)
+
     secret = make_secret_cohort(placed.config, world)
     drawn = secret or make_cohort(placed.config, parties.sizes)
     cohort = in_virtual_time(placed.config, drawn, parties.sizes, transport)
+
     buffers = make_local_buffers(placed.config, flat)
     ledger = Ledger()
     guard = make_model_guard(placed.config, placed.built, flat, record, unguarded=placed.before.unguarded)
@@ -426,6 +431,7 @@ def _plan_training(
     flat = placed.flat
     built = placed.built
     stages = placed.stages
+
     work = make_work(config, built.trial, parties, transport, given.schedule)
     if placed.before.resets_adafactor and work.optimizer.name == "Adafactor":
         work = replace(work, keep_optimizer=False)
@@ -436,6 +442,7 @@ def _plan_training(
         config = with_speeds(config, flat, parties, work, transport)
         work = replace(work, steps=replace(work.steps, each=steps_per_party(config.training)))
     require_separable_loss(config, flat, work.loss, parties.dataset)
+
     config = with_calibrated_noise(config, work, parties.sizes, cohort, record, transport)
     choice = choose_executor(
         config,

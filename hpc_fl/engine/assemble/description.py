@@ -118,8 +118,9 @@ def cluster_notices(context: RunContext) -> list[str]:
     cause = _why_on_cpu(context)
     if world.size == 1 or gate_of(world) is not None:  # Sites do not describe their machines to each other.
         return [f"warning: {text}" for text in unused_gpu_warnings([cause])]
-    mine = [gpu_use(context.model.devices), cause, world.local_size]
-    uses, causes, node_sizes = zip(*allgather_json(world, mine), strict=True)
+
+    rank_report = [gpu_use(context.model.devices), cause, world.local_size]
+    uses, causes, node_sizes = zip(*allgather_json(world, rank_report), strict=True)
     wasted = next((text for text, some_idle in shared_gpus(uses) if some_idle), "")
     hidden = hidden_mpi_warning() if world.rank == 0 and not is_torch(world) else ""
     copies = host_copy_warnings(
@@ -193,13 +194,15 @@ def _on_optimizer(context: RunContext) -> Iterator[str]:
         )
     if context.work.keep_optimizer and state_elements_per_parameter(optimizer):
         states = [
-            (state_elements_per_parameter(one), one.name, updated)
-            for one, updated in parameter_counts(optimizer, model)
+            (state_elements_per_parameter(part), part.name, updated)
+            for part, updated in parameter_counts(optimizer, model)
         ]
-        each = " and ".join(f"{n} number{'s' * (n != 1)} per parameter for {name}" for n, name, _ in states)
+        summary = " and ".join(
+            f"{n} {'number' if n == 1 else 'numbers'} per parameter for {name}" for n, name, _ in states
+        )
         hosted = len(context.parties.store.party_ids)
         size = 4 * hosted * sum(numbers * updated for numbers, _, updated in states)
-        yield f"training.keep_optimizer: {each}, {format_bytes(size)} for {hosted} parties of a rank"
+        yield f"training.keep_optimizer: {summary}, {format_bytes(size)} for {hosted} parties of a rank"
 
 
 def _on_exchange(context: RunContext) -> Iterator[str]:
@@ -213,6 +216,7 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
         )
     starts_ahead = context.compression.starts_ahead
     yield from accuracy_warnings(context.config, context.transport.size, starts_ahead=starts_ahead)
+
     updates = context.config.expected_updates
     rule = exchange.aggregator
     if isinstance(rule, Robust) and rule.is_mean(updates):
@@ -225,12 +229,14 @@ def _on_exchange(context: RunContext) -> Iterator[str]:
             f"warning: exchange.aggregator: {rule.name} bounds each round, but {strategy.name} accumulates "
             "a party's updates, so a persistent attacker gains influence. The median does not allow that."
         )
-    if context.schedule is not None and strategy.spec.family != "gossip":
+
+    if context.schedule is None:
+        return
+    if strategy.spec.family != "gossip":
         yield f"{strategy.name} without a server is D-PSGD: parties have equal weight, whatever their size"
-    if context.schedule is not None:
-        yield from context.schedule.notes
-        yield from gossip_notices(context.exchange_context(), context.schedule)
-    if context.schedule is not None and exchange.method == "squeeze":
+    yield from context.schedule.notes
+    yield from gossip_notices(context.exchange_context(), context.schedule)
+    if exchange.method == "squeeze":
         yield (
             "exchange.gossip.method=squeeze brings the models close, but not to consensus. choco reaches "
             "consensus on a static topology."

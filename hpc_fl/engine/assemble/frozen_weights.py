@@ -22,11 +22,13 @@ def frozen_keys(context: RunContext) -> dict[str, str]:
     """Map each ``state_dict`` key that checkpoints leave out to its tensor's first name in the module."""
     module = context.model.module
     identity = context.identity
-    found = {key: name for key, name in first_names(module).items() if identity.is_frozen(name)}
-    if not found or not context.config.checkpoint.frozen:
-        return found
+    keys = {key: name for key, name in first_names(module).items() if identity.is_frozen(name)}
+    if not keys or not context.config.checkpoint.frozen:
+        return keys
+
     sizes = {key: tensor.nbytes for key, tensor in tensors_of(module).items()}
-    return found if sum(sizes[key] for key in found) >= _LEAST_SHARE * sum(sizes.values()) else {}
+    frozen_bytes = sum(sizes[key] for key in keys)
+    return keys if frozen_bytes >= _LEAST_SHARE * sum(sizes.values()) else {}
 
 
 class FrozenWeights:
@@ -45,6 +47,7 @@ class FrozenWeights:
     def __init__(self, context: RunContext, keys: Mapping[str, str]) -> None:
         self._context = context
         self._names = keys
+        # In reverse order, so that the smallest key of a tied tensor wins.
         by_name = {name: key for key, name in sorted(keys.items(), reverse=True)}
         self.stored = sorted(by_name.values())
         self.tied = {key: by_name[name] for key, name in keys.items() if key != by_name[name]}
@@ -61,7 +64,7 @@ class FrozenWeights:
 
         A weight that has changed all the same stays, as when a callback has merged an adapter into it.
         """
-        changed = [name for name, now in self._digests().items() if now != self._initial.get(name)]
+        changed = [name for name, digest in self._digests().items() if digest != self._initial.get(name)]
         if self._names and self._context.party is not None:
             changed = [name for of_rank in allgather_json(self._context.party, changed) for name in of_rank]
         left_out = set(self._names.values()).difference(changed)

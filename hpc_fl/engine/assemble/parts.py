@@ -83,9 +83,11 @@ def component(section: Named, key_path: str, home: ModuleType | None = None, **r
         function = import_function(section.name, f"{key_path}.name")
         passed = {name: run[name] for name in _RUN_ARGUMENTS if name in run and has_parameter(function, name)}
         return partial(function, **passed | section.args)
-    made_by = load_built_in(section.made_by) if section.made_by else getattr(home, section.name)
-    known = signature(made_by).parameters
-    return partial(made_by, **{name: run[name] for name in run.keys() & known.keys()} | section.options())
+
+    factory = load_built_in(section.made_by) if section.made_by else getattr(home, section.name)
+    parameters = signature(factory).parameters
+    passed = {name: run[name] for name in run.keys() & parameters.keys()}
+    return partial(factory, **passed | section.options())
 
 
 def read_data(
@@ -102,7 +104,7 @@ def read_data(
         One data set for all parties, or this rank's own parties.
     """
     began = FirstReading(before.recipe, before.legacy_split, before.blank_merged_cells)
-    made = component(
+    factory = component(
         config.data,
         "data",
         data,
@@ -113,7 +115,7 @@ def read_data(
         numeric_answers=not before.drops_numeric_answers,
         began=began if before.resumed else None,
     )
-    return data.function(made.func, made.keywords)
+    return data.function(factory.func, factory.keywords)
 
 
 def empty_batch(dataset: data.Dataset) -> tuple[data.source.Array, data.source.Array]:
@@ -128,8 +130,8 @@ def make_dataset(config: Config) -> data.Dataset:
 
 def read_divided(config: Config) -> tuple[Config, data.Dataset | data.LocalData]:
     """Open the configured data, and return them with the division into parties that a new run would use."""
-    made = read_data(config)
-    return with_sites_as_parties(config, made, unset_division(config)), made
+    opened = read_data(config)
+    return with_sites_as_parties(config, opened, unset_division(config)), opened
 
 
 def make_strategy(config: Config) -> strategies.Strategy:
@@ -173,10 +175,10 @@ def make_decentralised(config: Config) -> strategies.Decentralised:
 
 def _require_strategy_type(strategy: object, kind: type, section: Named, instead: str) -> None:
     if isinstance(section, Custom) and not isinstance(strategy, kind):
-        other = isinstance(strategy, strategies.Strategy | strategies.Decentralised)
+        is_other_kind = isinstance(strategy, strategies.Strategy | strategies.Decentralised)
         raise ConfigError(
             f"strategy.name: {section.name} makes a {type(strategy).__name__}; expected "
-            + (instead if other else f"a subclass of hpc_fl.strategies.{kind.__name__}")
+            + (instead if is_other_kind else f"a subclass of hpc_fl.strategies.{kind.__name__}")
         )
 
 
@@ -316,16 +318,16 @@ def _topology(
         between = getattr(topology, options["between"])
         return topology.hierarchical([group for group in groups if group], between)
     make = component(section, "exchange.topology", topology, seed=config.seed)
-    made: topology.Topology = make(config.parties)
-    return made
+    graphs: topology.Topology = make(config.parties)
+    return graphs
 
 
 def _by_machine(transport: Transport, placement: Placement) -> list[list[int]]:
     names = host_names(transport)
-    found: dict[str, list[int]] = {name: [] for name in names}
+    parties_by_host: dict[str, list[int]] = {name: [] for name in names}
     for name, parties in zip(names, placement, strict=True):
-        found[name] += parties
-    return list(found.values())
+        parties_by_host[name] += parties
+    return list(parties_by_host.values())
 
 
 GROUPS: Final[dict[str, Callable[[Transport, Placement], Sequence[Sequence[int]]]]] = {

@@ -31,11 +31,9 @@ def weighting_arguments(context: RunContext, strategy: Strategy) -> dict[str, An
         return {"amounts": _given(weighting, context)}
     if weighting != "tokens":
         return {}
-    return (
-        {"amounts": _counted_tokens(context)}
-        if context.parties.store.collated
-        else {"tokens": _length(context)}
-    )
+    if context.parties.store.collated:
+        return {"amounts": _counted_tokens(context)}
+    return {"tokens": _length(context)}
 
 
 def _given(weights: Sequence[float] | Mapping[str | int, float], context: RunContext) -> NDArray[np.float64]:
@@ -45,11 +43,11 @@ def _given(weights: Sequence[float] | Mapping[str | int, float], context: RunCon
         if len(weights) != count:
             raise ConfigError(f"strategy.weighting: got {len(weights)} weights for {count} parties")
         return np.array(weights, np.float64)
-    by_name = {str(key): one for key, one in weights.items()}
+
+    by_name = {str(key): weight for key, weight in weights.items()}
     names = names or tuple(map(str, range(count)))
-    unknown = (
-        [] if context.config.data.local else sorted(by_name.keys() - set(names))
-    )  # A site may be absent.
+    # Under data.local a site may be absent, so an unknown name is no error.
+    unknown = [] if context.config.data.local else sorted(by_name.keys() - set(names))
     if wrong := unknown or [name for name in names if name not in by_name]:
         raise ConfigError(
             f"strategy.weighting: {'there is no party' if unknown else 'it has no weight for'} {few(wrong)}. "
@@ -86,6 +84,7 @@ def _counted_tokens(context: RunContext) -> NDArray[np.float64]:
             f"strategy.weighting: the parties' tokens cannot be counted, because {reason}. Give the weights "
             "as numbers by party, or use samples."
         )
+
     counts = np.zeros(config.parties)
     # One sample at a time, since padding need not be labelled as ignored.
     for party, batch in store.to("cpu").scan(store.party_ids, 1):

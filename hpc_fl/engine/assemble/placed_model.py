@@ -87,9 +87,11 @@ def module_for_parties(
         local_ranks=world.local_size,
         before=before,
     )
-    built = (
-        build() if kept is None or workers is not None else kept.get((device, parties.dataset.classes), build)
-    )
+    if kept is None or workers is not None:
+        built = build()
+    else:
+        built = kept.get((device, parties.dataset.classes), build)
+
     warnings = [
         *built.warnings,
         *cache_warnings(built.module, built.trial.call, built.emptied_caches, parties),
@@ -97,6 +99,7 @@ def module_for_parties(
     if built.has_node_masks:
         warnings += mask_warnings(asked, built.trial.call, parties)
     built = replace(built, warnings=tuple(warnings))
+
     built = with_changing_frozen(asked, built, parties, world, before)
     if kept is not None:
         kept.keep_frozen(built)
@@ -119,6 +122,7 @@ def place_model(
     config, why_codec = _with_parties_and_codec(asked, parties, built.shared_shapes, world)
     hook = partial(watching_hook, callbacks, transport)
     compression = plan_compression(config, transport.size, built.module, before=before, watching_hook=hook)
+
     hosted = len(parties.store.party_ids)
     own_hooks = bool(implemented_hooks(callbacks, TRAINING_HOOKS))
     buffers = RunBuffers(config, built, device, hosted, transport.size, compression, own_hooks)
@@ -144,6 +148,7 @@ def place_model(
         if config.parallel.total > 1:  # A resumed run keeps the number, which affects the rounding.
             chosen = config.parallel.model_copy(update={"microbatches": stages.plan.options.microbatches})
             config = config.model_copy(update={"parallel": chosen})
+
     require_writable(flat.state_dict())
     identity = ModelIdentity.of(flat, party)
     return PlacedModel(config, why_codec, parties, built, flat, stages, identity, before, buffers)
@@ -159,9 +164,9 @@ def _with_parties_and_codec(
     tree = asked.model_dump(mode="json") | {"parties": len(parties.sizes)}
     why = ""
     if asked.exchange.codec.name == "auto":
-        found = choose_codec(measure_world(declare(transport, SPEED)), sum(map(prod, shapes)), shapes)
-        tree["exchange"]["codec"] = {"name": found.codec, **found.options}
-        why = found.why
+        choice = choose_codec(measure_world(declare(transport, SPEED)), sum(map(prod, shapes)), shapes)
+        tree["exchange"]["codec"] = {"name": choice.codec, **choice.options}
+        why = choice.why
     config = make_config(tree)
     if problem := next(check_party_counts(config), None):
         raise ConfigError(problem)

@@ -66,7 +66,14 @@ def make_model_guard(
     if not guards_model(config):
         return None
     strict = config.training.dp is not None or config.privacy.epsilon is not None
-    on_leak: OnLeak = "withdraw_earlier" if unguarded else "raise" if strict else "withdraw"
+    on_leak: OnLeak
+    if unguarded:
+        on_leak = "withdraw_earlier"
+    elif strict:
+        on_leak = "raise"
+    else:
+        on_leak = "withdraw"
+
     guard = ModelGuard(model, record, on_leak, built.findings.constants)
     built.findings.constants = guard.constants
     guard.report(built.findings.leaking)
@@ -155,13 +162,14 @@ def _earlier_account(
     stored = store.read(
         None if snapshot is None else snapshot.meta.get("privacy"), snapshot.round if snapshot else 0
     )
-    older, missing_noise = on_root(
+    predates_account, missing_noise = on_root(
         store.transport, lambda: (folder.predates_account(), folder.missing_noise())
     )
     account = stored.account
     rounds = stored.missing_rounds
     cost = callback.round_cost
-    if account is None and not older:
+
+    if account is None and not predates_account:
         if not rounds:
             return None
         raise CheckpointError(
@@ -182,11 +190,13 @@ def _earlier_account(
             f"{folder.privacy} is missing or damaged. The privacy account continues from the checkpoint, "
             f"and {rounds} later rounds are charged at the most that they can have cost."
         )
+
     if names := callback.account.names:
         account.renumber(names)
-    account.calls += scale_calls(cost, rounds + (rounds > 0 and callback.background))
+    rounds_in_flight = 1 if rounds > 0 and callback.background else 0
+    account.calls += scale_calls(cost, rounds + rounds_in_flight)
     account.releases += rounds
-    account.no_bound(one for one in callback.account.unbounded if one.startswith(EARLIER_EPSILONS))
+    account.no_bound(reason for reason in callback.account.unbounded if reason.startswith(EARLIER_EPSILONS))
     if missing_noise is not None:
         account.no_bound([f"in earlier rounds, {missing_noise}"])
         callback.warn(

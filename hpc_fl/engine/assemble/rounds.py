@@ -84,6 +84,7 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
     rounds = _of_mode(context, make_metrics(context, metrics))
     if context.config.mode is not Mode.VERTICAL:  # Its parties exchange activations instead of updates.
         warn_of_full_link(context.exchange_context(), prints=context.world.rank == 0)
+
     context.parties.register_state(rounds.registry)
     if context.config.keeps_optimizer:
         rounds.registry.expect_party_state("optimizer")
@@ -93,6 +94,7 @@ def make_rounds(context: RunContext, metrics: Mapping[str, Metric] | None = None
         rounds.registry.expect_party_state("exchange")
     if isinstance(context.drawn, SecretCohort) and context.drawn.rate is None:
         context.record.party_state = rounds.registry.party_components
+
     if (guard := context.executors.guard) is not None:
         reset = rounds.reset_params if isinstance(rounds, GossipRounds) else lambda: None
         checks = ModelChecks(guard, checks_updates=context.config.training.dp is None, reset_params=reset)
@@ -167,6 +169,7 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     scheduler, cohort, executor = make_scheduler(
         context.executors, context.cohort, context.executor, model, context.work, context.buffers
     )
+
     arguments = _common_arguments(context, metrics) | {"cohort": cohort, "executor": executor}
     arguments |= weighting_arguments(context, strategy)
     if isinstance(exchange, PayloadExchange) and isinstance(exchange.encoders["update"], PersonalSparsifier):
@@ -188,12 +191,13 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
             replace(context.executors, function=None), model, work, LocalBuffers(model)
         )
         arguments["full_gradients"] = WholeGradients(extra_pass, work, parties.sizes)
-    first, within = (
-        (config.cohort.first, config.cohort.within) if config.mode is Mode.DEADLINE else (None, None)
-    )
-    fits = evaluation_batch(context) if reads_batches(model, parties.store) else 1
+
+    has_deadline = config.mode is Mode.DEADLINE
+    first = config.cohort.first if has_deadline else None
+    within = config.cohort.within if has_deadline else None
+    batch_size = evaluation_batch(context) if reads_batches(model, parties.store) else 1
     measure = Measure(
-        model, context.work.loss, declare(context.transport, SELECTION_SCORES), context.ledger, fits
+        model, context.work.loss, declare(context.transport, SELECTION_SCORES), context.ledger, batch_size
     )
     with as_trial(context.executors.guard):  # An evaluator tries its metrics.
         evaluator = make_global_evaluator(context, strategy, metrics)
@@ -254,8 +258,8 @@ def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums
 def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
     assert context.schedule is not None
     strategy = make_decentralised(context.config)
-    models = declare(context.transport, PARTY_MODELS)
-    exchange_context = replace(context.exchange_context(), transport=models)
+    transport = declare(context.transport, PARTY_MODELS)
+    exchange_context = replace(context.exchange_context(), transport=transport)
     consensus = RobustConsensusEvaluator if is_robust(context.config) else ConsensusEvaluator
     with as_trial(context.executors.guard):
         evaluator = make_evaluator(consensus, context, metrics, parties=context.config.parties)
@@ -272,7 +276,7 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
         initial_scores=evaluator.initial,
         mean_model=EstimatedMeanModel(evaluator) if estimates else None,
         choice=recorded_choice(exchange_context, context.schedule),
-        probe=None if takes_full_step else MixingProbe(models, context.ledger, context.parties.placement),
+        probe=None if takes_full_step else MixingProbe(transport, context.ledger, context.parties.placement),
         transforms=make_transforms(exchange_context, context.model.shared_segments),
         **_common_arguments(context, metrics),
     )
@@ -291,6 +295,7 @@ def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | Non
             "strategy.fragments, strategy.delay: the model has averaged buffers (BatchNorm) or personal "
             "parameters, which belong to no fragment: use 1 and 0, or GroupNorm"
         )
+
     assert steps is not None
     fragments = [
         Fragment(

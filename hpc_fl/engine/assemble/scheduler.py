@@ -92,6 +92,7 @@ def make_scheduler(
             else _real_time(context, trainer, model, work)
         )
         return scheduler, scheduler, scheduler
+
     if not isinstance(cohort, ArrivalScheduler):
         return Scheduler(), cohort, executor
     push = config.sends_apart["push"]
@@ -190,9 +191,9 @@ def read_trace(path: Path) -> list[list[float]]:
     """
     try:
         lines = path.read_text().replace(",", " ").splitlines()
-        found = [[float(word) for word in line.split()] for line in lines]
+        durations = [[float(word) for word in line.split()] for line in lines]
     except (OSError, ValueError) as error:
         raise ConfigError(f"simulate.trace: {path} cannot be used: {error}") from error
-    if not found or any(not line or min(line) <= 0 for line in found):
+    if not durations or any(not line or min(line) <= 0 for line in durations):
         raise ConfigError(f"simulate.trace: {path}: expected seconds above 0 on each line, one line a party")
-    return found
+    return durations

@@ -42,9 +42,8 @@ def make_selection(
         case "ornstein_uhlenbeck":
             return Predicted(size=options["size"], measure=measure)
         case "lazy":
-            weights = strategy.weights(
-                parties.sizes if amounts is None else amounts * (parties.sizes > 0)
-            ).astype(np.float64)
+            party_amounts = parties.sizes if amounts is None else amounts * (parties.sizes > 0)
+            weights = strategy.weights(party_amounts).astype(np.float64)
             shares = weights / weights.sum()
             return Lazy(
                 threshold=options["threshold"], memory=options["memory"], shares=shares, measure=measure

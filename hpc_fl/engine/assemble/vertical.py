@@ -34,7 +34,7 @@ def make_vertical(context: RunContext, shared: dict[str, Any]) -> VerticalRounds
     linked = parties.linked
     assert columns is not None
     assert parties.test is not None
-    first = next(rank for rank, hosted in enumerate(parties.placement) if 0 in hosted)
+    rank_of_party_0 = next(rank for rank, hosted in enumerate(parties.placement) if 0 in hosted)
     recipe = None if linked is None else linked.own_recipe
     dense = not section.compresses
     transforms, mechanism = _protection(context.exchange_context())
@@ -46,7 +46,7 @@ def make_vertical(context: RunContext, shared: dict[str, Any]) -> VerticalRounds
         transport=context.transport,
         ledger=context.ledger,
         test=parties.test,
-        judge=first if linked is None else linked.judge,
+        judge=rank_of_party_0 if linked is None else linked.judge,
         codec=None if dense else section.codec.make(CODECS, (1,), seed=context.config.seed),
         transforms=transforms,
         mechanism=mechanism,
@@ -62,16 +62,18 @@ def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMe
     config = context.config
     segments = context.model.shared_segments
     if (noise := config.exchange.noise) is None:
-        return make_transforms(context, segments) if config.exchange.transforms else None, None
+        transforms = make_transforms(context, segments) if config.exchange.transforms else None
+        return transforms, None
+
     require_packages()
     context.record.no_bound(_NO_BOUND)
     *earlier, clip, _ = config.exchange.transforms
     exchange = config.exchange.model_copy(update={"transforms": tuple(earlier)})
     without_noise = replace(context, config=config.model_copy(update={"exchange": exchange}))
     event = Event("sample", noise.multiplier, "replace_one")
-    return make_transforms(without_noise, segments), GaussianMechanism(
-        clip.options()["norm"], event, context.record
-    )
+    earlier_transforms = make_transforms(without_noise, segments)
+    mechanism = GaussianMechanism(clip.options()["norm"], event, context.record)
+    return earlier_transforms, mechanism
 
 
 def _local_columns(context: RunContext, linked: Alignment) -> LocalColumns:

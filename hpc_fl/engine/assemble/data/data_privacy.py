@@ -86,10 +86,14 @@ def privacy_claim(config: Config, provenance: Provenance, *, text: bool) -> str:
     by_person = config.data.name == "files" and config.data.options().get("subject") is not None
     if config.training.dp is None:
         unit = "one party's whole training set"
-        unit += " (not a person with rows in several parties)" * by_person
+        if by_person:
+            unit += " (not a person with rows in several parties)"
     else:
-        unit = f"one training sample of one party{' (a window of tokens, not a document)' if text else ''}"
-        unit += " (one row, not one person: a person with several rows has a weaker guarantee)" * by_person
+        unit = "one training sample of one party"
+        if text:
+            unit += " (a window of tokens, not a document)"
+        if by_person:
+            unit += " (one row, not one person: a person with several rows has a weaker guarantee)"
     if by_person:
         public.append("the person to whom each row belongs")
     if provenance.public:

@@ -57,19 +57,26 @@ def with_all_named(
         return replace(parties, why_unreadable="each party keeps its position in an iterable data set")
     if not sources:
         return replace(parties, why_unreadable=needs_consent("a party's function"))
-    examined = sources[:: -(-len(sources) // _EXAMINED_PARTIES)]
-    if reason := next(filter(None, allgather_json(transport, _why_stateful(config, examined, stores))), None):
+
+    stride = -(-len(sources) // _EXAMINED_PARTIES)
+    examined = sources[::stride]
+    reasons = allgather_json(transport, _why_stateful(config, examined, stores))
+    if reason := next(filter(None, reasons), None):
         return replace(parties, why_unreadable=reason)
+
     labels = [(len(source), checksum(source.labels)) for source in sources]
     facts: dict[str, Any] = {"checksum of the labels": crc32(repr(labels).encode())}
     try:
-        for number, source in enumerate(examined if transport.size > 1 else ()):
-            facts |= content(source, str(number))
+        if transport.size > 1:
+            for number, source in enumerate(examined):
+                facts |= content(source, str(number))
     except Exception:  # NumPy cannot hold every batch, such as a sparse one.
         may_differ = True
+
     if any(allgather_json(transport, may_differ)) and not config.comm.move_parties:
         return replace(parties, why_unreadable="the ranks may have different samples for the same party")
-    if disagreement({f"rank {rank}": theirs for rank, theirs in enumerate(allgather_json(transport, facts))}):
+    by_rank = allgather_json(transport, facts)
+    if disagreement({f"rank {rank}": rank_facts for rank, rank_facts in enumerate(by_rank)}):
         return replace(parties, why_unreadable="the ranks have different samples for the same party")
     return replace(parties, everyone=stores.of_all_parties(sources, parties.store.names))
 

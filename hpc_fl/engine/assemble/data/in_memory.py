@@ -87,10 +87,10 @@ def require_supported_batches(
     combining = [*distilling, *_chosen({"strategy: ensemble": strategy.is_of_family("ensemble")})]
     stacks = isinstance(inputs, Tensor) and (inputs.is_floating_point() or not collated) and not call.shifted
     stacks = stacks and example.rows == len(example)
+
+    # Each need that is not met, with the chosen options that have it.
     unmet = {
-        "a model that does not compute its own loss": options_needing_tensors(config)
-        if not call.plain
-        else [],
+        "a model that does not compute its own loss": [] if call.plain else options_needing_tensors(config),
         "inputs that are one tensor of a fixed shape": [] if stacks else distilling,
         "logits with the classes last, such as logits.movedim(1, -1)": distilling if classes_first else [],
         "logits for a built-in loss, which the model's own loss does not match": (

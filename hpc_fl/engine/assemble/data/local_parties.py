@@ -74,26 +74,29 @@ def gather_parties(
     if checks is not None:
         metadata = checks.conceal(metadata)
     sites = allgather_json(declare(transport, PARTY_METADATA), metadata)
+
     brought = [party for site in sites for party in site["parties"]]
     parties = _in_id_order(brought, ranks_change=config.elastic.enabled)
     _check_local_parties(mine.name, parties, {f"rank {at}": site["test"] for at, site in enumerate(sites)})
     _check_collated_parties(parties, sites, have_examples=bool(order))
     classes = _classes(mine.name, sites, before)
+
     notes = [*mine.notes]
     if order:
         notes += [note for site in sites for note in site["notes"]]
         notes += data.label_offset_warnings({party["name"]: party["labels"] for party in parties})
     if checks is not None:
         notes += checks.compare(sites, parties, classes or 0)
+
     names = list(dict.fromkeys((*order, *before.parties, *(party["name"] for party in parties))))
-    found = _hosted(mine, parties, names, transport, stores, example)
+    hosted = _hosted(mine, parties, names, transport, stores, example)
     provenance = Provenance.combined(Provenance(**site["provenance"]) for site in sites if site["provenance"])
     by_name = {party["name"]: party for party in parties}
     in_order = [by_name[name] for name in order]
     return replace(
-        found,
-        dataset=replace(found.dataset, classes=classes, provenance=provenance),
-        notes=tuple(dict.fromkeys((*found.notes, *notes))),
+        hosted,
+        dataset=replace(hosted.dataset, classes=classes, provenance=provenance),
+        notes=tuple(dict.fromkeys((*hosted.notes, *notes))),
         facts=_facts(in_order, sites[0]["test"], classes, private=private) if order else None,
     )
 
@@ -110,11 +113,12 @@ def _hosted(
     present = {party["name"]: party for party in parties}
     ranks = np.array([present[name]["rank"] if name in present else -1 for name in names])
     placement = tuple(tuple(np.flatnonzero(ranks == rank).tolist()) for rank in range(transport.size))
+
     brought = list(mine.parties.values())
-    own = {party: brought[present[names[party]]["place"]] for party in placement[transport.rank]}
+    hosted = {party: brought[present[names[party]]["place"]] for party in placement[transport.rank]}
     sample = _example(parties, [*(party.train for party in brought), example, mine.test])
-    train = {party: one.train for party, one in own.items()}
-    held_out = {party: one.held_out for party, one in own.items()}
+    train = {party: local_party.train for party, local_party in hosted.items()}
+    held_out = {party: local_party.held_out for party, local_party in hosted.items()}
     store = stores.of_parties("training", train, names, sample)
     has_tests = store.sequential or any(party["held_out"] for party in parties)
     absent = [name for name in names if name not in present]
@@ -153,7 +157,8 @@ def _example(parties: Sequence[Metadata], at_hand: Sequence[data.Source | None])
     shapes = parties[0]["layout"]
     if any(party["layout"]["shape of x"] == ANY for party in parties):
         return next(source for source in at_hand if source is not None)
-    x, y = (np.zeros((1, *shapes[f"shape of {part}"]), shapes[f"type of {part}"]) for part in "xy")
+    x = np.zeros((1, *shapes["shape of x"]), shapes["type of x"])
+    y = np.zeros((1, *shapes["shape of y"]), shapes["type of y"])
     flat = any(source is not None and has_flat_targets(source) for source in at_hand)
     return data.ArraySource(x, y[:, 0] if flat else y)
 
@@ -174,7 +179,9 @@ def _facts(
 def _site_metadata(mine: data.LocalData, rank: int, *, private: bool) -> Metadata:
     """Return all the metadata that other ranks get about this site."""
     sources = [source for party in mine.parties.values() for source in (party.train, party.held_out)]
-    declared = [one.class_names or [] for one in (*sources, mine.test) if isinstance(one, BatchSource)]
+    declared = [
+        source.class_names or [] for source in (*sources, mine.test) if isinstance(source, BatchSource)
+    ]
     parties = [
         {
             "name": name,
@@ -218,7 +225,7 @@ def _with_fingerprints(metadata: Metadata, mine: data.LocalData, first: str, *, 
     return {
         **metadata,
         "parties": [
-            {**one, **of_party(one["name"], mine.parties[one["name"]])} for one in metadata["parties"]
+            {**entry, **of_party(entry["name"], mine.parties[entry["name"]])} for entry in metadata["parties"]
         ],
         "test": {**metadata["test"], **({} if mine.test is None else content(mine.test, "held-out"))},
         "notes": () if private else mine.notes,
@@ -237,9 +244,9 @@ def _check_collated_parties(
     """Raise DataError if the sites' data sets differ in kind or class names, or a rank has no example."""
     kinds = {party["kind"]: party["name"] for party in reversed(parties)}
     if len(kinds) > 1:
-        found = " and ".join(f"party {name} has {kind}" for kind, name in reversed(kinds.items()))
+        examples = " and ".join(f"party {name} has {kind}" for kind, name in reversed(kinds.items()))
         raise DataError(
-            f"{found}. Give all parties map-style data sets, or all iterable ones; and pass sizes to "
+            f"{examples}. Give all parties map-style data sets, or all iterable ones; and pass sizes to "
             "from_torch for all of those or for none."
         )
     same_class_names({f"the data of rank {rank}": site["class names"] for rank, site in enumerate(sites)})

@@ -77,10 +77,12 @@ def place_training(
         obstacle = next(filter(None, by_rank), None)
     if obstacle is not None and config.comm.move_parties:
         raise ConfigError(f"comm.move_parties: got true, but {obstacle}. Set it to false.")
+
     # A rank without a party of its own, such as a server, has nowhere to save its residual.
     trainers = np.flatnonzero([len(hosted) for hosted in parties.placement])
     if obstacle is not None or not 1 < len(trainers) < len(parties.sizes):
         return TrainingPlacement(obstacle), parties.store
+
     assert parties.everyone is not None
     store = parties.everyone.to(parties.store.device)
     at_once = _samples_at_once(store)
@@ -117,7 +119,7 @@ def _samples_at_once(store: PartyStore) -> int:
         return int(store.counts.sum())
     nbytes = VISITING_BYTES
     if store.device.type == "cuda":
-        nbytes = min(
-            nbytes, int(_MOST_OF_A_GPU * torch.cuda.get_device_properties(store.device).total_memory)
-        )
-    return nbytes // sum(one.element_size() * prod(one.shape[1:]) for one in (store.x, store.y))
+        gpu_bytes = torch.cuda.get_device_properties(store.device).total_memory
+        nbytes = min(nbytes, int(_MOST_OF_A_GPU * gpu_bytes))
+    sample_bytes = sum(tensor.element_size() * prod(tensor.shape[1:]) for tensor in (store.x, store.y))
+    return nbytes // sample_bytes

@@ -30,7 +30,8 @@ def splits_differ(named: NamedParties, transport: Transport) -> bool:
     """Return whether the ranks may hold different samples for a party. Every rank must call this."""
 
     def glance() -> int:
-        parts = (part for sets in named.datasets.values() for one in sets.values() for part in parts_of(one))
+        datasets = (dataset for by_role in named.datasets.values() for dataset in by_role.values())
+        parts = (part for dataset in datasets for part in parts_of(dataset))
         return checksum([(part.rows, part.keys(len(part.rows) // _GLANCED_SAMPLES + 1)) for part in parts])
 
     return transport.size > 1 and not _all_agree(glance, transport)
@@ -55,14 +56,13 @@ def check_overlap(
         DataError: On every rank, if one trains on a sample that another tests on.
     """
     pool = _Pool()
-    assumed = " Epsilon assumes that no two parties share a sample." * private
+    assumed = " Epsilon assumes that no two parties share a sample." if private else ""
     unproved = (f"from_torch: the ranks' data sets may differ.{assumed} {SEED_THE_SPLIT}",)
     if not _all_agree(partial(pool.fill, named, hosted), transport):
         return unproved
-    trained, tested = (
-        Counter(key for keys in allgather_json(transport, own) for key in keys)
-        for own in (pool.trained, pool.tested)
-    )
+
+    trained = Counter(key for keys in allgather_json(transport, pool.trained) for key in keys)
+    tested = Counter(key for keys in allgather_json(transport, pool.tested) for key in keys)
     for keys, problem, is_error in (
         (trained.keys() & tested, "a party trains on samples that another rank tests on", True),
         ({key for key, uses in trained.items() if uses > 1}, "several parties train on one sample", private),
@@ -81,16 +81,19 @@ class _Pool:
     def fill(self, named: NamedParties, hosted: Collection[str]) -> int:
         """Look at all samples, and return a checksum that does not depend on their order or division."""
         uses = Counter[int]()
-        own = {"train": set[int](), "test": set[int]()}
+        hosted_keys = {"train": set[int](), "test": set[int]()}
         wholes = {}
         for owner, sets in named.datasets.items():
-            for role, part in ((role, part) for role, one in sets.items() for part in parts_of(one)):
-                wholes[id(part.dataset)] = part
-                uses.update(keys := part.keys())
-                own[role].update(keys if owner is None or owner in hosted else ())
+            for role, dataset in sets.items():
+                for part in parts_of(dataset):
+                    wholes[id(part.dataset)] = part
+                    keys = part.keys()
+                    uses.update(keys)
+                    hosted_keys[role].update(keys if owner is None or owner in hosted else ())
+
         # Copies of a data set, as with and without augmentation, count once.
         copies = {
-            tuple(one._replace(rows=np.arange(len(one.dataset))).keys()): one for one in wholes.values()
+            tuple(part._replace(rows=np.arange(len(part.dataset))).keys()): part for part in wholes.values()
         }
         counts = Counter(key for keys in copies for key in keys)
         step = len(counts) // _SENT_KEYS + 1
@@ -100,9 +103,10 @@ class _Pool:
             for row, key in enumerate(keys)
             if counts[key] == 1 and key % step == 0  # Equal samples cannot be told apart.
         }
+
         # A script that itself uses a sample twice means to.
-        self.trained = [key for key in own["train"] & self._places.keys() if uses[key] == 1]
-        self.tested = list(own["test"] & self._places.keys())
+        self.trained = [key for key in hosted_keys["train"] & self._places.keys() if uses[key] == 1]
+        self.tested = list(hosted_keys["test"] & self._places.keys())
         return sum(counts.elements())
 
     def contents(self, keys: Sequence[int]) -> int:
@@ -114,24 +118,25 @@ class _Pool:
 
 def _all_agree(probe: Callable[[], Any], transport: Transport) -> bool:
     """Return whether a probe of the user's objects succeeds with one result on all ranks (collective)."""
-    found = None
+    result = None
     with suppress(Exception):
-        found = probe()
-    return set(allgather_json(transport, found)) == {found} - {None}
+        result = probe()
+    results = set(allgather_json(transport, result))
+    return result is not None and results == {result}
 
 
 def order_notices(config: Config, given: Sequence[str], names: Sequence[str]) -> tuple[str, ...]:
     """Say if the run's ``names``, by id, are in another order than the ``given`` keys."""
     ids = {name: party for party, name in enumerate(names)}
-    found = [ids[name] for name in given if name in ids]
-    moved = [party for party, expected in zip(sorted(found), found, strict=True) if party != expected]
+    given_ids = [ids[name] for name in given if name in ids]
+    moved = [party for party, expected in zip(sorted(given_ids), given_ids, strict=True) if party != expected]
     if not moved:
         return ()
-    uses_ids = config.cohort.name == "fixed" or isinstance(
-        getattr(config.strategy, "weighting", ""), tuple | list
-    )
+
+    has_weight_list = isinstance(getattr(config.strategy, "weighting", ""), tuple | list)
+    prefix = "warning: " if config.cohort.name == "fixed" or has_weight_list else ""
     return (
-        f"{'warning: ' * uses_ids}from_torch numbers the parties by their sorted keys, which is not the "
+        f"{prefix}from_torch numbers the parties by their sorted keys, which is not the "
         f"dictionary's order: {few([f'{names[party]} is party {party}' for party in moved], 4)}. Lists of "
         "weights, fixed cohorts, numbered graph nodes and context.party use these ids. Sort the dictionary, "
         "or use keys that sort as you mean, such as numbers with leading zeros.",

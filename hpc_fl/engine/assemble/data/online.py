@@ -54,7 +54,9 @@ class Online:
             DataError: If the data have other parties, columns or classes than at the start.
         """
         every = self.config.data.online
-        return None if every is None or not round_ or round_ % every else self._reload(round_)
+        if every is None or not round_ or round_ % every:
+            return None
+        return self._reload(round_)
 
     def resumed(self, round_: int) -> Cohort | None:
         """Repeat the last reading of a run that resumes before round ``round_``; see :meth:`__call__`."""
@@ -65,26 +67,28 @@ class Online:
 
     def _reload(self, round_: int) -> Cohort:
         parties = self.parties
-        made = self.read(round_)
+        opened = self.read(round_)
         before = ResumeInfo(parties.recipe, legacy_split=parties.legacy_split, resumed=True)
-        found = make_parties(
-            self.config, made, self.transport, self.device, parties.placement, before, parties.stores
+        reloaded = make_parties(
+            self.config, opened, self.transport, self.device, parties.placement, before, parties.stores
         )
+
         layouts = [
             (
-                one.store.names or len(one.sizes),
-                [tuple(ids) for ids in one.placement],
-                layout(one.dataset.train),
+                reading.store.names or len(reading.sizes),
+                [tuple(ids) for ids in reading.placement],
+                layout(reading.dataset.train),
             )
-            for one in (parties, found)
+            for reading in (parties, reloaded)
         ]
-        if layouts[0] != layouts[1] or (found.dataset.classes or 0) > (parties.dataset.classes or 0):
+        if layouts[0] != layouts[1] or (reloaded.dataset.classes or 0) > (parties.dataset.classes or 0):
             raise DataError(
-                f"{found.dataset.name}: the data read before round {round_ + 1} (data.online) have other "
+                f"{reloaded.dataset.name}: the data read before round {round_ + 1} (data.online) have other "
                 "parties, columns or classes than at the start; the model cannot take them: begin a new run"
             )
-        for reason in found.unbounded:
+
+        for reason in reloaded.unbounded:
             self.record.no_bound(reason)
-        parties.become(found)
+        parties.become(reloaded)
         parties.start()
         return self.cohort_for(parties.sizes)

@@ -97,14 +97,18 @@ def make_parties(
     if is_private(config) and not before.legacy_split:
         made = _with_at_least_two_classes(made)
     stores = stores or Stores(config, made.loading, declare(transport, PARTY_METADATA), device)
-    found = _load_parties(config, made, transport, stores, placement, before, unset)
-    require_splittable_batches(config, found.dataset.train)
-    names = () if before.unnamed_nodes else found.node_names or found.store.names
+    loaded = _load_parties(config, made, transport, stores, placement, before, unset)
+    require_splittable_batches(config, loaded.dataset.train)
+
+    names = () if before.unnamed_nodes else loaded.node_names or loaded.store.names
     named = made.named if isinstance(made, data.LocalData) else None
-    reordered = () if named is None else order_notices(config, named.given_order, found.store.names)
-    found = replace(found, stores=stores, notes=(*found.notes, *reordered, *stores.notes), node_names=names)
+    reordered = () if named is None else order_notices(config, named.given_order, loaded.store.names)
+    loaded = replace(
+        loaded, stores=stores, notes=(*loaded.notes, *reordered, *stores.notes), node_names=names
+    )
     pooled = not config.data.local and named is None
-    parties = _with_privacy(config, found, before, pooled=pooled)
+    parties = _with_privacy(config, loaded, before, pooled=pooled)
+
     if config.attack is not None and config.attack.name == "label_flip":
         classes = parties.dataset.classes
         if classes is None:
@@ -115,13 +119,17 @@ def make_parties(
         parties = replace(parties, dataset=replace(parties.dataset, classes=None))
     if config.data.augment is None:
         return parties
+
     augment = data.Augmentation(**config.data.augment.model_dump(), seed=key(config.seed, Stream.AUGMENT))
-    more = augment.sizes(parties.sizes) - parties.sizes
-    note = f"data.augment: {np.count_nonzero(more)} of {len(more)} parties get {more.sum()} samples made of "
+    added = augment.sizes(parties.sizes) - parties.sizes
+    note = (
+        f"data.augment: {np.count_nonzero(added)} of {len(added)} parties get {added.sum()} samples made of "
+        "their own, and weigh as much more"
+    )
     return replace(
         parties.with_samples(augment),
-        sizes=parties.sizes + more,
-        notes=(*parties.notes, f"{note}their own, and weigh as much more"),
+        sizes=parties.sizes + added,
+        notes=(*parties.notes, note),
     )
 
 
@@ -176,12 +184,14 @@ def _load_parties(
         return data_hooks().site_parties(config, made, transport, stores, before)
     if isinstance(made, data.LocalData) and made.named is not None:
         return _named_parties(config, made.named, transport, stores, placement, before)
+
     recipe = None
     if before.recipe is not None or (isinstance(made, data.LocalData) and (made.waits or made.recipe)):
         made, recipe = data_hooks().preprocess_tables(config, made, transport, before)
     dataset = data.as_dataset(made)
     facts = fingerprint(dataset)
     _check_same(dataset.name, facts, transport)
+
     partition = make_partition(config, dataset)
     if config.mode is Mode.VERTICAL:
         dataset = replace(dataset, columns=partition.columns)
@@ -189,6 +199,7 @@ def _load_parties(
     partition, tested = _with_party_tests(config, dataset, partition)
     names = () if config.exchange.topology is None else natural_names(config, dataset)
     placement = placement or place_parties(config, partition.sizes, names, transport, before)
+
     hosted = placement[transport.rank]
     seldom = is_seldom_needed(config, dataset.train, partition)
     store = judged = stores.of_partition("training", dataset.train, partition, hosted, seldom=seldom)
@@ -196,7 +207,8 @@ def _load_parties(
         judged = stores.of_partition("test", *tested, hosted, seldom=seldom)
     if counts_parties(config):
         store.names = judged.names = natural_names(config, dataset)
-    found = Parties(
+
+    parties = Parties(
         dataset,
         partition.sizes,
         placement,
@@ -214,7 +226,7 @@ def _load_parties(
             known_people(dataset.test),
         ),
     )
-    return with_all_of_partition(config, found, partition, stores)
+    return with_all_of_partition(config, parties, partition, stores)
 
 
 def _people_by_party(
@@ -245,9 +257,11 @@ def _named_parties(
         )
     if not named.names:
         raise DataError("from_torch: train has no parties. Only with data.local may a rank have none.")
+
     facts = {NAMED_PARTIES: few(named.names), "checksum of their names": crc32(repr(named.names).encode())}
     sizes = ANY if named.sizes is None else checksum(np.array(named.sizes))
     _check_same("from_torch", facts | {"checksum of their sizes": sizes}, transport)
+
     loads = named.sizes or [1] * len(named.names)
     placement = placement or place_parties(config, loads, named.names, transport, before)
     hosted = [named.names[party] for party in placement[transport.rank]]
@@ -256,16 +270,19 @@ def _named_parties(
         doubts = check_overlap(
             named, {*hosted}, transport, private=is_private(config), resumed=before.resumed
         )
+
     opens_all = opens_all_parties(config, named, transport)
     # A rank without parties needs an example for its model.
     opened = named.open(named.names if opens_all else hosted or named.names[:1])
     example = next(iter(opened.parties.values())).train
-    mine = replace(opened, parties={name: opened.parties[name] for name in hosted})
-    found = gather_parties(config, mine, transport, stores, NEW_RUN, order=named.names, example=example)
+    hosted_data = replace(opened, parties={name: opened.parties[name] for name in hosted})
+    parties = gather_parties(
+        config, hosted_data, transport, stores, NEW_RUN, order=named.names, example=example
+    )
     sources = [opened.parties[name].train for name in named.names] if opens_all else []
-    found = with_all_named(config, found, sources, transport, stores, may_differ=differ)
+    parties = with_all_named(config, parties, sources, transport, stores, may_differ=differ)
     note = f"the {len(named.names)} parties are those given to from_torch: parties and partition do not apply"
-    return replace(found, facts=facts | dict(found.facts or {}), notes=(note, *doubts, *found.notes))
+    return replace(parties, facts=facts | dict(parties.facts or {}), notes=(note, *doubts, *parties.notes))
 
 
 def _with_party_tests(
@@ -281,8 +298,8 @@ def _with_party_tests(
             raise DataError(f"evaluate.holdout: no party has enough samples to hold out {share:g} of them")
         return train, (dataset.train, test)
     source = dataset.party_test or dataset.test
-    own = follow_groups(dataset.train, partition, source) if config.partition.name == "natural" else None
-    return partition, None if own is None else (source, own)
+    by_group = follow_groups(dataset.train, partition, source) if config.partition.name == "natural" else None
+    return partition, None if by_group is None else (source, by_group)
 
 
 def _window_warnings(config: Config, dataset: data.Dataset) -> Iterator[str]:
@@ -298,8 +315,8 @@ def _window_warnings(config: Config, dataset: data.Dataset) -> Iterator[str]:
 
 def _check_same(name: str, mine: Fingerprint, transport: Transport) -> None:
     """Raise DataError unless all ranks have the same data set, which one partition requires."""
-    found = allgather_json(transport, mine)
-    facts = {f"rank {rank}": fact for rank, fact in enumerate(found)}
+    by_rank = allgather_json(transport, mine)
+    facts = {f"rank {rank}": fact for rank, fact in enumerate(by_rank)}
     if difference := disagreement(facts):
         raise DataError(
             f"{name}: the ranks have different data: {difference}. Give all the same data set, or "

@@ -38,6 +38,7 @@ def place_parties(
     # The groups of a hierarchical topology follow from the placement.
     if ranks == 1 or topology is None or "group" in topology.options() or before.earlier_gossip:
         return balanced
+
     names = () if before.unnamed_nodes else names
     edges = list(graph_edges(config.model_copy(update={"parties": len(sizes)}), names))
     # The ranks that share a party's layers each decide with other peers, and must come to one result.

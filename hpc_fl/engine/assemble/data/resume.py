@@ -72,8 +72,8 @@ def read_resume_info(
         return [recipe, *parties, since, began, first.predates_model_guard(), trains_all_norms, asks_codec]
 
     def own_recipe(party: str) -> Preprocessing | None:
-        there = [path for folder in (first, own) if (path := folder.recipe_of(party)).exists()]
-        return data_hooks().load_preprocessing(there[0].read_text()) if there else None
+        paths = [path for folder in (first, own) if (path := folder.recipe_of(party)).exists()]
+        return data_hooks().load_preprocessing(paths[0].read_text()) if paths else None
 
     stored = on_root(declare(transport, RESUME_STATE), kept)
     recipe, names, classes, since, began, unguarded, trains_all_norms, asks_codec = stored

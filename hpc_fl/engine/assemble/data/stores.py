@@ -78,8 +78,8 @@ class Stores:
             ConfigError: If an option cannot work with samples that must be read on demand.
         """
         if role not in self._access:
-            found = _Access(int(allgather_integers(self._transport, self._wanted(role, sources)).max()))
-            self._access[role] = self._allowed(role, found, sources)
+            wanted = _Access(int(allgather_integers(self._transport, self._wanted(role, sources)).max()))
+            self._access[role] = self._allowed(role, wanted, sources)
         return self._access[role] > _Access.IN_MEMORY
 
     def of_partition(
@@ -100,8 +100,9 @@ class Stores:
             store = load(source, partition, hosted, self.device)
             store.held_out = role == "test"
             return store
+
         loaded = self.loader.add(source)
-        found = OnDemandStore(
+        on_demand_store = OnDemandStore(
             self.loader,
             lambda party: (loaded, partition.rows[party]),
             hosted,
@@ -111,9 +112,9 @@ class Stores:
             held_out=role == "test",
         )
         if partition.columns is None:
-            return found
+            return on_demand_store
         data.PartyStore.load(source, partition, ())  # Reads no row, and rejects a partition of tokens.
-        return found.altered(column_mask(partition.columns))
+        return on_demand_store.altered(column_mask(partition.columns))
 
     def of_parties(
         self,
@@ -151,7 +152,8 @@ class Stores:
         """Return a store that reads any party's training samples when they are needed, from its source."""
 
         def read(parties: Sequence[int]) -> data.PartyStore:
-            return self.of_parties("training", {one: sources[one] for one in parties}, names, sources[0])
+            by_party = {party: sources[party] for party in parties}
+            return self.of_parties("training", by_party, names, sources[0])
 
         everyone = range(len(sources))
         if self.on_demand("training", sources):
@@ -226,11 +228,11 @@ def _sample_bytes(source: data.Source) -> int:
 
 
 def _needing_tensors(config: Config) -> list[str]:
-    own = {
+    data_options = {
         "data.augment": config.data.augment is not None,
         "evaluate.holdout with data.online": bool(config.evaluate.holdout and config.data.online),
     }
-    return [*options_needing_tensors(config), *(option for option, is_set in own.items() if is_set)]
+    return [*options_needing_tensors(config), *(option for option, is_set in data_options.items() if is_set)]
 
 
 def _check_streams(config: Config) -> None:
@@ -241,7 +243,10 @@ def _check_streams(config: Config) -> None:
             "both to numbers."
         )
     options = [*_needing_tensors(config), *options_needing_random_access(config)]
-    if options := list(dict.fromkeys([*options, *(["data.online"] if config.data.online else [])])):
+    if config.data.online:
+        options.append("data.online")
+    options = list(dict.fromkeys(options))
+    if options:
         raise ConfigError(
             f"{', '.join(options)} cannot work with iterable data sets, whose samples can only be read in "
             "order. Remove it, or use map-style data sets."
