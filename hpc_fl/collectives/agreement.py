@@ -91,41 +91,45 @@ def handshake(
     """
     if transport.size == 1:
         return Agreement((number,), (note,), marks=frozenset([mark]))
+
+    # A record is a 64-bit hash, whose lowest bits are replaced by the mark, and the number.
     signature = facts if isinstance(facts, CallSignature) else CallSignature(facts)
     digest = signature.digest(round_, note) % (_DIGEST_MODULUS >> _MARK_BITS) << _MARK_BITS
-    mine = np.frombuffer(_RECORD.pack(digest + mark, number), np.uint8)
-    everyone = np.empty(transport.size * RECORD_BYTES, np.uint8)
+    own_record = np.frombuffer(_RECORD.pack(digest + mark, number), np.uint8)
+    all_records = np.empty(transport.size * RECORD_BYTES, np.uint8)
     try:
-        (gather or transport.allgather)(mine, everyone)
+        (gather or transport.allgather)(own_record, all_records)
     except TransportTimeout as error:
         raise name_absent_ranks(transport, error) from error
-    records = struct.unpack("<" + "Qd" * transport.size, everyone.data)
-    digests = set(records[::2])
-    numbers = records[1::2]
-    marks = frozenset(theirs % (1 << _MARK_BITS) for theirs in digests)
-    if all(theirs >> _MARK_BITS == digest >> _MARK_BITS for theirs in digests):
+
+    fields = struct.unpack("<" + "Qd" * transport.size, all_records.data)
+    marked_digests = set(fields[::2])
+    numbers = fields[1::2]
+    marks = frozenset(marked % (1 << _MARK_BITS) for marked in marked_digests)
+    if all(marked >> _MARK_BITS == digest >> _MARK_BITS for marked in marked_digests):
         return Agreement(numbers, (note,) * transport.size, marks=marks)
+
+    # The calls or the notes differ. Only their full texts show which.
     described = signature.described(round_)
     sent = described + b"\0" + note  # JSON has no zeros
-    parts = [one.split(b"\0", 1) for one in allgather_bytes(transport, sent)]
-    if any(theirs != described for theirs, _ in parts):
-        raise TransportError(
-            describe_mismatch({rank: json.loads(theirs) for rank, (theirs, _) in enumerate(parts)})
-        )
-    notes = tuple(theirs for _, theirs in parts)
+    parts = [message.split(b"\0", 1) for message in allgather_bytes(transport, sent)]
+    if any(description != described for description, _ in parts):
+        calls = {rank: json.loads(description) for rank, (description, _) in enumerate(parts)}
+        raise TransportError(describe_mismatch(calls))
+    notes = tuple(rank_note for _, rank_note in parts)
     return Agreement(numbers, notes, RECORD_BYTES + _LENGTH_BYTES + len(sent), marks)
 
 
 def describe_mismatch(everyone: Mapping[int, Mapping[str, str]]) -> str:
     """Return an error message that lists each differing property, with its values and their ranks."""
     differing = []
-    for key in sorted({key for one in everyone.values() for key in one}):
-        ranks: dict[str, list[int]] = {}
-        for rank, one in everyone.items():
-            ranks.setdefault(one.get(key, "nothing"), []).append(rank)
-        if len(ranks) > 1:
-            found = "; ".join(f"{value} on rank {few(of)}" for value, of in ranks.items())
-            differing.append(f"{key}: {found}")
+    for key in sorted({key for properties in everyone.values() for key in properties}):
+        ranks_by_value: dict[str, list[int]] = {}
+        for rank, properties in everyone.items():
+            ranks_by_value.setdefault(properties.get(key, "nothing"), []).append(rank)
+        if len(ranks_by_value) > 1:
+            listing = "; ".join(f"{value} on rank {few(ranks)}" for value, ranks in ranks_by_value.items())
+            differing.append(f"{key}: {listing}")
     return f"ranks called different collectives: {', '.join(differing)}; all must make the same calls"
 
 
@@ -139,18 +143,18 @@ def name_absent_ranks(transport: Transport, error: TransportTimeout) -> Transpor
 def _roll_call(transport: Transport) -> str:
     """After a timeout, ping the other ranks and describe which of them have not joined this collective."""
     others = [rank for rank in range(transport.size) if rank != transport.rank]
-    word = np.zeros(1, np.uint8)
+    ping = np.zeros(1, np.uint8)
     answers = {rank: np.empty(1, np.uint8) for rank in others}
     try:
-        calls = [transport.isend(word, rank, _ROLL_CALL_TAG) for rank in others]
+        sends = [transport.isend(ping, rank, _ROLL_CALL_TAG) for rank in others]
         waiting = {
             rank: transport.irecv(answer, rank, _ROLL_CALL_TAG, "no") for rank, answer in answers.items()
         }
-        end = time.monotonic() + _ROLL_CALL_TIMEOUT
-        while waiting and time.monotonic() < end:
+        deadline = time.monotonic() + _ROLL_CALL_TIMEOUT
+        while waiting and time.monotonic() < deadline:
             waiting = {rank: request for rank, request in waiting.items() if not request.done()}
-            for call in calls:
-                call.done()
+            for send in sends:
+                send.done()  # Polling lets MPI make progress.
             time.sleep(_POLL_INTERVAL)
     except TransportError as error:
         return f"the other ranks cannot be reached: {error}"

@@ -39,8 +39,8 @@ class Allgather:
 
     Args:
         transport: The ranks.
-        ledger: Counts the payload bytes as "allgather" and the remaining bytes as "headers", both times P -
-            1.
+        ledger: Counts the payload bytes as "allgather" and the remaining bytes as "headers", both once for
+            each other rank.
     """
 
     name = "allgather"
@@ -60,14 +60,16 @@ class Allgather:
             A handle whose ``messages`` are complete after ``wait()``.
         """
         transport = self._transport
-        mine = np.frombuffer(message, np.uint8)
+        own_message = np.frombuffer(message, np.uint8)
         lengths = np.zeros(transport.size, np.int64)
-        transport.allgather(np.array([len(mine)], np.int64), lengths)
+        transport.allgather(np.array([len(own_message)], np.int64), lengths)
+
         messages = [np.empty(length, np.uint8) for length in lengths.tolist()]
-        messages[transport.rank] = mine
+        messages[transport.rank] = own_message
         receives = [transport.irecv(messages[rank], rank, shorter="no") for rank in other_ranks(transport)]
-        sends = [transport.isend(mine, rank) for rank in other_ranks(transport)]
-        headers = len(mine) - payload_bytes + _LENGTH
+        sends = [transport.isend(own_message, rank) for rank in other_ranks(transport)]
+
+        headers = len(own_message) - payload_bytes + _LENGTH
         self._ledger.add("allgather", allgather_bytes_sent(payload_bytes, transport.size))
         self._ledger.add("headers", allgather_bytes_sent(headers, transport.size))
         return Gathering(messages, [*receives, *sends])

@@ -40,7 +40,7 @@ class Placement(IntEnum):
         return _UNIFORM.get(frozenset(placements), Placement.MIXED)
 
 
-_UNIFORM: Final[dict[frozenset[int], Placement]] = {frozenset([one]): one for one in Placement}
+_UNIFORM: Final[dict[frozenset[int], Placement]] = {frozenset([kind]): kind for kind in Placement}
 
 
 @dataclass
@@ -61,11 +61,11 @@ class Checks:
 
     def flag(self, device: torch.device) -> Tensor:
         """Return a float32 scalar on ``device`` that is 0 unless a flag is set. The host does not wait."""
-        found = torch.zeros((), dtype=torch.float32, device=device)
-        for place in {flag.device for flag in self.flags}:
-            is_set = torch.cat([one for one in self.flags if one.device == place]).any()
-            found += bool(is_set) if is_set.is_cpu else is_set.to(device)
-        return found
+        failures = torch.zeros((), dtype=torch.float32, device=device)
+        for flag_device in {flag.device for flag in self.flags}:
+            is_set = torch.cat([flag for flag in self.flags if flag.device == flag_device]).any()
+            failures += bool(is_set) if is_set.is_cpu else is_set.to(device)
+        return failures
 
     def failed(self) -> bool:
         """Return whether any flag is set, which waits for the GPUs. Other ranks may find otherwise."""

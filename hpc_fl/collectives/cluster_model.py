@@ -97,7 +97,9 @@ class ClusterModel:
 def _shared(world: ClusterModel, sharing: float) -> Link:
     """Return a rank's effective link when its node's link carries ``sharing`` times its bytes."""
     near = world.near or world.link
-    return Link(world.link.latency, min(near.bandwidth, world.link.bandwidth / sharing)) if sharing else near
+    if not sharing:
+        return near
+    return Link(world.link.latency, min(near.bandwidth, world.link.bandwidth / sharing))
 
 
 def _ring(world: ClusterModel) -> Link:
@@ -122,9 +124,9 @@ def _mixed(world: ClusterModel, far: float) -> Link:
     """Return a rank's effective link when the fraction ``far`` of all bytes goes to other nodes."""
     near = world.near or world.link
     far = min(1.0, max(0.0, far))
-    seconds = far * world.per_node / world.link.bandwidth + (1 - far) / near.bandwidth
+    seconds_per_byte = far * world.per_node / world.link.bandwidth + (1 - far) / near.bandwidth
     latency = far * world.link.latency + (1 - far) * near.latency
-    return Link(latency, 1 / seconds if seconds else math.inf)
+    return Link(latency, 1 / seconds_per_byte if seconds_per_byte else math.inf)
 
 
 ROUTES: Final[Mapping[str, Callable[[ClusterModel], Link]]] = {"ring": _ring, "all": _all, "pairs": _pairs}

@@ -33,9 +33,8 @@ def with_thread_context(work: Callable[P, T]) -> Callable[P, T]:
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> T:
         torch.set_num_threads(threads)
         for stream in streams:
-            if stream != torch.cuda.current_stream(
-                stream.device
-            ):  # Setting one creates a context on its GPU.
+            # Setting a stream creates a context on its GPU, so only those that differ are set.
+            if stream != torch.cuda.current_stream(stream.device):
                 torch.cuda.set_stream(stream)
         if device is not None:
             torch.cuda.set_device(device)
@@ -123,7 +122,9 @@ class CollectiveQueue:
 
     def run(self, job: Callable[..., T], *arguments: object) -> T:
         """Run ``job`` after all queued jobs and return its result. An idle queue runs it in this thread."""
-        return job(*arguments) if self.idle else self.submit(lambda: job(*arguments)).wait()
+        if self.idle:
+            return job(*arguments)
+        return self.submit(lambda: job(*arguments)).wait()
 
     def close(self) -> None:
         """Wait for the queued jobs and stop the thread."""

@@ -150,7 +150,9 @@ class Compressed(Reduction):
             self._residual.begin(x)
             self._writes = [self._residual.store] if self._in_place else []
         outcome = self._reduce(x, call) if self._transport.size > 1 else self._alone(x, call)
-        return outcome if isinstance(outcome, tuple) else (yield from outcome)
+        if isinstance(outcome, tuple):
+            return outcome
+        return (yield from outcome)
 
     def describe(self) -> str:
         """Return the name of the algorithm, with the choices that it made in the last call."""
@@ -175,8 +177,13 @@ class Compressed(Reduction):
         """Return the call's signature, cached by the buffer's type, dtype and shape."""
         kind = type(buffer), getattr(buffer, "dtype", None), getattr(buffer, "shape", None)
         if kind not in self._signatures:
-            own = {"collective": self.name, "codec": self.codec, "mean": self.mean, "feedback": self.feedback}
-            self._signatures = {kind: CallSignature(own | _described(buffer))}
+            settings = {
+                "collective": self.name,
+                "codec": self.codec,
+                "mean": self.mean,
+                "feedback": self.feedback,
+            }
+            self._signatures = {kind: CallSignature(settings | _described(buffer))}
         return self._signatures[kind]
 
     def _alone(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
@@ -195,7 +202,9 @@ class Compressed(Reduction):
         self._gather_flags(np.array([not finite], np.uint8), flags)
         if finite and commit and self._residual is not None:
             self._residual.commit()
-        return tuple(np.flatnonzero(flags).tolist()) if 1 in flags.tobytes() else ()
+        if 1 not in flags.tobytes():
+            return ()
+        return tuple(np.flatnonzero(flags).tolist())
 
     def _gather_flags(self, flag: NDArray[np.uint8], flags: NDArray[np.uint8]) -> None:
         self._transport.allgather(flag, flags)
@@ -270,14 +279,14 @@ class Compressed(Reduction):
     def rolled_back(self, roll_back: Callable[[], None]) -> Iterator[None]:
         """Give :meth:`state` the values of a :meth:`savepoint`, while the call after it is between phases."""
         roll_forward = self.savepoint()
-        attributes = [(one, dict(vars(one))) for one in self._levels()]
+        attributes = [(level, dict(vars(level))) for level in self._levels()]
         roll_back()
         try:
             yield
         finally:
             roll_forward()
-            for level, own in attributes:  # The call holds these objects, and a savepoint has only copies.
-                vars(level).update(own)
+            for level, saved in attributes:  # The call holds these objects, and a savepoint has only copies.
+                vars(level).update(saved)
 
     def _levels(self) -> list["Compressed"]:
         """Return this reduction, and any other that it runs."""

@@ -59,6 +59,7 @@ class Summed(Compressed):
         self._make = self.dense or (DenseAllreduce if self._on_group else default)
         self._dense: Collective | None = None
         self._short: ShortMean | None = None
+
         # Another collective may mask the buffers, and a site's gate admits only the declared messages.
         plain = type(self) is Summed and self._make is AutoDense and self.dense is None and not self.feedback
         direct = (
@@ -80,17 +81,18 @@ class Summed(Compressed):
 
     def _call(self, buffer: Tensor, weight: float, number: int, note: bytes = b"") -> Reduced:
         if self._short is not None:
-            if (reduced := self._short.allreduce(buffer, weight, number, note)) is not None:
+            reduced = self._short.allreduce(buffer, weight, number, note)
+            if reduced is not None:
                 return reduced
             self._short.close()
             self._short = None
+
         reduced = super()._call(buffer, weight, number, note)
         # Only the first call decides, so calls of varying sizes waste one message at most.
         if self._may_shorten and 0 < len(buffer) <= SHORT and not any(reduced.notes):
-            ranks = self._transport
             signature = self._signature_of(buffer)
             self._short = ShortMean(
-                ranks,
+                self._transport,
                 self.ledger,
                 signature,
                 len(buffer),
@@ -107,8 +109,10 @@ class Summed(Compressed):
         shared = self._shared_mean(x)
         if shared is None:
             left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x))
-        elif not (left_out := self._reduce_shared(shared, x, call)):
-            return ()
+        else:
+            left_out = self._reduce_shared(shared, x, call)
+            if not left_out:  # x holds the result already.
+                return ()
         yield from self._add_scaled(x, call.shares(left_out)[rank])
         return left_out
 
@@ -188,6 +192,8 @@ class Linear(Summed):
             with suppress(NotFiniteError):
                 payload = self._encode(codec, x, Piece(0, x.numel()))
         left_out = self._not_finite(payload is not None or not takes_part, commit=takes_part)
+
+        # A rank without a payload still joins the sums, with zeros.
         payload = payload or codec.encode(x.zero_())
         sums = [as_tensor(part).mul_(call.shares(left_out)[rank]) for part in payload.parts]
         for values in sums:

@@ -80,17 +80,17 @@ class CodecChoice:
 
 def forecasts(world: ClusterModel, n: int, shapes: Shapes = ()) -> tuple[Forecast, ...]:
     """Predict the time to reduce ``n`` elements with each usable candidate, given the tensors' ``shapes``."""
-    made = ((one, one.made(n, shapes)) for one in CANDIDATES)
-    works = [(one, work_of(world, codec, n)) for one, codec in made if codec is not None]
+    codecs = ((candidate, candidate.made(n, shapes)) for candidate in CANDIDATES)
+    works = [(candidate, work_of(world, codec, n)) for candidate, codec in codecs if codec is not None]
     dense = works[0][1]
     return tuple(
         Forecast(
-            one,
+            candidate,
             work,
-            handshake_seconds(world, one.collective) + world.seconds(work),
-            _break_even(world, dense, work),
+            seconds=handshake_seconds(world, candidate.collective) + world.seconds(work),
+            break_even=_break_even(world, dense, work),
         )
-        for one, work in works
+        for candidate, work in works
     )
 
 
@@ -100,14 +100,15 @@ def choose_codec(world: ClusterModel, n: int, shapes: Shapes = (), *, per_step: 
     Only recommended candidates count, unless the codec is for gradients ``per_step``. The choice is
     deterministic, so ranks with the same ``world`` agree.
     """
-    found = forecasts(world, n, shapes)
-    allowed = [one for one in found if per_step or one.candidate.recommended]
+    all_forecasts = forecasts(world, n, shapes)
+    allowed = [forecast for forecast in all_forecasts if per_step or forecast.candidate.recommended]
     best = allowed[0]
     for forecast in allowed[1:]:
         if forecast.seconds < WORTH * best.seconds:
             best = forecast
     chosen = best.candidate
-    return CodecChoice(chosen.codec, chosen.collective, chosen.options, found, _why(world, best, allowed))
+    why = _why(world, best, allowed)
+    return CodecChoice(chosen.codec, chosen.collective, chosen.options, all_forecasts, why)
 
 
 def _why(world: ClusterModel, best: Forecast, found: Sequence[Forecast]) -> str:

@@ -33,11 +33,13 @@ def is_on_gpu(payload: Payload) -> bool:
 
 def header_and_body(payload: Payload) -> tuple[NDArray[np.uint8], Tensor]:
     """Return the two messages of a payload on a GPU."""
+    # (2 * parts,): each part's dtype code and number of elements
     table = np.array([(code_of(part), part.size) for part in payload.parts], np.int64).reshape(-1)
     header = MARKER + Payload(payload.codec, payload.n, (table,), payload.meta).tobytes()
     with on_device(payload.parts[0]):
         parts = [as_tensor(part.view("uint8")) for part in payload.parts]
-    padded = [one for part in parts for one in (part, part.new_zeros(-len(part) % _ALIGNMENT))]
+    # Zeros follow each part but the last, so that the next part is aligned.
+    padded = [chunk for part in parts for chunk in (part, part.new_zeros(-len(part) % _ALIGNMENT))]
     return np.frombuffer(header, np.uint8), torch.cat(padded[:-1])
 
 
@@ -48,16 +50,19 @@ def receive_body(transport: Transport, source: int, header: memoryview, device: 
         WireError: If the header is corrupt, or the body is longer than the room of ``header``.
     """
     described = Payload.at_head(header[len(MARKER) :])
-    table = np.concatenate(described.parts).reshape(-1, 2).tolist()
+    table = np.concatenate(described.parts).reshape(-1, 2).tolist()  # a (dtype code, elements) for each part
     dtypes = [dtype_of(code) for code, _ in table]
     lengths = [dtype.itemsize * size for dtype, (_, size) in zip(dtypes, table, strict=True)]
     if min(lengths) < 0 or sum(lengths) > len(header):
         raise WireError(f"payload announces parts of {lengths} bytes, more than its codec makes")
+
     starts = list(accumulate((length + -length % _ALIGNMENT for length in lengths[:-1]), initial=0))
     body = torch.empty(starts[-1] + lengths[-1], dtype=torch.uint8, device=device)
     transport.recv(body, source, BODY_TAG, "no")
+
     with on_device(body):
-        array = body.cpu().numpy() if body.is_cpu or why_no_cupy() else import_cupy().from_dlpack(body)
+        needs_numpy = body.is_cpu or why_no_cupy()
+        array = body.cpu().numpy() if needs_numpy else import_cupy().from_dlpack(body)
         places = zip(starts, lengths, dtypes, strict=True)
         parts = tuple(array[start : start + length].view(dtype) for start, length, dtype in places)
     return Payload(described.codec, described.n, parts, described.meta)

@@ -32,14 +32,13 @@ def dense_work(world: ClusterModel, n: int) -> Work:
     steps = _steps(world)
     add_seconds = world.kernels["identity"].decode * n
     algorithms = [
-        Work(2 * (ranks - 1), dense_bytes(n, ranks), add_seconds * (1 - 1 / ranks), "ring"),
-        Work(steps, 4 * n * steps, add_seconds * steps, "pairs"),
+        Work(2 * (ranks - 1), dense_bytes(n, ranks), add_seconds * (1 - 1 / ranks), route="ring"),
+        Work(steps, 4 * n * steps, add_seconds * steps, route="pairs"),
     ]
     if 1 < nodes < ranks and world.near is not None:
         copied = _copy_seconds(world, n)
-        algorithms += [
-            Work(2 * (nodes - 1), dense_bytes(n, nodes), add_seconds, "ring", copied, 2 * (nodes - 1))
-        ]
+        hops = 2 * (nodes - 1)
+        algorithms += [Work(hops, dense_bytes(n, nodes), add_seconds, "ring", inside=copied, handled=hops)]
     return min(algorithms, key=world.seconds)
 
 
@@ -58,9 +57,8 @@ def _halves(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
     rounding = 2 * (kernel.encode + kernel.decode) * n * (1 - 1 / world.ranks)
     if plan.rows:
         return Work(1 + _steps(world), dense_bytes(n, world.ranks, 2), rounding)
-    return Work(
-        2 * (world.ranks - 1), dense_bytes(n, world.ranks, 2), rounding, "ring", handled=2 * (world.ranks - 1)
-    )
+    hops = 2 * (world.ranks - 1)
+    return Work(hops, dense_bytes(n, world.ranks, 2), rounding, "ring", handled=hops)
 
 
 def _sharded(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
@@ -88,10 +86,10 @@ def _sparse(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
     n = sizes.n
     k = sizes.k
     alone = replace(sizes, per_node=1)  # The link of a rank that is alone on its node has all its bytes.
-    own = kernel.encode * n + _pass_seconds(world, n)
+    selecting = kernel.encode * n + _pass_seconds(world, n)
     others = ranks - 1
     if plan.scheme == BOUNDED:
-        return Work(1 + steps, alone.link_bytes(BOUNDED), own + (1 + KEPT) * kernel.decode * n)
+        return Work(1 + steps, alone.link_bytes(BOUNDED), selecting + (1 + KEPT) * kernel.decode * n)
 
     def add_seconds(selections: int) -> float:
         chosen = expected_union_size(k, n, selections)
@@ -100,19 +98,20 @@ def _sparse(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
         return per_element * n
 
     if plan.scheme == PADDED_GATHER:  # NCCL's allgather is a ring.
-        return Work(steps, alone.link_bytes(plan.scheme), own + others * add_seconds(1), "ring")
+        return Work(steps, alone.link_bytes(plan.scheme), selecting + others * add_seconds(1), "ring")
     if plan.scheme == PADDED_SPLIT:
         nbytes = alone.link_bytes(plan.scheme, worst=False)
-        return Work(1 + steps, nbytes, own + add_seconds(1) + add_seconds(ranks))
+        return Work(1 + steps, nbytes, selecting + add_seconds(1) + add_seconds(ranks))
+
     scheme = sizes.host_scheme(worst=False) if plan.scheme == ANY_EXACT else plan.scheme
     if scheme == "doubling":
-        terms = [1 << step for step in range(steps)]
-        doubled = sum(sizes.sum_bytes(one, worst=False) for one in terms)
-        return Work(steps, doubled, own + sum(map(add_seconds, terms)), "pairs", handled=steps)
+        term_counts = [1 << step for step in range(steps)]  # the selections in the sum that each step sends
+        doubled = sum(sizes.sum_bytes(terms, worst=False) for terms in term_counts)
+        return Work(steps, doubled, selecting + sum(map(add_seconds, term_counts)), "pairs", handled=steps)
     nbytes = alone.link_bytes(scheme, worst=False)
     if scheme == "gather":
-        return Work(1, nbytes, own + others * add_seconds(1), handled=others)
-    return Work(2, nbytes, own + add_seconds(1) + add_seconds(ranks), handled=2 * others)
+        return Work(1, nbytes, selecting + others * add_seconds(1), handled=others)
+    return Work(2, nbytes, selecting + add_seconds(1) + add_seconds(ranks), handled=2 * others)
 
 
 def _linear(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
@@ -134,9 +133,8 @@ def _allgather(world: ClusterModel, plan: Plan, kernel: Kernel) -> Work:
     codec = plan.codec
     n = plan.n
     others = world.ranks - 1
-    return Work(
-        1, others * codec.nbytes(n), (kernel.encode + world.ranks * kernel.decode) * n, handled=others
-    )
+    computing = (kernel.encode + world.ranks * kernel.decode) * n
+    return Work(1, others * codec.nbytes(n), computing, handled=others)
 
 
 WORK: Final[Mapping[str, Callable[[ClusterModel, Plan, Kernel], Work]]] = {
@@ -168,19 +166,22 @@ def work_of(world: ClusterModel, codec: Codec, n: int, collective: str = "") -> 
     """
     name = collective or codec.carried_by[0]
     if world.ranks == 1 and name != "allgather":
-        return Work(0, 0, 0.0)
+        return Work(messages=0, nbytes=0, computing=0.0)
+
     network = Network(world.ranks, min(world.per_node, world.ranks), world.on_gpus)
     scheme = world.scheme or (AUTO if world.levels == 2 else ANY_EXACT)
     levels = 2 if has_two_levels(world, name) else 1
     plan = plan_reduction(codec, n, network, name, levels=levels, scheme=scheme)
-    if (places := plan.network.slices) == 1:
+    slices = plan.network.slices
+    if slices == 1:
         return WORK[name](world, plan, world.kernels[codec.name])
-    link = Link(world.link.latency, world.link.bandwidth / places)
-    work = WORK[name](
-        replace(world, ranks=world.nodes, link=link, per_node=1), plan, world.kernels[codec.name]
-    )
+
+    # In two levels, one rank of each node reduces a slice, and the slices share the node's link.
+    link = Link(world.link.latency, world.link.bandwidth / slices)
+    slice_world = replace(world, ranks=world.nodes, link=link, per_node=1)
+    work = WORK[name](slice_world, plan, world.kernels[codec.name])
     computing = work.computing + _pass_seconds(world, n)
-    return replace(work, computing=computing, inside=_copy_seconds(world, n), sharing=places)
+    return replace(work, computing=computing, inside=_copy_seconds(world, n), sharing=slices)
 
 
 def has_two_levels(world: ClusterModel, collective: str) -> bool:

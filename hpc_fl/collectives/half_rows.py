@@ -19,14 +19,24 @@ def sum_halves(link: RowLink, x: Tensor, share: float, dtype: torch.dtype) -> Ph
         x.zero_()  # 0 * NaN is NaN.
     for part in (x[place] for place in chunks(len(x), AT_ONCE)):
         width = -(-len(part) // link.size)
-        mine = part[link.rank * width : (link.rank + 1) * width]
+        own_shard = part[link.rank * width : (link.rank + 1) * width]
+
+        # Send shard r to rank r. The terms of the own shard arrive as (ranks, len(own_shard)).
         rows = _rounded(part, share, None, link.size * width, dtype).view(link.size, width)
-        terms = (yield from link.move_values("alltoall", rows))[:, : len(mine)]
+        terms = (yield from link.move_values("alltoall", rows))[:, : len(own_shard)]
+
         if link.size == 2:  # One kernel adds and rounds.
-            row = _rounded(mine, share, terms[1 - link.rank], width, dtype)
+            row = _rounded(own_shard, share, terms[1 - link.rank], width, dtype)
         else:
-            terms[link.rank].zero_()
-            row = _rounded(terms.sum(0, dtype=torch.float32).add_(mine, alpha=share), 1.0, None, width, dtype)
+            terms[link.rank].zero_()  # The own term is added without rounding instead.
+            row = _rounded(
+                terms.sum(0, dtype=torch.float32).add_(own_shard, alpha=share),
+                weight=1.0,
+                other=None,
+                length=width,
+                dtype=dtype,
+            )
+
         sums = (yield from link.move_values("allgather", row[None])).view(-1)[: len(part)]
         if part.is_cpu:
             cpu().from_halves(_bits(sums), dtype is torch.bfloat16, part.numpy(), len(x) >= STREAMED_FROM)

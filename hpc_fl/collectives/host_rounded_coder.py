@@ -47,9 +47,8 @@ class HostRoundedCoder(RoundedCoder):
 
     def expect(self, source: int, piece: Piece) -> PendingPayload:
         is_own = self.first <= piece.start < self.first + len(self._sums)
-        return PendingPayload.expect_frame(
-            self.transport, source, self._frame(piece, source if is_own else None)
-        )
+        frame = self._frame(piece, source if is_own else None)
+        return PendingPayload.expect_frame(self.transport, source, frame)
 
     def encode(self, piece: Piece) -> Payload | None:
         return self._compress(self._array, piece, self.job.residual, self._frame(piece))
@@ -58,19 +57,27 @@ class HostRoundedCoder(RoundedCoder):
         form = self._form
         share = shares[self.transport.rank]
         residual = self.job.sums_residual
-        terms = [(rank, one) for rank, one in sorted(found.items()) if one is not None and shares[rank] > 0]
+        terms = [
+            (rank, term) for rank, term in sorted(found.items()) if term is not None and shares[rank] > 0
+        ]
         if share == 0 or not terms or (residual is not None and residual.is_restored):
             return super().encode_sum(piece, found, shares)
         for rank, payload in terms:
             with sent_by(rank):
                 self._validate(payload)
-        scales = np.array([payload.parts[0] for _, payload in terms])
-        codes = np.array([payload.parts[1] for _, payload in terms])
+
+        scales = np.array([payload.parts[0] for _, payload in terms])  # (terms, blocks)
+        codes = np.array([payload.parts[1] for _, payload in terms])  # (terms, bytes)
         weights = np.array([shares[rank] for rank, _ in terms], np.float32)
         local = piece.shifted(-self.first)
-        own = self._array[piece.start : piece.stop]
+        own_term = self._array[piece.start : piece.stop]
         total = self._sums[local.start : local.stop]
-        self._kernels.sum_rounded(codes, scales, weights, form.width, 1.0, own, share, total, form.key)
+
+        # total = share * own_term + factor * (the weighted sum of the decoded terms)
+        factor = 1.0
+        self._kernels.sum_rounded(
+            codes, scales, weights, form.width, factor, own_term, share, total, form.key
+        )
         return self._compress(self._sums, local, residual, self._frame(piece))
 
     def decode(self, payload: Payload, piece: Piece) -> None:
@@ -78,19 +85,26 @@ class HostRoundedCoder(RoundedCoder):
         scales, codes = payload.parts
         out = self._array[piece.start : piece.stop]
         form = self._form
-        self._kernels.sum_rounded(codes[None], scales[None], None, form.width, 1.0, None, 0.0, out, form.key)
+
+        # Decoding is a sum of one unweighted row, (1, bytes) and (1, blocks), that is added to nothing.
+        no_shares = None
+        factor = 1.0
+        no_base = None
+        base_weight = 0.0
+        self._kernels.sum_rounded(
+            codes[None], scales[None], no_shares, form.width, factor, no_base, base_weight, out, form.key
+        )
 
     def _compress(self, values: Array, piece: Piece, residual: Residual | None, frame: Frame) -> Frame | None:
         """Encode a piece of ``values`` into ``frame``, or return None if it is not finite."""
-        old = new = None
+        old_residual = new_residual = None
         if residual is not None:
-            old, _, new = residual.on_host(piece)
+            old_residual, _, new_residual = residual.on_host(piece)
         scales, codes = frame.parts
         width, adaptive, key = self._form
+        inputs = values[piece.start : piece.stop]
         try:
-            self._kernels.add_rounded(
-                values[piece.start : piece.stop], old, new, width, codes, scales, adaptive, key
-            )
+            self._kernels.add_rounded(inputs, old_residual, new_residual, width, codes, scales, adaptive, key)
         except NotFiniteError:
             return None
         if residual is not None:
@@ -107,7 +121,6 @@ class HostRoundedCoder(RoundedCoder):
         if (piece, source) not in self.frames:
             blocks, code_bytes = nearest_sizes(len(piece), self._form.width)
             parts = np.zeros(blocks, np.uint16), np.zeros(code_bytes, np.uint8)
-            self.frames[piece, source] = Frame.like(
-                Payload(self.codec.id, len(piece), parts, self._form.meta)
-            )
+            blank = Payload(self.codec.id, len(piece), parts, self._form.meta)
+            self.frames[piece, source] = Frame.like(blank)
         return self.frames[piece, source]

@@ -79,7 +79,9 @@ def send_payload(
         header, body = header_and_body(payload)
         ledger.add(kind, len(ranks) * payload.nbytes)
         ledger.add("headers", len(ranks) * (len(header) + len(body) - payload.nbytes))
-        return [transport.isend(*sent) for to in ranks for sent in ((header, to, 0), (body, to, BODY_TAG))]
+        messages = (header, 0), (body, BODY_TAG)
+        return [transport.isend(data, rank, tag) for rank in ranks for data, tag in messages]
+
     message = np.empty(0, np.uint8) if payload is None else payload.message()
     if payload is not None:
         nbytes = payload.nbytes
@@ -134,16 +136,16 @@ class PendingPayload:
         self._request.wait()
         if self._frame is not None and self._frame.is_intact():
             return self._frame
-        if not any(self._memory.data[:_MAGIC]):
+        if not any(self._memory.data[:_MAGIC]):  # An empty message leaves the zeros from before the receive.
             return None
         with sent_by(self.source):
             data = self._memory.data
             from_gpu = bytes(data[: len(MARKER)]) == MARKER and takes_device_memory(self._transport)
-            payload = (
-                receive_body(self._transport, self.source, data, device)
-                if from_gpu
-                else Payload.at_head(data)
-            )
+            if from_gpu:
+                payload = receive_body(self._transport, self.source, data, device)
+            else:
+                payload = Payload.at_head(data)
+
             if payload.n != self.n:
                 raise WireError(f"payload of {payload.n} elements, {self.n} expected")
             if self._frame is not None and not from_gpu:

@@ -21,7 +21,14 @@ from hpc_fl.comm.transport import Transport
 
 
 class _Columns(NamedTuple):
-    """The flat ``rows`` of one collective, the ``own`` one, and pairs of views of the rows and the buffer."""
+    """The views for the columns that one collective moves.
+
+    Attributes:
+        rows: The rows of all ranks, flat (ranks * columns,).
+        own: This rank's row (columns,), a view of ``rows``.
+        all_pairs: The (padded, original) views to copy between ``rows`` and the buffer, for all slices.
+        own_pairs: The (padded, original) views for this rank's slice alone.
+    """
 
     rows: Tensor
     own: Tensor
@@ -39,7 +46,7 @@ class NodeSlices:
 
     Args:
         inside: The ranks of the node, which send from their GPUs.
-        x: The buffer.
+        x: The buffer (n,).
         width: The length of a whole slice.
         scratch: Memory of :func:`scratch_elements` that no other stream uses, or None to allocate it.
     """
@@ -49,52 +56,58 @@ class NodeSlices:
         ranks = inside.size
         rank = inside.rank
         self._has_nccl = uses_nccl(inside)
-        mine = x[rank * width : (rank + 1) * width]
+        own_slice = x[rank * width : (rank + 1) * width]  # (width,), or shorter at the buffer's end
         if not scratch_elements(len(x), ranks, width) and self._has_nccl:
-            self._parts = [_Columns(x, mine, [], [])]
+            # All slices are full, so NCCL works in the buffer and nothing is copied.
+            self._parts = [_Columns(rows=x, own=own_slice, all_pairs=[], own_pairs=[])]
             return
-        count = len(x) // width
-        step = min(width, max(1, AT_ONCE // ranks))
-        scratch = x.new_empty(ranks * step) if scratch is None else scratch
-        whole = x[: count * width].view(count, width)
-        rest = x[count * width :]
+
+        # The buffer is a matrix with a slice in each row. Its last row may be short.
+        full_slices = len(x) // width
+        columns_at_once = min(width, max(1, AT_ONCE // ranks))
+        if scratch is None:
+            scratch = x.new_empty(ranks * columns_at_once)
+        full_rows = x[: full_slices * width].view(full_slices, width)
+        short_row = x[full_slices * width :]  # (n % width,)
+
         self._parts = []
-        for start in range(0, width, step):
-            columns = slice(start, min(start + step, width))
-            flat = scratch[: ranks * (columns.stop - start)]
-            rows = flat.view(ranks, -1)
-            pairs = [
-                (rows[:count], whole[:, columns]),
-                (rows[count:].view(-1)[: len(rest[columns])], rest[columns]),
+        for start in range(0, width, columns_at_once):
+            columns = slice(start, min(start + columns_at_once, width))
+            flat_rows = scratch[: ranks * (columns.stop - start)]  # (ranks * columns,)
+            rows = flat_rows.view(ranks, -1)  # (ranks, columns)
+            all_pairs = [
+                (rows[:full_slices], full_rows[:, columns]),  # (full_slices, columns)
+                (rows[full_slices:].view(-1)[: len(short_row[columns])], short_row[columns]),  # (<= columns,)
             ]
-            if step == width:  # The rows are the padded buffer itself, which takes a single copy.
-                pairs = [(flat[: len(x)], x)]
-            own_pair = rows[rank, : len(mine[columns])], mine[columns]
-            self._parts.append(_Columns(flat, rows[rank], pairs, [own_pair]))
+            if columns_at_once == width:  # The rows are the padded buffer itself, which takes a single copy.
+                all_pairs = [(flat_rows[: len(x)], x)]  # (n,)
+            own_pair = rows[rank, : len(own_slice[columns])], own_slice[columns]  # (<= columns,)
+            self._parts.append(_Columns(flat_rows, rows[rank], all_pairs, [own_pair]))
 
     def reduce_scatter(self, checks: Checks) -> None:
         """Overwrite this rank's slice with its sum over the ranks. The other slices become undefined."""
         inside = self._inside
-        for rows, own, all_pairs, own_pairs in self._parts:
+        for rows, own_row, all_pairs, own_pairs in self._parts:
             for padded, original in all_pairs:
                 padded.copy_(original)
             if self._has_nccl:
-                checks.requests.append(inside.enqueue("reduce_scatter", rows, own))  # type: ignore[attr-defined]
+                checks.requests.append(inside.enqueue("reduce_scatter", rows, own_row))  # type: ignore[attr-defined]
             else:  # A CUDA-aware MPI would reduce on the host.
-                inside.alltoall(rows, terms := torch.empty_like(rows))
-                torch.sum(terms.view(inside.size, -1), 0, out=own)
+                terms = torch.empty_like(rows)
+                inside.alltoall(rows, terms)
+                torch.sum(terms.view(inside.size, -1), 0, out=own_row)  # (ranks, columns) -> (columns,)
             for padded, original in own_pairs:
                 original.copy_(padded)
 
     def allgather(self, checks: Checks) -> None:
         """Copy each rank's slice to all ranks."""
         inside = self._inside
-        for rows, own, all_pairs, own_pairs in self._parts:
+        for rows, own_row, all_pairs, own_pairs in self._parts:
             for padded, original in own_pairs:
                 padded.copy_(original)
             if self._has_nccl:
-                checks.requests.append(inside.enqueue("allgather", own, rows))  # type: ignore[attr-defined]
+                checks.requests.append(inside.enqueue("allgather", own_row, rows))  # type: ignore[attr-defined]
             else:  # MPI's buffers must not overlap.
-                inside.allgather(own.clone(), rows)
+                inside.allgather(own_row.clone(), rows)
             for padded, original in all_pairs:
                 original.copy_(padded)

@@ -35,15 +35,21 @@ class ShardOwnership:
             least: Replaces ``grain`` if n is too small to give every owner as many elements.
         """
         owners = servers or ranks
-        grain = grain if n >= grain * owners else least
-        width = -(-n // (grain * owners)) * grain
-        count = min(max(1, width // _PIECE), _PIECES)
-        step = max(grain, -(-width // (grain * count)) * grain)
-        shards = pairwise(min(rank * width, n) for rank in range(owners + 1))
+        if n < grain * owners:
+            grain = least
+
+        # Both lengths are rounded up to a multiple of the grain.
+        shard_length = -(-n // (grain * owners)) * grain
+        pieces_per_shard = min(max(1, shard_length // _PIECE), _PIECES)
+        piece_length = max(grain, -(-shard_length // (grain * pieces_per_shard)) * grain)
+
+        shards = pairwise(min(rank * shard_length, n) for rank in range(owners + 1))
         pieces = (
-            [Piece(at, min(at + step, stop)) for at in range(start, stop, step)] for start, stop in shards
+            [Piece(at, min(at + piece_length, stop)) for at in range(start, stop, piece_length)]
+            for start, stop in shards
         )
-        return cls(((),) * (ranks - owners) + tuple(map(tuple, pieces)))
+        empty_shards = ((),) * (ranks - owners)
+        return cls(empty_shards + tuple(map(tuple, pieces)))
 
     def start(self, rank: int) -> int:
         """Return the first element of a rank's shard, or 0 if the shard is empty."""
@@ -61,9 +67,10 @@ class ShardOwnership:
     def turns(self, first: int) -> list[tuple[int, Piece]]:
         """Return all (owner, piece) pairs in round-robin order, starting with the owner ``first``."""
         ranks = len(self.of)
+        most_pieces = max(map(len, self.of), default=0)
         return [
             (owner, self.of[owner][index])
-            for index in range(max(map(len, self.of), default=0))
+            for index in range(most_pieces)
             for owner in ((first + step) % ranks for step in range(ranks))
             if index < len(self.of[owner])
         ]

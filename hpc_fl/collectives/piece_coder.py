@@ -62,9 +62,8 @@ class PieceCoder:
 
     def _encode(self, residual: Residual | None, x: Tensor, piece: Piece, phase: int) -> Payload | None:
         # Each rank, phase and piece needs its own random stream.
-        codec = self.codec.at(
-            self.job.call.number, (2 * self.transport.rank + phase) * x.numel() + piece.start
-        )
+        stream = (2 * self.transport.rank + phase) * x.numel() + piece.start
+        codec = self.codec.at(self.job.call.number, stream)
         try:
             return codec.encode(piece.of(x)) if residual is None else residual.encode(codec, x, piece)
         except NotFiniteError:

@@ -64,9 +64,8 @@ class Network:
         if not isinstance(device, Placement):
             device = Placement.GPU if device.type == "cuda" else Placement.HOST
         on_gpus = device is Placement.GPU and takes_device_memory(transport)
-        return cls(
-            transport.size, transport.local_size, on_gpus, isinstance(transport, GroupTransport), 1, device
-        )
+        on_group = isinstance(transport, GroupTransport)
+        return cls(transport.size, transport.local_size, on_gpus, on_group, slices=1, placement=device)
 
     def in_two_levels(self) -> Self:
         """Return the network as the ranks of one slice use it."""
@@ -135,6 +134,7 @@ def plan_reduction(
         n = width
     if collective != "sparse" or codec.selects_in_chunks:
         return Plan(network, codec, n, _sends_rows(codec, n, network, collective))
+
     assert isinstance(codec, Sparse)
     is_top_k = type(codec) is TopK  # A subclass may encode in another way, so it has no rows.
     on_gpus = network.on_gpus and is_top_k
@@ -152,7 +152,8 @@ def plan_reduction(
         scheme = PADDED_SPLIT  # Only this scheme agrees on the length of its rows in each call.
     elif scheme == AUTO:
         scheme = ANY_EXACT
-    return Plan(network, codec, n, scheme in _SCHEMES_IN_ROWS and not global_k, scheme, sizes)
+    rows = scheme in _SCHEMES_IN_ROWS and not global_k
+    return Plan(network, codec, n, rows, scheme, sizes)
 
 
 def _sends_rows(codec: Codec, n: int, network: Network, collective: str) -> bool:

@@ -64,7 +64,7 @@ def prepare_phases(
         for launches, kind, sent, received in phases
     ]
     nbytes = (transport.size - 1) * sum(part[0].nbytes for phase in phases for part in phase.sent)
-    last = check if deferred else [*check, *write]
+    final_launches = check if deferred else [*check, *write]
 
     def run(_: Checks) -> Phases[None]:
         ledger.add("allreduce", nbytes)
@@ -75,7 +75,7 @@ def prepare_phases(
             yield None
             for request in requests:
                 request.wait()
-        for launch in last:
+        for launch in final_launches:
             launch()
 
     # An ordinary call swaps its two buffers, but the addresses in a launch are fixed.
@@ -83,7 +83,8 @@ def prepare_phases(
     targets = [now for now, _ in changed]
     sources = [new for _, new in changed]
     store: list[Launch] = [partial(torch._foreach_copy_, targets, sources)] if changed else []
-    return Prepared(run, len(phases), [*store, *write] if deferred else store)
+    delivery = [*store, *write] if deferred else store
+    return Prepared(run, pauses=len(phases), delivery=delivery)
 
 
 class Workspace:

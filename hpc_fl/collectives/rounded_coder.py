@@ -21,13 +21,16 @@ class RoundedCoder(PieceCoder):
 
     def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
         assert isinstance(self.codec, QSGD | RotatedOneBit)
-        terms = [(rank, one) for rank, one in sorted(found.items()) if one is not None and shares[rank] > 0]
+        terms = [
+            (rank, term) for rank, term in sorted(found.items()) if term is not None and shares[rank] > 0
+        ]
         if not terms:
             return super().encode_sum(piece, found, shares)
+
         local = piece.shifted(-self.first)
         share = shares[self.transport.rank]
         parts = []
-        own = as_array(piece.of(self.x))
+        own_term = as_array(piece.of(self.x))
         sums = as_array(local.of(self.sums))
         form = self.codec.at(self.job.call.number, 0).nearest
         for rank, payload in terms:
@@ -37,6 +40,9 @@ class RoundedCoder(PieceCoder):
         with on_device(sums):
             scales, codes = map(module_of(sums).stack, zip(*parts, strict=True))
         weights = move_like(np.array([shares[rank] for rank, _ in terms], np.float32), sums)
-        base = own if share else None
-        backend_of(sums).sum_rounded(codes, scales, weights, form.width, 1.0, base, share, sums, form.key)
+
+        # sums = share * own_term + factor * (the weighted sum of the decoded terms)
+        base = own_term if share else None
+        factor = 1.0
+        backend_of(sums).sum_rounded(codes, scales, weights, form.width, factor, base, share, sums, form.key)
         return self._encode(self.job.sums_residual, self.sums, local, phase=1)

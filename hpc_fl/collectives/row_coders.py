@@ -81,22 +81,23 @@ class RowCoder(ABC):
         for run in filter(len, runs):
             rows = self.rows_of(run, parts)
             # The rows of a split buffer are on the host, but a run of it may lie on one GPU.
-            is_beside = type(x) is Tensor and x.device == rows[0].device
-            beside = rows if is_beside else [one.to(rows_device(run.of(x))) for one in rows]
+            same_device = type(x) is Tensor and x.device == rows[0].device
+            outputs = rows if same_device else [part.to(rows_device(run.of(x))) for part in rows]
             if residual is None:
-                self._encode(Inputs(as_array(run.of(x))), beside)
+                self._encode(Inputs(as_array(run.of(x))), outputs)
             else:
-                residual.keep(self, run, self._encode(residual.inputs(x, run), beside))
-            for target, written in zip(rows, beside, strict=True):
+                residual.keep(self, run, self._encode(residual.inputs(x, run), outputs))
+            for target, written in zip(rows, outputs, strict=True):
                 if written is not target:
                     target.copy_(written)
 
     def encode_sum(self, terms: Terms, sums: Tensor, residual: Residual | None, row: list[Tensor]) -> None:
         """Write the sum of a shard's terms to ``sums``, and encode it."""
         if len(terms.shares) and len(sums):
-            if (device := rows_device(sums)) != terms.shares.device:
+            device = rows_device(sums)
+            if device != terms.shares.device:
                 terms = terms._replace(
-                    rows=[one.to(device) for one in terms.rows], shares=terms.shares.to(device)
+                    rows=[part.to(device) for part in terms.rows], shares=terms.shares.to(device)
                 )
             self._sum(terms, sums)
         else:
@@ -111,8 +112,9 @@ def _write_own(terms: Terms, out: Tensor) -> Tensor:
 
 def _prepare_packing(*given: Tensor) -> tuple[list[Tensor], list[Launch]]:
     """Return rows without gaps, as the kernels take them, and the copies that a short shard's rows need."""
-    packed = [one.contiguous() for one in given]
-    return packed, [partial(new.copy_, old) for new, old in zip(packed, given, strict=True) if new is not old]
+    packed = [part.contiguous() for part in given]
+    copies = [partial(new.copy_, old) for new, old in zip(packed, given, strict=True) if new is not old]
+    return packed, copies
 
 
 class SignRows(RowCoder):
@@ -128,7 +130,7 @@ class SignRows(RowCoder):
         """Return the segment bounds of the consecutive shards ``x``, where its kernels need them."""
         key = x.size, gpu_index(x)
         if key not in self._placed:
-            starts = np.arange(0, x.size, self.width)[:, None] + self._starts
+            starts = np.arange(0, x.size, self.width)[:, None] + self._starts  # (shards, segments)
             self._placed[key] = move_like(np.minimum(np.append(starts, x.size), x.size), x)
         return self._placed[key]
 
@@ -138,10 +140,10 @@ class SignRows(RowCoder):
     def _encode(self, inputs: Inputs, parts: Sequence[Tensor]) -> Kept:
         g = inputs.g
         scales = parts[0].view(-1)
-        before = inputs.kept.get(_SCALES)
+        old_scales = inputs.kept.get(_SCALES)
         bits = parts[1].view(-1)[: -(-g.size // 8)]
         backend_of(g).add_sign(
-            g, inputs.e, before, inputs.c, self._bounds(g), for_kernel(bits), for_kernel(scales)
+            g, inputs.e, old_scales, inputs.c, self._bounds(g), for_kernel(bits), for_kernel(scales)
         )
         return {_SCALES: scales if self._scale is None else scales.fill_(self._scale)}
 
@@ -152,31 +154,38 @@ class SignRows(RowCoder):
 
     def _sum(self, terms: Terms, out: Tensor) -> None:
         total = as_array(_write_own(terms, out))
-        (bits, scales) = self._others(terms)
-        unused = (for_kernel(torch.empty_like(as_tensor(one[0]))) for one in (bits, scales))
+        bits, scales = self._others(terms)
+
+        # The kernel also encodes the sum, but those bits and scales are not needed.
+        unused = (for_kernel(torch.empty_like(as_tensor(part[0]))) for part in (bits, scales))
+        share = 1.0  # total holds the weighted own term already.
+        no_residual = None
+        no_old_scales = None
         backend_of(total).add_sign_sum(
-            total, 1.0, bits, scales, None, None, total, self._bounds(total), *unused
+            total, share, bits, scales, no_residual, no_old_scales, total, self._bounds(total), *unused
         )
 
     def encode_sum(self, terms: Terms, sums: Tensor, residual: Residual | None, row: list[Tensor]) -> None:
         # One kernel sums and encodes, unless a restored residual must be added in between.
         has_terms = terms.share > 0 and len(terms.shares) and len(sums)
-        beside_rows = type(sums) is Tensor and sums.device == terms.shares.device
-        if not (has_terms and beside_rows) or residual is None or residual.is_restored:
+        same_device = type(sums) is Tensor and sums.device == terms.shares.device
+        if not (has_terms and same_device) or residual is None or residual.is_restored:
             super().encode_sum(terms, sums, residual, row)
             return
+
         shard = Piece(0, len(sums))
-        own = as_array(terms.own)
+        own_term = as_array(terms.own)
         scales = row[0].view(-1)
         inputs = residual.inputs(sums, shard)
         bits = row[1].view(-1)[: -(-len(sums) // 8)]
         feedback = inputs.e, inputs.kept.get(_SCALES), inputs.c
-        outputs = self._bounds(own), for_kernel(bits), for_kernel(scales)
-        backend_of(own).add_sign_sum(own, terms.share, *self._others(terms), *feedback, *outputs)
+        outputs = self._bounds(own_term), for_kernel(bits), for_kernel(scales)
+        backend_of(own_term).add_sign_sum(own_term, terms.share, *self._others(terms), *feedback, *outputs)
         residual.keep(self, shard, {_SCALES: scales})
 
     def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
-        backend_of(x := as_array(out)).write_signs(*self._decoding(parts, x))
+        x = as_array(out)
+        backend_of(x).write_signs(*self._decoding(parts, x))
 
     def _decoding(self, parts: Sequence[Tensor], x: Array) -> tuple[Array, Array, Array, Array]:
         """Return the arguments of the kernel that overwrites the whole buffer ``x``."""
@@ -186,7 +195,7 @@ class SignRows(RowCoder):
 
     def _encoding(self, x: Tensor, residual: FixedResidual, parts: Sequence[Tensor]) -> tuple[Array, ...]:
         """Return the last arguments of the kernels that encode, and add the new scales to ``residual``."""
-        (now, new) = residual
+        now, new = residual
         bits = parts[1].view(-1)[: -(-len(x) // 8)]
         new[_SCALES] = parts[0].view(-1)
         return now[RESIDUAL], now[_SCALES], new[RESIDUAL], self._bounds(as_array(x)), bits, new[_SCALES]
@@ -202,12 +211,12 @@ class SignRows(RowCoder):
         self, kernels: KernelRecorder, terms: Terms, residual: FixedResidual, row: Sequence[Tensor]
     ) -> list[Launch]:
         """Return :meth:`encode_sum` as launches, which overwrite the received scales."""
-        own = terms.own
-        (scales, padded) = terms.rows
-        (bits,), launches = _prepare_packing(padded[:, : -(-len(own) // 8)])
+        own_term = terms.own
+        scales, padded_bits = terms.rows
+        (bits,), launches = _prepare_packing(padded_bits[:, : -(-len(own_term) // 8)])
         launches.append(partial(scales.mul_, terms.shares))
-        encoding = self._encoding(own, residual, row)
-        return launches + kernels.prepare("add_sign_sum", own, terms.share, bits, scales, *encoding)
+        encoding = self._encoding(own_term, residual, row)
+        return launches + kernels.prepare("add_sign_sum", own_term, terms.share, bits, scales, *encoding)
 
     def prepare_decode(self, kernels: KernelRecorder, parts: Sequence[Tensor], out: Tensor) -> list[Launch]:
         """Return :meth:`decode` as launches."""
@@ -232,7 +241,7 @@ class RoundedRows(RowCoder):
 
     def __init__(self, form: Nearest, shards: ShardOwnership) -> None:
         super().__init__(shards)
-        (self._bits, self._adaptive, self._key) = form
+        self._bits, self._adaptive, self._key = form
         block = nearest_block(form.width)
         self.width = -(-self.width // block) * block
 
@@ -255,14 +264,23 @@ class RoundedRows(RowCoder):
     def _sum(self, terms: Terms, out: Tensor) -> None:
         rows = self._first(len(out), *terms.rows)
         shares = for_kernel(terms.shares.view(-1))
-        own = as_array(terms.own) if terms.share > 0 else None
+        own_term = as_array(terms.own) if terms.share > 0 else None
         total = as_array(out)
-        backend_of(total).sum_rounded(*rows, shares, self._bits, 1.0, own, terms.share, total, self._key)
+        factor = 1.0
+        backend_of(total).sum_rounded(
+            *rows, shares, self._bits, factor, own_term, terms.share, total, self._key
+        )
 
     def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
         x = as_array(out)
         joined = self._first(len(out), parts[0].view(1, -1), parts[1].view(1, -1))
-        backend_of(x).sum_rounded(*joined, None, self._bits, 1.0, None, 0.0, x, self._key)
+
+        # Decoding is a sum of one unweighted row, which joins all shards and is added to nothing.
+        no_shares = None
+        factor = 1.0
+        no_base = None
+        base_weight = 0.0
+        backend_of(x).sum_rounded(*joined, no_shares, self._bits, factor, no_base, base_weight, x, self._key)
 
     def prepare_encode(
         self, kernels: KernelRecorder, x: Tensor, residual: FixedResidual, parts: Sequence[Tensor]
@@ -276,19 +294,28 @@ class RoundedRows(RowCoder):
         self, kernels: KernelRecorder, terms: Terms, residual: FixedResidual, row: Sequence[Tensor]
     ) -> list[Launch]:
         """Return :meth:`encode_sum` as launches, which add the other ranks' terms to the own one in place."""
-        own = terms.own
-        (scales, codes) = terms.rows
-        blocks, code_bytes = nearest_sizes(len(own), self._bits)
+        own_term = terms.own
+        scales, codes = terms.rows
+        blocks, code_bytes = nearest_sizes(len(own_term), self._bits)
         packed, launches = _prepare_packing(scales[:, :blocks], codes[:, :code_bytes])
-        rows = self._first(len(own), *packed)
+        rows = self._first(len(own_term), *packed)
         shares = terms.shares.view(-1)
-        launches += kernels.prepare("sum_rounded", *rows, shares, self._bits, 1.0, own, terms.share, own)
-        return launches + self.prepare_encode(kernels, own, residual, row)
+        factor = 1.0
+        launches += kernels.prepare(
+            "sum_rounded", *rows, shares, self._bits, factor, own_term, terms.share, own_term
+        )
+        return launches + self.prepare_encode(kernels, own_term, residual, row)
 
     def prepare_decode(self, kernels: KernelRecorder, parts: Sequence[Tensor], out: Tensor) -> list[Launch]:
         """Return :meth:`decode` as launches."""
         joined = self._first(len(out), parts[0].view(1, -1), parts[1].view(1, -1))
-        return kernels.prepare("sum_rounded", *joined, None, self._bits, 1.0, None, 0.0, out)
+        no_shares = None
+        factor = 1.0
+        no_base = None
+        base_weight = 0.0
+        return kernels.prepare(
+            "sum_rounded", *joined, no_shares, self._bits, factor, no_base, base_weight, out
+        )
 
 
 class ChunkRows(RowCoder):
@@ -298,7 +325,8 @@ class ChunkRows(RowCoder):
         super().__init__(shards)
         size = min(codec.size, self.width)
         keep = min(codec.keep, size)
-        self._form, self._chunks = (size, keep, codec.bits), self.width // size
+        self._form = size, keep, codec.bits
+        self._chunks = self.width // size
         self._selected = self._chunks * keep
         self._unary_bytes = -(-self._chunks * (keep + (size >> low_bits(size, keep))) // 8)
 
@@ -314,7 +342,7 @@ class ChunkRows(RowCoder):
         return torch.arange(0, len(unary) * step, step, dtype=torch.int32, device=unary.device)[:, None]
 
     def _encode(self, inputs: Inputs, parts: Sequence[Tensor]) -> Kept:
-        (scales, codes, unary) = parts
+        scales, codes, unary = parts
         n = inputs.g.size
         backend = backend_of(inputs.g)
         steps = unary.new_ones(len(unary), self._selected, dtype=torch.int32)
@@ -326,6 +354,8 @@ class ChunkRows(RowCoder):
         except NotFiniteError:
             codes.zero_()  # A CPU stops midway, and the row must still decode.
             raise
+
+        # (rows, selected): the positions of the set bits in the joined unary codes
         ones = steps.cumsum(1, dtype=torch.int32).add_(self._first_bits(unary) - 1)
         backend.encode_mask(for_kernel(ones.view(-1)), for_kernel(unary.view(-1)))
         return {}
@@ -335,13 +365,14 @@ class ChunkRows(RowCoder):
 
         The padding of a chunk has the value 0, and positions of less than ``keep`` past the chunk's end.
         """
-        (scales, codes, unary) = parts
+        scales, codes, unary = parts
         backend = backend_of(parts[0])
         ones = unary.new_empty(len(unary), self._selected, dtype=torch.int32)
         backend.decode_mask(for_kernel(unary.view(-1)), 8 * unary.numel(), for_kernel(ones.view(-1)))
         ones -= self._first_bits(unary)
         used = ones[:, -1:] + 1
         ones += used.cumsum(0, dtype=torch.int32) - used  # as if no row were padded
+
         indices = torch.empty_like(ones)
         values = scales.new_empty(ones.shape)
         inputs = for_kernel(codes.view(-1)), for_kernel(scales.view(-1)), for_kernel(ones.view(-1))
@@ -350,10 +381,10 @@ class ChunkRows(RowCoder):
         return indices, values
 
     def _sum(self, terms: Terms, out: Tensor) -> None:
-        (indices, values) = self._entries(terms.rows)
-        (size, keep, _) = self._form
+        indices, values = self._entries(terms.rows)
+        size, keep, _ = self._form
         # Each chunk gets room for its padding, so that a row's positions ascend, as the kernel requires.
-        rows, slots = (torch.arange(one, dtype=torch.int32, device=out.device) for one in indices.shape)
+        rows, slots = (torch.arange(count, dtype=torch.int32, device=out.device) for count in indices.shape)
         indices += slots // keep * keep - rows[:, None] * self.width
         padded = values.new_empty(self._chunks, size + keep)
         sum_sparse_rows(indices, values * terms.shares, padded.view(-1))

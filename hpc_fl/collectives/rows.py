@@ -110,6 +110,7 @@ class RowLink:
             widths.append(columns[-1].shape[1])
             parts.append(part.new_empty(self.size, part.shape[1]))
             targets.append(parts[-1].view(torch.uint8))
+
         failed = rows.failed
         sends_flags = self._call.checks is None
         if isinstance(self._transport, GroupTransport) and not sends_flags:
@@ -119,19 +120,24 @@ class RowLink:
             for request in requests:
                 request.wait()
             return Rows(parts, failed)
+
         if sends_flags:
             columns.append(failed.view(torch.uint8).expand(len(columns[0]), 1))
-        packed = torch.cat(columns, 1)
-        self._ledger.add(
-            "headers", (self.size - 1) * (sends_flags + (0 if self._direct else _CHECKSUM_BYTES))
-        )
+        packed = torch.cat(columns, 1)  # (rows, bytes)
+        flag_bytes = 1 if sends_flags else 0
+        checksum_bytes = 0 if self._direct else _CHECKSUM_BYTES
+        self._ledger.add("headers", (self.size - 1) * (flag_bytes + checksum_bytes))
+
         if self._direct:
             received = yield from self.move(kind, packed)
-            failed = received[:, -1] != 0 if sends_flags else failed
+            if sends_flags:
+                failed = received[:, -1] != 0
         else:
             host = yield from self._through_host(kind, np.asarray(Staged(packed).read()))
             received = as_tensor(upload([host], packed)[0])
-            failed = torch.from_numpy(host[:, -1] != 0) if sends_flags else failed
+            if sends_flags:
+                failed = torch.from_numpy(host[:, -1] != 0)
+
         for target, column in zip(targets, torch.split(received[:, : sum(widths)], widths, 1), strict=True):
             target.copy_(column)
         return Rows(parts, failed)
@@ -180,7 +186,8 @@ class RowLink:
             NotFiniteError: On all ranks, if the sum overflows and the call is not optimistic.
         """
         result, overflowed = yield from add_up(self._call.shares())
-        if left_out := self.excluded(failed, overflowed):
+        left_out = self.excluded(failed, overflowed)
+        if left_out:
             result, overflowed = yield from add_up(self._call.shares(left_out))
             self.require_no_overflow(overflowed)
         return result, left_out
@@ -214,10 +221,13 @@ def bytes_leaving_node(ranks: int, per_node: int, to_each: float, gathered: floa
 
     The backend's allgather is taken to be a ring, which passes each row over a link once.
     """
-    return per_node * (ranks - per_node) * to_each + (ranks - 1) * gathered if per_node < ranks else 0.0
+    if per_node >= ranks:
+        return 0.0
+    return per_node * (ranks - per_node) * to_each + (ranks - 1) * gathered
 
 
 def _checksums(rows: Any) -> Any:
+    """Return the CRC-32 of each row, as bytes (rows, 4)."""
     return np.fromiter(map(crc32, rows), np.uint32, len(rows)).view(np.uint8).reshape(len(rows), -1)
 
 
@@ -237,13 +247,13 @@ def for_kernel(tensor: Tensor) -> Any:
 
 
 def attempt(x: Tensor, kernels: Callable[[], object]) -> Tensor:
-    """Run ``kernels`` on the devices of ``x``. Return a flag (1,) beside its rows that is set for a NaN."""
+    """Run ``kernels`` on the devices of ``x``. Return a flag (1,) for a NaN, on its rows' device."""
     backend = backend_of(x if type(x) is Tensor else as_array(x))
     return as_tensor(backend.attempt(kernels)).to(rows_device(x))
 
 
 def not_finite(x: Tensor) -> Tensor:
-    """Return a flag (1,) beside the rows of ``x`` that is set for a NaN or an infinity."""
+    """Return a flag (1,), on the device of the rows of ``x``, that is set for a NaN or an infinity."""
     if rows_device(x).type == "cpu" or not len(x):
         return torch.full((1,), not all_finite(x), dtype=torch.bool, device=rows_device(x))
     # The largest magnitude is NaN if any element is, and takes no temporary of the buffer's size.
@@ -262,18 +272,22 @@ class Contributions:
         the share -0.0: adding -0.0 changes no bit of any sum.
         """
         first = rows.parts[0]
-        if self._key != (key := (tuple(shares), skipped, first.device)):
+        key = tuple(shares), skipped, first.device
+        if self._key != key:
             factors = np.array(shares, np.float64)
             senders = np.flatnonzero((factors > 0) & (np.arange(len(factors)) != skipped))
             if len(senders) and senders[0] < skipped < senders[-1]:
                 senders = np.union1d(senders, [skipped])
                 factors[skipped] = -0.0
             chosen, weights = map(as_tensor, upload([senders, factors[senders].astype(np.float32)], first))
+
+            # Consecutive rows are taken as a view, and any others as a copy.
             start = int(senders[0]) if len(senders) else 0
             consecutive = not len(senders) or senders[-1] - start == len(senders) - 1
             self._chosen = slice(start, start + len(senders)) if consecutive else chosen
             self._key = key
             self._weights = weights[:, None]
+
         if isinstance(self._chosen, slice):
             return [part[self._chosen] for part in rows.parts], self._weights
         return [part.index_select(0, self._chosen) for part in rows.parts], self._weights
@@ -282,11 +296,11 @@ class Contributions:
 def blank_rows(rows: int, device: torch.device, *parts: tuple[int, torch.dtype]) -> list[Tensor]:
     """Return zeros (rows, elements) for each part's (elements, dtype), from one allocation."""
     lengths = [rows * elements * dtype.itemsize for elements, dtype in parts]
-    rooms = [length + -length % _ALIGNMENT for length in lengths]
-    memory = torch.split(torch.zeros(sum(rooms), dtype=torch.uint8, device=device), rooms)
+    aligned_lengths = [length + -length % _ALIGNMENT for length in lengths]
+    blocks = torch.split(torch.zeros(sum(aligned_lengths), dtype=torch.uint8, device=device), aligned_lengths)
     return [
-        room[:length].view(dtype).view(rows, elements)
-        for room, length, (elements, dtype) in zip(memory, lengths, parts, strict=True)
+        block[:length].view(dtype).view(rows, elements)
+        for block, length, (elements, dtype) in zip(blocks, lengths, parts, strict=True)
     ]
 
 
@@ -298,6 +312,7 @@ def add_entries(x: Tensor, indices: Tensor, values: Tensor) -> None:
     for span, part in spans_of(x):
         if len(part):
             local = indices - span.start
+            # An entry outside this part adds 0 to the part's first or last element.
             inside = local.clamp(0, len(part) - 1)
             part.index_add_(0, inside.to(part.device), values.where(local == inside, 0.0).to(part.device))
 
@@ -311,7 +326,7 @@ def _row_starts(rows: int, entries: int, device: torch.device, _stream: int) -> 
 def sum_sparse_rows(indices: Tensor, values: Tensor, out: Tensor) -> None:
     """Overwrite ``out`` with the sum of sparse rows, added in order. Each row's int32 ``indices`` ascend."""
     array = as_array(out)
-    (rows, entries) = indices.shape
+    rows, entries = indices.shape
     stream = torch.cuda.current_stream(indices.device).cuda_stream if indices.is_cuda else 0
     starts = _row_starts(rows, entries, indices.device, stream)
     joined = for_kernel(indices.view(-1)), for_kernel(values.view(-1))

@@ -102,6 +102,7 @@ class Sharded(ShardedState):
         yield from path.scatter()
 
         # 2. An owner adds the decoded terms to its own, and encodes the sum with a residual of its own.
+        # Under sharded_rows.py, sum_own_shard also sends: it ends with the allgather of the encoded sums.
         yield from path.sum_own_shard(call.shares())
 
         # 3. A rank with a NaN is excluded, and keeps its old residual. A mean over fewer ranks has other
@@ -113,6 +114,8 @@ class Sharded(ShardedState):
             self._residual.commit()
 
         # 4. All ranks decode all sums. With its own exact sum, an owner would differ from the other ranks.
+        # Under sharded_rows.py, gather gathers nothing: the sums have arrived, and it only decodes them.
+        # Under sharded_messages.py, the sums are sent here.
         yield from path.gather()
         self._commit_sums()
         return left_out
@@ -174,10 +177,8 @@ class Sharded(ShardedState):
         if begun:
             torch.mul(own, shares[rank], out=out)
         # Floating-point addition depends on its order, so the order is by rank and not by arrival.
-        received_payloads = [
-            (source, payload) for source, payload in sorted(found.items()) if payload is not None
-        ]
-        add_up(codec, [(one, shares[one], payload) for one, payload in received_payloads], out, begun=begun)
+        payloads = [(source, payload) for source, payload in sorted(found.items()) if payload is not None]
+        add_up(codec, [(source, shares[source], payload) for source, payload in payloads], out, begun=begun)
 
 
 def sharded_bytes(codec: Codec, n: int, ranks: int, rank: int, servers: int = 0) -> int:

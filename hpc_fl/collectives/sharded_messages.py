@@ -92,6 +92,7 @@ class MessagePath(ShardedPath):
         for payload in self._sums:
             self._send(payload, self._peers)
         yield from fence(job.transport, job.ledger)
+
         overflowed = None in self._sums
         for piece, payload in zip(self._own_pieces, self._sums, strict=True):
             if payload is not None:

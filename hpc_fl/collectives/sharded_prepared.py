@@ -20,12 +20,13 @@ def prepare_rows(
         return None
     if job.residual is None or job.sums_residual is None:
         return None
-    own, runs = own_and_others(transport.rank, coder.width, x.numel())
+
+    own_shard, runs = own_and_others(transport.rank, coder.width, x.numel())
     runs = list(filter(len, runs))
-    residuals = [one for run in runs if (one := job.residual.fixed(x, run)) is not None]
-    if not len(own):
+    residuals = [fixed for run in runs if (fixed := job.residual.fixed(x, run)) is not None]
+    if not len(own_shard):
         return None
-    sums_residual = job.sums_residual.fixed(own.of(x), Piece(0, len(own)))
+    sums_residual = job.sums_residual.fixed(own_shard.of(x), Piece(0, len(own_shard)))
     if sums_residual is None or len(residuals) < len(runs):
         return None
 
@@ -41,7 +42,7 @@ def prepare_rows(
 
     shares = job.call.shares()
     others = Contributions().of(Rows(received, kernels.flag), shares, transport.rank)
-    terms = Terms(own.of(x), shares[transport.rank], *others)
+    terms = Terms(own_shard.of(x), shares[transport.rank], *others)
     # The received rows are dead once they are summed, so they then take the sums of all shards.
     gather = Phase(coder.prepare_sum(kernels, terms, sums_residual, own_sum), "allgather", own_sum, received)
 

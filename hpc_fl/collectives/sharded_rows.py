@@ -11,8 +11,8 @@ from hpc_fl.comm.phases import Phases
 
 def own_and_others(rank: int, width: int, n: int) -> tuple[Piece, list[Piece]]:
     """Return a rank's shard, and the runs of shards before and after it."""
-    own = Piece(min(rank * width, n), min((rank + 1) * width, n))
-    return own, [Piece(0, own.start), Piece(own.stop, n)]
+    shard = Piece(min(rank * width, n), min((rank + 1) * width, n))
+    return shard, [Piece(0, shard.start), Piece(shard.stop, n)]
 
 
 class RowPath(ShardedPath):
@@ -59,14 +59,15 @@ class RowPath(ShardedPath):
 
     def sum_own_shard(self, shares: list[float]) -> Phases[None]:
         job = self._job
-        own = self._own.of(job.x)
+        own_term = self._own.of(job.x)
         if job.encodes_own:  # The own term is among the rows, so its memory can take the sum.
-            sums = own
-            others = self._contributions.of(self._terms, shares, -1)
+            sums = own_term
+            others = self._contributions.of(self._terms, shares, skipped=-1)
         else:
             sums = job.begin_sums()
-            others = self._contributions.of(self._terms, shares, self._link.rank)
-        terms = Terms(own, shares[self._link.rank], *others)
+            others = self._contributions.of(self._terms, shares, skipped=self._link.rank)
+        terms = Terms(own_term, shares[self._link.rank], *others)
+
         if self._has_summed:
             self._memory = self._coder.blank(1, self._device)
         row = [part[-1:] for part in self._memory]

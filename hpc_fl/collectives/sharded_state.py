@@ -53,16 +53,16 @@ class ShardedState(Compressed):
         self._shards = self._cut(x.numel())
         if self._residual is None:
             return
-        own = self._shards.shard(self._transport.rank)
+        own_shard = self._shards.shard(self._transport.rank)
         is_split = isinstance(x, MultiDeviceTensor)
         is_lean = is_split or self.disposable or isinstance(self._transport, GroupTransport)
         if is_lean and not self.encodes_own:
             # The devices of the own shard hold its sums and their residual instead. Every element then costs
             # two floats on its own device, wherever the shard lies.
-            self._residual.omit(own)
+            self._residual.omit(own_shard)
         self._residual.install(x)
         if not self.encodes_own:
-            self._residual.reclaim(own)
+            self._residual.reclaim(own_shard)
 
     def _job(self, x: Tensor, call: CollectiveCall) -> ShardedCall:
         """Return what a path needs of this state for one call."""
@@ -120,7 +120,9 @@ class ShardedState(Compressed):
     def savepoint(self) -> Callable[[], None]:
         if self.disposable:
             return self.clear_residuals
-        roll_back_residual, server, sums = super().savepoint(), copy(self._server), self._sums
+        roll_back_residual = super().savepoint()
+        server = copy(self._server)
+        sums = self._sums
 
         def roll_back() -> None:
             roll_back_residual()
@@ -134,14 +136,14 @@ class ShardedState(Compressed):
 
         A server rank hosts no party under which its state could be saved, so another rank returns that state.
         """
-        kept = super().state()
+        state = super().state()
         server = None if self._server is None else self._server.formed()
         if self.servers:
             server = self._hand_over(server, to_servers=False)
         if server is not None:
-            start = self._cut(kept[RESIDUAL].numel()).start(self._saved_owner)
-            kept |= {SERVER: server, PLACE: torch.tensor([start, self._transport.size])}
-        return kept
+            start = self._cut(state[RESIDUAL].numel()).start(self._saved_owner)
+            state |= {SERVER: server, PLACE: torch.tensor([start, self._transport.size])}
+        return state
 
     @property
     def _saved_owner(self) -> int:
@@ -151,22 +153,26 @@ class ShardedState(Compressed):
     def _hand_over(self, kept: Tensor | None, *, to_servers: bool) -> Tensor | None:
         """Move the servers' residuals to the ranks that save them, or back. Every rank must call this."""
         transport = self._transport
-        first = self._transport.size - self.servers
-        serves = transport.rank >= first
-        if not serves and transport.rank >= self.servers:
+        first_server = self._transport.size - self.servers
+        is_server = transport.rank >= first_server
+        # Rank i saves the residual of the i-th server. Any other rank has no partner.
+        if not is_server and transport.rank >= self.servers:
             return None
-        other = transport.rank - first if serves else self._saved_owner
+        partner = transport.rank - first_server if is_server else self._saved_owner
         length = np.array([0 if kept is None else len(kept)])
-        if serves != to_servers:
-            transport.send(length, other)
+
+        is_sender = is_server != to_servers
+        if is_sender:
+            transport.send(length, partner)
             if kept is not None:
-                transport.send(kept.cpu(), other)
+                transport.send(kept.cpu(), partner)
             return None
-        transport.recv(length, other)
-        found = torch.empty(int(length[0]), dtype=torch.float32)
-        if len(found):
-            transport.recv(found, other)
-        return found if len(found) else None
+
+        transport.recv(length, partner)
+        received = torch.empty(int(length[0]), dtype=torch.float32)
+        if len(received):
+            transport.recv(received, partner)
+        return received if len(received) else None
 
     def restore(self, *states: Mapping[str, Tensor]) -> None:
         """Load the :meth:`state` of one or several ranks, from any devices.
@@ -176,14 +182,16 @@ class ShardedState(Compressed):
         if self._residual is None or self._server is None:
             super().restore(*states)
             return
-        home = len(states) == 1 and self.matches_saved_shard(states[0])
-        server = states[0][SERVER] if home else None
+
+        same_shard = len(states) == 1 and self.matches_saved_shard(states[0])
+        server = states[0][SERVER] if same_shard else None
         if self.servers:
             server = self._hand_over(server, to_servers=True)
         self._server.restore([] if server is None else [server])
+
         saved = [state for state in states if RESIDUAL in state]
         self._residual.restore(
-            [one[RESIDUAL] if home else whole_residual(one, mean=self.mean) for one in saved]
+            [state[RESIDUAL] if same_shard else whole_residual(state, mean=self.mean) for state in saved]
         )
 
     def matches_saved_shard(self, state: Mapping[str, Tensor]) -> bool:
@@ -193,8 +201,8 @@ class ShardedState(Compressed):
         if owner >= size or SERVER not in state:
             return False
         shards = self._cut(state[RESIDUAL].numel())
-        same = state[PLACE].tolist() == [shards.start(owner), size]
-        return same and len(state[SERVER]) == shards.length(owner)
+        same_place = state[PLACE].tolist() == [shards.start(owner), size]
+        return same_place and len(state[SERVER]) == shards.length(owner)
 
 
 def whole_residual(state: Mapping[str, Tensor], *, mean: bool) -> Tensor:

@@ -37,7 +37,8 @@ class SignMessages:
             n = len(piece)
             bounds = self._codec.bounds(len(piece))
             parts = np.zeros(len(bounds) - 1, np.float32), np.zeros(-(-n // 8), np.uint8)
-            self._made[key] = Frame.like(Payload(self._codec.id, n, parts, self._codec.layout(n))), bounds
+            frame = Frame.like(Payload(self._codec.id, n, parts, self._codec.layout(n)))
+            self._made[key] = frame, bounds
         return self._made[key]
 
 
@@ -54,7 +55,8 @@ class SignCoder(PieceCoder):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._array, self._kernels = self.x.numpy(), backend_of(self.x)
+        self._array = self.x.numpy()
+        self._kernels = backend_of(self.x)
         self._shard = range(self.first, self.first + self.sums.numel())
 
     def expect(self, source: int, piece: Piece) -> PendingPayload:
@@ -62,12 +64,14 @@ class SignCoder(PieceCoder):
         return PendingPayload.expect_frame(self.transport, source, frame)
 
     def encode(self, piece: Piece) -> Payload | None:
-        return self._compress(self.job.residual, piece, piece, ())
+        return self._compress(self.job.residual, piece, stored=piece, terms=())
 
     def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
         share = shares[self.transport.rank]
         residual = self.job.sums_residual
-        terms = [(rank, one) for rank, one in sorted(found.items()) if one is not None and shares[rank] > 0]
+        terms = [
+            (rank, term) for rank, term in sorted(found.items()) if term is not None and shares[rank] > 0
+        ]
         # The fused kernel covers the usual case: a term of this rank's own, others to add to it, and a
         # residual in the form that the kernel itself has stored.
         if share == 0 or not terms or (residual is not None and residual.is_restored):
@@ -85,9 +89,8 @@ class SignCoder(PieceCoder):
     def decode(self, payload: Payload, piece: Piece) -> None:
         scales, bits = payload.parts
         require_scales(scales, payload)
-        self._kernels.write_signs(
-            bits, self.messages.of(piece)[1], scales, self._array[piece.start : piece.stop]
-        )
+        _, bounds = self.messages.of(piece)
+        self._kernels.write_signs(bits, bounds, scales, self._array[piece.start : piece.stop])
 
     def _compress(
         self,
@@ -98,7 +101,7 @@ class SignCoder(PieceCoder):
     ) -> Payload | None:
         """Encode a piece into its message. ``terms`` makes it a sum, whose residual lies at ``stored``."""
         frame, bounds = self.messages.of(piece)
-        (scales, bits) = frame.parts
+        scales, bits = frame.parts
         g = self._array[piece.start : piece.stop]
         # A scale is the mean magnitude of its segment, and so is known only after the pass. The kernel
         # therefore stores the compensated values in c, and the next call reads them as e and forms

@@ -41,12 +41,14 @@ class Vote(Sharded):
                 with sent_by(source):
                     codec.read(payload, HOST)  # Validates the payload.
                 ballots.append(payload)
+
         out.zero_()
         if ballots:
             (rows,) = upload([np.stack([move_like(ballot.parts[1], HOST) for ballot in ballots])], out.device)
             backend = backend_of(rows)
             winner = backend.empty(rows.shape[1], "uint8")
             backend.majority(rows, winner)
+            # The result is decoded as a copy of the first ballot that has the majority's bits.
             first = ballots[0]
             parts = first.parts[0], winner, *first.parts[2:]
             codec.accumulate(Payload(first.codec, first.n, parts, first.meta), 1.0, out)
