@@ -52,6 +52,7 @@ class AsynchronousOptimizer(LocalOptimizer):
                 f"{type(self).__name__}: {topology.name} of {topology.size} nodes given; an undirected and "
                 f"static topology of {self._transport.size} nodes (such as ring) expected"
             )
+
         neighbours = [node for node, _ in schedule.matrix(0).sources(self._transport.rank)]
         self._averager = PairwiseAverager(
             self._transport,
@@ -88,11 +89,13 @@ class AsynchronousOptimizer(LocalOptimizer):
         if finite:
             self._averager.add(update)
         self.steps += 1
+
         if self._in_flight is None or self._in_flight.done():
             rate = float(self.optimizer.param_groups[0].get("lr") or 0.0)
             self._drift.before_mixing(self._snapshot, update, rate)
             self._wait()
             self._in_flight = self._averager.start()
+
         with self._averager.locked() as buffer:
             self.model.params.copy_(buffer)
         self._snapshot.copy_(self.model.params)

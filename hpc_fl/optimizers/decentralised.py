@@ -81,7 +81,8 @@ class DecentralisedOptimizer(LocalOptimizer):
                 f"{type(self).__name__}: {type(self.strategy).__name__} is asynchronous; use "
                 "AsynchronousOptimizer for it"
             )
-        self.codec = named_codec(self.codec, [one.shape for one in model.parameters], gossips=True)
+
+        self.codec = named_codec(self.codec, [param.shape for param in model.parameters], gossips=True)
         self._neighbours = NeighbourGossip(
             self._transport,
             model.params,
@@ -94,7 +95,8 @@ class DecentralisedOptimizer(LocalOptimizer):
             is_per_step=self.every < FEW_STEPS,
             ledger=ledger,
         )
-        self.strategy, self.schedule = self._neighbours.strategy, self._neighbours.schedule
+        self.strategy = self._neighbours.strategy
+        self.schedule = self._neighbours.schedule
         self._fix("topology", "strategy", "codec", "consensus_step")
 
     @property
@@ -129,6 +131,7 @@ class DecentralisedOptimizer(LocalOptimizer):
                 segment.of(gradient).zero_()
             self._advance()
             self._neighbours.stepped(float(self.optimizer.param_groups[0]["lr"]))
+
         self.steps += 1
         if self.steps % self.every == 0:
             self._neighbours.mix(model.params, self.steps // self.every - 1, self._statistics)
@@ -139,9 +142,8 @@ class DecentralisedOptimizer(LocalOptimizer):
         """Wait for gossip in flight, and return copies of this rank's state without model and optimiser."""
         neighbours = self._neighbours
         counts = torch.tensor([self.steps, neighbours.rate, neighbours.sound], dtype=torch.float64)
-        return {
-            name: tensor.detach().clone() for name, tensor in {_COUNTS: counts, **neighbours.state()}.items()
-        }
+        state = {_COUNTS: counts, **neighbours.state()}
+        return {name: tensor.detach().clone() for name, tensor in state.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Load this rank's :meth:`state_dict`. Every rank must call this, with states of the same step.
@@ -162,12 +164,12 @@ class DecentralisedOptimizer(LocalOptimizer):
     def _faults(self, state: Mapping[str, Tensor]) -> Iterator[str]:
         yield from tensor_faults(state)
         yield from absence_faults(state, self._neighbours.required_entries(state, self.every))
-        for name, one in state.items():
+        for name, entry in state.items():
             mixer, _, last = name.rpartition(".")
             if last in _CHOCO_STATE:
                 yield from absence_faults(state, [f"{mixer}.{part}" for part in _CHOCO_STATE])
-            if last in STATE_NAMES and one.shape != self.model.params.shape:
-                yield f"{name} has the shape {tuple(one.shape)}, expected {len(self.model.params)} elements"
+            if last in STATE_NAMES and entry.shape != self.model.params.shape:
+                yield f"{name} has the shape {tuple(entry.shape)}, expected {len(self.model.params)} elements"
 
     def close(self) -> None:
         """Wait for gossip in flight and free the mixers. Every rank must call this."""

@@ -71,8 +71,8 @@ def _unwrapped(optimizer: object) -> object:
 def is_supported(optimizer: object) -> bool:
     """Return whether this is torch's SGD, Adam or AdamW, possibly inside a framework's wrapper."""
     inner = _unwrapped(optimizer)
-    known = [inspect.unwrap(kind.step) for kind in (SGD, Adam, AdamW)]
-    return isinstance(inner, Optimizer) and inspect.unwrap(type(inner).step) in known
+    supported_steps = [inspect.unwrap(kind.step) for kind in (SGD, Adam, AdamW)]
+    return isinstance(inner, Optimizer) and inspect.unwrap(type(inner).step) in supported_steps
 
 
 def require_supported(optimizer: object) -> Optimizer:
@@ -91,7 +91,7 @@ def correctable_momentum(optimizer: Optimizer) -> float:
     """Return the optimiser's highest momentum, or 0 if its steps cannot be corrected."""
     groups = optimizer.param_groups if is_supported(optimizer) else []
     # Adam without a first moment still lags through its second.
-    momenta = (next(filter(None, one.get("betas", ())), one.get("momentum", 0)) for one in groups)
+    momenta = (next(filter(None, group.get("betas", ())), group.get("momentum", 0)) for group in groups)
     return max(map(float, momenta), default=0.0)
 
 
@@ -149,6 +149,7 @@ class DelayCompensation:
         if not due or (not is_on_gpu and found_inf):
             self._counted.clear()
             return
+
         skipped = torch.as_tensor(found_inf).bool().reshape(()) if is_on_gpu else None
         # In torch 2.6, AdamW is no subclass of Adam, and its groups lack this key.
         is_adam = isinstance(optimizer, Adam | AdamW)
@@ -159,12 +160,13 @@ class DelayCompensation:
             room = _MOST_SHARE - (1 - momentum if group.get("nesterov") else 0.0)
             if not 0 < momentum < 1 or room <= 0 or (group.get("nesterov") and not self._nesterov):
                 continue
+
             compressed = filter(self._is_compressed, group["params"])
-            if states := [(one, optimizer.state[one]) for one in compressed]:
+            if states := [(param, optimizer.state[param]) for param in compressed]:
                 share = min(self._extrapolation * (1 - momentum), room) / 2**self.halvings
                 if is_adam:
-                    for alike in self._by_step_count(number, states):
-                        _correct_adam(defaults | group, alike, share, skipped)
+                    for same_step_states in self._by_step_count(number, states):
+                        _correct_adam(defaults | group, same_step_states, share, skipped)
                 else:
                     _correct_sgd(group, states, share, skipped)
 
@@ -175,10 +177,11 @@ class DelayCompensation:
         waits to read them only when those change.
         """
         counters = [state["step"] for _, state in states]
-        known, counts = self._counted.get(number, ([], []))
-        if counters[0].is_cpu or list(map(id, counters)) != list(map(id, known)):
-            counts = torch.stack([one.to(counters[0]) for one in counters]).tolist()
+        cached_counters, counts = self._counted.get(number, ([], []))
+        if counters[0].is_cpu or list(map(id, counters)) != list(map(id, cached_counters)):
+            counts = torch.stack([counter.to(counters[0]) for counter in counters]).tolist()
             self._counted[number] = counters, counts
+
         divided: dict[object, States] = {}
         for (parameter, state), count in zip(states, counts, strict=True):
             divided.setdefault((count, parameter.device, parameter.dtype), []).append((parameter, state))
@@ -192,27 +195,32 @@ class DelayCompensation:
 def _correct_adam(group: Mapping[str, Any], states: States, share: float, skipped: Tensor | None) -> None:
     """Correct parameters that have the same step count, device and dtype."""
     lr = float(group["lr"])
-    (beta1, beta2) = map(float, group["betas"])
+    beta1, beta2 = map(float, group["betas"])
     coupled_decay = 0.0 if group["decoupled_weight_decay"] else group["weight_decay"]
     counter = states[0][1]["step"]
     step: Any = counter.item() if counter.is_cpu else counter.to(states[0][0].device)
     debias = 1 - beta1**step
     root_debias = math.sqrt(1 - beta2**step) if counter.is_cpu else (1 - beta2**step) ** 0.5
-    variance = "max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"
-    for weights, gradients, momenta, squares in _batches(states, "exp_avg", variance):
+    variance_key = "max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"
+
+    # weights -= lr * share * (gradient - momentum / debias) / (sqrt(variance) / root_debias + eps)
+    for weights, gradients, momenta, squares in _batches(states, "exp_avg", variance_key):
         seen = _gradients_seen(weights, gradients, coupled_decay, maximize=group["maximize"])
         if squares[0].is_cpu:  # MKL's sqrt is 20 times slower on zeros, of which embeddings have many.
-            roots = tuple(one.rsqrt().reciprocal_() for one in squares)
+            roots = tuple(square.rsqrt().reciprocal_() for square in squares)
         else:
             roots = torch._foreach_sqrt(squares)
         if roots[0].dtype == torch.float16:  # The stored squares may have underflowed, and so would eps.
             roots = tuple(root.float().clamp_(min=_LEAST_FP16_ROOT) for root in roots)
+
         if counter.is_cpu:
             ahead = torch._foreach_sub(seen, momenta, alpha=1 / debias)
             rate = lr * share * root_debias
             torch._foreach_add_(roots, group["eps"] * root_debias)
         else:
-            ahead, rate = torch._foreach_div(momenta, debias), -lr * share  # Both are negated.
+            # Both `ahead` and `rate` have the opposite sign here.
+            ahead = torch._foreach_div(momenta, debias)
+            rate = -lr * share
             torch._foreach_sub_(ahead, seen)
             torch._foreach_div_(roots, root_debias)
             torch._foreach_add_(roots, group["eps"])
@@ -247,11 +255,11 @@ def _batches(states: States, *names: str) -> Iterator[tuple[_Tensors, ...]]:
     """Yield the weights, gradients and named states of as many parameters as one GPU launch should take."""
     rows: list[_Tensors] = []
     elements = 0
-    most = _SLICE.get(states[0][0].device.type, _SLICE["cuda"])
+    max_elements = _SLICE.get(states[0][0].device.type, _SLICE["cuda"])
     for parameter, state in states:
-        for row in _slices(most, parameter, *map(state.__getitem__, names)):
+        for row in _slices(max_elements, parameter, *map(state.__getitem__, names)):
             size = row[0].numel()
-            if rows and elements + size > most:
+            if rows and elements + size > max_elements:
                 yield tuple(zip(*rows, strict=True))
                 rows = []
                 elements = 0
@@ -264,10 +272,12 @@ def _slices(most: int, parameter: Tensor, *state: Tensor) -> Iterator[_Tensors]:
     """Yield the same rows of a parameter, its gradient and its state, so that temporaries stay small."""
     assert parameter.grad is not None
     tensors: _Tensors = (parameter, parameter.grad, *state)
-    tensors = tuple(map(local_part, tensors)) if is_dtensor(parameter) else tensors
+    if is_dtensor(parameter):
+        tensors = tuple(map(local_part, tensors))
+
     weights = tensors[0]
     if weights.numel() <= most:
         yield tensors
     else:
         rows = max(1, most * len(weights) // weights.numel())
-        yield from zip(*(one.split(rows) for one in tensors), strict=True)  # type: ignore[no-untyped-call]
+        yield from zip(*(tensor.split(rows) for tensor in tensors), strict=True)  # type: ignore[no-untyped-call]

@@ -58,16 +58,17 @@ class PerStep(FixedOptions):
 
     def _note(self) -> bytes:
         """Return one has-gradient flag byte per parameter for the other ranks. Empty if all are set."""
-        has = self.model.has_grad
-        return b"" if all(has) else bytes(has)
+        has_grad = self.model.has_grad
+        return b"" if all(has_grad) else bytes(has_grad)
 
     def _merge_has_grad(self, reduced: Reduced) -> None:
         """Set ``model.has_grad`` to whether any contributing rank has a gradient for each parameter."""
         notes = [note for rank, note in enumerate(reduced.notes) if rank not in reduced.left_out]
-        parameters = len(self.model.segments)
-        everyone = [note[:parameters] or bytes([1]) * parameters for note in notes]
-        if everyone:
-            self.model.has_grad = [any(has) for has in zip(*everyone, strict=True)]
+        num_params = len(self.model.segments)
+        # An empty note says that the rank has every gradient.
+        flags_by_rank = [note[:num_params] or bytes([1]) * num_params for note in notes]
+        if flags_by_rank:
+            self.model.has_grad = [any(flags) for flags in zip(*flags_by_rank, strict=True)]
 
     def _fill(self, tensors: Mapping[str, Tensor], state: Mapping[str, Tensor]) -> None:
         """Copy the entries of ``state`` into the ``tensors`` of the same names.
@@ -77,9 +78,9 @@ class PerStep(FixedOptions):
         """
         for name, tensor in tensors.items():
             if name not in state or state[name].shape != tensor.shape:
-                found = f"shape {tuple(state[name].shape)}" if name in state else "nothing"
+                actual = f"shape {tuple(state[name].shape)}" if name in state else "nothing"
                 raise CheckpointError(
-                    f"{type(self).__name__}: {name}: {found} found, shape {tuple(tensor.shape)} expected: "
+                    f"{type(self).__name__}: {name}: {actual} found, shape {tuple(tensor.shape)} expected: "
                     "load the state of the same algorithm and model"
                 )
         for name, tensor in tensors.items():

@@ -58,7 +58,7 @@ def current_scale(device: torch.device | None = None) -> float | Tensor:
     task = torch._C._current_graph_task_id()
     # Another thread's pass may end at any time, without the lock. Only valuerefs() copies in one step.
     running = (reference() for reference in _PASSES.valuerefs())
-    passes = {one.task: one for one in running if one is not None}
+    passes = {scaled_pass.task: scaled_pass for scaled_pass in running if scaled_pass is not None}
     if passes and task not in passes and in_nested_backward():
         # The nested pass of a reentrant activation checkpoint has a higher id than the outer pass.
         task = max((number for number in passes if number < task), default=task)
@@ -87,7 +87,7 @@ def _with_hooks(scaled: Any, scaler: GradScaler) -> Any:
         if scaled.requires_grad:
             scaled.register_hook(partial(_announce, scaler))  # type: ignore[no-untyped-call]
         return scaled
-    hooked = (_with_hooks(one, scaler) for one in scaled)
+    hooked = (_with_hooks(output, scaler) for output in scaled)
     return type(scaled)(hooked) if isinstance(scaled, list | tuple) else hooked
 
 

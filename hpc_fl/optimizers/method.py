@@ -72,7 +72,7 @@ class Method:
                 f"ratio: got {ratio!r}, expected the share of the uncompressed bytes to send, from "
                 f"{LEAST_RATIO} to 1. To send less, use hpc_fl.optimizers.DiLoCo."
             )
-        codec = next(one for one in _codecs() if _fits(one, ratio))
+        codec = next(candidate for candidate in _codecs() if _fits(candidate, ratio))
         return replace(cls._of(codec, _room_beside(codec, ratio)), follows_optimizer=codec.adapts_levels)
 
     def for_optimizer(self, given: object) -> Self:
@@ -104,6 +104,7 @@ class Method:
         codec, small_share, as_released = _read_fields(saved) if saved.startswith("{") else _read_repr(saved)
         if codec is None or not _fits(codec, ratio):
             return method
+
         if small_share is not None:
             method = cls._of(codec, min(small_share, _room_beside(codec, ratio)))
         elif codec != method.codec:  # The smallest tensors get the least that they can have had.
@@ -116,7 +117,7 @@ class Method:
         """Return a codec's method. Only the sparse one uses ``small_share``."""
         if codec.selects:
             # An element of a sparse gradient waits several steps. The decay keeps stale parts unsent.
-            return cls(codec, 0.9, 5.0, small_share)
+            return cls(codec, decay=0.9, lookahead=5.0, small_share=small_share)
         return cls(codec, lookahead=SIGN_LOOKAHEAD) if codec.coarse else cls(codec)
 
     def evenly_spaced(self) -> Self:
@@ -132,18 +133,18 @@ class Method:
         ordered = sorted(parameters, key=torch.numel)
         room = self.small_share * sum(map(torch.numel, ordered))
         totals = accumulate(map(torch.numel, ordered))
-        return {one for one, total in zip(ordered, totals, strict=True) if 0 < total <= room}
+        return {param for param, total in zip(ordered, totals, strict=True) if 0 < total <= room}
 
 
 def base_optimizers(given: object) -> list[object]:
     """Return the optimisers in a list, or inside a wrapper such as Accelerate's, ZeRO's or SAM's."""
     if given is None:
         return []
-    found: list[object] = []
+    optimizers: list[object] = []
     for outer in given if isinstance(given, Sequence) else [given]:
-        inner = [one for one in getattr(outer, "__dict__", {}).values() if isinstance(one, Optimizer)]
-        found += inner or [outer]
-    return found
+        inner = [value for value in getattr(outer, "__dict__", {}).values() if isinstance(value, Optimizer)]
+        optimizers += inner or [outer]
+    return optimizers
 
 
 def rounding_for(optimizer: object) -> Literal["nearest", "adaptive"]:
@@ -152,19 +153,19 @@ def rounding_for(optimizer: object) -> Literal["nearest", "adaptive"]:
     Adam normalises each element, and needs the small gradients that adaptive rounding sends. The price is a
     larger error of the large gradients, which SGD follows. That error makes SGD unstable at a high rate.
     """
-    return "nearest" if all(isinstance(one, SGD) for one in base_optimizers(optimizer)) else "adaptive"
+    return "nearest" if all(isinstance(base, SGD) for base in base_optimizers(optimizer)) else "adaptive"
 
 
 def _read_fields(saved: str) -> tuple[Codec | None, float | None, bool]:
-    """Return the codec if a method has it, ``small_share`` and ``as_released`` of :meth:`Method.saved`."""
+    """Parse :meth:`Method.saved` into the codec (None if unknown), ``small_share`` and ``as_released``."""
     try:
-        found: dict[str, Any] = json.loads(saved)
+        fields: dict[str, Any] = json.loads(saved)
         # Only the saved options are compared, so a codec may gain others.
-        options = {**found["codec"], "name": found["name"]}.items()
+        options = {**fields["codec"], "name": fields["name"]}.items()
         fitting = (
-            one for one in _codecs() if all(getattr(one, key, None) == value for key, value in options)
+            codec for codec in _codecs() if all(getattr(codec, key, None) == value for key, value in options)
         )
-        return next(fitting, None), float(found["small_share"]), bool(found["as_released"])
+        return next(fitting, None), float(fields["small_share"]), bool(fields["as_released"])
     except (ValueError, KeyError, TypeError) as error:
         raise CheckpointError(
             f"the saved method {saved:.60} is damaged. Use an earlier checkpoint."
@@ -172,9 +173,9 @@ def _read_fields(saved: str) -> tuple[Codec | None, float | None, bool]:
 
 
 def _read_repr(saved: str) -> tuple[Codec | None, float | None, bool]:
-    """Return the same of an earlier release's text, which contains the ``repr`` of a method or its codec."""
+    """Like :func:`_read_fields`, for an earlier release's text with the ``repr`` of a method or its codec."""
     share = re.search(r"small_share=(\d+\.\d+(?:e-\d+)?)", saved)
-    codec = next((one for one in _codecs() if repr(one) in saved), None)
+    codec = next((candidate for candidate in _codecs() if repr(candidate) in saved), None)
     return codec, float(share[1]) if share else None, "as_released=False" not in saved
 
 
@@ -185,7 +186,9 @@ def _codecs() -> Iterator[Codec]:
         yield QSGD(width, rounding="nearest")  # It has the same size, so no ratio selects it.
     yield QSGD(2, rounding="nearest")
     yield from (OneBit(block=block) for block in _BLOCKS)
-    yield from (Chunks(size, keep, 1) for size in _CHUNKS for keep in range(size // 4, _LEAST_KEEP - 1, -8))
+    for size in _CHUNKS:
+        for keep in range(size // 4, _LEAST_KEEP - 1, -8):
+            yield Chunks(size, keep, 1)
 
 
 def _fits(codec: Codec, ratio: float) -> bool:

@@ -79,6 +79,7 @@ class NeighbourGossip:
         self._statistics = params.new_empty(0) if statistics is None else statistics.clone()
         self._transport = transport
         self._ledger = ledger
+
         codec = codec or Identity()
         plain = TrainingMixers(codec, period=1 if schedule.static else None, step=step)
         self._plain = Choice(plain, plain)
@@ -87,12 +88,16 @@ class NeighbourGossip:
         self._run = GossipRun(codec, len(params), schedule, strategy, local_momentum, is_per_step=is_per_step)
         self._has_begun = self._is_restored = False
         self._exchange = self._connect(choose(self._run) if step is None else self._plain)
+
         self._own = Own({name: row[0] for name, row in self._rows.items()}, {})
         self.strategy.init(self._own)
         self._exchange.agree({MODEL: params})
         self._hook = self.strategy.hook({self._rank: self._own.kept})
-        self.rate, self.sound = 0.0, False
-        """The sum of the learning rates since the last gossip step, and whether any local step was taken."""
+
+        self.rate = 0.0
+        """The sum of the learning rates since the last gossip step."""
+        self.sound = False
+        """Whether any local step was taken since the last gossip step."""
         self._in_flight: PendingMixing | None = None
         self._copies = self._rows
         self._drift = DriftWatch()
@@ -108,9 +113,9 @@ class NeighbourGossip:
             return
         self._has_begun = True
         if self._choice.rule is not None and not self._is_restored:
-            anywhere = np.array([local_momentum], np.int64)
-            self._transport.allreduce(anywhere, "max")
-            self._run = replace(self._run, local_momentum=bool(anywhere[0]))
+            on_any_rank = np.array([local_momentum], np.int64)
+            self._transport.allreduce(on_any_rank, "max")
+            self._run = replace(self._run, local_momentum=bool(on_any_rank[0]))
             if self._switch_to(choose(self._run)):
                 self._exchange.agree({MODEL: self._own.model})
                 self._start(0)
@@ -127,16 +132,24 @@ class NeighbourGossip:
 
     def _connect(self, choice: Choice) -> GossipExchange:
         """Build a mixer for each buffer (collective). Statistics and single numbers are never encoded."""
-        self._choice, transport, ledger = choice, self._transport, self._ledger
+        self._choice = choice
+        transport = self._transport
+        ledger = self._ledger
         placement = tuple((rank,) for rank in range(transport.size))
-        made: dict[str, Mixer] = {}
+
+        mixers: dict[str, Mixer] = {}
         for name, rows in self._rows.items():
-            make = DenseMixer if rows.shape[1] <= 1 else choice.models if name == MODEL else choice.others
-            made[name] = make(transport, ledger, placement)
+            if rows.shape[1] <= 1:
+                mixers[name] = DenseMixer(transport, ledger, placement)
+            elif name == MODEL:
+                mixers[name] = choice.models(transport, ledger, placement)
+            else:
+                mixers[name] = choice.others(transport, ledger, placement)
         if len(self._statistics):
-            made[STATISTICS] = DenseMixer(transport, ledger, placement)
+            mixers[STATISTICS] = DenseMixer(transport, ledger, placement)
+
         elements = self._rows[MODEL].shape[1] + len(self._statistics)
-        return GossipExchange(transport, self.schedule, made, ledger, elements=elements)
+        return GossipExchange(transport, self.schedule, mixers, ledger, elements=elements)
 
     def correct(self, params: Tensor, gradient: Tensor) -> None:
         """Apply the strategy's correction, such as gradient tracking, to a local ``gradient`` in place."""
@@ -160,6 +173,7 @@ class NeighbourGossip:
         if not (finite := all_finite(as_array(update))):
             update = update.zero_()
             valid = False
+
         mass = self.strategy.mass(own)
         self._drift.before_mixing(own.model, update, self.rate)
         self.strategy.before_mixing(own, LocalWorkResult(update, self.rate, valid))
@@ -169,9 +183,11 @@ class NeighbourGossip:
             self._exchange.mix(self._rows, number)
         self.strategy.after_mixing(own, self._copies[MODEL][0], self.rate)
         self._drift.after_mixing(own.model)
+
         params.copy_(own.model)
         if statistics is not None and len(statistics):
             self._mix_statistics(statistics, mass, number)
+
         self.rate = 0.0
         self.sound = False
         self._start(number + 1)
@@ -219,19 +235,18 @@ class NeighbourGossip:
 
     def _saved_choice(self, state: Mapping[str, Tensor], every: int | None) -> tuple[str, Choice]:
         """Return the prefix of the mixers' entries in ``state``, and the choice that has saved them."""
-        prefix = next((one for one in (_PLAIN, _UNNAMED, *RULES) if substate(state, one)), "")
+        prefix = next((name for name in (_PLAIN, _UNNAMED, *RULES) if substate(state, name)), "")
         if prefix == _PLAIN:
             return prefix, self._plain
         if prefix in RULES and "choco" in self._run.codec.mixed_by:
             return prefix, choose(self._run, prefix)
         if prefix != _UNNAMED or every is None or self._plain.models.step is not None:
             return prefix, self._choice
-        models = (
-            choose(replace(self._run, local_momentum=every < FEW_STEPS, is_earlier=True)).unrotated().models
-        )
-        return prefix, Choice(
-            models, replace(models, method="choco") if models.method == "lookahead" else models
-        )
+
+        earlier_run = replace(self._run, local_momentum=every < FEW_STEPS, is_earlier=True)
+        models = choose(earlier_run).unrotated().models
+        others = replace(models, method="choco") if models.method == "lookahead" else models
+        return prefix, Choice(models, others)
 
     def required_entries(self, state: Mapping[str, Tensor], every: int | None = None) -> list[str]:
         """Return the entries of the models' mixer that ``state`` must have for :meth:`restore`."""

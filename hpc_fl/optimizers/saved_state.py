@@ -43,12 +43,12 @@ def tensor_faults(state: Any, prefix: str = "", unbounded: Collection[str] = ())
     if not isinstance(state, Mapping):
         yield f"{prefix or 'it '}is a {type(state).__name__}, expected a dictionary of tensors"
         return
-    for name, one in state.items():
-        if not isinstance(name, str) or not isinstance(one, Tensor) or one.is_meta or one.is_sparse:
-            yield f"{prefix}{name} is a {type(one).__name__}, expected a dense tensor with values"
+    for name, entry in state.items():
+        if not isinstance(name, str) or not isinstance(entry, Tensor) or entry.is_meta or entry.is_sparse:
+            yield f"{prefix}{name} is a {type(entry).__name__}, expected a dense tensor with values"
         # The extremes show a NaN or an infinity, without a temporary of the tensor's size.
-        elif one.is_floating_point() and one.numel():
-            extremes = torch.stack(torch.aminmax(one))
+        elif entry.is_floating_point() and entry.numel():
+            extremes = torch.stack(torch.aminmax(entry))
             if extremes.isnan().any() or (name not in unbounded and extremes.isinf().any()):
                 yield f"{prefix}{name} contains {'NaN' if extremes.isnan().any() else 'an infinity'}"
 
@@ -83,18 +83,18 @@ def reduction_faults(state: State, n: int, prefix: str = "") -> Iterator[str]:
 def per_parameter_faults(state: State, parameters: Sequence[Tensor], prefix: str = "") -> Iterator[str]:
     """Check tensors that are named by the numbers of ``parameters``, and have their shapes."""
     shapes = {str(number): parameter.shape for number, parameter in enumerate(parameters)}
-    for name, one in state.items():
-        if one.shape != shapes.get(name):
-            yield f"{prefix}{name} of shape {tuple(one.shape)} belongs to no parameter"
+    for name, tensor in state.items():
+        if tensor.shape != shapes.get(name):
+            yield f"{prefix}{name} of shape {tuple(tensor.shape)} belongs to no parameter"
 
 
 def bucket_faults(state: State, layout: Sequence[Sequence[Tensor]], prefix: str = "") -> Iterator[str]:
     """Check one rank's reductions and carry-overs, named by the numbers of the buckets of ``layout``."""
     for number, parameters in enumerate(layout):
-        own = substate(state, str(number))
+        bucket_state = substate(state, str(number))
         where = f"{prefix}{number}."
-        yield from reduction_faults(own, sum(parameter.numel() for parameter in parameters), where)
-        yield from per_parameter_faults(substate(own, _CARRY), parameters, f"{where}{_CARRY}.")
+        yield from reduction_faults(bucket_state, sum(parameter.numel() for parameter in parameters), where)
+        yield from per_parameter_faults(substate(bucket_state, _CARRY), parameters, f"{where}{_CARRY}.")
     yield from guard_faults(substate(state, GUARD), f"{prefix}{GUARD}.")
     residuals = [f"{number}.{RESIDUAL}" for number in range(len(layout))]
     if any(name in state for name in residuals):
@@ -103,10 +103,10 @@ def bucket_faults(state: State, layout: Sequence[Sequence[Tensor]], prefix: str 
 
 def layout_faults(buckets: Any, known: Collection[object], *, complete: bool) -> Iterator[str]:
     """Check that each ``known`` parameter is in at most one bucket, or with ``complete`` in exactly one."""
-    lists = isinstance(buckets, list | tuple) and all(
-        isinstance(one, list | tuple) and one for one in buckets
+    is_list_of_lists = isinstance(buckets, list | tuple) and all(
+        isinstance(bucket, list | tuple) and bucket for bucket in buckets
     )
-    members = [member for bucket in buckets for member in bucket] if lists else [None]
-    valid = all(isinstance(one, int | str) and one in known for one in members)
-    if not valid or len(set(members)) < len(members) or (complete and 0 < len(members) < len(known)):
+    members = [member for bucket in buckets for member in bucket] if is_list_of_lists else [None]
+    all_known = all(isinstance(member, int | str) and member in known for member in members)
+    if not all_known or len(set(members)) < len(members) or (complete and 0 < len(members) < len(known)):
         yield f"buckets is {buckets!r:.80}, which does not divide the model's parameters"

@@ -38,7 +38,7 @@ _STREAK: Final = 3
 
 def can_diverge(optimizer: Optimizer) -> bool:
     """Return whether this is SGD with momentum, whose steps grow with the gradients. Adam's are bounded."""
-    is_sgd = all(isinstance(one, SGD) for one in base_optimizers(optimizer))
+    is_sgd = all(isinstance(base, SGD) for base in base_optimizers(optimizer))
     return is_sgd and correctable_momentum(optimizer) > 0
 
 
@@ -47,8 +47,10 @@ def sketch_of(gradients: Iterable[Tensor]) -> Tensor:
     width = 2 * _SKETCH
     rows = []
     for part in (part for gradient in gradients for part in parts_of(gradient)):
-        whole = len(part) - len(part) % width
-        rows += [part[:whole].view(-1, width).sum(0), part[whole:]]
+        full_rows_end = len(part) - len(part) % width
+        rows += [part[:full_rows_end].view(-1, width).sum(0), part[full_rows_end:]]
+
+    # Pad with zeros to a multiple of the width, and sum to the shape (2, _SKETCH).
     rows.append(rows[0].new_zeros(-sum(map(len, rows)) % width))
     halves = torch.cat([row.to(rows[0].device) for row in rows]).view(-1, 2, _SKETCH).sum(0)
     return halves[0] - halves[1]  # Opposite signs keep the elements' common mean from piling up.
@@ -91,6 +93,7 @@ class StepGuard:
         delay = FeedbackDelay(codec, True, PER_STEP._replace(four_bits=four_bits))
         oscillation = delay.guard(0.0, warn, always=True)
         assert oscillation is not None
+
         selection = codec.sparsifier if isinstance(codec, ChainSpec) else codec
         # A selection of no fixed share is given the time of the usual top-k.
         usual = USUAL_RATIO if getattr(selection, "selects", False) else _SIGN_RATIO
@@ -120,7 +123,9 @@ class StepGuard:
         length = float(sketch.norm())
         reverses = float(sketch.dot(self._last)) < _REVERSED * length * float(self._last.norm())
         self._streak = self._streak + 1 if reverses and length > _RECORD * self._longest else 0
-        self._last, self._longest = sketch, max(self._longest, length)
+        self._last = sketch
+        self._longest = max(self._longest, length)
+
         if self._streak >= _STREAK and self._may_overshoot:
             self._overshoots += 1
             if not self._oscillation.detected:
@@ -129,18 +134,18 @@ class StepGuard:
     def state(self) -> dict[str, Tensor]:
         """Return the guard's state on the host."""
         counters = self._last.new_tensor([self._overshoots, self._streak, 0, 0, self._longest, 0])
-        own = {_STATE: torch.cat([counters, self._last])} if self._may_overshoot else {}
-        return self._oscillation.state() | own
+        reversal_state = {_STATE: torch.cat([counters, self._last])} if self._may_overshoot else {}
+        return self._oscillation.state() | reversal_state
 
     def restore(self, state: State) -> None:
         """Load a result of :meth:`state`. An earlier release's state may have only the oscillation guard."""
         self._oscillation.restore(state)
-        own = (
+        saved = (
             state.get(_STATE, torch.zeros(_COUNTERS + _SKETCH, dtype=torch.float32, device="cpu"))
             .cpu()
             .double()
         )
-        self._overshoots = int(own[0])
-        self._streak = int(own[1])
-        self._longest = float(own[4])
-        self._last = own[_COUNTERS:].clone()
+        self._overshoots = int(saved[0])
+        self._streak = int(saved[1])
+        self._longest = float(saved[4])
+        self._last = saved[_COUNTERS:].clone()

@@ -72,22 +72,27 @@ class SynchronousOptimizer(LocalOptimizer):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.codec = named_codec(self.codec, [one.shape for one in self.model.parameters], per_step=True)
+        self.codec = named_codec(self.codec, [param.shape for param in self.model.parameters], per_step=True)
         route = Route(self.levels, self.scheme).arguments(self.codec)
         self._reduction = reduction(self._transport, self.codec, ledger=self.ledger, **route)
         self._bucket = Bucket(0, self.model.parameters, torch.float32, 1.0)
         self._bucket.share = float(self._reduction.feedback)
+
         warn_of_small_saving(self._reduction, self._bucket.n, self.model.device)
         advice = PER_STEP.four_bits
         if rounding_for(self.optimizer) == "nearest":  # SGD can diverge under fourbit's adaptive rounding.
             advice = 'codec=QSGD(4, rounding="nearest")'
         if self._transport.size > 1:
             self._watch.check_sparsity(self.optimizer, self.codec, 'codec="qtopk"', advice)
+
         delay = FeedbackDelay(self.codec, self._reduction.feedback and self._transport.size > 1, PER_STEP)
         is_guarded = self.lookahead or (delay.is_long and correctable_momentum(self.optimizer))
         reversals = self.lookahead is None and can_diverge(self.optimizer)
         self._guard = StepGuard(self.codec, advice, self._warn, reversals=reversals) if is_guarded else None
-        self._extrapolation = SIGN_LOOKAHEAD * bool(self._guard) if self.lookahead is None else self.lookahead
+        if self.lookahead is None:
+            self._extrapolation = SIGN_LOOKAHEAD if self._guard else 0.0
+        else:
+            self._extrapolation = self.lookahead
         if not 0 <= self._extrapolation < inf or (self._extrapolation and not is_supported(self.optimizer)):
             raise ConfigError(
                 f"lookahead: got {self.lookahead} with {type(self.optimizer).__name__}; expected 0, or with "
@@ -132,19 +137,23 @@ class SynchronousOptimizer(LocalOptimizer):
         self.model.require_joined()
         self.model.require_none_unfrozen()
         self._require_same_parameters()
+
         bucket = self._bucket
         bucket.begin()
         bucket.fill()
         gradient = bucket.flat
         self._transforms.per_party({GRADIENT: gradient.unsqueeze(0)}, [self._rank], self.steps)
+
         note = bucket.kinds.encode() + _HALVED * (self._guard.halvings if self._guard else 0)
         reduced = self._reduction.allreduce(gradient, weight, self.steps, note)
         if reduced.weight > 0:
             self._damp_oscillation(gradient, has_counted=weight > 0 and self._rank not in reduced.left_out)
             self._transforms.aggregate({GRADIENT: gradient})
-            entered = (kinds for rank, kinds in enumerate(reduced.notes) if rank not in reduced.left_out)
-            bucket.give([kinds.rstrip(_HALVED).decode() for kinds in entered])
-            self._step_optimizer(max(theirs.count(_HALVED) for theirs in reduced.notes))
+            included = (kinds for rank, kinds in enumerate(reduced.notes) if rank not in reduced.left_out)
+            bucket.give([kinds.rstrip(_HALVED).decode() for kinds in included])
+            halvings = max(rank_note.count(_HALVED) for rank_note in reduced.notes)
+            self._step_optimizer(halvings)
+
         self.zero_grad()
         self.steps += 1
         self._watch.count(dropped=bool(reduced.left_out))
@@ -156,7 +165,8 @@ class SynchronousOptimizer(LocalOptimizer):
         Every rank saves its own, together with the state of the model and of the wrapped optimiser.
         """
         state = flatten_state({"reduction": self._reduction.state(), "carry": self._bucket.state()})
-        state |= self._guard.state() if self._guard and self._extrapolation else {}
+        if self._guard and self._extrapolation:
+            state |= self._guard.state()
         return {"steps": torch.tensor(self.steps)} | {name: tensor.clone() for name, tensor in state.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:

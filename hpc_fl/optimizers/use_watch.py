@@ -48,7 +48,9 @@ class UseWatch:
             return
         watch_scalers()
         is_scaled |= scaled_losses() > self._earlier_scaled_losses
-        if (count := sum(self._dropped)) >= (_MOST_DROPPED_WHEN_SCALED if is_scaled else _MOST_DROPPED):
+        count = sum(self._dropped)
+        limit = _MOST_DROPPED_WHEN_SCALED if is_scaled else _MOST_DROPPED
+        if count >= limit:
             self._warn(
                 "dropped",
                 f"{count} of the last {len(self._dropped)} {self._effect} Find the cause with "
@@ -58,7 +60,7 @@ class UseWatch:
 
     def check_optimizer(self, given: object) -> None:
         """Warn if compressed gradients reach LBFGS. ``given`` may be a wrapper or a list of optimisers."""
-        if any(isinstance(one, LBFGS) for one in base_optimizers(given)):
+        if any(isinstance(base, LBFGS) for base in base_optimizers(given)):
             self._warn(
                 "LBFGS",
                 "LBFGS estimates the curvature from differences of gradients, which compression makes noisy. "
@@ -69,7 +71,7 @@ class UseWatch:
     def check_sparsity(self, given: object, codec: object, quantised: str, four_bits: str) -> None:
         """Warn if very sparse gradients reach Adam. The texts say how the script asks for better codecs."""
         ratio = (codec.ratio or 1.0) if isinstance(codec, TopK) else 1.0
-        if ratio <= _LOW_RATIO and any(isinstance(one, Adam | AdamW) for one in base_optimizers(given)):
+        if ratio <= _LOW_RATIO and any(isinstance(base, Adam | AdamW) for base in base_optimizers(given)):
             self._warn(
                 "sparsity",
                 f"top-k sends an average element only every {1 / ratio:.0f} steps, which slows Adam down. A "
