@@ -39,10 +39,10 @@ _SHARED: Final = 8 << 20
 
 def host_names(transport: Transport) -> list[str]:
     """Return the host name of each rank, or a hash of it behind a gate. Every rank must call this."""
-    own = os.uname().nodename.encode()
+    own_name = os.uname().nodename.encode()
     if gate_of(transport) is not None:
-        own = sha256(own).hexdigest()[:16].encode()
-    return [name.decode() for name in allgather_bytes(declare(transport, MACHINE), own)]
+        own_name = sha256(own_name).hexdigest()[:16].encode()
+    return [name.decode() for name in allgather_bytes(declare(transport, MACHINE), own_name)]
 
 
 class Node:
@@ -61,12 +61,13 @@ class Node:
     def gather(self, array: Floats, slices: Sequence[slice]) -> None:
         """Reduce-scatter in place: sum each slice on its owner, and leave a rank's other slices unchanged."""
         transport = self._transport
-        mine = self._own(array, slices)
+        own_slice = self._own(array, slices)
         counts = self._counts(slices)
-        theirs = np.empty(transport.size * len(mine), np.float32)
-        transport.alltoallv(array, counts, theirs, [len(mine)] * transport.size)
-        for other in (r for r in range(transport.size) if r != transport.rank):
-            np.add(mine, theirs[other * len(mine) : (other + 1) * len(mine)], out=mine)
+        terms = np.empty(transport.size * len(own_slice), np.float32)  # each rank's term of the own slice
+        transport.alltoallv(array, counts, terms, [len(own_slice)] * transport.size)
+        for rank in range(transport.size):
+            if rank != transport.rank:
+                np.add(own_slice, terms[rank * len(own_slice) : (rank + 1) * len(own_slice)], out=own_slice)
 
     def spread(self, array: Floats, slices: Sequence[slice]) -> None:
         """Allgather in place: copy each slice from its owner to all other ranks."""
@@ -83,8 +84,9 @@ class Node:
     def nbytes_from(self, slices: Sequence[slice]) -> int:
         """Return the bytes that this rank sends in one :meth:`gather` and one :meth:`spread`."""
         counts = self._counts(slices)
-        mine = counts[self._transport.rank]
-        return 4 * (sum(counts) - mine + mine * (self._transport.size - 1))
+        own_count = counts[self._transport.rank]
+        # A rank sends each other slice to its owner, and the own slice to all other ranks.
+        return 4 * (sum(counts) - own_count + own_count * (self._transport.size - 1))
 
     def close(self) -> None:
         """Free the memory and close the transport."""
@@ -103,7 +105,7 @@ class SharedNode(Node):
 
     def __init__(self, transport: Transport, memory: Floats) -> None:
         super().__init__(transport)
-        self._halves = list(memory.reshape(2, transport.size, -1))
+        self._halves = list(memory.reshape(2, transport.size, -1))  # two of (ranks, elements)
 
     @staticmethod
     def nbytes(ranks: int) -> int:
@@ -111,7 +113,7 @@ class SharedNode(Node):
         return 2 * 4 * ranks * max(ranks, min(ranks * _PIECE, _SHARED // (2 * ranks)))
 
     def gather(self, array: Floats, slices: Sequence[slice]) -> None:
-        self.gather_scaled(array, slices, 1.0, self._own(array, slices))
+        self.gather_scaled(array, slices, share=1.0, sums=self._own(array, slices))
 
     def gather_scaled(self, array: Floats, slices: Sequence[slice], share: float, sums: Floats) -> bool:
         """Write the sum of ``share`` times the ranks' arrays over this rank's slice to ``sums``.
@@ -121,22 +123,27 @@ class SharedNode(Node):
         rank = self._transport.rank
         width = self._halves[0].shape[1] // len(slices)
         others = [other for other in range(self._transport.size) if other != rank]
+        # scale_add(x, weight, y, out, streams) writes weight * x + y to out, and returns whether x is finite.
         scale_add = cpu().scale_add
         finite = 1
         streams_sums = len(others) == 1 and not np.may_share_memory(sums, array)
+
         for step, (pieces, streams) in enumerate(_with_faster_stores(_pieces(slices, width))):
             self._halves.reverse()
             half = self._halves[0]
-            for i, piece in enumerate(pieces):
-                if i != rank:
-                    row = half[rank, i * width : i * width + length(piece)]
+            # Write the other owners' pieces to this rank's row.
+            for owner, piece in enumerate(pieces):
+                if owner != rank:
+                    row = half[rank, owner * width : owner * width + length(piece)]
                     finite &= scale_add(array[piece], share, None, row, streams)
             self._transport.barrier()
+
+            # Add the other ranks' terms of the own piece.
             if rank < len(slices):
-                mine = array[pieces[rank]]
-                total = sums[step * width : step * width + len(mine)]
-                rows = [half[other, rank * width : rank * width + len(mine)] for other in others]
-                finite &= scale_add(mine, share, rows[0] if rows else None, total, streams_sums)
+                own_piece = array[pieces[rank]]
+                total = sums[step * width : step * width + len(own_piece)]
+                rows = [half[other, rank * width : rank * width + len(own_piece)] for other in others]
+                finite &= scale_add(own_piece, share, rows[0] if rows else None, total, streams_sums)
                 for row in rows[1:]:
                     scale_add(total, 1.0, row, total, False)
         return bool(finite)
@@ -144,15 +151,18 @@ class SharedNode(Node):
     def spread(self, array: Floats, slices: Sequence[slice]) -> None:
         rank = self._transport.rank
         scale_add = cpu().scale_add
+        # With weight 1 and no second term, scale_add copies, and can use streaming stores for that.
         for pieces, streams in _with_faster_stores(_pieces(slices, self._halves[0].shape[1])):
             self._halves.reverse()
             half = self._halves[0]
             if rank < len(slices):
                 scale_add(array[pieces[rank]], 1.0, None, half[rank, : length(pieces[rank])], streams)
             self._transport.barrier()
-            for i, piece in enumerate(pieces):
-                if i != rank:
-                    scale_add(half[i, : length(piece)], 1.0, None, array[piece], len(array) >= STREAMED_FROM)
+            for owner, piece in enumerate(pieces):
+                if owner != rank:
+                    scale_add(
+                        half[owner, : length(piece)], 1.0, None, array[piece], len(array) >= STREAMED_FROM
+                    )
 
     def close(self) -> None:
         self._halves.clear()
@@ -161,8 +171,11 @@ class SharedNode(Node):
 
 def _pieces(slices: Sequence[slice], most: int) -> Iterator[list[slice]]:
     """Yield the next ``most`` elements of every slice at each step. Exhausted slices give empty pieces."""
-    for start in range(0, max(length(s) for s in slices), most):
-        yield [slice(min(s.start + start, s.stop), min(s.start + start + most, s.stop)) for s in slices]
+    for start in range(0, max(length(part) for part in slices), most):
+        yield [
+            slice(min(part.start + start, part.stop), min(part.start + start + most, part.stop))
+            for part in slices
+        ]
 
 
 def _with_faster_stores(steps: Iterator[list[slice]]) -> Iterator[tuple[list[slice], bool]]:
@@ -218,8 +231,9 @@ class SharedBuffers:
         slices = cut(len(self.mine), self._transport.size)
         sums = self.mine[slices[rank]]
         self._transport.barrier()
-        for other in (other for other in range(len(slices)) if other != rank):
-            np.add(sums, self._rows[other, slices[rank]], out=sums)
+        for other in range(len(slices)):
+            if other != rank:
+                np.add(sums, self._rows[other, slices[rank]], out=sums)
         self._transport.barrier()
         for owner, part in enumerate(slices):
             out[part] = self._rows[owner, part]
@@ -249,6 +263,7 @@ def open_shared(transport: Transport, nbytes: int, folder: Path = _FOLDER) -> Fl
     """
     if gate_of(transport) is not None:
         return None
+
     path = b""
     memory = None
     with ExitStack() as stack:
@@ -261,12 +276,16 @@ def open_shared(transport: Transport, nbytes: int, folder: Path = _FOLDER) -> Fl
                 os.posix_fallocate(file.fileno(), 0, nbytes)
                 path = os.fsencode(file.name)
                 memory = mmap.mmap(file.fileno(), nbytes)
+
         path = broadcast_bytes(transport, path)
         if transport.rank != 0 and path:
             memory = _open(Path(os.fsdecode(path)), nbytes)
-        opened = np.array([memory is not None], np.int64)
-        transport.allreduce(opened, "min")
-    return np.frombuffer(memory, np.float32) if memory is not None and opened[0] else None
+        all_opened = np.array([memory is not None], np.int64)
+        transport.allreduce(all_opened, "min")
+
+    if memory is None or not all_opened[0]:
+        return None
+    return np.frombuffer(memory, np.float32)
 
 
 def _open(path: Path, nbytes: int) -> mmap.mmap | None:

@@ -63,17 +63,21 @@ class LowRankMean(Summed):
         sent = work.spare(self._sent)
         stripes = plan.views(x)
         vectors = [batch.view(x, plan.split) for _, batch in plan.vectors]
+
+        # 1. P = sum of share * C Q, and then an orthonormal basis of P. A NaN in C also shows in C Q.
         takes_part = call.weights[rank] > 0
         if takes_part:
             self._project(work, stripes, sent.left)
             _pack(vectors, sent.left)
         left_out = self._not_finite(not takes_part or all_finite(sent.left.flat), commit=False)
-        enters = takes_part and rank not in left_out
-        share = call.shares(left_out)[rank] if enters else 0.0
+        contributes = takes_part and rank not in left_out
+        share = call.shares(left_out)[rank] if contributes else 0.0
         yield from self._add(scale_by_share(sent.left.flat, share))
         for left in sent.left.by_shape:
             left.copy_(orthonormal(left.mT).mT)
-        if enters:
+
+        # 2. Q = sum of share * C^T P. The next call subtracts this rank's product from C to get its residual.
+        if contributes:
             _project_back(plan, corrected, sent)
             torch.mul(sent.right.flat, share, out=work.right_sum.flat)
             if self._residual is not None:
@@ -85,6 +89,8 @@ class LowRankMean(Summed):
         yield from self._add(work.right_sum.flat)
         if not all_finite(work.right_sum.flat):
             raise sum_overflow_error()
+
+        # 3. Q starts the next power iteration, and the result is P Q^T.
         for right, start in zip(work.right_sum.by_shape, work.start.by_shape, strict=True):
             start_from(right, start)
         _write_result(work, sent.left, stripes, vectors)
@@ -110,19 +116,23 @@ class LowRankMean(Summed):
         """Compute P = C Q for all matrices, and store C = buffer + residual as the next residual."""
         plan = work.plan
         residual = self._residual
-        now, after = (stripes, stripes) if residual is None else map(plan.views, residual.both())
+        if residual is None:
+            held = corrected = stripes
+        else:
+            held, corrected = map(plan.views, residual.both())
+
         for index, (_, stripe) in enumerate(plan.stripes):
             if residual is not None:
                 # Forming the residual lazily, here, saves one pass over memory.
-                kept = self._form(plan, index, now[index], after[index])
-                torch.add(stripes[index], kept, out=after[index])
-            matrices = stripe.matrices(after[index], plan.device)
+                formed = self._form(plan, index, held[index], corrected[index])
+                torch.add(stripes[index], formed, out=corrected[index])
+            matrices = stripe.matrices(corrected[index], plan.device)
             multiply(work.start.by_stripe[index], transposed(matrices), left.by_stripe[index])
 
     def _form(self, plan: Plan, index: int, held: Tensor, out: Tensor) -> Tensor:
         """Return a stripe's residual: ``held``, or decay * (held - pending product) written to ``out``."""
         sent = self._sent
-        (_, stripe) = plan.stripes[index]
+        _, stripe = plan.stripes[index]
         if sent is None or not sent.pending:
             return held
         base = stripe.matrices(held, plan.device)
@@ -174,12 +184,12 @@ class LowRankMean(Summed):
         super().restore(*states)
         self._work = None
         self._sent = None
-        found = [state[_FACTORS] for state in states if _FACTORS in state]
-        if found and found[0].numel() != (expected := sum(_right(self.codec))):
+        factors = [state[_FACTORS] for state in states if _FACTORS in state]
+        if factors and factors[0].numel() != (expected := sum(_right(self.codec))):
             message = "lowrank: the stored factors have %d elements instead of %d, so they are reset"
-            logging.getLogger(__name__).warning(message, found[0].numel(), expected)
-            found = []
-        self._restored_start = found[0].cpu().clone() if found else None
+            logging.getLogger(__name__).warning(message, factors[0].numel(), expected)
+            factors = []
+        self._restored_start = factors[0].cpu().clone() if factors else None
 
 
 def _pack(vectors: list[Tensor], left: LeftFactors) -> None:
@@ -208,9 +218,9 @@ def _write_result(work: Workspace, left: LeftFactors, stripes: list[Tensor], vec
 
 def _left(codec: LowRank) -> list[int]:
     """Return the size of each block's P factor, or of the block itself if it is uncompressed."""
-    return [b.rows * (b.rank(codec.rank) if b.columns else 1) for b in codec.blocks]
+    return [block.rows * (block.rank(codec.rank) if block.columns else 1) for block in codec.blocks]
 
 
 def _right(codec: LowRank) -> list[int]:
     """Return the size of each block's Q factor."""
-    return [b.columns * b.rank(codec.rank) for b in codec.blocks]
+    return [block.columns * block.rank(codec.rank) for block in codec.blocks]

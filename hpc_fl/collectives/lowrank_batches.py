@@ -44,9 +44,12 @@ class Batch:
         """
         if split:
             return flat[self.start : self.start + self.rows * (self.columns or 1)]
-        shape, strides = (
-            ([self.rows, self.columns], [self.columns, 1]) if self.columns else ([self.rows], [1])
-        )
+        if self.columns:
+            shape = [self.rows, self.columns]
+            strides = [self.columns, 1]
+        else:
+            shape = [self.rows]
+            strides = [1]
         if self.count > 1:
             shape = [self.count, *shape]
             strides = [self.stride, *strides]
@@ -83,12 +86,14 @@ def batches_by_shape(blocks: Sequence[Block]) -> list[list[Batch]]:
     starts: dict[tuple[int, int], list[int]] = {}
     for block in blocks:
         starts.setdefault((block.rows, block.columns), []).append(block.start)
+
     groups = []
-    for (rows, columns), found in starts.items():
-        periods = range(1, min(len(found), _MAX_PERIOD) + 1)
+    for (rows, columns), block_starts in starts.items():
+        periods = range(1, min(len(block_starts), _MAX_PERIOD) + 1)
+        fewest_runs = min((_progressions(block_starts, period) for period in periods), key=len)
         batches = []
         index = 0
-        for run in min((_progressions(found, period) for period in periods), key=len):
+        for run in fewest_runs:
             batches.append(Batch(run.start, rows, columns, len(run), run.step, index))
             index += len(run)
         groups.append(batches)

@@ -54,9 +54,12 @@ class Plan:
             else:
                 self.vectors += [(len(self.vector_shapes), batch) for batch in batches]
                 self.vector_shapes.append((count, rows))
+
         self.stripes = self.matrices
         if device.type == "cpu" and not split:
-            self.stripes = [(at, stripe) for at, batch in self.matrices for stripe in batch.stripes(_STRIPE)]
+            self.stripes = [
+                (shape_id, stripe) for shape_id, batch in self.matrices for stripe in batch.stripes(_STRIPE)
+            ]
 
     def views(self, flat: Tensor) -> list[Tensor]:
         """Return each stripe's view of a buffer (n,)."""
@@ -72,8 +75,8 @@ class LeftFactors:
         vectors = stacks[len(plan.left_shapes) :]
         self.by_batch = _select(plan.matrices, self.by_shape)
         self.by_stripe = [
-            stripe.select(self.by_shape[at]).narrow(-1, stripe.first_row, stripe.rows)
-            for at, stripe in plan.stripes
+            stripe.select(self.by_shape[shape_id]).narrow(-1, stripe.first_row, stripe.rows)
+            for shape_id, stripe in plan.stripes
         ]
         self.transposed_by_stripe = [left.mT for left in self.by_stripe]
         self.vectors = _select(plan.vectors, vectors)
@@ -91,7 +94,7 @@ class RightFactors:
 
     def by_matrix(self) -> list[Tensor]:
         """Return each matrix's factor (r, q) as a view, in the order of the buffer."""
-        singles = [(at, single) for at, batch in self._plan.matrices for single in batch.cut(1)]
+        singles = [(shape_id, single) for shape_id, batch in self._plan.matrices for single in batch.cut(1)]
         return _select(sorted(singles, key=lambda entry: entry[1].start), self.by_shape)
 
 
@@ -138,23 +141,23 @@ class Workspace:
     def load_start(self, flat: Tensor, *, transposed: bool = False) -> None:
         """Set the warm start from a result of :meth:`save_start`, or from ``transposed`` (q, r) factors."""
         flat = flat.to(self.plan.device)
-        done = 0
+        offset = 0
         for start in self._starts:
             target = start.t() if transposed else start
-            target.copy_(flat[done : done + start.numel()].view(target.shape))
-            done += start.numel()
+            target.copy_(flat[offset : offset + start.numel()].view(target.shape))
+            offset += start.numel()
 
 
 def _allocate(shapes: list[tuple[int, ...]], device: torch.device) -> tuple[Tensor, list[Tensor]]:
     """Return one flat tensor, and consecutive views of it with the given shapes."""
     flat = torch.empty(sum(map(prod, shapes)), dtype=torch.float32, device=device)
     views = []
-    done = 0
+    offset = 0
     for shape in shapes:
-        views.append(flat[done : done + prod(shape)].view(shape))
-        done += prod(shape)
+        views.append(flat[offset : offset + prod(shape)].view(shape))
+        offset += prod(shape)
     return flat, views
 
 
 def _select(batches: list[tuple[int, Batch]], stacks: list[Tensor]) -> list[Tensor]:
-    return [batch.select(stacks[at]) for at, batch in batches]
+    return [batch.select(stacks[shape_id]) for shape_id, batch in batches]

@@ -50,15 +50,16 @@ class NodeLink(Network):
         )
         if plan.sizes is not None:
             return plan.sizes.share(plan.scheme, worst=False)
-        shard = codec.nbytes(width) / ranks
+
+        shard_bytes = codec.nbytes(width) / ranks
         if collective in ("allgather", "sparse"):
-            nbytes = bytes_leaving_node(ranks, self.per_node, ranks * shard)
+            nbytes = bytes_leaving_node(ranks, self.per_node, to_each=ranks * shard_bytes)
         elif plan.rows:
-            nbytes = bytes_leaving_node(ranks, self.per_node, shard, shard)
+            nbytes = bytes_leaving_node(ranks, self.per_node, to_each=shard_bytes, gathered=shard_bytes)
         elif collective in ("sharded", "vote"):
-            nbytes = bytes_leaving_node(ranks, self.per_node, 2 * shard)
+            nbytes = bytes_leaving_node(ranks, self.per_node, to_each=2 * shard_bytes)
         else:  # The others pass their payloads around a ring.
-            nbytes = 2 * (ranks - 1) * shard
+            nbytes = 2 * (ranks - 1) * shard_bytes
         return nbytes / dense_bytes(width, ranks * self.slices)
 
 
@@ -69,7 +70,8 @@ def has_known_saving(codec: Codec) -> bool:
 
 def warn_of_small_saving(reduction: Compressed, n: int, device: torch.device) -> None:
     """Warn once on rank 0 if a script's reduction of n elements saves less than half of a link's bytes."""
-    codec, link = reduction.codec, NodeLink.of(reduction.transport, device)
+    codec = reduction.codec
+    link = NodeLink.of(reduction.transport, device)
     if reduction.transport.rank or link.per_node == link.ranks or not n or not has_known_saving(codec):
         return
     inner = reduction.between if isinstance(reduction, NodeSumCompression) else reduction
@@ -79,14 +81,16 @@ def warn_of_small_saving(reduction: Compressed, n: int, device: torch.device) ->
         return link.share(codec, n, collective, getattr(inner, "scheme", AUTO), feedback=reduction.feedback)
 
     equal_nodes = replace(link, ranks=link.ranks + -link.ranks % link.per_node)
-    in_two = equal_nodes.in_two_levels()
-    if (share := share_on(link if inner is reduction else in_two)) <= MOST_SHARE:
+    two_level_link = equal_nodes.in_two_levels()
+    share = share_on(link if inner is reduction else two_level_link)
+    if share <= MOST_SHARE:
         return
-    if collective not in NEED_WHOLE_BUFFERS and (better := share_on(in_two)) <= MOST_SHARE:
+
+    if collective not in NEED_WHOLE_BUFFERS and (better := share_on(two_level_link)) <= MOST_SHARE:
         remedy = "levels=2"
     else:
         remedy = "a stronger codec such as 1-bit in two levels"
-        better = in_two.share(OneBit(), n, "sharded")
+        better = two_level_link.share(OneBit(), n, "sharded")
     name = FOUR_BITS if is_four_bits(codec, per_step=True) else short_name(codec)
     warn_once(
         f"saving of {name} on {link}",

@@ -49,7 +49,10 @@ _OWN_PLACE: Final = "residual_place"
 _ALIGNMENT: Final = 16
 """Slices start at multiples of a cache line's elements."""
 _PAUSES: Final = 2
-"""The usual number between the nodes. It is fixed, because a slice may be empty or choose another scheme."""
+"""The number of times that the reduction between the nodes yields.
+
+It is fixed at the usual number, because a slice may be empty or choose another scheme.
+"""
 
 
 @lru_cache(1024)
@@ -63,10 +66,10 @@ def with_whole_residual(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return a reduction's state, with any slice of the residual padded by zeros on the host."""
     whole = dict(state)
     if _OWN_SLICE in whole:
-        own = whole.pop(_OWN_SLICE)
+        residual_slice = whole.pop(_OWN_SLICE)
         start, n = whole.pop(_OWN_PLACE).tolist()
         whole[RESIDUAL] = torch.zeros(n, dtype=torch.float32)
-        whole[RESIDUAL][start : start + len(own)].copy_(own)
+        whole[RESIDUAL][start : start + len(residual_slice)].copy_(residual_slice)
     return whole
 
 
@@ -130,22 +133,27 @@ class NodeSumCompression(Compressed):
         n = x.numel()
         if self.feedback and self._n is not None:
             require_length(x, self._n)
-        mine = self._slice(n, self.nodes.inside.rank)
-        self.between.codec = codec_for(self.codec, mine.start, mine.stop, n)
+
+        own_slice = self._slice(n, self.nodes.inside.rank)
+        self.between.codec = codec_for(self.codec, own_slice.start, own_slice.stop, n)
         if isinstance(self.between, SparseSum) and isinstance(self.codec, Sparse):
-            first = len(self._slice(n, 0))
-            self.between.share_choice(codec_for(self.codec, 0, first, n), first, self.nodes.inside)
+            first_length = len(self._slice(n, 0))
+            first_codec = codec_for(self.codec, 0, first_length, n)
+            self.between.share_choice(first_codec, first_length, self.nodes.inside)
         self._n = n
+
         if self._elsewhere is not None:
             x.add_(place_like(self._elsewhere, x))
         # A NaN that enters the node's sum spoils it, which only an optimistic caller can afford.
         left_out = () if call.checks else self._not_finite(call.weights[rank] == 0 or all_finite(x))
         factor, across = self._weighted(call, left_out)
+
         checks = call.checks or Checks()
         roll_back = self.savepoint()
         yield from self._exchange(scale_by_share(x, factor), replace(across, checks=checks))
         if factor > 0:
             self._elsewhere = None
+
         # Each slice reaches all nodes, so the ranks of one node together know every overflow.
         if call.checks is None and allgather_integers(self.nodes.inside, checks.failed()).any():
             roll_back()
@@ -159,10 +167,14 @@ class NodeSumCompression(Compressed):
         """
         ranks = self.nodes.ranks
         weights = np.array(call.weights_without(left_out))
-        units = np.array(call.weights)[ranks].max(1)
-        own = float(weights[self._transport.rank])
-        shares = np.where(weights[ranks].any(1), units, 0.0) / ((weights.sum() or 1.0) if call.mean else 1.0)
-        factor = own / float(units[self.nodes.across.rank]) if own else 0.0
+        units = np.array(call.weights)[ranks].max(1)  # (nodes,)
+        own_weight = float(weights[self._transport.rank])
+
+        # A node whose ranks all have weight 0 or are excluded has no share.
+        node_weights = np.where(weights[ranks].any(1), units, 0.0)
+        divisor = (weights.sum() or 1.0) if call.mean else 1.0
+        shares = node_weights / divisor
+        factor = own_weight / float(units[self.nodes.across.rank]) if own_weight else 0.0
         return factor, replace(call, weights=tuple(shares.tolist()), mean=False)
 
     def _exchange(self, x: Tensor, call: CollectiveCall) -> Phases[None]:
@@ -176,6 +188,7 @@ class NodeSumCompression(Compressed):
             yield from with_pauses(_PAUSES, self._reduce_slice(x, call))
             NodeSlices(inside, x, self._width(n)).allgather(call.checks)
             return
+
         with on_host(x) as host:
             self.nodes.memory.gather(floats(host), self._slices(n))
             yield from with_pauses(_PAUSES, self._reduce_slice(host, replace(call, placement=Placement.HOST)))
@@ -183,7 +196,7 @@ class NodeSumCompression(Compressed):
 
     def _slices(self, n: int) -> list[slice]:
         pieces = (self._slice(n, place) for place in range(self.nodes.inside.size))
-        return [slice(one.start, one.stop) for one in pieces]
+        return [slice(piece.start, piece.stop) for piece in pieces]
 
     def unsent(self, like: Tensor, share: float) -> tuple[Tensor, float] | None:
         """Return the node's residual, whose slices are gathered inside the node, and the node's share."""
@@ -191,25 +204,30 @@ class NodeSumCompression(Compressed):
         n = like.numel()
         # The slices are gathered where they are kept, so that a GPU receives the result only once.
         whole = torch.zeros_like(like) if self._on_gpus else torch.zeros(n, dtype=like.dtype)
-        mine = self._slice(n, inside.rank).of(whole)
-        if len(mine) and (found := self.between.unsent(mine, share)) is not None:
-            mine.copy_(found[0])
+        own_slice = self._slice(n, inside.rank).of(whole)
+        if len(own_slice) and (residual_and_share := self.between.unsent(own_slice, share)) is not None:
+            own_slice.copy_(residual_and_share[0])
+
         if self._on_gpus:
-            NodeSlices(inside, whole, self._width(n)).allgather(checks := Checks())
+            checks = Checks()
+            NodeSlices(inside, whole, self._width(n)).allgather(checks)
             checks.wait()
         else:
             self.nodes.memory.spread(floats(whole), self._slices(n))
-        inside.allreduce(shares := np.array([share]), "sum")
-        return place_like(whole, like), float(shares[0])
+
+        node_share = np.array([share])
+        inside.allreduce(node_share, "sum")
+        return place_like(whole, like), float(node_share[0])
 
     def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
         n = x.numel()
         inside = self.nodes.inside
-        mine = self._slice(n, inside.rank)
-        (factor, across) = self._weighted(call, ())
-        if self._elsewhere is not None or factor != 1 or not len(mine):
+        own_slice = self._slice(n, inside.rank)
+        factor, across = self._weighted(call, left_out=())
+        if self._elsewhere is not None or factor != 1 or not len(own_slice):
             return None
-        if (between := self.between.prepare(mine.of(x), across, workspace)) is None:
+        between = self.between.prepare(own_slice.of(x), across, workspace)
+        if between is None:
             return None
         width = self._width(n)
         slices = NodeSlices(inside, x, width, workspace.scratch(scratch_elements(n, inside.size, width)))
@@ -225,10 +243,12 @@ class NodeSumCompression(Compressed):
     def _reduce_slice(self, x: Tensor, call: CollectiveCall) -> Phases[None]:
         """Reduce this rank's slice between the nodes. An overflow must not keep it from the allgather."""
         assert call.checks is not None
-        mine = self._slice(x.numel(), self.nodes.inside.rank)
+        own_slice = self._slice(x.numel(), self.nodes.inside.rank)
         try:
-            if len(mine) and (yield from self.between.run_phases(mine.of(x), call)):
-                call.checks.fail()
+            if len(own_slice):
+                left_out = yield from self.between.run_phases(own_slice.of(x), call)
+                if left_out:
+                    call.checks.fail()
         except NotFiniteError:
             call.checks.fail()
 
@@ -257,19 +277,22 @@ class NodeSumCompression(Compressed):
     def state(self) -> dict[str, Tensor]:
         """Return the state in the form of one level, unless ``saves_slice`` is set."""
         inner = self.between.state()
-        state = flatten_state({SLICE: {k: v for k, v in inner.items() if k not in (RESIDUAL, SERVER, PLACE)}})
+        shared = {name: tensor for name, tensor in inner.items() if name not in (RESIDUAL, SERVER, PLACE)}
+        state = flatten_state({SLICE: shared})
         if not self.feedback or self._n is None:
             return state
-        mine = self._slice(self._n, self.nodes.inside.rank)
+
+        own_slice = self._slice(self._n, self.nodes.inside.rank)
         elsewhere = self._elsewhere
-        own = inner[RESIDUAL] if RESIDUAL in inner else torch.zeros(len(mine), dtype=torch.float32)
+        residual = inner[RESIDUAL] if RESIDUAL in inner else torch.zeros(len(own_slice), dtype=torch.float32)
         if elsewhere is None:
-            state |= {_OWN_SLICE: own, _OWN_PLACE: torch.tensor([mine.start, self._n])}
+            state |= {_OWN_SLICE: residual, _OWN_PLACE: torch.tensor([own_slice.start, self._n])}
         else:
             state[RESIDUAL] = elsewhere.clone()
-            mine.of(state[RESIDUAL]).copy_(own)
+            own_slice.of(state[RESIDUAL]).copy_(residual)
+
         if SERVER in inner:
-            place = torch.tensor([mine.start + int(inner[PLACE][0]), self._transport.size])
+            place = torch.tensor([own_slice.start + int(inner[PLACE][0]), self._transport.size])
             state |= {SERVER: inner[SERVER], PLACE: place}
         return state if self.saves_slice else with_whole_residual(state)
 
@@ -280,13 +303,17 @@ class NodeSumCompression(Compressed):
         self._n = self._elsewhere = None
         if saved:
             self._n = n = saved[0][RESIDUAL].numel()
-            mine = self._slice(n, self.nodes.inside.rank)
-            server = self._own_server(saved[0], mine) if len(states) == 1 else {}
+            own_slice = self._slice(n, self.nodes.inside.rank)
+            server = self._own_server(saved[0], own_slice) if len(states) == 1 else {}
+
+            # The residual of a shard's sums joins that of the input, unless this rank still owns the shard.
             whole = torch.zeros(n, dtype=torch.float32)
-            for state in [{RESIDUAL: saved[0][RESIDUAL]}] if server else saved:
+            to_add = [{RESIDUAL: saved[0][RESIDUAL]}] if server else saved
+            for state in to_add:
                 whole += whole_residual(state, mean=self.mean)
-            inner = {**inner, **server, RESIDUAL: mine.of(whole).clone()}
-            mine.of(whole).zero_()
+
+            inner = {**inner, **server, RESIDUAL: own_slice.of(whole).clone()}
+            own_slice.of(whole).zero_()
             self._elsewhere = whole if whole.any() else None
         self.between.restore(inner)
 

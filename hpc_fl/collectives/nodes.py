@@ -51,6 +51,7 @@ class Nodes:
     def allgather(self, send: NDArray[np.uint8], recv: NDArray[np.uint8]) -> None:
         """Gather from all ranks, with each rank's bytes crossing to each other node only once."""
         nodes, places = self.ranks.shape
+        # The first allgather collects one place of all nodes, and the second all places of this node.
         column = np.empty(nodes * len(send), np.uint8)
         table = np.empty((places, nodes, len(send)), np.uint8)
         self.across.allgather(send, column)
@@ -94,15 +95,18 @@ def find_nodes(transport: Transport, settings: Mapping[str, object], *, wanted: 
     sizes = set(handshake(transport, {"two levels": wanted, **settings}, transport.local_size).numbers)
     if not wanted or sizes == {1}:
         return None
+
     if len(sizes) == 1:
         # A transport of the user's may not know its node's first rank.
-        own = getattr(transport, "node", None)
-        names = allgather_integers(transport, crc32(os.uname().nodename.encode()) if own is None else own)[
-            :, 0
-        ]
-        sizes = set(np.unique(names, return_counts=True)[1].tolist())
+        node_id = getattr(transport, "node", None)
+        if node_id is None:
+            node_id = crc32(os.uname().nodename.encode())
+        node_ids = allgather_integers(transport, node_id)[:, 0]
+        sizes = set(np.unique(node_ids, return_counts=True)[1].tolist())
         if len(sizes) == 1 and allows_two_levels(transport.size, int(min(sizes))):
-            return Nodes(transport, np.argsort(names, kind="stable").reshape(-1, int(sizes.pop())))
+            ranks_by_node = np.argsort(node_ids, kind="stable").reshape(-1, int(sizes.pop()))
+            return Nodes(transport, ranks_by_node)
+
     counts = ", ".join(str(int(size)) for size in sorted(sizes))
     if transport.rank == 0:
         warn_once(

@@ -51,7 +51,7 @@ def latencies(transport: Transport, times: int = _TIMES + 1) -> list[float]:
 
     Every rank must call this, and there must be at least two.
     """
-    return [_time_ring_step(transport, 8, _PINGS) for _ in range(times)]
+    return [_time_ring_step(transport, nbytes=8, times=_PINGS) for _ in range(times)]
 
 
 def bandwidths(transport: Transport, times: int = _TIMES) -> list[float]:
@@ -67,19 +67,21 @@ def bandwidths(transport: Transport, times: int = _TIMES) -> list[float]:
         # One slow sample may be a rank waiting for a core, so stop only if all samples were slow.
         if min(seconds) >= _LONG_ENOUGH:
             break
-    return [nbytes / one for one in seconds]
+    return [nbytes / elapsed for elapsed in seconds]
 
 
 def _time_ring_step(transport: Transport, nbytes: int, times: int = 1) -> float:
     """Return the seconds in which all ranks send ``nbytes`` to the right and receive them from the left."""
     rank = transport.rank
     size = transport.size
-    out, into = np.ones(nbytes, np.uint8), np.ones(nbytes, np.uint8)  # Zeros would be mapped lazily.
+    outgoing = np.ones(nbytes, np.uint8)  # Zeros would be mapped lazily.
+    incoming = np.ones(nbytes, np.uint8)
+
     transport.barrier()
     start = time.perf_counter()
     for _ in range(times):
-        receive = transport.irecv(into, (rank - 1) % size, _TAG, "no")
-        transport.isend(out, (rank + 1) % size, _TAG).wait()
+        receive = transport.irecv(incoming, (rank - 1) % size, _TAG, "no")
+        transport.isend(outgoing, (rank + 1) % size, _TAG).wait()
         receive.wait()
     return max_over_ranks(transport, (time.perf_counter() - start) / times)
 
@@ -87,16 +89,15 @@ def _time_ring_step(transport: Transport, nbytes: int, times: int = 1) -> float:
 def kernels(transport: Transport, codecs: Sequence[Codec] = ()) -> dict[str, Kernel]:
     """Time the default candidate codecs and ``codecs`` while all ranks compute. Every rank must call this."""
     generator = torch.Generator().manual_seed(transport.rank)
-    x, out = (
-        torch.randn(_ELEMENTS, dtype=torch.float32, generator=generator),
-        torch.zeros(_ELEMENTS, dtype=torch.float32),
-    )
+    x = torch.randn(_ELEMENTS, dtype=torch.float32, generator=generator)
+    out = torch.zeros(_ELEMENTS, dtype=torch.float32)
+
     adding = _time(transport, lambda: torch.add(out, x, out=out))
-    found = {"identity": Kernel(0.0, adding / _ELEMENTS)}
+    speeds = {"identity": Kernel(encode=0.0, decode=adding / _ELEMENTS)}
     usual = (BF16(), OneBit.rotated(), TopK(ratio=RATIO), LowRank(RANK, ((_SIDE, _SIDE),)))
     for codec in (*usual, *codecs):
-        found[codec.name] = _kernel(transport, codec, x, out)
-    return found
+        speeds[codec.name] = _kernel(transport, codec, x, out)
+    return speeds
 
 
 def _kernel(transport: Transport, codec: Codec, x: Tensor, out: Tensor) -> Kernel:

@@ -49,8 +49,10 @@ REDUCTIONS: Final[dict[str, type[Compressed]]] = {
 
 def reduction_class(codec: Codec) -> type[Compressed]:
     """Return the class of the codec's preferred collective."""
-    found = REDUCTIONS[codec.collectives[0]]
-    return QuantisedSum if found is SparseSum and QuantisedSum.carries(codec) else found
+    preferred = REDUCTIONS[codec.collectives[0]]
+    if preferred is SparseSum and QuantisedSum.carries(codec):
+        return QuantisedSum
+    return preferred
 
 
 @dataclass(frozen=True)
@@ -134,11 +136,15 @@ def reduction(
     collective = collective or reduction_class(codec)
     if not collective.carries(codec):
         raise CodecError(f"collective {collective.name} cannot carry {codec.name}")
-    wanted = wants_two_levels(codec, levels if by_default or levels else 1, collective)
-    if wanted and options.get("servers"):
+
+    # A caller who chooses the collective or servers gets one level, unless it asks for two.
+    asked_levels = levels if by_default or levels else 1
+    two_levels = wants_two_levels(codec, asked_levels, collective)
+    if two_levels and options.get("servers"):
         raise CodecError("levels: got 2 with servers, which sum each rank's own message. Pass levels=1.")
+
     with borrowed_transport(comm) as transport:
-        nodes = find_nodes(transport, {"codec": codec}, wanted=wanted)
+        nodes = find_nodes(transport, {"codec": codec}, wanted=two_levels)
         return open_reduction(
             transport, nodes, codec, collective, feedback=feedback, mean=mean, ledger=ledger, **options
         )
@@ -342,6 +348,6 @@ class DenseFirst(Reduction):
 
 def compressed_part(reduction: Reduction) -> Compressed:
     """Return a built-in reduction itself, or the one that follows its warm-up."""
-    found = reduction._compressed if isinstance(reduction, DenseFirst) else reduction
-    assert isinstance(found, Compressed)
-    return found
+    compressed = reduction._compressed if isinstance(reduction, DenseFirst) else reduction
+    assert isinstance(compressed, Compressed)
+    return compressed

@@ -116,6 +116,7 @@ class Residual:
             require_length(x, self._restored.numel())
             if not over and not (self.apart and self._buffers is None):
                 x.add_(place_like(self._restored, x))
+
         if self._layout is None:
             self._layout = layout_of(x)
         require_length(x, self._layout.n)
@@ -150,7 +151,9 @@ class Residual:
 
     def _state_of(self, piece: Piece) -> Kept | None:
         """Return the codec's state of a piece apart from its residual, or None if it has no residual yet."""
-        return self._kept[piece][1] if piece in self._kept else {} if self._installed else None
+        if piece in self._kept:
+            return self._kept[piece][1]
+        return {} if self._installed else None
 
     def encode(self, codec: Codec, x: Tensor, piece: Piece) -> Payload:
         """Return the payload of a piece of ``x`` plus its residual. Every call must use the same pieces."""
@@ -165,12 +168,14 @@ class Residual:
 
     def inputs(self, x: Tensor, piece: Piece) -> Inputs:
         """Return the arrays of a piece, for a caller that runs kernels itself and then calls :meth:`keep`."""
+        # As in the kernels, e is the current residual and c the memory for the next one.
         if type(x) is Tensor and x.is_cpu and self._restored is None and self.both()[0].is_cpu:
             e, kept, c = self.on_host(piece)
             others = {name: tensor.numpy() for name, tensor in (kept or {}).items()}
             return Inputs(x.numpy()[piece.start : piece.stop], e, c, others)
+
         part, kept, spare = self._terms(x, piece)
-        if type(x) is Tensor and {one.device for one in (spare, *(kept or {}).values())} == {x.device}:
+        if type(x) is Tensor and {tensor.device for tensor in (spare, *(kept or {}).values())} == {x.device}:
             # On one device, this object's own tensors need none of the checks of inputs_of.
             arrays = dict(zip(kept, map(as_array, kept.values()), strict=True)) if kept else {}
             c = arrays[RESIDUAL] if kept and self.single else as_array(spare)
@@ -182,13 +187,14 @@ class Residual:
 
     def _terms(self, x: Tensor, piece: Piece) -> tuple[Tensor, Kept | None, Tensor]:
         """Return a piece of ``x``, its error-feedback state if any, and the memory for its next residual."""
-        now, after = self.both()
+        current, spare = self.both()
         stored = self._stored(piece)
         part = piece.of(x)
         if self._over and self._restored is not None:
             part.add_(place_like(piece.of(self._restored), part))
-        before = None if (others := self._state_of(piece)) is None else {RESIDUAL: stored.of(now), **others}
-        return part, before, self._next(piece).of(after)
+        others = self._state_of(piece)
+        state = None if others is None else {RESIDUAL: stored.of(current), **others}
+        return part, state, self._next(piece).of(spare)
 
     @property
     def is_restored(self) -> bool:
@@ -203,8 +209,13 @@ class Residual:
         """
         kept = self._state_of(piece)
         places = (self._stored(piece), self._next(piece))
-        now, after = (one.numpy()[at.start : at.stop] for one, at in zip(self.both(), places, strict=True))
-        return (None, None, after) if kept is None else (now, kept, after)
+        current, spare = (
+            buffer.numpy()[place.start : place.stop]
+            for buffer, place in zip(self.both(), places, strict=True)
+        )
+        if kept is None:
+            return None, None, spare
+        return current, kept, spare
 
     def keep(self, codec: Encoder, piece: Piece, others: Kept) -> None:
         """Record that the next residual of a piece has been written, with the codec's ``others`` state."""
@@ -267,8 +278,10 @@ class Residual:
         if self.in_place:
             self._committed = True
             return
-        now, after = self.both()
-        self._buffers, self._kept, self._restored = (after, now), self._new, None
+        old, new = self.both()
+        self._buffers = new, old
+        self._kept = self._new
+        self._restored = None
 
     def store(self) -> None:
         """Copy a residual that was committed ``in_place`` out of the input, and release the input."""
@@ -337,9 +350,9 @@ class Residual:
     def _stored(self, piece: Piece) -> Piece:
         """Return the position of a piece in the two buffers, which lack the omitted elements."""
         gap = self._omitted.stop - self._omitted.start
-        return (
-            Piece(piece.start - gap, piece.stop - gap) if gap and piece.start >= self._omitted.stop else piece
-        )
+        if gap and piece.start >= self._omitted.stop:
+            return Piece(piece.start - gap, piece.stop - gap)
+        return piece
 
     def _next(self, piece: Piece) -> Piece:
         """Return the position of a piece in the second buffer, which omits nothing if it is the input."""
@@ -350,9 +363,10 @@ def _zeros(layout: DeviceLayout) -> Tensor:
     """Allocate zeros. On the host they are aligned, and take memory only once they are written."""
     if len(layout.spans) > 1 or layout.devices[0].type != "cpu":
         return layout.zeros()
-    room = np.zeros(layout.n + 16, np.float32)
-    first = -room.ctypes.data % 64 // 4
-    return torch.from_numpy(room[first : first + layout.n])
+    # 16 spare floats let the result start at the next multiple of 64 bytes.
+    padded = np.zeros(layout.n + 16, np.float32)
+    first = -padded.ctypes.data % 64 // 4
+    return torch.from_numpy(padded[first : first + layout.n])
 
 
 def require_length(x: Tensor, n: int) -> None:

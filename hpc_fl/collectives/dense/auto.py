@@ -115,8 +115,9 @@ class AutoDense:
         """Return the blocking allreduce function for buffers of ``n`` elements."""
         algorithm = self.algorithm(n)
         # MPI's allreduce uses the original transport, so it need not wait for the duplicate's queue.
-        mpi = algorithm.name == DenseAllreduce.name
-        return self._native.allreduce if mpi else partial(self._run_in_order, algorithm)
+        if algorithm.name == DenseAllreduce.name:
+            return self._native.allreduce
+        return partial(self._run_in_order, algorithm)
 
     def _run_in_order(self, algorithm: Collective, buffer: Tensor) -> None:
         if _is_float32(buffer):
@@ -138,10 +139,15 @@ class AutoDense:
     def _measure(self, index: int) -> Mapping[str, float]:
         if self._transport.size == 1:
             return {DenseAllreduce.name: 0.0}
+
         names = [DenseAllreduce.name]
-        names += [Doubling.name] if index <= _SMALL else []
-        names += [Ring.name] if index >= _SMALL else []
-        names += [HierarchicalAllreduce.name] if self._share_machines else []
+        if index <= _SMALL:
+            names += [Doubling.name]
+        if index >= _SMALL:
+            names += [Ring.name]
+        if self._share_machines:
+            names += [HierarchicalAllreduce.name]
+
         sent = Ledger()
         transport = declare(self._transport, SPEED)
         candidates = {name: ALGORITHMS[name](transport, sent) for name in names}
@@ -220,7 +226,9 @@ class Choices:
             "rule": (_RULE, SIZES, _UP_TO, _MARGINS),
             "hosts": list(hosts),
             "transport": transport.name,
-            "settings": sorted(kv for kv in os.environ.items() if kv[0].startswith(_SETTINGS)),
+            "settings": sorted(
+                (name, value) for name, value in os.environ.items() if name.startswith(_SETTINGS)
+            ),
             "version": version_of("hpc_fl"),
         }
         self._kept = CachedMeasurement(transport, "allreduce", cache_key)
@@ -239,7 +247,9 @@ class Choices:
             growth = SIZES[index] / SIZES[index - 1]
             if growth * max(below.seconds.values()) > _TOO_LONG:
                 return DenseChoice(below.name, {name: growth * took for name, took in below.seconds.items()})
+
         seconds = self._measure(index)
         default = next(iter(seconds))
         best = min(seconds, key=seconds.__getitem__)
-        return DenseChoice(best if seconds[best] < _MARGINS[index] * seconds[default] else default, seconds)
+        beats_default = seconds[best] < _MARGINS[index] * seconds[default]
+        return DenseChoice(best if beats_default else default, seconds)

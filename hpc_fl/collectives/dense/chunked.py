@@ -75,9 +75,8 @@ class ChunkedStaging:
             current.wait()
             widened = current.host.to(chunks[0].dtype)
             allreduce(widened)
-            current.host.copy_(
-                widened
-            )  # Without a narrower dtype, both are one tensor and nothing is copied.
+            # Without a narrower dtype, both are one tensor and nothing is copied.
+            current.host.copy_(widened)
             current.upload()
             current = following
 

@@ -49,18 +49,19 @@ class Doubling(Algorithm):
         if len(self._scratch) < len(array):
             self._scratch = np.empty(len(array), np.float32)
         other = self._scratch[: len(array)]
-        active = 1 << (ranks.bit_length() - 1)
+
+        active = 1 << (ranks.bit_length() - 1)  # the largest power of two up to ranks
         folded = ranks - active
         if rank >= 2 * folded:
             self._double(array, other, rank - folded, active)
-        elif rank % 2:
-            self._exchange(array, None, rank - 1)
-            self._exchange(None, array, rank - 1)
+        elif rank % 2:  # This rank is folded into its left neighbour, and only waits for the result.
+            self._exchange(sent=array, received=None, rank=rank - 1)
+            self._exchange(sent=None, received=array, rank=rank - 1)
         else:
-            self._exchange(None, other, rank + 1)
+            self._exchange(sent=None, received=other, rank=rank + 1)
             np.add(array, other, out=array)
             self._double(array, other, rank // 2, active)
-            self._exchange(array, None, rank + 1)
+            self._exchange(sent=array, received=None, rank=rank + 1)
 
     def _double(self, array: Floats, other: Floats, place: int, active: int) -> None:
         """Run the doubling steps among the ``active`` unfolded ranks, as their number ``place``."""
@@ -68,7 +69,8 @@ class Doubling(Algorithm):
         distance = 1
         while distance < active:
             partner = place ^ distance
-            self._exchange(array, other, 2 * partner if partner < folded else partner + folded)
+            partner_rank = 2 * partner if partner < folded else partner + folded
+            self._exchange(array, other, partner_rank)
             # Add in rank order, because the sum of two NaNs has the bits of the first.
             first, second = (array, other) if place < partner else (other, array)
             np.add(first, second, out=array)

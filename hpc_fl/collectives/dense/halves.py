@@ -101,13 +101,19 @@ class Halves(Ring):
     def _sum(self, array: Floats, share: float = 1.0) -> None:
         if self._transport.size == 1:
             return
-        plan, transfers = self._plan(len(array)), deque[_Transfer]()
+        plan = self._plan(len(array))
+        transfers = deque[_Transfer]()
         waiting = iter(range(plan.segments))
 
         def begin(outgoing: Bits, incoming: Bits) -> None:
-            if (item := next(waiting, None)) is not None:
-                mine = array[plan.sent(item)]
-                cpu().to_halves(mine, share, None, self._bf16, outgoing[: len(mine)], None)
+            item = next(waiting, None)
+            if item is not None:
+                segment = array[plan.sent(item)]
+                no_term = None
+                no_rounded_copy = None
+                cpu().to_halves(
+                    segment, share, no_term, self._bf16, outgoing[: len(segment)], no_rounded_copy
+                )
                 transfers.append(self._transfer(plan, item, outgoing, incoming))
 
         # All ranks start their transfers in the same order, so the messages match.
@@ -121,6 +127,7 @@ class Halves(Ring):
                 wait_all(send)
                 transfers.popleft()
                 if item + plan.segments < plan.items:
+                    # The two buffers swap roles, so that what has arrived is forwarded without a copy.
                     transfers.append(self._transfer(plan, item + plan.segments, incoming, outgoing))
                 else:
                     begin(outgoing, incoming)
@@ -135,10 +142,10 @@ class Halves(Ring):
 
     def _consume(self, array: Floats, share: float, plan: RingPlan, item: int, incoming: Bits) -> None:
         """Add this rank's term to a received partial sum in place, and write any whole sum to ``array``."""
-        mine = array[plan.received(item)]
-        received = incoming[: len(mine)]
+        segment = array[plan.received(item)]
+        received = incoming[: len(segment)]
         if item >= plan.added:
-            cpu().from_halves(received, self._bf16, mine, len(array) >= STREAMED_FROM)
+            cpu().from_halves(received, self._bf16, segment, len(array) >= STREAMED_FROM)
         else:
             is_whole = item + plan.segments >= plan.added
-            cpu().to_halves(mine, share, received, self._bf16, received, mine if is_whole else None)
+            cpu().to_halves(segment, share, received, self._bf16, received, segment if is_whole else None)

@@ -80,7 +80,8 @@ class HierarchicalAllreduce(Algorithm):
             return None
         if self._mean is None:
             self._mean = n, SharedMean.open(self._transport, self._ledger, node, n)
-        return self._mean[1] if self._mean[0] == n else None
+        allocated_length, mean = self._mean
+        return mean if allocated_length == n else None
 
     def _sum(self, array: Floats) -> None:
         slices = cut(len(array), self._owners)

@@ -26,8 +26,8 @@ from hpc_fl.core.telemetry.ledger import Ledger
 SEGMENT: Final = 1 << 16
 """Elements per segment (256 KB).
 
-A segment is added in the cache, and its message overhead is small compared with its transfer time at 1
-Gbit/s.
+A segment is added in the cache, and its message overhead is small compared with its transfer time
+at 1 Gbit/s.
 """
 AHEAD: Final = 64
 """Segments in flight in each direction. Their 16 MB hide a neighbour's delay of 134 ms at 1 Gbit/s."""
@@ -45,8 +45,8 @@ def ring_bytes(n: int, ranks: int, rank: int, itemsize: int = 4) -> int:
         itemsize: Bytes per element on the wire.
     """
     chunks = cut(n, ranks)
-    once = [chunks[(rank + i) % ranks] for i in (1, 2)]
-    return itemsize * (2 * n - sum(length(chunk) for chunk in once))
+    sent_once = [chunks[(rank + distance) % ranks] for distance in (1, 2)]
+    return itemsize * (2 * n - sum(length(chunk) for chunk in sent_once))
 
 
 class RingPlan:
@@ -63,8 +63,11 @@ class RingPlan:
         self.added = (ranks - 1) * segments
         self.items = 2 * self.added
         self._chunks = [
-            [slice(c.start + s.start, c.start + s.stop) for s in cut(length(c), segments)]
-            for c in cut(n, ranks)
+            [
+                slice(chunk.start + part.start, chunk.start + part.stop)
+                for part in cut(length(chunk), segments)
+            ]
+            for chunk in cut(n, ranks)
         ]
 
     def sent(self, item: int) -> slice:
@@ -139,7 +142,8 @@ class Ring(Algorithm):
                 self._on_received(array, plan, item)
                 wait_all(sends[0])
                 self._on_sent(array, plan, item)
-                receives.popleft(), sends.popleft()
+                receives.popleft()
+                sends.popleft()
                 if item + ahead < items.stop:
                     begin(item + ahead)
 
@@ -156,8 +160,8 @@ class Ring(Algorithm):
         """Add a received partial sum to ``array``."""
         if item < plan.added:
             part = plan.received(item)
-            mine = array[part]
-            np.add(mine, self._slot(item, part), out=mine)
+            segment = array[part]
+            np.add(segment, self._slot(item, part), out=segment)
 
     def _on_sent(self, array: NDArray[Any], plan: RingPlan, item: int) -> None:
         """Do nothing. Subclasses may reuse an item's memory here, because its send has completed."""

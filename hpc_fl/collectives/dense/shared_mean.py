@@ -45,5 +45,6 @@ class SharedMean:
 
     def write(self, array: Floats) -> None:
         """Overwrite ``array`` with the sums. The ranks must have synchronised since :meth:`add`."""
+        # With weight 1 and no second term, scale_add copies, and can use streaming stores for that.
         cpu().scale_add(self._sums, 1.0, None, array, len(array) >= STREAMED_FROM)
         self._ledger.add(self._node.kind, self._node.nbytes_from(self._slices))

@@ -69,14 +69,15 @@ class ShortMean:
         self._outcome = Reduced(0.0, ())
         self._finish: Callable[[Any], None] = lambda _: None
         self._close: Callable[[], None] = lambda: None
+
         if transport.size == 2:
             self._offset = 4 * n
             other = 1 - transport.rank
             messages = [np.zeros(4 * n + _RECORD.size, np.uint8) for _ in range(2)]
             self._rows = [message[: 4 * n].view(np.float32) for message in messages]
-            mine = messages[transport.rank]
+            own_message = messages[transport.rank]
             self._own_row = self._rows[transport.rank]
-            swap = transport.persistent([(mine, other)], [(messages[other], other)], _TAG, "no")
+            swap = transport.persistent([(own_message, other)], [(messages[other], other)], _TAG, "no")
             self._exchange = swap.run
             self._close = swap.close
         else:
@@ -84,9 +85,10 @@ class ShortMean:
             self._offset = 0
             messages = list(table)
             self._rows = []
-            mine, self._own_row = np.zeros(_RECORD.size, np.uint8), np.empty(n, np.float32)
-            self._exchange = lambda: transport.allgather(mine, table)
-        self._mine = mine.data
+            own_message = np.zeros(_RECORD.size, np.uint8)
+            self._own_row = np.empty(n, np.float32)
+            self._exchange = lambda: transport.allgather(own_message, table)
+        self._mine = own_message.data
         self._messages = [message.data for message in messages]
 
     def allreduce(self, buffer: Any, weight: float, number: int, note: bytes) -> Reduced | None:
@@ -101,7 +103,7 @@ class ShortMean:
         except HpcFlError:
             array = None
         if array is None or array.shape != self._shape or note or not 0 <= weight < math.inf:
-            return self._reduce(None, 0.0, number)
+            return self._reduce(array=None, weight=0.0, number=number)
         if isinstance(array, np.ndarray):
             return self._reduce(array, weight, number)
         with on_host(as_tensor(array)) as host:
@@ -111,8 +113,13 @@ class ShortMean:
         status = _DIFFERENT
         digest = self._signature.digest(number, b"")
         if array is not None:
-            status = self._scale_add(array, 1.0, None, self._own_row, False) or int(weight == 0)
+            # The kernel copies the buffer and returns _FINITE or _NOT_FINITE. Weight 0 counts as finite.
+            factor = 1.0
+            no_term = None
+            streams = False
+            status = self._scale_add(array, factor, no_term, self._own_row, streams) or int(weight == 0)
         _RECORD.pack_into(self._mine, self._offset, digest, weight, status)
+
         try:
             self._exchange()
         except TransportTimeout as error:
@@ -120,6 +127,7 @@ class ShortMean:
         self._ledger.add("headers", _RECORD.size * (len(self._messages) - 1))
         if self._rows:
             self._ledger.add("allreduce", self._offset)
+
         terms = []
         for message in self._messages:
             their_digest, their_weight, status = _RECORD.unpack_from(message, self._offset)
@@ -136,12 +144,14 @@ class ShortMean:
         weights = [weight or 0.0 for weight in terms]
         rank = self._transport.rank
         shares = shares_of(weights, mean=self._mean)
-        left_out = tuple(one for one, weight in enumerate(terms) if weight is None)
+        left_out = tuple(sender for sender, weight in enumerate(terms) if weight is None)
         self._terms = terms
         self._outcome = Reduced(sum(weights), left_out, (b"",) * len(terms))
         if not self._rows:
             self._finish = lambda array: self._add(as_tensor(array), shares[rank])
             return
+
+        # Two ranks have received each other's buffers, so each adds for itself.
         pair = short_row(self._own_row, self._rows[1 - rank][None], shares[rank], [shares[1 - rank]])
         unused = [row for row, share in zip(self._rows, shares, strict=True) if share == 0]
 

@@ -22,7 +22,9 @@ ANY_EXACT: Final = "exact"
 BOUNDED: Final = "bounded"
 PADDED_GATHER: Final = "padded gather"
 PADDED_SPLIT: Final = "padded split"
-EXACT: Final[dict[str, type[SparseScheme]]] = {one.name: one for one in (Gather, SparseDoubling, SplitScheme)}
+EXACT: Final[dict[str, type[SparseScheme]]] = {
+    scheme.name: scheme for scheme in (Gather, SparseDoubling, SplitScheme)
+}
 """The schemes that compute the exact sum on the host, among which ``exact`` chooses."""
 CHEAP_SHARE: Final = 1 / 4
 """An exact sum is cheap while it puts at most this share of a dense ring's bytes on a node's link."""
@@ -64,18 +66,23 @@ class TopKSizes:
                 the ranks select independently at random.
         """
         ranks = self.ranks
-        one = self.sum_bytes(1, worst=worst)
+        selection_bytes = self.sum_bytes(1, worst=worst)
         per_node = 1 if self.per_node == ranks > _FULLEST_NODE else self.per_node
-        scheme = self.host_scheme(worst=worst) if scheme == ANY_EXACT else scheme
+        if scheme == ANY_EXACT:
+            scheme = self.host_scheme(worst=worst)
         if scheme == SparseDoubling.name:
             return self._doubling_bytes(per_node, worst=worst)
+
         rows = Bounded(self.n, self.k, ranks)
-        whole = self.sum_bytes(ranks, worst=worst)
+        union_bytes = self.sum_bytes(ranks, worst=worst)
+        result_bytes = selection_bytes if self.global_k else union_bytes
         padded_sums = min(ENTRY_BYTES * self._union(ranks, worst=worst), 4 * self.n) / ranks
+        # The bytes that a rank sends to each other rank, and the bytes of its row in an allgather.
         to_each, gathered = {
-            Gather.name: (one, 0.0),
-            SplitScheme.name: ((one + (one if self.global_k else whole)) / ranks, 0.0),
-            Regions.name: ((3 if worst else 2) * one / ranks, 0.0),  # Its result has k to 2k elements.
+            Gather.name: (selection_bytes, 0.0),
+            SplitScheme.name: ((selection_bytes + result_bytes) / ranks, 0.0),
+            # The result of regions has k to 2k elements.
+            Regions.name: ((3 if worst else 2) * selection_bytes / ranks, 0.0),
             PADDED_GATHER: (0.0, ENTRY_BYTES * self.k),
             PADDED_SPLIT: (ENTRY_BYTES * rows.entries, padded_sums),
             BOUNDED: (ENTRY_BYTES * rows.entries, ENTRY_BYTES * rows.kept),
@@ -85,7 +92,8 @@ class TopKSizes:
     def host_scheme(self, *, worst: bool) -> str:
         """Return the scheme that ``exact`` takes on the host, once it has seen how the selections overlap."""
         growth = growth_exponent(round(self._union(self.ranks, worst=worst)), self.k, self.ranks)
-        load = SparseCall(self.n, (self.k,) * self.ranks, 0, growth, self.k if self.global_k else None)
+        keep = self.k if self.global_k else None
+        load = SparseCall(self.n, counts=(self.k,) * self.ranks, number=0, growth=growth, keep=keep)
         return min(EXACT, key=lambda name: EXACT[name].seconds(load, self.link))
 
     def sum_bytes(self, selections: float, *, worst: bool) -> float:
@@ -146,4 +154,5 @@ def bounded_warning(sizes: TopKSizes) -> str:
 
 def expected_union_size(k: float, n: int, ranks: float) -> float:
     """Return the expected size of the union when each of ``ranks`` selects k of n elements at random."""
+    # n (1 - (1 - k/n)^ranks), in a form that stays accurate for a small k/n
     return n * -math.expm1(ranks * math.log1p(-k / n)) if k < n else n

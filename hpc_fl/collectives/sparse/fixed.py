@@ -132,7 +132,7 @@ class _OwnersSum(ABC):
     def _dropped(
         self, result: Sequence[Tensor], owners: Tensor, blocks: Tensor, fits: Tensor
     ) -> Tensor | None:
-        """Return :attr:`FixedSum.dropped`."""
+        """Return whether each selected element is missing from the result, or None if none can be."""
         return None
 
     def reduce(self, link: RowLink, mine: Selection, contributions: Contributions) -> Phases[FixedSum]:
@@ -143,10 +143,11 @@ class _OwnersSum(ABC):
         received = yield from link.exchange("alltoall", Rows(rows, mine.failed))
 
         def add_up(shares: list[float]) -> Phases[Rows]:
-            (arrived, values), factors = contributions.of(received, shares)
+            (received_blocks, values), factors = contributions.of(received, shares)
+            # The elements past the width take the rows' padding.
             sums = values.new_zeros(self._width + values.shape[1])
-            if len(arrived):
-                sum_sparse_rows(arrived, values * factors, sums)
+            if len(received_blocks):
+                sum_sparse_rows(received_blocks, values * factors, sums)
             return link.exchange("allgather", self._sent_sums(link, sums[: self._width]))
 
         result, left_out = yield from link.conclude(received.failed, add_up)
@@ -161,24 +162,30 @@ class _OwnersSum(ABC):
         """
         device = values.device
         k = len(values)
-        ordered, order = owners.sort(stable=True)
-        starts = torch.searchsorted(ordered, torch.arange(self._ranks + 1, device=device))
+
+        # Sort the elements by owner. Those of owner r then lie from starts[r] to starts[r + 1].
+        sorted_owners, order = owners.sort(stable=True)
+        starts = torch.searchsorted(sorted_owners, torch.arange(self._ranks + 1, device=device))
+
+        # places, filled and taken are (ranks, slots): the elements that go into each slot of each row.
         slots = torch.arange(self._room(link, starts[1:] - starts[:-1]), device=device)
         places = starts[:-1, None] + slots
         filled = places < starts[1:, None]
         taken = order[places.clamp_(max=k - 1)]
-        has_room = torch.arange(k, device=device) - starts[ordered] < len(slots)
+
+        has_room = torch.arange(k, device=device) - starts[sorted_owners] < len(slots)
         rows = [blocks[taken].where(filled, slots + self._width).int(), values[taken].where(filled, 0.0)]
         return rows, torch.empty_like(has_room).index_copy_(0, order, has_room)
 
     def _write(self, result: Sequence[Tensor], x: Tensor) -> None:
         """Overwrite ``x`` with the owners' rows, a few columns at a time to bound the indices' memory."""
-        *named, values = result
+        # The rows have blocks only if they hold some of the sums. Otherwise column b is block b.
+        *sent_blocks, values = result
         owner = torch.arange(self._ranks, device=values.device)[:, None]
         x.zero_()
         for columns in chunks(values.shape[1], max(1, _WRITTEN_AT_ONCE // self._ranks)):
-            every = partial(torch.arange, columns.start, columns.stop, device=values.device)
-            blocks = named[0][:, columns].long() if named else every()
+            all_blocks = partial(torch.arange, columns.start, columns.stop, device=values.device)
+            blocks = sent_blocks[0][:, columns].long() if sent_blocks else all_blocks()
             indices = blocks * self._ranks + (owner - _rotation(blocks)) % self._ranks
             add_entries(x, indices.view(-1), values[:, columns].reshape(-1))
 
@@ -192,7 +199,10 @@ def _largest(sums: Tensor, count: int) -> Rows:
     """Return the row of the ``count`` largest sums, with ascending blocks."""
     blocks = torch.arange(count, dtype=torch.int32, device=sums.device)
     largest = sums.new_zeros(count)
-    arrays = for_kernel(sums), None, None, for_kernel(blocks), for_kernel(largest), 0.0
+    no_residual = None
+    no_next_residual = None
+    hint = 0.0
+    arrays = for_kernel(sums), no_residual, no_next_residual, for_kernel(blocks), for_kernel(largest), hint
     overflowed = attempt(sums, lambda: backend_of(sums).add_topk(*arrays))
     return Rows([blocks[None], largest[None]], overflowed)
 
@@ -206,7 +216,9 @@ class PaddedSplit(_OwnersSum):
     def _sent_sums(self, link: RowLink, sums: Tensor) -> Rows:
         count = max(1, link.largest(int(sums.count_nonzero())))
         # An entry takes twice the bytes of a value.
-        return _largest(sums, count) if 2 * count < len(sums) else Rows([sums[None]], not_finite(sums))
+        if 2 * count < len(sums):
+            return _largest(sums, count)
+        return Rows([sums[None]], not_finite(sums))
 
 
 class Bounded(_OwnersSum):
@@ -231,6 +243,8 @@ class Bounded(_OwnersSum):
 
     def _dropped(self, result: Sequence[Tensor], owners: Tensor, blocks: Tensor, fits: Tensor) -> Tensor:
         owner = torch.arange(self._ranks, device=owners.device)[:, None]
+        # The key of an element is owner * width + block. The result's keys ascend, so they can be searched.
         keys = (owner * self._width + result[0]).view(-1)
-        wanted = owners * self._width + blocks
-        return ~(fits & (keys[torch.searchsorted(keys, wanted).clamp_(max=len(keys) - 1)] == wanted))
+        selected_keys = owners * self._width + blocks
+        in_result = keys[torch.searchsorted(keys, selected_keys).clamp_(max=len(keys) - 1)] == selected_keys
+        return ~(fits & in_result)

@@ -45,15 +45,19 @@ class GlobalTopK:
         Raises:
             NotFiniteError: On all ranks, if any rank's sum is None.
         """
+        # Without the sign, the bits of finite floats have the order of their magnitudes.
         magnitudes = None if sum_ is None else sum_.values.view("uint32") & np.uint32(_MAGNITUDE)
         threshold = None if exact else self.threshold
         passing = 0
         if magnitudes is not None and threshold is not None:
             passing = int((magnitudes >= threshold).sum())
+
+        # (ranks, 2): the size of each rank's sum, or -1 if it is not finite, and its elements that pass
         everyone = self._peers.allgather(-1 if sum_ is None else len(sum_), passing)
         if sum_ is None or magnitudes is None or (everyone[:, 0] < 0).any():
             raise sum_overflow_error()
         sizes, counts = everyone.T.tolist()
+
         if threshold is not None and _threshold_usable(counts, k):
             return sum_.at(magnitudes >= threshold), counts, sum(sizes)
         if sum(sizes) <= k:
@@ -78,18 +82,19 @@ class GlobalTopK:
 
         This is a radix selection: the ranks sum a histogram of each digit, starting with the highest.
         """
-        found = 0
-        left = k
+        threshold = 0
+        remaining = k
         for shift in range(32 - _DIGIT, -1, -_DIGIT):
             digits = (magnitudes >> np.uint32(shift)) & np.uint32((1 << _DIGIT) - 1)
             counts = np.bincount(digits, minlength=1 << _DIGIT)
             self._peers.allreduce(counts)
-            reach = np.cumsum(counts[::-1])[::-1]
-            digit = int(np.flatnonzero(reach >= left)[-1])
-            left -= int(reach[digit] - counts[digit])
+
+            at_least = np.cumsum(counts[::-1])[::-1]  # at_least[d] counts the digits of d or more.
+            digit = int(np.flatnonzero(at_least >= remaining)[-1])
+            remaining -= int(at_least[digit] - counts[digit])
             magnitudes = magnitudes[digits == digit]
-            found |= digit << shift
-        return found, left
+            threshold |= digit << shift
+        return threshold, remaining
 
 
 def allgather_selected(
@@ -110,18 +115,22 @@ def _rebalance(
 ) -> Phases[tuple[SparseVector, list[int]]]:
     """Redistribute the elements evenly and in order. Return this rank's elements and all counts."""
     rank = peers.rank
+    # In the sequence of all selected elements, rank r has those from held[r] and gets those from wanted[r].
     held = np.cumsum([0, *counts]).tolist()
     wanted = [target * held[-1] // peers.size for target in range(peers.size + 1)]
 
     def moves(source: int, target: int) -> slice:
         """Return the slice of the source's elements that moves to the target."""
-        low, high = max(held[source], wanted[target]), min(held[source + 1], wanted[target + 1])
+        low = max(held[source], wanted[target])
+        high = min(held[source + 1], wanted[target + 1])
         return slice(low - held[source], max(low, high) - held[source])
 
     sent = [(chosen.at(moves(rank, target)), [target]) for target in peers.others]
-    coming = [move.stop - move.start for move in (moves(source, rank) for source in range(peers.size))]
-    mine = yield from _exchange(peers, sent, chosen.at(moves(rank, rank)), coming)
-    return mine, np.diff(wanted).tolist()
+    incoming_counts = [
+        move.stop - move.start for move in (moves(source, rank) for source in range(peers.size))
+    ]
+    balanced = yield from _exchange(peers, sent, chosen.at(moves(rank, rank)), incoming_counts)
+    return balanced, np.diff(wanted).tolist()
 
 
 def _exchange(
@@ -135,9 +144,8 @@ def _exchange(
     yield from peers.fence()
     parts = {source: peers.receive(arrival, own.values) for source, arrival in arrivals.items()}
     wait_for(sends)
-    return concat_vectors(
-        require_finite_parts([part for _, part in sorted({**parts, peers.rank: own}.items())])
-    )
+    in_rank_order = [part for _, part in sorted({**parts, peers.rank: own}.items())]
+    return concat_vectors(require_finite_parts(in_rank_order))
 
 
 def _threshold_usable(counts: Sequence[int], k: int) -> bool:

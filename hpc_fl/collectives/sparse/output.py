@@ -70,10 +70,10 @@ class DeviceOutput:
 
     def return_dropped(self, selected: SparseVector, residual: Tensor, decay: float) -> None:
         results, residuals = (split_indices(tensor, selected.indices) for tensor in (self._buffer, residual))
-        for (result, inside, local), (kept, _, _) in zip(results, residuals, strict=True):
+        for (result, inside, local), (residual_part, _, _) in zip(results, residuals, strict=True):
             indices, values = map(as_tensor, upload([local, selected.values[inside]], result))
             # Masking keeps the length fixed. Compacting would make the host wait for the count.
-            kept.index_add_(0, indices, values * (result.index_select(0, indices) == 0), alpha=decay)
+            residual_part.index_add_(0, indices, values * (result.index_select(0, indices) == 0), alpha=decay)
 
 
 def output_for(buffer: Tensor) -> HostOutput | DeviceOutput:

@@ -59,19 +59,24 @@ class QuantisedSum(Compressed):
         return codec.selects_in_chunks
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
-        message, nbytes = b"", 0  # A rank sends nothing if it has no weight, or its buffer is not finite.
+        # A rank sends nothing if it has no weight, or its buffer is not finite.
+        message = b""
+        nbytes = 0
         if call.weights[self._transport.rank] > 0:
             with suppress(NotFiniteError):
-                own = self._encode(self.codec, x, Piece(0, x.numel()))
-                message = own.tobytes()
-                nbytes = own.nbytes
+                own_payload = self._encode(self.codec, x, Piece(0, x.numel()))
+                message = own_payload.tobytes()
+                nbytes = own_payload.nbytes
+
         messages = yield from Allgather(self._transport, self.ledger).phases(message, nbytes)
-        payloads = {rank: _parsed(one.data, rank) for rank, one in enumerate(messages) if len(one)}
+        payloads = {rank: _parsed(raw.data, rank) for rank, raw in enumerate(messages) if len(raw)}
         left_out = tuple(rank for rank, weight in enumerate(call.weights) if weight and rank not in payloads)
+
         shares = call.shares(left_out)
-        peaks = (shares[rank] * self._peak(one) for rank, one in payloads.items())
+        peaks = (shares[rank] * self._peak(payload) for rank, payload in payloads.items())
         if not call.mean and sum(peaks) > _LARGEST:  # The shares of a mean add up to 1.
             raise sum_overflow_error()
+
         if self._residual is not None and message:
             self._residual.commit()
         self._write(partial(self._add_up, payloads, shares, x))
@@ -82,7 +87,7 @@ class QuantisedSum(Compressed):
         bits = self.codec.bits
         scales = payload.parts[::3]
         highest_level = 2.0 ** (2 ** (bits - 1 - bits // 2))
-        return float(highest_level * max(float(one.max(initial=0)) for one in scales))
+        return float(highest_level * max(float(part.max(initial=0)) for part in scales))
 
     def _add_up(self, payloads: Mapping[int, Payload], shares: Sequence[float], x: Tensor) -> None:
         x.zero_()

@@ -148,7 +148,7 @@ def pieces_for(nbytes: int) -> int:
 
 def require_finite_parts(parts: Sequence[SparseVector | None]) -> list[SparseVector]:
     """Return ``parts``, or raise :class:`NotFiniteError` if any is None, which signals an overflow."""
-    found = [part for part in parts if part is not None]
-    if len(found) < len(parts):
+    finite_parts = [part for part in parts if part is not None]
+    if len(finite_parts) < len(parts):
         raise sum_overflow_error()
-    return found
+    return finite_parts

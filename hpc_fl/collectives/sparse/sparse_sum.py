@@ -107,13 +107,16 @@ class SparseSum(Compressed):
             raise CodecError(
                 "sparse: scheme bounded needs the codec topk without global_k; use regions instead"
             )
+
         super().__post_init__()
         options = ("scheme", "global_k", "refresh", "link")
         settings = {option: getattr(self, option) for option in options}
         self._per_node = int(max(handshake(self._transport, settings, self._transport.local_size).numbers))
-        self._growth, self._chosen = 1.0, self.scheme
+
+        self._growth = 1.0
+        self._chosen = self.scheme
         self._peers = Peers(self._transport, self.ledger)
-        split = {one.name: partial(one, refresh=self.refresh) for one in (SplitScheme, Regions)}
+        split = {kind.name: partial(kind, refresh=self.refresh) for kind in (SplitScheme, Regions)}
         makers: dict[str, Callable[[Peers], SparseScheme]] = {**EXACT, **split}
         names = [self.scheme] if self.scheme in makers else list(EXACT)
         self._schemes = {name: makers[name](self._peers) for name in names}
@@ -132,14 +135,15 @@ class SparseSum(Compressed):
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> Phases[tuple[int, ...]]:
         rank = self._transport.rank
-        parts = [Piece(one.start, one.stop) for one in sections_of(x.numel())]
+        parts = [Piece(section.start, section.stop) for section in sections_of(x.numel())]
         if len(parts) == 1:
             left_out = yield from self._reduce_part(x, parts[0], call)
         else:  # All parts must exclude the same ranks.
             left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x), commit=False)
-            finite = replace(call, weights=tuple(call.weights_without(left_out)))
+            finite_call = replace(call, weights=tuple(call.weights_without(left_out)))
             for part in parts:
-                if (yield from self._reduce_part(x, part, finite)):
+                left_out_of_part = yield from self._reduce_part(x, part, finite_call)
+                if left_out_of_part:
                     raise sum_overflow_error()
         if self._residual is not None and call.weights[rank] > 0 and rank not in left_out:
             self._residual.commit()
@@ -151,17 +155,20 @@ class SparseSum(Compressed):
         name = self._fixed_scheme(x.numel(), call) if codec.most(len(part)) else None
         if name is None:
             return (yield from self._reduce_on_host(codec, x, part, call))
+
         self._announce(name)
         link = RowLink(self._transport, self.ledger, call)
-        mine = self._selection(codec, x, part, call)
+        selection = self._selection(codec, x, part, call)
         reduce = padded_gather
         if name == BOUNDED:
-            reduce = Bounded(len(part), len(mine.values), link.size).reduce
+            reduce = Bounded(len(part), len(selection.values), link.size).reduce
         elif name == PADDED_SPLIT:
             reduce = PaddedSplit(len(part), link.size).reduce
-        write, left_out, dropped = yield from reduce(link, mine, self._contributions)
+        write, left_out, dropped = yield from reduce(link, selection, self._contributions)
+
         if self._residual is not None and dropped is not None:
-            add_entries(part.of(self._residual.both()[1]), mine.indices, mine.values * dropped * self.decay)
+            next_residual = part.of(self._residual.both()[1])
+            add_entries(next_residual, selection.indices, selection.values * dropped * self.decay)
         self._write(partial(write, part.of(x)))
         return left_out
 
@@ -176,14 +183,17 @@ class SparseSum(Compressed):
             return None
         if codec.schedule is not None and call.number < codec.schedule.rounds:  # k still changes.
             return None
+
         codec = codec.at(call.number, transport.rank)
         k = codec.most(n)
-        (_, _, slices) = self._first_slice or (codec, n, 1)
+        _, _, slices = self._first_slice or (codec, n, 1)
         row_elements = 2 * k * (1 + transport.size)  # indices and values, sent and received
         if row_elements > _PREPARED_MEMORY * slices * n:
             return None
-        if (residual := self._residual.fixed(x, Piece(0, n))) is None:
+        residual = self._residual.fixed(x, Piece(0, n))
+        if residual is None:
             return None
+
         parts = (k, torch.int32), (k, torch.float32)
         sent, received = (blank_rows(rows, x.device, *parts) for rows in (1, transport.size))
         select = _prepare_selection(workspace.kernels, codec, x, residual, sent)
@@ -202,7 +212,8 @@ class SparseSum(Compressed):
             name: getattr(self, name) for name in ("scheme", "feedback", "global_k", "link")
         }
         plan = plan_reduction(codec, n, network, self.name, **options)
-        if plan.sizes and plan.scheme == BOUNDED != self._chosen and self.scheme == AUTO and self._announces:
+        becomes_bounded = plan.scheme == BOUNDED and self._chosen != BOUNDED
+        if plan.sizes and becomes_bounded and self.scheme == AUTO and self._announces:
             warn_once(f"bounded sum of {network.ranks}", bounded_warning(plan.sizes))
         return plan.scheme if plan.rows else None
 
@@ -213,12 +224,14 @@ class SparseSum(Compressed):
 
     def _selection(self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall) -> Selection:
         """Select on the devices of ``x`` without waiting for them. A rank without a selection sends zeros."""
-        found: list[Array] = []
+        selected: list[Array] = []  # the indices and the values
         takes_part = call.weights[self._transport.rank] > 0
-        failed = attempt(x, lambda: found.extend(self._select(codec, x, part) if takes_part else ()))
-        if found and found[0].size:
-            indices, values = (as_tensor(one).to(failed.device) for one in found)  # on the host without CuPy
+        failed = attempt(x, lambda: selected.extend(self._select(codec, x, part) if takes_part else ()))
+        if selected and selected[0].size:
+            # Without CuPy, the arrays are on the host.
+            indices, values = (as_tensor(array).to(failed.device) for array in selected)
             return Selection(indices, values, failed)
+
         count = codec.most(len(part)) if type(codec) is TopK else 1
         indices = torch.arange(count, dtype=torch.int32, device=rows_device(x))
         return Selection(indices, torch.zeros_like(indices, dtype=torch.float32), failed)
@@ -232,12 +245,14 @@ class SparseSum(Compressed):
         counts = self._gather_counts(code)
         if _TOO_LARGE in counts:
             raise sum_overflow_error()
-        left_out = tuple(one for one, count in enumerate(counts) if count == _NOT_FINITE)
+        left_out = tuple(sender for sender, count in enumerate(counts) if count == _NOT_FINITE)
+
         sizes = tuple(max(0, count) for count in counts)
         load = SparseCall(len(part), sizes, call.number, self._growth, max(sizes) if self.global_k else None)
         if not any(load.counts):
             self._write(part.of(x).zero_)
             return left_out
+
         scheme = self.choose(load)
         scaled = selected.scaled(call.shares(left_out)[rank])
         self._announce(scheme.name)
@@ -245,18 +260,20 @@ class SparseSum(Compressed):
             scaled, load, lambda *terms: self._write(partial(output.put, *terms))
         )
         self._write(output.flush)
+
         if union is not None:
             self._growth = growth_exponent(union, load.most, load.ranks)
         if self._residual is not None and len(selected) and (self.global_k or type(scheme) is Regions):
             # A deferred write runs after the next residual has been stored as the current one.
-            kept = part.of(self._residual.both()[0 if self._in_place else 1])
-            self._write(partial(output.return_dropped, selected, kept, self.decay))
+            next_residual = part.of(self._residual.both()[0 if self._in_place else 1])
+            self._write(partial(output.return_dropped, selected, next_residual, self.decay))
         return left_out
 
     def _gather_counts(self, code: int) -> list[int]:
         """Gather the ranks' counts. Unless all have restored the same choices, reset these on all."""
         shared = self._shared_state()
         digest = crc32(struct.pack(f"{len(shared)}d", *shared)) >> 1
+        # The upper half of a word is the digest. The lower half is the code, offset so as not to be negative.
         words = self._peers.allgather((digest << 32) + code - _TOO_LARGE).ravel().tolist()
         if not min(words) >> 32 == digest == max(words) >> 32:
             self._load_shared_state([1.0])
@@ -267,17 +284,17 @@ class SparseSum(Compressed):
     ) -> tuple[SparseVector, int]:
         """Select on the devices of ``x``. Return the selection on the host, and its size or an error code."""
         weight = call.weights[self._transport.rank]
-        none = SparseVector.none(len(part), HOST)
+        empty = SparseVector.none(len(part), HOST)
         if weight == 0:
-            return none, 0
+            return empty, 0
         try:
-            mine = SparseVector(len(part), *move_all_like(self._select(codec, x, part), HOST))
+            selection = SparseVector(len(part), *move_all_like(self._select(codec, x, part), HOST))
         except NotFiniteError:
-            return none, _NOT_FINITE
+            return empty, _NOT_FINITE
         # The shares of a mean are 1 at most.
-        if not call.mean and mine.peak() * weight > _LARGEST:
-            return none, _TOO_LARGE
-        return mine, len(mine)
+        if not call.mean and selection.peak() * weight > _LARGEST:
+            return empty, _TOO_LARGE
+        return selection, len(selection)
 
     def _select(self, codec: Sparse, x: Tensor, part: Piece) -> tuple[Array, Array]:
         """Return the selected indices and values. A built-in codec skips coding the indices."""
@@ -293,7 +310,8 @@ class SparseSum(Compressed):
         """Return the cheapest scheme on the host for ``load``. Every rank makes the same choice."""
         key = load.n, load.counts, load.growth, load.keep
         if key not in self._choice:
-            self._choice = {key: min(self._schemes.values(), key=lambda one: one.seconds(load, self.link))}
+            cheapest = min(self._schemes.values(), key=lambda one: one.seconds(load, self.link))
+            self._choice = {key: cheapest}
         return self._choice[key]
 
     def state(self) -> dict[str, Tensor]:
@@ -306,12 +324,14 @@ class SparseSum(Compressed):
     def restore(self, *states: Mapping[str, Tensor]) -> None:
         """Load one or several ranks' :meth:`state`. Another job size resets bounds and threshold."""
         super().restore(*states)
-        self._load_shared_state(
-            states[0][_SHARED_STATE].tolist() if len(states) == 1 and _SHARED_STATE in states[0] else [1.0]
-        )
+        if len(states) == 1 and _SHARED_STATE in states[0]:
+            self._load_shared_state(states[0][_SHARED_STATE].tolist())
+        else:
+            self._load_shared_state([1.0])  # the initial growth exponent, without threshold or bounds
 
     def savepoint(self) -> Callable[[], None]:
-        roll_back_residual, shared = super().savepoint(), self._shared_state()
+        roll_back_residual = super().savepoint()
+        shared = self._shared_state()
 
         def roll_back() -> None:
             roll_back_residual()
@@ -320,14 +340,14 @@ class SparseSum(Compressed):
         return roll_back
 
     def _shared_state(self) -> list[float]:
-        split = [one for one in self._schemes.values() if isinstance(one, SplitScheme)]
-        return [self._growth, *(number for one in split for number in one.shared_state())]
+        split = [scheme for scheme in self._schemes.values() if isinstance(scheme, SplitScheme)]
+        return [self._growth, *(number for scheme in split for number in scheme.shared_state())]
 
     def _load_shared_state(self, shared: list[float]) -> None:
         self._growth = shared[0]
-        for one in self._schemes.values():
-            if isinstance(one, SplitScheme):
-                one.restore(shared[1:])
+        for scheme in self._schemes.values():
+            if isinstance(scheme, SplitScheme):
+                scheme.restore(shared[1:])
 
 
 def _prepare_selection(

@@ -40,7 +40,7 @@ REFRESH: Final = 32
 
 
 class SplitScheme(SparseScheme):
-    """Sparse reduce-scatter and allgather. With ``Load.keep``, owners send only the global top-k."""
+    """Sparse reduce-scatter and allgather. With ``SparseCall.keep``, owners send only the global top-k."""
 
     name = "split"
 
@@ -60,7 +60,8 @@ class SplitScheme(SparseScheme):
         """Load the result of :meth:`shared_state`, or reset the state if it is from a job of another size."""
         threshold, n, *bounds = [int(number) for number in state] or [-1, -1]
         fits = len(bounds) == self._peers.size - 1
-        self._n, self._bounds = (n, bounds) if fits else (-1, [])
+        self._n = n if fits else -1
+        self._bounds = bounds if fits else []
         self._largest.threshold = threshold if fits and threshold >= 0 else None
 
     @staticmethod
@@ -77,33 +78,41 @@ class SplitScheme(SparseScheme):
         shards = self._shards(mine, load)
         if load.keep is not None:
             return (yield from self._reduce_topk(mine, shards, load, put, exact=True))
-        count = pieces_for(sparse_size(load.most, load.n) // load.ranks)
+
+        # 1. Send each owner its part of the selection, and post the receives of the owners' sums.
+        pieces_per_shard = pieces_for(sparse_size(load.most, load.n) // load.ranks)
         # All shards' first pieces, all their second ones, ...
-        turns = list(zip(*(equal_parts(one.start, one.stop, count) for one in shards), strict=True))
+        turns = list(
+            zip(*(equal_parts(shard.start, shard.stop, pieces_per_shard) for shard in shards), strict=True)
+        )
         scattered = [self._scatter(mine, pieces, load) for pieces in turns]
         peers = self._peers
         sums = []
         sends = []
         total_selected = sum(load.counts)
-        spread = [
+        arrivals_by_turn = [
             {
-                rank: peers.expect(rank, len(of[rank]), total_selected)
+                rank: peers.expect(rank, len(pieces[rank]), total_selected)
                 for rank in peers.others
-                if len(of[rank])
+                if len(pieces[rank])
             }
-            for of in turns
+            for pieces in turns
         ]
         yield from peers.fence()
+
+        # 2. Sum each own piece, and send the sum to all ranks.
         for pieces, (merge, _) in zip(turns, scattered, strict=True):
             sums.append(merge())
             sends += peers.send(sums[-1], peers.others if len(pieces[peers.rank]) else [])
             progress(sends)
         yield from peers.fence()
+
+        # 3. Write all owners' sums to the result.
         union = 0
         finite = True
-        for pieces, sum_, arrivals in zip(turns, sums, spread, strict=True):
-            found = {rank: peers.receive(arrival, mine.values) for rank, arrival in arrivals.items()}
-            for rank, part in {peers.rank: sum_, **found}.items():
+        for pieces, sum_, arrivals in zip(turns, sums, arrivals_by_turn, strict=True):
+            received = {rank: peers.receive(arrival, mine.values) for rank, arrival in arrivals.items()}
+            for rank, part in {peers.rank: sum_, **received}.items():
                 finite = finite and part is not None
                 if part is not None:
                     union += len(part)
@@ -119,19 +128,21 @@ class SplitScheme(SparseScheme):
     def _shards(self, mine: SparseVector, load: SparseCall) -> list[Piece]:
         """Return each rank's shard, chosen so that all hold about the same number of selected elements."""
         if self._refresh_due(load) or self._n != load.n:
-            self._n, self._bounds = load.n, self._quantiles(mine, load)
+            self._bounds = self._quantiles(mine, load)
+            self._n = load.n
         return [Piece(low, high) for low, high in pairwise([0, *self._bounds, load.n])]
 
     def _quantiles(self, mine: SparseVector, load: SparseCall) -> list[int]:
         """Return the shard bounds, the mean of the ranks' index quantiles. Every rank must call this."""
-        means = np.zeros(load.ranks, np.float64)
+        # The sums of the P - 1 quantiles, and then the number of ranks that have selected anything.
+        totals = np.zeros(load.ranks, np.float64)
         if len(mine):
             places = [rank * len(mine) // load.ranks for rank in range(1, load.ranks)]
-            means[:] = [*mine.indices[places].tolist(), 1]
-        self._peers.allreduce(means)
-        if not means[-1]:
+            totals[:] = [*mine.indices[places].tolist(), 1]
+        self._peers.allreduce(totals)
+        if not totals[-1]:
             return [piece.start for piece in equal_parts(0, load.n, load.ranks)[1:]]
-        return [int(place / means[-1]) for place in means[:-1].tolist()]
+        return [int(total / totals[-1]) for total in totals[:-1].tolist()]
 
     def _reduce_topk(
         self, mine: SparseVector, pieces: Sequence[Piece], load: SparseCall, put: Put, *, exact: bool
@@ -157,22 +168,23 @@ class SplitScheme(SparseScheme):
         in flight.
         """
         peers = self._peers
-        own = pieces[self._peers.rank]
-        sources = [rank for rank in peers.others if load.counts[rank] and len(own)]
-        arrivals = {rank: peers.expect(rank, len(own), load.counts[rank]) for rank in sources}
-        cut = mine.cut(pieces)
+        own_piece = pieces[self._peers.rank]
+        sources = [rank for rank in peers.others if load.counts[rank] and len(own_piece)]
+        arrivals = {rank: peers.expect(rank, len(own_piece), load.counts[rank]) for rank in sources}
+
+        by_owner = mine.cut(pieces)
         sends: list[Request] = []
         if load.counts[peers.rank]:
             for rank in peers.others:
-                sends += peers.send(cut[rank], [rank] if len(pieces[rank]) else [])
+                sends += peers.send(by_owner[rank], [rank] if len(pieces[rank]) else [])
                 progress(sends)
 
         def merge() -> SparseVector | None:
-            found = {rank: peers.receive(arrival, mine.values) for rank, arrival in arrivals.items()}
-            found[peers.rank] = cut[peers.rank]
-            parts = [part for _, part in sorted(found.items()) if part is not None]
+            terms = {rank: peers.receive(arrival, mine.values) for rank, arrival in arrivals.items()}
+            terms[peers.rank] = by_owner[peers.rank]
+            parts = [part for _, part in sorted(terms.items()) if part is not None]
             sum_ = sum_vectors(parts)
-            return sum_ if len(parts) == len(found) and sum_.is_finite() else None
+            return sum_ if len(parts) == len(terms) and sum_.is_finite() else None
 
         return merge, sends
 

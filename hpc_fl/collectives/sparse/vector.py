@@ -114,7 +114,10 @@ class SparseVector:
         backend = backend_of(self.values)
         places = backend.empty(k, "int32")
         values = backend.empty(k, "float32")
-        backend.add_topk(self.values, None, None, places, values, 0.0)
+        no_residual = None
+        no_next_residual = None
+        hint = 0.0
+        backend.add_topk(self.values, no_residual, no_next_residual, places, values, hint)
         return SparseVector(self.n, self.indices[places], values)
 
     def is_finite(self) -> bool:
@@ -135,7 +138,8 @@ def sum_vectors(parts: Sequence[SparseVector]) -> SparseVector:
     """Sum one or more vectors in a pairwise tree, so that each element is copied only log2(P) times."""
     while len(parts) > 1:
         pairs = zip(parts[::2], parts[1::2], strict=False)
-        parts = [a.plus(b) for a, b in pairs] + list(parts[len(parts) & ~1 :])
+        paired = len(parts) // 2 * 2  # An odd part waits for the next level.
+        parts = [left.plus(right) for left, right in pairs] + list(parts[paired:])
     return parts[0]
 
 

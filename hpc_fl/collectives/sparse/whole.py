@@ -57,21 +57,23 @@ class Gather(SparseScheme):
         arrivals = [
             {rank: peers.expect(rank, len(piece), load.counts[rank]) for rank in sources} for piece in pieces
         ]
-        cut = mine.cut(pieces)
+
+        own_parts = mine.cut(pieces)
         sends = []
         if load.counts[peers.rank]:
-            for part in cut:
+            for part in own_parts:
                 sends += peers.send(part, peers.others)
                 progress(sends)
         yield from peers.fence()
+
         count_union = load.keep is not None or load.number % _COUNT_EVERY == 0
         sums: list[SparseVector] = []
         finite = True
-        for piece, own, coming in zip(pieces, cut, arrivals, strict=True):
-            found = {source: peers.receive(arrival, own.values) for source, arrival in coming.items()}
-            found[peers.rank] = own
+        for piece, own_part, pending in zip(pieces, own_parts, arrivals, strict=True):
+            terms = {source: peers.receive(arrival, own_part.values) for source, arrival in pending.items()}
+            terms[peers.rank] = own_part
             # Every rank builds the same list, because it fixes the order of additions.
-            parts = require_finite_parts([found[rank] for rank, count in enumerate(load.counts) if count])
+            parts = require_finite_parts([terms[rank] for rank, count in enumerate(load.counts) if count])
             finite = finite and sum_is_finite(parts)
             if count_union:
                 parts = [sum_vectors(parts)]
@@ -79,6 +81,7 @@ class Gather(SparseScheme):
             if finite and load.keep is None:
                 put(piece, parts)
         wait_for(sends)
+
         if not finite:
             raise sum_overflow_error()
         if load.keep is not None:
@@ -103,28 +106,35 @@ class SparseDoubling(SparseScheme):
 
     def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> Phases[int]:
         peers = self._peers
-        core = 1 << (peers.size.bit_length() - 1)
+        core = 1 << (peers.size.bit_length() - 1)  # the largest power of two up to the number of ranks
         is_extra = peers.rank >= core
         has_extras = core < peers.size
         extra = [peers.rank + core] if peers.rank + core < peers.size else []
         sum_: SparseVector | None = SparseVector.made(mine.n, mine.indices, mine.values)
+
+        # 1. Each rank beyond the core sends its selection to a partner in the core.
         if has_extras:
             sends = peers.send(sum_, [peers.rank - core] if is_extra else [])
             yield from peers.fence()
             for rank in extra:
                 sum_ = _plus(sum_, peers.receive(peers.expect(rank, load.n, load.counts[rank]), mine.values))
             wait_for(sends)
+
+        # 2. The core doubles. The extra ranks only join the fences, which all ranks must run equally often.
         for step in (1 << level for level in range(core.bit_length() - 1)):
             if is_extra:
                 yield from peers.fence()
             else:
                 sum_ = yield from self._exchange_and_add(sum_, mine, load, step, core)
+
+        # 3. The partners send the result back to the extra ranks.
         if has_extras:
             sends = peers.send(sum_, extra)
             yield from peers.fence()
             if is_extra:
                 sum_ = peers.receive(peers.expect(peers.rank - core, load.n, sum(load.counts)), mine.values)
             wait_for(sends)
+
         if sum_ is None:
             raise sum_overflow_error()
         put(Piece(0, load.n), [sum_ if load.keep is None else sum_.largest(load.keep)])
@@ -135,6 +145,7 @@ class SparseDoubling(SparseScheme):
     ) -> Phases[SparseVector | None]:
         """Swap partial sums with the partner at distance ``step``, and return their sum."""
         partner = self._peers.rank ^ step
+        # The partner's sum covers the ``step`` ranks of the core from ``first`` on, and their extra ranks.
         first = partner & ~(step - 1)
         total_selected = sum(sum(load.counts[base::core]) for base in range(first, first + step))
         arrival = self._peers.expect(partner, load.n, total_selected)
