@@ -31,6 +31,7 @@ def with_neighbours_together(
         period: The edges of each round, as from :func:`period_edges`.
         machines: The machine of each rank.
     """
+    # A machine is numbered by its first rank.
     first_ranks: dict[Hashable, int] = {}
     machine = np.array([first_ranks.setdefault(name, rank) for rank, name in enumerate(machines)])
     blocks = _blocks(loads, machine)
@@ -67,7 +68,10 @@ def models_sent(placement: Placement, edges: Integers) -> Integers:
     for rank, parties in enumerate(placement):
         host[list(parties)] = rank
     sources, targets = edges[:, host[edges[0]] != host[edges[1]]]
-    model, receiver = np.divmod(np.unique(sources * len(placement) + host[targets]), len(placement))
+
+    # Each pair of a model and a receiving rank is packed into one integer, to remove the duplicates.
+    pairs = np.unique(sources * len(placement) + host[targets])
+    model, receiver = np.divmod(pairs, len(placement))
     return np.stack([host[model], receiver])
 
 
@@ -80,11 +84,14 @@ def _blocks(loads: Integers, machine: Integers) -> Placement:
         cuts = list(range(parties + 1))
     else:
         middles = np.cumsum(loads) - loads / 2
+        even_cuts = np.searchsorted(middles, np.arange(1, ranks) * loads.sum() / ranks)
         cuts = [0]
-        for rank, cut in enumerate(np.searchsorted(middles, np.arange(1, ranks) * loads.sum() / ranks), 1):
+        for rank, cut in enumerate(even_cuts, 1):
             cuts.append(min(max(int(cut), cuts[-1] + 1), parties - ranks + rank))  # No run is empty.
         cuts.append(parties)
-    runs = dict(zip(np.argsort(machine, kind="stable").tolist(), pairwise(cuts), strict=True))
+
+    ranks_by_machine = np.argsort(machine, kind="stable").tolist()
+    runs = dict(zip(ranks_by_machine, pairwise(cuts), strict=True))
     return tuple(range(*runs.get(rank, (0, 0))) for rank in range(ranks))
 
 

@@ -108,9 +108,11 @@ class ChocoMixer(EncodedMixer):
             self.step = default_choco_step(self.codec, n, self._reach)
             self._adapts = self.step is None
         self._matrix = routes.matrix
+
         # All ranks must use one gamma, or the mean of the rows would drift. They measure in the same rounds.
         self._measures = self._adapts and round_ // self.period % _MEASURE_EVERY == 0
         self._chooses = self._measures or self.step is None
+
         for node in self._nodes:
             if node not in self._kept:
                 self._kept[node] = _NodeState(torch.zeros_like(rows[0]), torch.zeros_like(rows[0]))
@@ -121,6 +123,7 @@ class ChocoMixer(EncodedMixer):
                     "mixer for each buffer, or call reset() on all ranks"
                 )
             kept.minus_h, kept.pull = place_like(kept.minus_h, rows), place_like(kept.pull, rows)
+
         if self._difference.numel() != n:
             self._difference = layout_of(rows).empty(dtype=rows.dtype)
         self._difference = place_like(self._difference, rows)
@@ -136,7 +139,7 @@ class ChocoMixer(EncodedMixer):
         self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: IncomingPayloads
     ) -> None:
         kept = [self._kept[node] for node in self._nodes]
-        pulls = [_PullAccumulator(as_array(one.pull)) for one in kept]
+        pulls = [_PullAccumulator(as_array(state.pull)) for state in kept]
         for row, payload in enumerate(own):
             if payload is not None:
                 reading = self.codec.read(payload, as_array(rows[row]))
@@ -152,12 +155,15 @@ class ChocoMixer(EncodedMixer):
                 # replaces a copy of every neighbour's h_j.
                 for receiver, weight in ((row, routes.own[row] - 1.0), *routes.inside[row]):
                     pulls[receiver].take(weight, reading)
+
         if self._chooses:
             self._choose_gamma(rows.shape[1])
+
         for receivers, arrived in arrivals.readings():
             if arrived is not None:
                 for receiver, weight in receivers:
                     pulls[receiver].take(weight, arrived)
+
         # x_i += gamma z_i. The columns of W sum to 1, so the z_i sum to 0 and the mean is preserved.
         for row, pull in enumerate(pulls):
             pull.move(rows[row] if own[row] is not None else None, self.step or 0.0)
@@ -169,10 +175,11 @@ class ChocoMixer(EncodedMixer):
 
     def _choose_gamma(self, n: int) -> None:
         """Set gamma from the energy share of all ranks' payloads (None if 0). Every rank must call this."""
-        mine = np.zeros(2) + sum(self._kept[node].energy.numpy() for node in self._nodes)
+        local_energy = np.zeros(2) + sum(self._kept[node].energy.numpy() for node in self._nodes)
         table = np.zeros((self._transport.size, 2))
-        self._transport.allgather(mine, table)
-        self._ledger.add("headers", allgather_bytes_sent(mine.nbytes, self._transport.size))
+        self._transport.allgather(local_energy, table)
+        self._ledger.add("headers", allgather_bytes_sent(local_energy.nbytes, self._transport.size))
+
         before, after = table.sum(0).tolist()
         # The share of ||x - h||^2 that the payloads have removed, but no less than the codec guarantees.
         share = max(1 - after / before, self.codec.contraction(n) or 0.0) if before else 0.0

@@ -39,7 +39,8 @@ class ClippedMixer(DirectMixer):
         self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: IncomingPayloads
     ) -> None:
         readings = [
-            p if p is None else self.codec.read(p, as_array(x)) for p, x in zip(own, rows, strict=True)
+            None if payload is None else self.codec.read(payload, as_array(x))
+            for payload, x in zip(own, rows, strict=True)
         ]
         sent = torch.zeros_like(rows)
         step = self.step or 1.0
@@ -53,11 +54,13 @@ class ClippedMixer(DirectMixer):
                     difference = neighbour - sent[row]
                     length = torch.linalg.vector_norm(difference, dtype=torch.float64).item()
                     if math.isfinite(length):  # The difference of finite rows can overflow.
-                        rows[row].add_(difference, alpha=weight * min(step, self.radius / max(length, 1e-30)))
+                        clipped_step = min(step, self.radius / max(length, 1e-30))
+                        rows[row].add_(difference, alpha=weight * clipped_step)
 
         for payload, row, receivers in zip(own, sent, routes.inside, strict=True):
             if payload is not None:
                 take(row, receivers)
+
         received = torch.zeros_like(rows[0]) if len(rows) else rows  # A rank without nodes receives nothing.
         for receivers, reading in arrivals.readings():
             if reading is not None:

@@ -90,10 +90,11 @@ class SegmentMixer:
 
     def _memory(self, rows: Floats, routes: Routes) -> Floats:
         """Return reusable scratch segments: the receive slots, one output per row, and one for products."""
-        b, n = rows.shape
+        row_count, n = rows.shape
         width = min(n, self.segment // rows.itemsize)
-        slots = min(self._slots, len(routes.received) * -(-n // width))
-        items = (slots + b + 1) * width
+        segments_per_row = -(-n // width)
+        slots = min(self._slots, len(routes.received) * segments_per_row)
+        items = (slots + row_count + 1) * width
         if len(self._scratch) < items * rows.itemsize:
             self._scratch = np.empty(items * rows.itemsize, np.uint8)
         return self._scratch[: items * rows.itemsize].view(rows.dtype).reshape(-1, width)
@@ -102,8 +103,8 @@ class SegmentMixer:
 def bind_short_row(row: Floats, routes: Routes) -> tuple[Floats, ShortRow]:
     """Return receive buffers (sources, n) for a rank's only ``row`` (n > 0), and a kernel that mixes them."""
     slots = np.empty((len(routes.received), row.size), row.dtype)
-    takes = [source.targets[0][1] for source in routes.received]
-    return slots, short_row(row, slots, routes.own[0], takes)
+    source_weights = [source.targets[0][1] for source in routes.received]
+    return slots, short_row(row, slots, routes.own[0], source_weights)
 
 
 class _Mixing:
@@ -126,18 +127,22 @@ class _Mixing:
         self._routes = routes
         self._rows = rows
         self._outgoing = outgoing
-        (b, n) = rows.shape
+
+        # ``memory`` has the receive slots, then an output segment for each row, then one for products.
+        row_count, n = rows.shape
         width = memory.shape[1]
-        self._slots = memory[: -b - 1]
-        self._mixed = memory[-b - 1 : -1]
+        self._slots = memory[: -row_count - 1]
+        self._mixed = memory[-row_count - 1 : -1]
         self._product = memory[-1]
         self._columns = cut(n, -(-n // width))
+
         self._finite_rows = np.flatnonzero(finite)
         hosted = routes.among_hosted(finite)
         # Multiply only the non-zero weights if the matrix is sparse or some row is not finite.
-        sparse = hosted.is_sparse or len(self._finite_rows) < b
+        sparse = hosted.is_sparse or len(self._finite_rows) < row_count
         self._dense = None if sparse else hosted.dense.astype(rows.dtype)
         self._sources = hosted.sources
+
         self._receives: deque[tuple[Floats, Request]] = deque()
         self._sends: deque[list[Request]] = deque()
         self._posted = 0
@@ -147,7 +152,12 @@ class _Mixing:
 
     def run(self) -> None:
         sources = len(self._routes.received)
-        ahead = max(2, len(self._slots) // sources if sources else _MAX_SLOTS // max(self._routes.leaving, 1))
+        if sources:
+            columns_that_fit = len(self._slots) // sources
+        else:
+            columns_that_fit = _MAX_SLOTS // max(self._routes.leaving, 1)
+        ahead = max(2, columns_that_fit)
+
         keep_buffers_alive = keep_alive_on_error(self._rows, self._slots, self._receives, self._sends)
         # The result for a non-finite row may overflow, but it is discarded.
         with keep_buffers_alive, np.errstate(over="ignore", invalid="ignore"):
@@ -155,10 +165,10 @@ class _Mixing:
                 self._post_receive()
             for column in self._columns[:ahead]:
                 self._send(column)
-            for c, column in enumerate(self._columns):
+            for index, column in enumerate(self._columns):
                 self._mix(column)
-                if c + ahead < len(self._columns):
-                    self._send(self._columns[c + ahead])
+                if index + ahead < len(self._columns):
+                    self._send(self._columns[index + ahead])
 
     def _post_receive(self) -> None:
         """Post the next receive, if any remains, into the oldest slot."""
@@ -185,6 +195,8 @@ class _Mixing:
         wait_all(request)
         wait_all(*self._sends[0])
         self._sends.popleft()
+
+        # If the source sent nothing, the row itself stands in for it.
         row = self._rows[0, column]
         weight = self._routes.received[0].targets[0][1]
         self._scale_add(row if np.isnan(slot[0]) else slot, weight, None, slot)
@@ -196,6 +208,7 @@ class _Mixing:
         block = self._rows[:, column]
         mixed = self._mixed[:, : length(column)]
         self._mix_inside(block, mixed)
+
         for source in self._routes.received:
             slot, request = self._receives[0]
             wait_all(request)
@@ -204,6 +217,8 @@ class _Mixing:
                 self._scale_add(slot if arrived else block[row], weight, mixed[row], mixed[row])
             self._receives.popleft()
             self._post_receive()
+
+        # The rows may be overwritten only after their sends have completed.
         wait_all(*self._sends[0])
         self._sends.popleft()
         if len(self._finite_rows) == len(block):
@@ -245,17 +260,18 @@ def compare_lengths(
     Raises:
         TransportError: If a neighbour's rows have another length or item size.
     """
-    mine = np.frombuffer(_LENGTH.pack(n, itemsize), np.uint8)
-    theirs = {
+    header = np.frombuffer(_LENGTH.pack(n, itemsize), np.uint8)
+    inboxes = {
         source.rank: np.zeros(max(MAX_UNCHECKED_BYTES, longest), np.uint8) for source in routes.received
     }
     targets = {rank for sent in routes.sent for rank in sent.ranks}
-    receives = [(length, rank) for rank, length in theirs.items()]
-    with keep_alive_on_error(mine, theirs):
-        exchange(transport, [(mine, rank) for rank in targets], receives, TAG)
-    if others := [rank for rank, length in theirs.items() if (length[: mine.size] != mine).any()]:
+    receives = [(inbox, rank) for rank, inbox in inboxes.items()]
+    with keep_alive_on_error(header, inboxes):
+        exchange(transport, [(header, rank) for rank in targets], receives, TAG)
+
+    if others := [rank for rank, inbox in inboxes.items() if (inbox[: header.size] != header).any()]:
         raise TransportError(
             f"gossip: rank {transport.rank} gives {n} elements of {itemsize} bytes, rank {few(others)} others"
             "; all must give buffers of one length and dtype"
         )
-    return mine.nbytes * len(targets)
+    return header.nbytes * len(targets)

@@ -50,7 +50,7 @@ class DeepSqueezeMixer(EncodedMixer):
 
     def restore(self, state: Mapping[int, Mapping[str, Tensor]]) -> None:
         """Load copies of the hosted nodes' residuals from a result of :meth:`state`."""
-        mine = {node: state[node] for node in self._nodes if node in state}
+        hosted = {node: state[node] for node in self._nodes if node in state}
         self._feedback.restore(
-            {node: {name: kept.clone() for name, kept in of.items()} for node, of in mine.items()}
+            {node: {name: tensor.clone() for name, tensor in saved.items()} for node, saved in hosted.items()}
         )

@@ -57,9 +57,9 @@ class DenseMixer(Mixer):
 
     def mix(self, rows: Tensor, matrix: MixingMatrix, round_: int) -> tuple[int, ...]:
         # No other matrix can have this id while the prepared exchange holds this one.
-        short = self._prepared.get(id(matrix))
-        if short is not None and short.holds(rows) and self._lane.idle and short.run():
-            self._ledger.add("gossip", short.nbytes)
+        prepared = self._prepared.get(id(matrix))
+        if prepared is not None and prepared.holds(rows) and self._lane.idle and prepared.run():
+            self._ledger.add("gossip", prepared.nbytes)
             return ()
         return super().mix(rows, matrix, round_)
 
@@ -68,14 +68,18 @@ class DenseMixer(Mixer):
         super().close()
 
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
-        rows, n, itemsize = rows.detach(), rows.shape[1], rows.element_size()
+        rows = rows.detach()
+        n = rows.shape[1]
+        itemsize = rows.element_size()
         nbytes = n * itemsize
+
         same_as_first_call = self._agree_once({"dtype": rows.dtype, "elements of a row": n})
         # A long message of the wrong length could hang the transfer, so neighbours compare lengths first.
         skip_length_check = same_as_first_call or nbytes <= MAX_UNCHECKED_BYTES
         if not skip_length_check:
             lengths = (n, itemsize, self._columns.segment)
             self._ledger.add("headers", compare_lengths(self._transport, routes, *lengths))
+
         if self._on_device is not None:
             finite = [all_finite(row) for row in rows]
             self._on_device.mix(routes, rows, finite)
@@ -88,6 +92,7 @@ class DenseMixer(Mixer):
             host = rows.cpu()
             finite = self._mix_on_host(host.numpy(), routes)
             rows.copy_(host)
+
         self._ledger.add("gossip", sum(nbytes * len(sent.ranks) for sent in routes.sent if finite[sent.row]))
         return self._left_out(finite)
 
@@ -95,7 +100,7 @@ class DenseMixer(Mixer):
         """Mix host rows, and return which of them were finite."""
         finite = [all_finite(row) for row in array]
         # A row with a NaN is not sent, or it would spread through the whole graph in a few rounds.
-        outgoing = [row if good else None for row, good in zip(array, finite, strict=True)]
+        outgoing = [row if is_finite else None for row, is_finite in zip(array, finite, strict=True)]
         self._columns.mix(routes, array, outgoing, finite)
         return finite
 
@@ -131,7 +136,9 @@ class _PersistentGossip:
             TAG,
             "empty",
         )
-        self._ready, self._transfer, self._mix = kernel.ready, self._exchange.run, kernel.mix
+        self._ready = kernel.ready
+        self._transfer = self._exchange.run
+        self._mix = kernel.mix
         self.matrix = routes.matrix
         self.nbytes = row.nbytes * routes.leaving
         # The row's memory is held here, so no other tensor can be allocated at its address.

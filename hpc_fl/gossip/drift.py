@@ -71,13 +71,18 @@ class DriftWatch:
         """Measure the mixed ``model``. It is checked a round later, so no GPU is waited for."""
         if self._before is None:
             return
-        (starts, updates) = self._before
+        starts, updates = self._before
         self._before = None
+
         squares = []
         for start, update, mixed in zip(starts, updates, _sample(model), strict=True):
             pull = mixed.sub_(start).sub_(update)
-            norms = [torch.linalg.vector_norm(one, dtype=torch.float64) for one in (start, update, pull)]
+            norms = [
+                torch.linalg.vector_norm(sample, dtype=torch.float64) for sample in (start, update, pull)
+            ]
             squares.append(torch.stack(norms).square().to(starts[0].device))
+
+        # The root mean squares of the model, the update and the pull: (3,).
         sizes = (torch.stack(squares).sum(0) / sum(map(len, starts))).sqrt()
         self._sizes = sizes.to("cpu", non_blocking=sizes.is_cuda)
         if sizes.is_cuda:
@@ -89,8 +94,9 @@ class DriftWatch:
             return
         if self._downloaded is not None and not self._downloaded.query():  # type: ignore[no-untyped-call]
             self._downloaded.synchronize()
-        (size, update, pull) = self._sizes.nan_to_num(0.0, 0.0).tolist()
+        size, update, pull = self._sizes.nan_to_num(nan=0.0, posinf=0.0).tolist()
         self._sizes = None
+
         self._initial = self._initial or max(size, _LEAST_SIZE)
         rate = self._peak_rate or 1.0  # Some optimisers have no learning rate.
         limit = max(_GROWTH * self._baseline * rate, _OF_INITIAL * self._initial, _OF_CURRENT * size)
@@ -98,12 +104,17 @@ class DriftWatch:
             # Another optimiser enlarges the updates once, whereas those of a diverging run keep growing.
             self._explained = self._explained or _OF_UPDATE * update
         self._update = update
-        self._excessive = self._excessive + 1 if self._baseline and pull > max(limit, self._explained) else 0
+        if self._baseline and pull > max(limit, self._explained):
+            self._excessive = self._excessive + 1
+        else:
+            self._excessive = 0
+
         # Before the first update, a pull may be a mere rounding error.
         if self._rounds <= _FIRST_ROUNDS and not self._excessive and (update or self._baseline):
             self._baseline = max(self._baseline, update / rate, pull / rate)
         if not self._baseline:  # Training has not begun.
             self._rounds = 0
+
         if self.has_warned:
             self._warn(
                 f"the parties' models drift apart: gossip now moves one over {_GROWTH:g} times as far as its "

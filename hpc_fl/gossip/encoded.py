@@ -80,7 +80,8 @@ class EncodedMixer(Mixer):
 
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
         self._agree_on_rows(rows)
-        codec, columns = self._prepare(rows, routes, round_), self._columns(rows.shape[1])
+        codec = self._prepare(rows, routes, round_)
+        columns = self._columns(rows.shape[1])
         ranks = {sent.row: sent.ranks for sent in routes.sent}
         # A row in several segments is sent whole or not at all, which the first segment cannot tell.
         finite = [len(columns) == 1 or all_finite(row) for row in rows]
@@ -101,13 +102,15 @@ class EncodedMixer(Mixer):
                 progress(sends)
             return payloads
 
-        with on_device(as_array(rows[0]) if rows.is_cuda and len(rows) else None), keep_alive_on_error(sends):
+        gpu_row = as_array(rows[0]) if rows.is_cuda and len(rows) else None
+        with on_device(gpu_row), keep_alive_on_error(sends):
             arrivals = IncomingPayloads(self._transport, codec, routes, rows, columns)
             with keep_alive_on_error(arrivals):
+                # The sends stay _SEGMENTS_AHEAD segments ahead of the mixing, until no segment is left.
                 ahead = deque(map(send, columns[:_SEGMENTS_AHEAD]))
-                for number, column in enumerate(columns, _SEGMENTS_AHEAD):
+                for next_to_send, column in enumerate(columns, _SEGMENTS_AHEAD):
                     self._apply(rows[:, column], routes, ahead.popleft(), arrivals)
-                    ahead.extend(map(send, columns[number : number + 1]))
+                    ahead.extend(map(send, columns[next_to_send : next_to_send + 1]))
             wait_all(*sends)
         return self._left_out(finite)
 
@@ -161,19 +164,22 @@ class EncodedMixer(Mixer):
         """
         arrays = [as_array(row) for row in rows]
         step = self.step or 0.0
-        read = [p if p is None else self.codec.read(p, x) for p, x in zip(own, arrays, strict=True)]
+        hosted_readings = [
+            None if payload is None else self.codec.read(payload, x)
+            for payload, x in zip(own, arrays, strict=True)
+        ]
 
         def take(reading: Reading | None, receivers: Receivers) -> None:
             for row, weight in receivers:
-                mine = read[row]
-                if mine is not None:
-                    (reading or mine).add(step * weight, arrays[row])
+                receiver_reading = hosted_readings[row]
+                if receiver_reading is not None:
+                    (reading or receiver_reading).add(step * weight, arrays[row])
 
         # Subtract the outgoing share first, so that no partial sum exceeds the terms of the mean.
-        for row, mine in enumerate(read):
-            if mine is not None:
-                mine.add(step * (routes.own[row] - 1.0), arrays[row])
-        for reading, receivers in zip(read, routes.inside, strict=True):
+        for row, reading in enumerate(hosted_readings):
+            if reading is not None:
+                reading.add(step * (routes.own[row] - 1.0), arrays[row])
+        for reading, receivers in zip(hosted_readings, routes.inside, strict=True):
             take(reading, receivers)
         for receivers, reading in arrivals.readings():
             take(reading, receivers)
@@ -274,6 +280,6 @@ def detached(payload: Payload, x: Tensor) -> Payload:
     array = as_array(x)
     if isinstance(array, TensorArray):
         return payload  # Its parts are host copies.
-    shares = module_of(array).may_share_memory
-    parts = tuple(part.copy() if shares(part, array) else part for part in payload.parts)
+    may_share_memory = module_of(array).may_share_memory
+    parts = tuple(part.copy() if may_share_memory(part, array) else part for part in payload.parts)
     return Payload(payload.codec, payload.n, parts, payload.meta)

@@ -81,17 +81,25 @@ class HierarchicalMixer(Mixer):
     ) -> None:
         super().__init__(transport, ledger, placement)
         self._groups = tuple(tuple(sorted(group)) for group in groups)
-        host = {node: rank for rank, of in enumerate(placement) for node in of}
+        host = {node: rank for rank, nodes in enumerate(placement) for node in nodes}
         if not all(self._groups) or sorted(node for group in self._groups for node in group) != sorted(host):
             raise TransportError(f"groups: each of {len(host)} nodes in one group expected, none empty")
+
+        # Below, g is the number of a group. Its leader is the rank that hosts its first node.
         ranks = [sorted({host[node] for node in group}) for group in self._groups]
         leaders = [host[group[0]] for group in self._groups]
-        self._here = [g for g, of in enumerate(ranks) if transport.rank in of]
+        self._here = [g for g, group_ranks in enumerate(ranks) if transport.rank in group_ranks]
         self._led = [g for g in self._here if leaders[g] == transport.rank]
-        self._rows = {g: [b for b, i in enumerate(self._nodes) if i in self._groups[g]] for g in self._here}
+        self._rows = {
+            g: [row for row, node in enumerate(self._nodes) if node in self._groups[g]] for g in self._here
+        }
         self._span = self._spanning(ranks, leaders, inside)
-        led = [tuple(g for g, leader in enumerate(leaders) if leader == r) for r in range(transport.size)]
-        self._inner = inner(self._transport, ledger, tuple(led))
+
+        # The nodes of the inner mixer are the groups, each hosted by its leader.
+        group_placement = [
+            tuple(g for g, leader in enumerate(leaders) if leader == rank) for rank in range(transport.size)
+        ]
+        self._inner = inner(self._transport, ledger, tuple(group_placement))
         self._levels = PerMatrix(partial(_levels, self._groups))
 
     @property
@@ -121,49 +129,61 @@ class HierarchicalMixer(Mixer):
         inside: Callable[[Transport, Ledger], Collective],
     ) -> _Span | None:
         """Set up this rank's multi-rank group, or return None if it has none. Every rank must call this."""
-        wide = [g for g, of in enumerate(ranks) if len(of) > 1]
+        spanning = [g for g, group_ranks in enumerate(ranks) if len(group_ranks) > 1]
         for rank in range(self._transport.size):
-            several = [g for g in wide if rank in ranks[g]]
+            several = [g for g in spanning if rank in ranks[g]]
             if len(several) > 1:
                 raise TransportError(
                     f"groups: rank {rank} hosts nodes of groups {several[:8]}, which lie on several ranks; "
                     "one such group a rank is possible: place the nodes of a group on one rank"
                 )
-        mine = [g for g in wide if g in self._here]
-        part = self._transport.split(mine[0] + 1 if mine else 0, self._transport.rank)
-        if not mine:
-            part.close()
+
+        # All ranks take part in the split. Those without a spanning group get the colour 0.
+        spanning_here = [g for g in spanning if g in self._here]
+        colour = spanning_here[0] + 1 if spanning_here else 0
+        group_transport = self._transport.split(colour, self._transport.rank)
+        if not spanning_here:
+            group_transport.close()
             return None
-        return _Span(mine[0], part, inside(part, self._ledger), ranks[mine[0]].index(leaders[mine[0]]))
+        group = spanning_here[0]
+        collective = inside(group_transport, self._ledger)
+        return _Span(group, group_transport, collective, leader=ranks[group].index(leaders[group]))
 
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
         between, present = self._levels(routes.matrix)
         finite = [all_finite(row) for row in rows.detach()]
+
+        # 1. Average each group's rows that are finite and take part in this round.
         members = {
-            g: [b for b in of if finite[b] and self._nodes[b] in present[g]] for g, of in self._rows.items()
+            g: [row for row in group_rows if finite[row] and self._nodes[row] in present[g]]
+            for g, group_rows in self._rows.items()
         }
         sums = {g: self._sum(rows, members[g], g) for g in self._here}
         means = layout_of(rows).empty(len(self._led), dtype=rows.dtype)
         for g, mean in zip(self._led, means, strict=True):
             # The mean of no rows is 0 / 0. It is not finite, so the inner mixer does not send it.
             torch.mul(sums[g][:-1], len(self._groups[g]) / sums[g][-1].cpu(), out=mean)
+
+        # 2. The leaders gossip with the means.
         self._inner.mix(means, between, round_)
+
+        # 3. Each member takes its group's result.
         mixed = dict(zip(self._led, means, strict=True))
         if self._span is not None:
             mixed[self._span.group] = self._broadcast_mean(
                 mixed.get(self._span.group), sums[self._span.group][:-1]
             )
         for g in self._here:
-            for b in members[g]:
-                rows[b].copy_(mixed[g])
+            for row in members[g]:
+                rows[row].copy_(mixed[g])
         return self._left_out(finite)
 
     def _sum(self, rows: Tensor, members: Sequence[int], group: int) -> Tensor:
         """Return the sum of the rows ``members`` divided by the group size, then their count: (n + 1,)."""
         layout = layout_of(rows) + DeviceLayout.of([(1, parts_of(rows)[-1].device)])
         total = layout.zeros(dtype=rows.dtype)
-        for b in members:
-            total[:-1].add_(rows[b], alpha=1 / len(self._groups[group]))
+        for row in members:
+            total[:-1].add_(rows[row], alpha=1 / len(self._groups[group]))
         total[-1].fill_(len(members))
         if self._span is not None and self._span.group == group:
             self._span.collective.allreduce(total)
@@ -184,7 +204,7 @@ class HierarchicalMixer(Mixer):
 
     def state(self) -> PartyStates:
         """Return the inner mixer's state, keyed by the first node of each group."""
-        return {self._groups[g][0]: kept for g, kept in self._inner.state().items()}
+        return {self._groups[g][0]: tensors for g, tensors in self._inner.state().items()}
 
     def restore(self, state: Mapping[int, Mapping[str, Tensor]]) -> None:
         self._inner.restore({g: state[self._groups[g][0]] for g in self._led if self._groups[g][0] in state})
@@ -206,11 +226,13 @@ def _levels(groups: Groups, matrix: MixingMatrix) -> tuple[MixingMatrix, Groups]
     Raises:
         TransportError: If the matrix is not hierarchical over ``groups``.
     """
+    # A node that takes no part keeps its own row with the weight 1.
     present = tuple(tuple(i for i in group if dict(matrix.rows[i]) != {i: 1.0}) for group in groups)
     between = contract_to_groups(matrix, present)
-    rows = expand_to_nodes(between, present, matrix.size).rows
-    for i, (given, made) in enumerate(zip(matrix.rows, rows, strict=True)):
-        if any(abs(given.get(j, 0.0) - made.get(j, 0.0)) > _CLOSE for j in given.keys() | made.keys()):
+
+    rebuilt_rows = expand_to_nodes(between, present, matrix.size).rows
+    for i, (given, rebuilt) in enumerate(zip(matrix.rows, rebuilt_rows, strict=True)):
+        if any(abs(given.get(j, 0.0) - rebuilt.get(j, 0.0)) > _CLOSE for j in given.keys() | rebuilt.keys()):
             raise TransportError(
                 f"mixing matrix: the weights of node {i} are not uniform within each group, or differ from "
                 "those of its own group; use hpc_fl.gossip.topology.hierarchical with these groups"

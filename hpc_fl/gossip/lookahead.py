@@ -95,7 +95,7 @@ class _NodeState:
 
     @classmethod
     def starting_at(cls, public: Tensor) -> "_NodeState":
-        """Return the state of a node whose neighbours all have the public copy ``public``, as it has."""
+        """Return the state of a node that has the same ``public`` copy as all its neighbours."""
         return cls(public, torch.zeros_like(public), torch.zeros_like(public), torch.zeros_like(public))
 
 
@@ -160,9 +160,9 @@ class LookaheadMixer(EncodedMixer):
         return super()._mix(rows, routes, round_)
 
     def _can_fuse(self, rows: Tensor, routes: Routes) -> bool:
-        is_default = type(self.codec) is OneBit and self.codec.block == SIGN_BLOCK and not self._rotates
+        is_plain_1_bit = type(self.codec) is OneBit and self.codec.block == SIGN_BLOCK and not self._rotates
         is_top_k = type(self.codec) in _TOP_K and len(sections_of(rows.shape[1])) == 1
-        if not ((is_default or is_top_k) and self._kept and rows.numel() and max(routes.own) < 1):
+        if not ((is_plain_1_bit or is_top_k) and self._kept and rows.numel() and max(routes.own) < 1):
             return False
         return all(len(routes.matrix.sources(node)) <= _MOST_FUSED_SOURCES for node in self._nodes)
 
@@ -187,11 +187,13 @@ class LookaheadMixer(EncodedMixer):
             for sent, payload in zip(routes.sent, outgoing, strict=True):
                 sends += send_gossip(self._transport, self._ledger, payload, sent.ranks)
                 progress(sends)
-            places = {node: row for row, node in enumerate(self._nodes)} | dict(table.receive(arrivals))
+            hosted_places = {node: row for row, node in enumerate(self._nodes)}
+            places = hosted_places | dict(table.receive(arrivals))
             wait_all(*sends)
 
+        # Each hosted node has two arrays in ``terms``: the table rows that it takes, and their weights.
         terms = move_all_like(
-            [one for node in self._nodes for one in _terms(routes, node, places)], arrays[0]
+            [array for node in self._nodes for array in _terms(routes, node, places)], arrays[0]
         )
         for row, (x, state) in enumerate(zip(arrays, states, strict=True)):
             payloads = table.bits, table.scales, *terms[2 * row : 2 * row + 2]
@@ -209,11 +211,14 @@ class LookaheadMixer(EncodedMixer):
 
     def _prepare(self, rows: Tensor, routes: Routes, round_: int) -> Codec:
         self._require_public_copies(rows.shape[1], self._matrix, routes.matrix)
-        self._matrix, self._introduces = routes.matrix, not self._kept
+        self._matrix = routes.matrix
+        # Without public copies, this call introduces the rows to the neighbours by sending them uncompressed.
+        self._introduces = not self._kept
         if self._introduces:
             if not all(map(all_finite, rows)):
                 raise NotFiniteError("lookahead gossip: a row is not finite, and has no public copy yet")
             self._kept = {node: _NodeState.starting_at(torch.zeros_like(rows[0])) for node in self._nodes}
+
         for node, kept in self._kept.items():
             if kept.public.numel() != rows.shape[1]:
                 raise CodecError(
@@ -221,6 +226,7 @@ class LookaheadMixer(EncodedMixer):
                     f"{kept.public.numel()}: use one mixer for each buffer, or call reset() on all ranks"
                 )
             self._kept[node] = _NodeState(*(place_like(tensor, rows) for tensor in vars(kept).values()))
+
         # The basis depends only on the round, so the receivers know it without a message.
         rotates = self._rotates and not self._introduces and (round_ // self.period + 1) % _ROTATES_EVERY == 0
         self._rotation = Rotation(rows.shape[1], round_) if rotates else None
@@ -231,7 +237,8 @@ class LookaheadMixer(EncodedMixer):
         # d_i = x_i + e_i - h_i takes the place of e_i. Subtracting the payload later leaves d_i - q_i there.
         difference = kept.residual
         if self._fuses_selections:
-            backend = backend_of(array := as_array(x))
+            array = as_array(x)
+            backend = backend_of(array)
             squares = backend.empty(-(-array.size // SIGN_BLOCK), "float32")
             backend.store_difference(array, as_array(kept.public), as_array(difference), squares)
             self._squares[node] = as_tensor(squares).sum(dtype=torch.float64)
@@ -248,8 +255,8 @@ class LookaheadMixer(EncodedMixer):
     def _apply(
         self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: IncomingPayloads
     ) -> None:
-        if self._fuses_selections and all(one is not None for one in own):
-            self._mix_selections(rows, routes, [one for one in own if one is not None], arrivals)
+        if self._fuses_selections and all(payload is not None for payload in own):
+            self._mix_selections(rows, routes, [payload for payload in own if payload is not None], arrivals)
         else:
             self._apply_each(rows, routes, own, arrivals)
 
@@ -270,9 +277,10 @@ class LookaheadMixer(EncodedMixer):
     def _apply_each(
         self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: IncomingPayloads
     ) -> None:
-        kept, gains = [self._kept[node] for node in self._nodes], dict[int, float]()
-        for one in kept:
-            one.trend.mul_(_TREND_KEPT)
+        kept = [self._kept[node] for node in self._nodes]
+        gains: dict[int, float] = {}
+        for state in kept:
+            state.trend.mul_(_TREND_KEPT)
 
         def unrotated(reading: Reading) -> Reading:
             return reading if self._rotation is None else self._rotation.rotated_back(reading, rows[0])
@@ -284,6 +292,7 @@ class LookaheadMixer(EncodedMixer):
             if not self._introduces:  # A whole model is no trend.
                 reading.add(weight, as_array(kept[row].trend))
 
+        # 1. Apply the hosted nodes' payloads to their own state and to their neighbours on this rank.
         for row, payload in enumerate(own):
             if payload is not None:
                 reading = unrotated(sent := arrivals.codec.read(payload, as_array(rows[row])))
@@ -292,11 +301,15 @@ class LookaheadMixer(EncodedMixer):
                 take(reading, row, routes.own[row], 1.0)
                 for receiver, weight in routes.inside[row]:
                     take(reading, receiver, weight)
+
+        # 2. Apply the payloads from other ranks.
         for receivers, arrived in arrivals.readings():
             if arrived is not None:
                 reading = unrotated(arrived)
                 for receiver, weight in receivers:
                     take(reading, receiver, weight)
+
+        # 3. Rebuild each finite row from its state.
         for row, gain in gains.items():
             if routes.own[row] >= 1:  # A node without neighbours has no reason to drop any of its update.
                 kept[row].residual.zero_()
@@ -340,7 +353,7 @@ def _terms(routes: Routes, node: int, places: Mapping[int, int]) -> tuple[Array,
     """
     sources = sorted((source, weight) for source, weight in routes.matrix.sources(node) if source in places)
     nodes, weights = zip((node, routes.matrix.self_weight(node)), *sources, strict=True)
-    return np.array([places[one] for one in nodes], np.int32), np.array(weights, np.float32)
+    return np.array([places[sender] for sender in nodes], np.int32), np.array(weights, np.float32)
 
 
 def _publish(sent: Reading, kept: _NodeState, selected: Array | None) -> float:

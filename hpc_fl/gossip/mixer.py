@@ -132,6 +132,7 @@ class Mixer(ABC):
         """
         if self._agreed is None:
             call = {"collective": f"{self.name} gossip", **facts}
+            # The mark is 0 on a rank without nodes, 1 without public copies, and 2 with them.
             mark = 1 + has_copies if self._nodes else 0
             if handshake(self._transport, call, mark=mark).marks >= {1, 2}:
                 raise TransportError(
@@ -144,7 +145,7 @@ class Mixer(ABC):
 
     def _left_out(self, finite: list[bool]) -> tuple[int, ...]:
         """Return the hosted nodes whose rows are not finite."""
-        return tuple(node for node, good in zip(self._nodes, finite, strict=True) if not good)
+        return tuple(node for node, is_finite in zip(self._nodes, finite, strict=True) if not is_finite)
 
     def settle(self, rows: Tensor) -> None:  # noqa: B027 - most have completed the rows in mix()
         """Add to ``rows`` what other ranks' steps have changed since this rank's last :meth:`mix`.

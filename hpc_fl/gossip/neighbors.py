@@ -123,15 +123,21 @@ class NeighborAllreduce:
         check_neighbours("src_weights", sources, rank, size)
         check_neighbours("dst_weights", scales, rank, size)
         _check_buffer(buffer, ["float32", "float64"] if self._codec is None else ["float32"])
+
+        # Targets with the same factor share one scaled copy, which the routes treat as a row.
         order = [(rank + step) % size for step in range(1, size)]
-        copies = tuple(sorted(set(scales.values())))
+        distinct_scales = tuple(sorted(set(scales.values())))
         sent = tuple(
-            Sent(copy, tuple(to for to in order if scales.get(to) == scale))
-            for copy, scale in enumerate(copies)
+            Sent(copy, tuple(target for target in order if scales.get(target) == scale))
+            for copy, scale in enumerate(distinct_scales)
         )
-        received = tuple(Received(j, ((0, sources[j]),)) for j in reversed(order) if j in sources)
-        own = 1.0 - sum(sources.values()) if self_weight is None else self_weight
-        return Routes(_NO_MATRIX, sent, received, (float(own),), ((),)), copies
+        received = tuple(
+            Received(source, targets=((0, sources[source]),))
+            for source in reversed(order)
+            if source in sources
+        )
+        own_weight = 1.0 - sum(sources.values()) if self_weight is None else self_weight
+        return Routes(_NO_MATRIX, sent, received, own=(float(own_weight),), inside=((),)), distinct_scales
 
     def _run(self, buffer: Any, call: tuple[Routes, tuple[float, ...]], check: bool) -> None:
         routes, scales = call
@@ -143,13 +149,18 @@ class NeighborAllreduce:
         if self._codec is not None:
             self._run_encoded(self._codec, buffer, routes, scales)
             return
+
         host = buffer.detach().cpu().numpy() if isinstance(buffer, Tensor) else buffer
         row: Floats = host.reshape(-1)
         self._compare_lengths(routes, row.size, row.itemsize)
         finite = all_finite(row)
-        copies = [(row if s == 1 else row * row.dtype.type(s)) if finite else None for s in scales]
+        copies: list[Floats | None]
+        if finite:
+            copies = [row if scale == 1 else row * row.dtype.type(scale) for scale in scales]
+        else:
+            copies = [None for _ in scales]
         self._columns.mix(routes, row[None], copies, [finite])
-        self._ledger.add("gossip", row.nbytes * routes.leaving * finite)
+        self._ledger.add("gossip", row.nbytes * routes.leaving if finite else 0)
         if isinstance(buffer, Tensor) and (not buffer.is_cpu or isinstance(buffer, MultiDeviceTensor)):
             buffer.detach().copy_(torch.from_numpy(row).view(buffer.shape))
 
@@ -162,14 +173,14 @@ class NeighborAllreduce:
         self._compare_lengths(routes, row.numel(), row.element_size())
         finite = all_finite(row)
         DeviceMixer(self._transport, 1).mix(routes, row, [finite], scales)
-        self._ledger.add("gossip", row.numel() * row.element_size() * routes.leaving * finite)
+        self._ledger.add("gossip", row.numel() * row.element_size() * routes.leaving if finite else 0)
 
     def _run_encoded(self, codec: Codec, buffer: Any, routes: Routes, scales: tuple[float, ...]) -> None:
         """Encode and decode on the buffer's device, or on the host if the buffer is split across devices."""
         whole = torch.as_tensor(buffer).detach()
         row = (whole.cpu() if isinstance(whole, MultiDeviceTensor) else whole).view(-1)
         self._compare_lengths(routes, row.numel(), row.element_size())
-        number = next(self._calls)
+        call_number = next(self._calls)
         rank = self._transport.rank
         finite = all_finite(row)
         sends: list[Request] = []
@@ -178,10 +189,11 @@ class NeighborAllreduce:
             with keep_alive_on_error(arrivals):
                 for sent in routes.sent:
                     scale = scales[sent.row]
-                    payload = (
-                        codec.at(number, rank).encode(row if scale == 1 else row * scale) if finite else None
-                    )
+                    payload = None
+                    if finite:
+                        payload = codec.at(call_number, rank).encode(row if scale == 1 else row * scale)
                     sends += send_gossip(self._transport, self._ledger, payload, sent.ranks)
+
                 before = row.clone()
                 row *= routes.own[0] if finite else 1
                 for receivers, reading in arrivals.readings():
@@ -205,10 +217,11 @@ class NeighborAllreduce:
             "dtype": str(buffer.dtype).removeprefix("torch."),
         }
         handshake(self._transport, metadata)
+
         targets = gather_neighbours(self._transport, what, [to for sent in routes.sent for to in sent.ranks])
         sources = gather_neighbours(self._transport, what, [source.rank for source in routes.received])
-        sent = {(i, j) for i, of in enumerate(targets) for j in of}
-        expected = {(i, j) for j, of in enumerate(sources) for i in of}
+        sent = {(i, j) for i, receivers in enumerate(targets) for j in receivers}
+        expected = {(i, j) for j, senders in enumerate(sources) for i in senders}
         wrong = [f"rank {i} sends to {j}, which expects nothing" for i, j in sorted(sent - expected)]
         wrong += [f"rank {j} expects {i}, which sends nothing" for i, j in sorted(expected - sent)]
         if wrong:
@@ -281,21 +294,22 @@ def neighbor_allgather(
     check_neighbours("sources", sources, transport.rank, transport.size)
     check_neighbours("targets", targets, transport.rank, transport.size)
     shape = (len(sources), *buffer.shape)
-    found = buffer.new_empty(shape) if isinstance(buffer, Tensor) else np.empty(shape, buffer.dtype)
+    gathered = buffer.new_empty(shape) if isinstance(buffer, Tensor) else np.empty(shape, buffer.dtype)
     handshake(transport, {"collective": "neighbor allgather", "shape": shape[1:], "dtype": buffer.dtype})
+
     sends = [(buffer, target) for target in targets]
-    receives = list(zip(found, sources, strict=True))
-    with keep_alive_on_error(buffer, found):
+    receives = list(zip(gathered, sources, strict=True))
+    with keep_alive_on_error(buffer, gathered):
         exchange(transport, sends, receives, TAG, "no")
     if ledger is not None:
         ledger.add("gossip", buffer.nbytes * len(targets))
     transport.close()  # skipped after an error, because other ranks may never reach this collective
-    return found
+    return gathered
 
 
 def _duplicate(comm: Ranks) -> Transport:
-    given = transport_of(comm)
-    return given if is_communicator(comm) else given.dup()
+    transport = transport_of(comm)
+    return transport if is_communicator(comm) else transport.dup()
 
 
 def _check_buffer(buffer: Any, dtypes: Sequence[str]) -> None:

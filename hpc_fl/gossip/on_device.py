@@ -52,7 +52,7 @@ class DeviceMixer:
             block = rows[:, column]
             whole = gather(block, max(parts_of(block), key=Tensor.numel).device)
             if scales is None:
-                outgoing = [row if good else None for row, good in zip(whole, finite, strict=True)]
+                outgoing = [row if is_finite else None for row, is_finite in zip(whole, finite, strict=True)]
             else:
                 outgoing = [whole[0] * scale if finite[0] else None for scale in scales]
             mixed = _combine(routes, whole, self._exchange(routes, outgoing, whole), finite)
@@ -79,7 +79,7 @@ def _combine(routes: Routes, block: Tensor, slots: Tensor, finite: list[bool]) -
         mixed = block * routes.own[0]
     else:
         # The product is in float64, because a float32 one may be set to use TF32's 10 bits.
-        wide = block.double().nan_to_num(0.0, 0.0, 0.0)
+        wide = block.double().nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
         mixed = _product(routes.among_hosted(finite), wide).to(block.dtype)
     for slot, source in zip(slots, routes.received, strict=True):
         missing = slot[:1].isnan()
@@ -89,14 +89,20 @@ def _combine(routes: Routes, block: Tensor, slots: Tensor, finite: list[bool]) -
 
 
 def _product(hosted: HostedWeights, block: Tensor) -> Tensor:
-    """Return the weights times ``block``. Many sparse rows add the first source of each, then the second."""
+    """Return the matrix product of the weights and ``block``."""
     if not hosted.is_sparse or len(block) <= _DENSE_ROWS:
         return torch.from_numpy(hosted.dense).to(block.device) @ block
+
+    # With many sparse rows, one pass adds the first source of every row, the next pass the second, and so on.
     mixed = torch.zeros_like(block)
     for place in range(max(len(sources) for sources, _ in hosted.sources)):
-        terms = [(b, j[place], w[place]) for b, (j, w) in enumerate(hosted.sources) if place < len(j)]
+        terms = [
+            (row, row_sources[place], row_weights[place])
+            for row, (row_sources, row_weights) in enumerate(hosted.sources)
+            if place < len(row_sources)
+        ]
         rows, sources, weights = (
-            torch.from_numpy(np.array(one)).to(block.device) for one in zip(*terms, strict=True)
+            torch.from_numpy(np.array(column)).to(block.device) for column in zip(*terms, strict=True)
         )
         mixed.index_add_(0, rows, block.index_select(0, sources) * weights[:, None])
     return mixed

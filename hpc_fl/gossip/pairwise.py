@@ -117,13 +117,16 @@ class PairwiseAverager:
         others = [rank for rank in range(transport.size) if rank != transport.rank]
         self.neighbours = tuple(others if neighbours is None else neighbours)
         handshake(self._transport, {"collective": self.name, "shape": tuple(buffer.shape)})
-        everyone = gather_neighbours(transport, f"{self.name}: neighbours", self.neighbours)
-        for rank, theirs in enumerate(everyone):
-            if one_way := [other for other in theirs if rank not in everyone[other]]:
+
+        neighbours_of = gather_neighbours(transport, f"{self.name}: neighbours", self.neighbours)
+        for rank, peers in enumerate(neighbours_of):
+            if one_way := [peer for peer in peers if rank not in neighbours_of[peer]]:
                 raise TransportError(
                     f"pairwise averaging: rank {one_way} is a neighbour of rank {rank}, but not the "
                     "other way round; give an undirected graph"
                 )
+
+        # An answer is its kind, followed by up to n values.
         self._scratch = np.empty(buffer.numel() + 1, np.float32)
         self._stream = key(seed, transport.rank)
         self._drawn = 0
@@ -192,21 +195,22 @@ class PairwiseAverager:
         with self._service.locked() as buffer:
             torch.from_numpy(values).copy_(buffer)
             if not all_finite(values):
-                return Averaged(peer, self._transport.rank)
-            own, header = self._service.begin_request(peer, values)
+                return Averaged(peer, not_finite=self._transport.rank)
+            request, header = self._service.begin_request(peer, values)
+
         try:
             self._exchange(peer, header)
             answer = self._scratch[0]
             if answer == CROSSED:  # the service thread updates the buffer when it handles the peer's request
-                wait_until(lambda: self._service.is_over(own), self._timeout, f"request of rank {peer}")
+                wait_until(lambda: self._service.is_over(request), self._timeout, f"request of rank {peer}")
                 return Averaged(peer)
             with self._service.locked() as buffer:
                 self._service.own = None
                 if answer == DIFFERENCE:
                     buffer.sub_(place_like(torch.from_numpy(values), buffer))
         finally:
-            own.over.set()
-        return Averaged(peer, peer if answer == REFUSED else None)
+            request.over.set()
+        return Averaged(peer, not_finite=peer if answer == REFUSED else None)
 
     def _exchange(self, peer: int, header: NDArray[np.uint8]) -> None:
         """Send the copy in the scratch buffer to ``peer``, and receive the answer into the same buffer."""

@@ -140,7 +140,7 @@ class AveragingService:
             self._failure = error
 
     def _serve(self) -> None:
-        rest = backoff_delays(_LONGEST_NAP)
+        delays = backoff_delays(_LONGEST_NAP)
         while self._requests and not exits.MPI_ENDS.is_set():
             arrived = [peer for peer, request in self._requests.items() if request.done()]
             for peer in arrived:
@@ -150,9 +150,9 @@ class AveragingService:
                     self._answer(peer)
                     self._requests[peer] = self._listen(peer)
             if arrived:
-                rest = backoff_delays(_LONGEST_NAP)  # more may follow soon
+                delays = backoff_delays(_LONGEST_NAP)  # more may follow soon
             else:
-                time.sleep(next(rest))
+                time.sleep(next(delays))
 
     def _answer(self, peer: int) -> None:
         values = self._scratch[1:]
@@ -160,10 +160,12 @@ class AveragingService:
         receive = self._transport.irecv(values, peer, VALUES, "no")
         with keep_alive_on_error(receive):
             wait_until(receive.done, self._limit, what)
-        own = self.own
-        if own is not None and own.peer == peer and own.number == self._headers[peer][0]:
+
+        in_flight = self.own
+        if in_flight is not None and in_flight.peer == peer and in_flight.number == self._headers[peer][0]:
             # The peer answered this rank's request before making its own, so apply that answer first.
-            wait_until(own.over.is_set, self._limit, what)
+            wait_until(in_flight.over.is_set, self._limit, what)
+
         kind = self._scratch[0] = self._meet_half_way(torch.from_numpy(values), peer)
         message = self._scratch if kind == DIFFERENCE else self._scratch[:1]
         answer = self._transport.isend(message, peer, ANSWER)
@@ -181,12 +183,14 @@ class AveragingService:
         """
         with self.locked() as buffer:
             self._served[peer] += 1
-            own = self.own
-            crossed = own if own is not None and own.peer == peer else None
-            mine = buffer.cpu() if crossed is None else torch.from_numpy(crossed.values)
-            share = 0.5 if own is crossed else 0.25  # see hpc_fl.gossip.pairwise
+            in_flight = self.own
+            crossed = in_flight if in_flight is not None and in_flight.peer == peer else None
+            local_values = buffer.cpu() if crossed is None else torch.from_numpy(crossed.values)
+            # The move is halved while a request to a third rank is in flight; see hpc_fl.gossip.pairwise.
+            share = 0.5 if in_flight is crossed else 0.25
+
             # Scaled first: the difference of two large numbers could be infinite.
-            theirs.mul_(share).sub_(mine, alpha=share)
+            theirs.mul_(share).sub_(local_values, alpha=share)
             if not all_finite(theirs.numpy()):
                 return REFUSED
             buffer.add_(place_like(theirs, buffer))

@@ -68,7 +68,7 @@ class Routes:
         return sum(len(sent.ranks) for sent in self.sent)
 
     def among_hosted(self, finite: Sequence[bool]) -> "HostedWeights":
-        """Return the weights among the hosted rows. That of a non-finite row goes to its receivers' own."""
+        """Return the weights among the hosted rows. A non-finite row's go to its receivers' self-weights."""
         return self._among_finite if all(finite) else self._among(finite)
 
     @cached_property
@@ -76,42 +76,49 @@ class Routes:
         return self._among([True] * len(self.own))
 
     def _among(self, finite: Sequence[bool]) -> "HostedWeights":
-        rows = [{b: own} for b, own in enumerate(self.own)]
+        rows = [{row: self_weight} for row, self_weight in enumerate(self.own)]
         for source, receivers in enumerate(self.inside):
-            for b, weight in receivers:
-                column = source if finite[source] else b
-                rows[b][column] = rows[b].get(column, 0.0) + weight
+            for receiver, weight in receivers:
+                column = source if finite[source] else receiver
+                rows[receiver][column] = rows[receiver].get(column, 0.0) + weight
         return HostedWeights(MixingMatrix(tuple(rows)))
 
     @classmethod
     def of(cls, matrix: MixingMatrix, placement: Placement, rank: int) -> Self:
         """Compute the routes of ``rank``. Raise :class:`TransportError` if the matrix has the wrong size."""
         nodes = placement[rank]
-        host = {node: r for r, of in enumerate(placement) for node in of}
+        host = {node: host_rank for host_rank, hosted in enumerate(placement) for node in hosted}
         if matrix.size != len(host):
             raise TransportError(
                 f"mixing matrix of {matrix.size} nodes, the ranks host {len(host)}; these must be the same"
             )
-        row = {node: b for b, node in enumerate(nodes)}
-        taken: dict[int, list[tuple[int, float]]] = {}
-        for node, b in row.items():
+
+        # For each node on another rank, the (row, weight) pairs of the hosted rows that use it.
+        row_of = {node: row for row, node in enumerate(nodes)}
+        receivers_of: dict[int, list[tuple[int, float]]] = {}
+        for node, row in row_of.items():
             for source, weight in matrix.sources(node):
-                if source not in row:
-                    taken.setdefault(source, []).append((b, weight))
+                if source not in row_of:
+                    receivers_of.setdefault(source, []).append((row, weight))
+
         # Each rank starts with the next rank, so that they do not all send to rank 0 first.
         size = len(placement)
-        sources = sorted(taken, key=lambda node: ((rank - host[node]) % size, node))
+        sources = sorted(receivers_of, key=lambda node: ((rank - host[node]) % size, node))
         sent = []
-        for node, b in row.items():
+        for node, row in row_of.items():
             ranks = {host[target] for target, _ in matrix.targets(node)} - {rank}
             if ranks:
-                sent.append(Sent(b, tuple(sorted(ranks, key=lambda other: (other - rank) % size))))
+                sent.append(Sent(row, tuple(sorted(ranks, key=lambda other: (other - rank) % size))))
+
         return cls(
             matrix,
-            tuple(sent),
-            tuple(Received(host[node], tuple(taken[node]), node) for node in sources),
-            tuple(map(matrix.self_weight, nodes)),
-            tuple(tuple((row[to], w) for to, w in matrix.targets(node) if to in row) for node in nodes),
+            sent=tuple(sent),
+            received=tuple(Received(host[node], tuple(receivers_of[node]), node) for node in sources),
+            own=tuple(map(matrix.self_weight, nodes)),
+            inside=tuple(
+                tuple((row_of[target], weight) for target, weight in matrix.targets(node) if target in row_of)
+                for node in nodes
+            ),
         )
 
 
@@ -166,19 +173,19 @@ def gossip_bytes(matrix: MixingMatrix, placement: Placement, rank: int, nbytes: 
 
 def check_placement(placement: Sequence[Sequence[int]], size: int) -> None:
     """Raise :class:`TransportError` unless ``size`` ranks host the nodes 0, 1, ... once each, ascending."""
-    nodes = [node for of in placement for node in of]
+    nodes = [node for hosted in placement for node in hosted]
     if len(placement) != size:
         raise TransportError(f"placement: nodes of {len(placement)} ranks given, there are {size}")
     if sorted(nodes) != list(range(len(nodes))):
         raise TransportError(f"placement: nodes 0 to {len(nodes) - 1} expected once each, given {nodes[:16]}")
-    if any(list(of) != sorted(of) for of in placement):
+    if any(list(hosted) != sorted(hosted) for hosted in placement):
         raise TransportError("placement: the nodes of a rank must ascend; sort them")
 
 
 def check_neighbours(what: str, ranks: Iterable[int], rank: int, size: int) -> None:
     """Raise :class:`TransportError` unless ``ranks`` are distinct, below ``size`` and other than ``rank``."""
     given = list(ranks)
-    if len(set(given)) < len(given) or rank in given or not all(0 <= one < size for one in given):
+    if len(set(given)) < len(given) or rank in given or not all(0 <= other < size for other in given):
         raise TransportError(
             f"{what}: ranks {given[:16]} given on rank {rank}; other ranks of 0 to {size - 1} expected, "
             "once each"
@@ -190,7 +197,7 @@ def gather_neighbours(transport: Transport, what: str, ranks: Sequence[int]) -> 
 
     If any list fails :func:`check_neighbours`, every rank raises its :class:`TransportError`.
     """
-    everyone = allgather_json(transport, list(ranks))
-    for rank, theirs in enumerate(everyone):
-        check_neighbours(what, theirs, rank, transport.size)
-    return everyone
+    neighbours_of = allgather_json(transport, list(ranks))
+    for rank, neighbours in enumerate(neighbours_of):
+        check_neighbours(what, neighbours, rank, transport.size)
+    return neighbours_of

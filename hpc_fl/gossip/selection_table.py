@@ -27,7 +27,7 @@ def receive_selections(own: Mapping[int, Payload], arrivals: IncomingPayloads, r
             with sent_by(source.rank):
                 require(payload.n == row.size, payload, f"{row.size} elements expected")
                 readings[source.node] = arrivals.codec.read(payload, row)
-    return {node: (one.indices, one.values) for node, one in readings.items()}
+    return {node: (reading.indices, reading.values) for node, reading in readings.items()}
 
 
 class SelectionTable:
@@ -36,19 +36,25 @@ class SelectionTable:
     def __init__(self, selections: Selections, part: slice, flips: Array | None = None) -> None:
         indices, values = zip(*selections.values(), strict=True)
         self._indices, self._values = map(module_of(indices[0]).concatenate, (indices, values))
-        edges = accumulate((one.size for one in indices), initial=0)
+        edges = accumulate((node_indices.size for node_indices in indices), initial=0)
         self._spans = dict(zip(selections, pairwise(edges), strict=True))
-        self._part, self._flips = part, None if flips is None else move_like(flips, self._values)
+        self._part = part
+        self._flips = None if flips is None else move_like(flips, self._values)
 
     def mix(
         self, terms: Sequence[tuple[int, float]], factors: Sequence[float], buffers: Sequence[Array]
     ) -> None:
-        """Apply the weighted nodes ``terms`` with the kernel ``mix_sparse``, which takes the rest."""
+        """Apply the selections of ``terms``, pairs of a node and its weight, to ``buffers`` in place.
+
+        ``factors`` and ``buffers`` are the last arguments of the kernel ``mix_sparse``.
+        """
         nodes, weights = zip(*(term for term in terms if term[0] in self._spans), strict=True)
         starts, stops = np.array([self._spans[node] for node in nodes], np.int64).T.copy()
-        taken = move_all_like([starts, stops, np.array(weights, np.float32)], self._values)
-        parts = [one[self._part] for one in buffers]
-        backend_of(parts[0]).mix_sparse(*[self._indices, self._values, *taken, self._flips, *factors, *parts])
+        term_arrays = move_all_like([starts, stops, np.array(weights, np.float32)], self._values)
+        parts = [buffer[self._part] for buffer in buffers]
+        backend_of(parts[0]).mix_sparse(
+            *[self._indices, self._values, *term_arrays, self._flips, *factors, *parts]
+        )
 
 
 def tables_of(selections: Selections, n: int, rotation: Rotation | None) -> list[SelectionTable]:
@@ -65,9 +71,10 @@ def tables_of(selections: Selections, n: int, rotation: Rotation | None) -> list
 def _decoded_tail(indices: Array, values: Array, n: int, rotation: Rotation) -> tuple[Array, Array]:
     """Return all indices of the rotation's tail, counted from its start, and their values rotated back."""
     length = n - rotation.tail
-    at = as_tensor(indices)[-length:].long() - rotation.tail
+    positions = as_tensor(indices)[-length:].long() - rotation.tail
     sent = as_tensor(values)[-length:]
     # A spare element takes the values before the tail, so that the host need not wait to count them.
-    padded = sent.new_zeros(length + 1).index_add_(0, torch.where(at < 0, length, at), sent)
-    rotation.undo(decoded := as_array(padded[:length]), rotation.tail)
+    padded = sent.new_zeros(length + 1).index_add_(0, torch.where(positions < 0, length, positions), sent)
+    decoded = as_array(padded[:length])
+    rotation.undo(decoded, rotation.tail)
     return move_like(np.arange(length, dtype=np.int32), values), decoded

@@ -49,16 +49,18 @@ class SignTable:
     def lost_shares(self) -> list[float] | None:
         """Return the share of its energy that each hosted payload has lost, or None if one is not finite."""
         scales = self.scales[: self._hosted]
+        # ``sums`` has three numbers per payload: the sum of squared scales, the last scale, the whole energy.
         if isinstance(scales, np.ndarray):  # torch would copy both tables to float64 first.
-            of_scales = np.einsum("ij,ij->i", scales, scales, dtype=np.float64)
-            sums = np.stack([of_scales, scales[:, -1], self.squares.sum(1, dtype=np.float64)], 1).tolist()
+            scale_squares = np.einsum("ij,ij->i", scales, scales, dtype=np.float64)
+            sums = np.stack([scale_squares, scales[:, -1], self.squares.sum(1, dtype=np.float64)], 1).tolist()
         else:
             wide = as_tensor(scales).double()
             squares = as_tensor(self.squares).double()
             sums = torch.stack([wide.square().sum(1), wide[:, -1], squares.sum(1)], 1).tolist()
+
         # A block of b elements with the mean magnitude s keeps the energy b s^2. The last one may be short.
         absent = -self._like.size % SIGN_BLOCK
-        energies = [(SIGN_BLOCK * of_all - absent * last * last, whole) for of_all, last, whole in sums]
+        energies = [(SIGN_BLOCK * squared - absent * last * last, whole) for squared, last, whole in sums]
         if not all(math.isfinite(kept) for kept, _ in energies):
             return None
         return [max(0.0, 1 - kept / whole) if 0 < whole < math.inf else 0.0 for kept, whole in energies]
@@ -93,6 +95,7 @@ class SignTable:
                     unchecked = True
             row = places[source.node] = self._hosted + len(places)
             self.scales[row], self.bits[row] = move_all_like([scales, bits], self._like)
+
         if unchecked:  # These have come from GPU to GPU.
             arrived = as_tensor(self.scales[self._hosted : self._hosted + len(places)])
             if not (arrived.isfinite() & (arrived >= 0)).all():

@@ -71,11 +71,10 @@ def stable_step_factor(matrix: MixingMatrix, codec: Codec) -> float | None:
     if not codec.selects and margin > 1 - _ROUNDING:
         return None
     neighbour_weight = 1 - min(map(matrix.self_weight, range(matrix.size)))
-    return (
-        float(max(margin, _MIN_PHASE_MARGIN if codec.selects else 0.0) / (2 * neighbour_weight))
-        if neighbour_weight > 0
-        else 1.0
-    )
+    if neighbour_weight > 0:
+        least_margin = _MIN_PHASE_MARGIN if codec.selects else 0.0
+        return float(max(margin, least_margin) / (2 * neighbour_weight))
+    return 1.0
 
 
 def phase_margin(matrix: MixingMatrix) -> float:
@@ -83,7 +82,9 @@ def phase_margin(matrix: MixingMatrix) -> float:
     if matrix.is_symmetric(_ROUNDING):  # Its eigenvalues are real, so the costly decomposition is skipped.
         return 1.0
     modes = 1 - eigenvalues(matrix)
-    return float(1 - np.abs(np.angle(modes[np.abs(modes) > _ROUNDING])).max(initial=0.0) / (np.pi / 2))
+    nonzero_modes = modes[np.abs(modes) > _ROUNDING]
+    largest_angle = np.abs(np.angle(nonzero_modes)).max(initial=0.0)
+    return float(1 - largest_angle / (np.pi / 2))
 
 
 def default_squeeze_step(codec: Codec, n: int) -> float:
@@ -99,13 +100,14 @@ def gaussian_energy_share(codec: Codec, n: int) -> float:
     payload size is proportional to n within 1%, which excludes codecs with a fixed k or fixed tensor shapes.
     """
     drawn = torch.randn(min(n, _DRAWN), dtype=torch.float32, generator=torch.Generator().manual_seed(_SEED))
-    first = codec.at(0, 0)
-    length = _sample_length(first, n)
+    first_codec = codec.at(0, 0)  # as in round 0 on node 0
+    length = _sample_length(first_codec, n)
     x = drawn.repeat(-(-length // len(drawn)))[:length].contiguous()
+
     decoded = torch.empty_like(x)
-    first.decode(first.encode(x), decoded)
-    lost = l2_norm(decoded.sub_(x)) / l2_norm(x)
-    return round(1.0 - float(lost) ** 2, 3)
+    first_codec.decode(first_codec.encode(x), decoded)
+    relative_error = l2_norm(decoded.sub_(x)) / l2_norm(x)
+    return round(1.0 - float(relative_error) ** 2, 3)
 
 
 def _sample_length(codec: Codec, n: int) -> int:

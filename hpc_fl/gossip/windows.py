@@ -172,13 +172,14 @@ class NeighborWindow(_Slots):
     name: ClassVar[str] = "neighbor window"
 
     def __init__(self, transport: Transport, ledger: Ledger, n: int, sources: Sequence[int]) -> None:
-        everyone = gather_neighbours(transport, f"{self.name}: sources", sources)
+        sources_of = gather_neighbours(transport, f"{self.name}: sources", sources)
         super().__init__(transport, ledger, n, len(sources))
         self.sources = tuple(sources)
+        # For each rank that this one may write to, the number of this rank's slot there.
         self._slots = {
-            rank: theirs.index(transport.rank)
-            for rank, theirs in enumerate(everyone)
-            if transport.rank in theirs
+            target: writers.index(transport.rank)
+            for target, writers in enumerate(sources_of)
+            if transport.rank in writers
         }
 
     @property
@@ -234,21 +235,26 @@ class NeighborWindow(_Slots):
         Raises:
             TransportError: If a rank in ``src_weights`` is not a source, or the denominator is not positive.
         """
-        own = 1.0 if self_weight is None else self_weight
+        own_weight = 1.0 if self_weight is None else self_weight
         weights = dict.fromkeys(self.sources, 1.0) if src_weights is None else src_weights
         self._check(buffer)
         if unknown := sorted(weights.keys() - set(self.sources)):
             raise TransportError(f"win_update: rank {unknown} is none of the sources {self.sources}")
+
         with self._window.locked() as memory:
             slots = memory.reshape(len(self.sources), -1) if self.sources else memory.reshape(0, 1)
-            heard = {rank: slot for rank, slot in zip(self.sources, slots, strict=True) if slot[-1] != 0}
-            taken = {rank: weights.get(rank, 0.0) for rank in heard}
-            total = own + sum(weight * float(heard[rank][-1]) for rank, weight in taken.items())
+            # A slot ends with its weight, which is 0 until the source has written.
+            written = {rank: slot for rank, slot in zip(self.sources, slots, strict=True) if slot[-1] != 0}
+            used_weights = {rank: weights.get(rank, 0.0) for rank in written}
+            total = own_weight + sum(
+                weight * float(written[rank][-1]) for rank, weight in used_weights.items()
+            )
             if not total > 0:
                 raise TransportError(f"win_update: the weights sum to {total}; give some above 0")
+
             # Divide before adding, because the sum of large values can overflow when their mean does not.
-            mean = self._scaled(buffer, 1.0, own / total)
-            for rank, weight in taken.items():
-                mean += np.float32(weight / total) * heard[rank]
+            mean = self._scaled(buffer, 1.0, own_weight / total)
+            for rank, weight in used_weights.items():
+                mean += np.float32(weight / total) * written[rank]
         buffer.copy_(torch.from_numpy(mean)[:-1])
-        return tuple(heard)
+        return tuple(written)

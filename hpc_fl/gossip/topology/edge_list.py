@@ -67,12 +67,16 @@ def without_heading(lines: Sequence[Line], name: str, size: int | None) -> Seque
     """
     if len(lines) < 2:
         return lines
-    (number, first) = lines[0]
+    number, first = lines[0]
     rest = lines[1:]
     nodes = {node for line in rest for node in line.fields[:2]}
+
+    # The first line may hold column names.
     if not any(map(is_number, first)) and nodes.isdisjoint(first):
         has_usual_names = all(_COLUMN_NAMES.fullmatch(field.lower()) for field in first[:2])
         return rest if has_usual_names or all(map(is_number, nodes)) else lines
+
+    # A single number counts the nodes or the edges.
     if len(first) == 1 and first[0].isdecimal():
         if int(first[0]) not in (len(nodes), len(rest)):
             raise TopologyError(
@@ -80,12 +84,14 @@ def without_heading(lines: Sequence[Line], name: str, size: int | None) -> Seque
                 "nodes follow; every node needs an edge"
             )
         return rest
+
+    # Two numbers may count the nodes and the edges, or be an edge that happens to have those values.
     if first != [str(len(nodes)), str(len(rest))]:
         return lines
-    with_first = len(nodes | set(first))
-    if size == with_first != len(nodes):
+    size_if_edge = len(nodes | set(first))
+    if size == size_if_edge != len(nodes):
         return lines
-    if len(rest) >= len(nodes) or size == len(nodes) != with_first:
+    if len(rest) >= len(nodes) or size == len(nodes) != size_if_edge:
         return rest
     raise TopologyError(
         f"{name}, line {number}: {' '.join(first)} could be an edge, or the numbers of nodes and edges. Put "
@@ -108,5 +114,9 @@ def numbered_edges(lines: Sequence[Line], name: str) -> list[list[float]]:
             return edges  # from_edges names the invalid ones.
         place = {value: float(number) for number, value in enumerate(values)}
         return [[*map(place.__getitem__, edge[:2]), *edge[2:]] for edge in edges]
+
     places = {node: str(number) for number, node in enumerate(names)}
-    return numbers_of((Line(at, [*map(places.__getitem__, row[:2]), *row[2:]]) for at, row in lines), name)
+    renumbered = (
+        Line(number, [*map(places.__getitem__, fields[:2]), *fields[2:]]) for number, fields in lines
+    )
+    return numbers_of(renumbered, name)

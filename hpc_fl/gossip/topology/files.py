@@ -64,10 +64,11 @@ def from_file(path: str | Path, *, directed: bool | None = None, size: int | Non
         text = content.decode("utf-16" if is_wide else "utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:
         raise TopologyError(f"{path}: cannot be read: {error}") from None
-    made = _READERS[suffix](_GraphFile(path, text, directed, size))
+
+    topology = _READERS[suffix](_GraphFile(path, text, directed, size))
     # Only the text tells a rounded 0.333 from a wrong 0.3330.
     has_three_decimals = re.search(r"\.\d{3}", text) and not re.search(r"\.\d{4}", text)
-    return replace(made, decimals=3) if has_three_decimals else made
+    return replace(topology, decimals=3) if has_three_decimals else topology
 
 
 @dataclass(frozen=True)
@@ -110,8 +111,9 @@ class _GraphFile:
         listing = without_heading(lines, self.name, self.size)
         edges = numbered_edges(listing, self.name)
         is_plain = all(is_number(field) for line in lines for field in line.fields)
-        made = self._oriented(edges, None, may_be_directed=is_plain and numbers_of(lines, self.name) == edges)
-        return _named(made, node_names(listing))
+        may_be_directed = is_plain and numbers_of(lines, self.name) == edges
+        topology = self._oriented(edges, size=None, may_be_directed=may_be_directed)
+        return _named(topology, node_names(listing))
 
     def _parse_with_attributes(self, networkx: Any) -> Any:
         delimiter = next((mark for mark in ",;|\t" if f"{mark}{{" in self.text), None)
@@ -123,12 +125,16 @@ class _GraphFile:
     ) -> Topology:
         """Return the topology of ``edges``, with their reverses unless they are to be taken as they stand."""
         as_listed = from_edges(edges, size, name=self.name)
-        stands = self.directed is None and may_be_directed and as_listed.graph(0).strongly_connected()
-        if not (self.directed or stands):
+        keeps_direction = (
+            self.directed is None and may_be_directed and as_listed.graph(0).strongly_connected()
+        )
+        if not (self.directed or keeps_direction):
             pairs = {(edge[0], edge[1]) for edge in edges}
             edges = [*edges, *((i, j, *weight) for j, i, *weight in edges if (i, j) not in pairs)]
+
+        # Weights that are all 1 only mark the edges, except in a directed cycle, which is a permutation.
         marks_edges = all(tuple(edge[2:]) == (1,) for edge in edges)
-        if marks_edges and not (stands and len(edges) == as_listed.size):  # A cycle of ones is a permutation.
+        if marks_edges and not (keeps_direction and len(edges) == as_listed.size):
             edges = [edge[:2] for edge in edges]
         return from_edges(edges, size, name=self.name)
 
@@ -161,10 +167,11 @@ class _GraphFile:
             lines = [Line(number, list(map(str, edge))) for number, edge in enumerate(edges, 1)]
         if names := node_names(lines):
             edges = numbered_edges(lines, self.name)
-        made = from_edges(**content | {"edges": edges}, name=self.name)
+
+        topology = from_edges(**content | {"edges": edges}, name=self.name)
         if "undirected" not in content:
-            made = self._oriented(edges, made.size, may_be_directed=not names)
-        return _named(made, names)
+            topology = self._oriented(edges, topology.size, may_be_directed=not names)
+        return _named(topology, names)
 
     def gml(self) -> Topology:
         """Read GML. Its nodes are ordered by their labels, or by their ids unless labels are unique."""
@@ -196,17 +203,20 @@ class _GraphFile:
             ) from None
         if not graph:
             raise TopologyError(f"{self.name}: networkx finds no nodes in it")
-        graph = (networkx.DiGraph if graph.is_directed() and self.directed is not False else networkx.Graph)(
-            graph
-        )
+
+        # Converting to a simple graph merges parallel edges.
+        is_directed = graph.is_directed() and self.directed is not False
+        graph = networkx.DiGraph(graph) if is_directed else networkx.Graph(graph)
         if all(str(node).isdecimal() for node in graph):
             graph = networkx.relabel_nodes(graph, int)
         is_weighted = any(weight not in (None, 1) for _, _, weight in graph.edges(data="weight"))
         if not is_weighted:
             graph.remove_edges_from(list(networkx.selfloop_edges(graph)))
-        made = from_networkx(graph, weight="weight" if is_weighted else None, name=self.name)
+
+        topology = from_networkx(graph, weight="weight" if is_weighted else None, name=self.name)
         labels = filter(None, (networkx.get_node_attributes(graph, key) for key in _NAME_ATTRIBUTES))
-        return _named(made, *([str(label.get(node, node)) for node in sorted(graph)] for label in labels))
+        namings = ([str(label.get(node, node)) for node in sorted(graph)] for label in labels)
+        return _named(topology, *namings)
 
 
 def _named(topology: Topology, *namings: Sequence[str]) -> Topology:
@@ -217,7 +227,11 @@ def _named(topology: Topology, *namings: Sequence[str]) -> Topology:
 
 def _for_multigraph(word: re.Match[str]) -> str:
     """Declare GML's graph a multigraph, and rename ``key``, which parallel edges could not share."""
-    return word[0] + (" multigraph 1 " if word["graph"] else "Ignored" if word["key"] else "")
+    if word["graph"]:
+        return word[0] + " multigraph 1 "
+    if word["key"]:
+        return word[0] + "Ignored"
+    return word[0]
 
 
 def _matrix_labels(lines: Sequence[Line]) -> list[str]:
@@ -237,6 +251,8 @@ def _is_edge_list(lines: Sequence[Line]) -> bool:
         return False
     if len(lines) not in widths or len(lines[0].fields) not in widths:
         return True
+
+    # The table is 2 x 2 or 3 x 3, so only its values can tell.
     if not all(is_number(field) for line in lines for field in line.fields):  # names, or a typing error
         return not any(map(is_number, lines[0].fields[:2]))
     matrix = np.array([line.fields for line in lines], np.float64)

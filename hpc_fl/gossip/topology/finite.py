@@ -46,9 +46,9 @@ def base(size: int, degree: int = 1) -> Topology:
 
 def base_edges(size: int, degree: int = 1) -> list[EdgeArray]:
     """Return the edges of each round of :func:`base`, in both directions."""
-    none = np.empty((2, 0), np.int64)
+    no_edges = np.empty((2, 0), np.int64)
     return [
-        np.hstack([none, *(edges for pairs, _ in round_ for edges in (pairs, pairs[::-1]))])
+        np.hstack([no_edges, *(edges for pairs, _ in round_ for edges in (pairs, pairs[::-1]))])
         for round_ in _rounds(size, degree)
     ]
 
@@ -58,11 +58,13 @@ def _rounds(size: int, degree: int) -> list[Round]:
         raise TopologyError(f"base: {size} nodes of degree {degree}; 1 or more of both expected")
     radix = min(degree + 1, max(size, 2))
     require_edges_fit("base", size, size * (radix - 1), ceil(log(size, radix)))  # the shortest period
+
     # size = smooth * rest, where ``smooth`` holds all prime factors up to ``radix``.
     smooth = gcd(size, pow(factorial(radix), size.bit_length(), size))
     blocks = np.arange(size).reshape(smooth, -1)
     in_two_phases = _simple_base(blocks, radix) + _hyper_hypercube(blocks.T, radix)
-    return min(_simple_base(blocks.reshape(1, size), radix), in_two_phases, key=len) or [[]]
+    in_one_phase = _simple_base(blocks.reshape(1, size), radix)
+    return min(in_one_phase, in_two_phases, key=len) or [[]]
 
 
 def _pairs(first: NDArray[np.int64], second: NDArray[np.int64]) -> EdgeArray:
@@ -75,7 +77,7 @@ def _hyper_hypercube(nodes: NodeSets, radix: int) -> list[Round]:
     step = 1
     for side in _sides(nodes.shape[1], radix):
         lines = nodes.reshape(-1, side, step)
-        (lower, upper) = np.triu_indices(side, 1)
+        lower, upper = np.triu_indices(side, 1)
         rounds.append([(_pairs(lines[:, lower], lines[:, upper]), 1 / side)])
         step *= side
     return rounds
@@ -116,13 +118,15 @@ def _parts(nodes: NodeSets, radix: int) -> Iterator[tuple[NodeSets, int, NodeSet
 @cache
 def _sides(count: int, radix: int) -> tuple[int, ...]:
     """Return the fewest factors from 2 to ``radix`` whose product is ``count``. Such factors must exist."""
-    found = ((side, *_sides(count // side, radix)) for side in range(2, radix + 1) if count % side == 0)
-    return min(found, key=len) if count > 1 else ()
+    factorisations = (
+        (side, *_sides(count // side, radix)) for side in range(2, radix + 1) if count % side == 0
+    )
+    return min(factorisations, key=len) if count > 1 else ()
 
 
 def _merge_rounds(tracks: Iterable[list[Round]]) -> list[Round]:
     """Merge the schedules of disjoint sets of nodes so that they run concurrently."""
-    return [list(chain.from_iterable(at)) for at in zip_longest(*tracks, fillvalue=Round())]
+    return [list(chain.from_iterable(concurrent)) for concurrent in zip_longest(*tracks, fillvalue=Round())]
 
 
 def _matrix(size: int, round_: Round) -> MixingMatrix:

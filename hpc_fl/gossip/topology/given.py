@@ -68,6 +68,7 @@ def from_edges(
     """
     rows = _rows(edges, name)
     graph_rows = rows + [(i, j, *w) for j, i, *w in rows if undirected and i != j]
+
     end = inf if size is None else size
     invalid = [row for row in rows if not all(0 <= node < end and node.is_integer() for node in row[:2])]
     invalid += [row for row in rows if len(row) == 2 and row[0] == row[1]]
@@ -81,10 +82,12 @@ def from_edges(
         counts = Counter((int(row[0]), int(row[1])) for row in graph_rows)
         duplicates = [edge for edge, count in counts.items() if count > 1]
         raise TopologyError(f"{name}: edges {listed(duplicates)} are listed more than once")
+
     nodes = max(map(max, weights)) + 1 if size is None else size
     require_edges_fit(name, nodes, len(weights))
     if not any(weights.values()):
         return fixed(name, Graph(nodes, frozenset(weights)))
+
     weight_rows: list[dict[int, float]] = [{} for _ in range(nodes)]
     for (j, i), (weight,) in weights.items():
         weight_rows[i][j] = weight
@@ -126,8 +129,8 @@ def from_networkx(graph: Any, *, weight: str | None = "weight", name: str = "net
     rows = [
         (number[a], number[b], *([] if unweighted else [attributes[weight]])) for a, b, attributes in edges
     ]
-    made = from_edges(rows, len(number), undirected=not graph.is_directed(), name=name)
-    return replace(made, namings=(tuple(map(str, number)),))
+    topology = from_edges(rows, len(number), undirected=not graph.is_directed(), name=name)
+    return replace(topology, namings=(tuple(map(str, number)),))
 
 
 def _rows(edges: Iterable[Sequence[float]], name: str) -> list[tuple[float, ...]]:

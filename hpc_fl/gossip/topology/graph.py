@@ -102,14 +102,14 @@ class Graph:
 
     def components(self) -> tuple[tuple[int, ...], ...]:
         """Return the strongly connected components, each sorted, ordered by their smallest nodes."""
-        left = set(range(self.size))
-        found = []
+        unassigned = set(range(self.size))
+        components = []
         for node in range(self.size):
-            if node in left:
+            if node in unassigned:
                 component = _reached(node, self._targets) & _reached(node, self._sources)
-                left -= component
-                found.append(tuple(sorted(component)))
-        return tuple(found)
+                unassigned -= component
+                components.append(tuple(sorted(component)))
+        return tuple(components)
 
     def strongly_connected(self) -> bool:
         """Return whether every node has a path to every other node."""

@@ -117,6 +117,8 @@ def keeps_mean(matrix: MixingMatrix, target: Array, where: str) -> bool:
     invalid = [f"{w:.4g} from {j} to {i}" for i, j, w in entries if not (isfinite(w) and w >= 0)]
     if invalid:
         raise TopologyError(f"{where}: weights {listed(invalid)}; numbers of 0 and above expected")
+
+    # The row sums, the column sums, and the column sums weighted by the target.
     rows, columns, balance = np.zeros((3, matrix.size))
     for i, j, w in entries:
         rows[i] += w
@@ -130,6 +132,7 @@ def keeps_mean(matrix: MixingMatrix, target: Array, where: str) -> bool:
     uniform = bool(np.all(target == target[0]))
     if uniform and not off_columns:
         return False
+
     wrong = [f"row {i} ({rows[i]:.6g})" for i in off_rows]
     wrong += [f"column {j} ({balance[j]:.6g})" for j in off_balance]
     of_what = "rows and columns" if uniform else "rows, and columns weighted by the target,"
@@ -147,19 +150,21 @@ def without_absent(matrix: MixingMatrix, present: frozenset[int]) -> MixingMatri
     """
     # Absent nodes that reach no present node would make the system singular, and are left out of it.
     graph = matrix.graph()
-    passed = {
+    connected = {
         node for component in graph.components() if not present.isdisjoint(component) for node in component
     }
-    gone = frozenset(passed - present)
+    bypassed = frozenset(connected - present)
     rows = [
         {j: w for j, w in row.items() if j in present} if i in present else {i: 1.0}
         for i, row in enumerate(matrix.rows)
     ]
+
     # The system has one block for each group of absent nodes that are adjacent.
-    for block in Graph.undirected(matrix.size, graph.restricted(gone).edges).components():
-        if block[0] in gone:
+    for block in Graph.undirected(matrix.size, graph.restricted(bypassed).edges).components():
+        if block[0] in bypassed:
             sources = sorted(present.intersection(j for node in block for j in graph.sources(node)))
             targets = sorted(present.intersection(i for node in block for i in graph.targets(node)))
+            # through = W_pa (I - W_aa)^-1 W_ap, as (targets, sources).
             inner = np.eye(len(block)) - _block_of(matrix, block, block)
             through = _block_of(matrix, targets, block) @ np.linalg.solve(
                 inner, _block_of(matrix, block, sources)

@@ -17,15 +17,18 @@ def matched_by_name(topology: Topology, parties: Sequence[str]) -> Topology:
     """
     if not topology.static or topology.groups or len(parties) != topology.size:
         return topology
-    number = {name: party for party, name in enumerate(parties)}
+    party_of = {name: party for party, name in enumerate(parties)}
     words = {name.casefold() for name in parties if not is_number(name)}
     namings = [names for names in topology.namings if not words.isdisjoint(map(str.casefold, names))]
     if not namings:
         return topology
-    nodes = max(namings, key=lambda names: len(number.keys() & set(names)))
-    if len(number.keys() & set(nodes)) < topology.size:
+
+    # Take the naming that matches the most parties.
+    nodes = max(namings, key=lambda names: len(party_of.keys() & set(names)))
+    if len(party_of.keys() & set(nodes)) < topology.size:
         return replace(topology, notes=(_partial_match(topology.name, nodes, parties),))
-    matched = _renumbered(topology, [number[name] for name in nodes])
+
+    matched = _renumbered(topology, [party_of[name] for name in nodes])
     if (matched.graph(0), matched.given) == (topology.graph(0), topology.given):
         return topology
     order = listed(f"{name} is party {party}" for party, name in enumerate(parties))

@@ -40,12 +40,14 @@ def with_exact_sums(topology: Topology, target: Array | None = None) -> Topology
     # This matrix maps the weights to their row sums, followed by their column sums under the target.
     places = np.concatenate([rows, size + columns]), np.tile(entry, 2)
     sums = csr_array((np.concatenate([ones, ratios]), places), shape=(2 * size, len(weights)))
+
     errors = _rounding_errors(weights, topology.decimals)
     corrected = _corrected(weights, errors, sums)
     if corrected is None and is_uniform:
         corrected = _corrected(weights, errors, sums[size:])
     if corrected is None or corrected is weights:
         return topology
+
     values = iter(corrected.tolist())
     exact = [{j: next(values) for j in row} for row in given.rows]
     if is_uniform and given.is_symmetric(0.0):
@@ -73,5 +75,6 @@ def _corrected(weights: Array, errors: Array, sums: Any) -> Array | None:
     # The least sum of change^2 / weight. Sinkhorn's scaling agrees to first order, but is slow on rings.
     scale = np.sqrt(weights)
     change = lsqr(sums.multiply(scale).tocsr(), missing, atol=_SOLVER_TOLERANCE, btol=_SOLVER_TOLERANCE)[0]
-    found: Array = weights + scale * change
-    return found if (found > 0).all() and (np.abs(1 - sums @ found) <= TOLERANCE).all() else None
+    corrected: Array = weights + scale * change
+    is_valid = (corrected > 0).all() and (np.abs(1 - sums @ corrected) <= TOLERANCE).all()
+    return corrected if is_valid else None

@@ -138,13 +138,15 @@ def small_world(size: int, degree: int = 4, p: float = 0.1, seed: int = 0) -> To
         raise TopologyError(f"{name}: degree {degree}; an even number expected, half on each side")
 
     def draw(attempt: int) -> Graph:
-        steps = [(i, (i + step) % size) for step in range(1, degree // 2 + 1) for i in range(size)]
+        lattice = [(i, (i + step) % size) for step in range(1, degree // 2 + 1) for i in range(size)]
         near = [set[int]() for _ in range(size)]
-        for a, b in steps:
+        for a, b in lattice:
             near[a].add(b)
             near[b].add(a)
-        coins, picks = _random_words(2 * len(steps), seed, _SMALL, attempt).reshape(2, -1)
-        for (a, b), moved, pick in zip(steps, _uniform(coins) < p, picks.tolist(), strict=True):
+
+        # With probability p, the edge a-b becomes a-c, where c is not yet a neighbour of a.
+        coins, picks = _random_words(2 * len(lattice), seed, _SMALL, attempt).reshape(2, -1)
+        for (a, b), moved, pick in zip(lattice, _uniform(coins) < p, picks.tolist(), strict=True):
             free = [c for c in range(size) if c != a and c not in near[a]] if moved else []
             if free:
                 c = free[pick % len(free)]
@@ -172,29 +174,33 @@ def random_matching(size: int, seed: int = 0) -> Topology:
         order = np.argsort(_random_words(size, seed, _MATCHING, round_), kind="stable").tolist()
         return Graph.undirected(size, zip(order[0::2], order[1::2], strict=False))
 
-    made = varying(size, pairs, name="random_matching")
-    require_edges_fit(made.name, size, size, made.window)
-    return made
+    topology = varying(size, pairs, name="random_matching")
+    require_edges_fit(topology.name, size, edges=size, period=topology.window)
+    return topology
 
 
 def _draw_regular(size: int, degree: int, seed: int, stream: int, attempt: int) -> Graph:
     """Draw a regular graph by switching the ends of random edge pairs in a circulant graph."""
-    steps = [*range(1, degree // 2 + 1), *([size // 2] if degree % 2 else [])]
+    steps = list(range(1, degree // 2 + 1))
+    if degree % 2:  # An odd degree also joins each node to the opposite one.
+        steps.append(size // 2)
     edges: list[Edge] = sorted({(min(edge), max(edge)) for edge in circulant(size, steps).edges})
     taken = set(edges)
+
+    # A switch turns a-b and c-d into a-d and c-b, which keeps every degree.
     count = _SWITCHES * len(edges)
-    for first, second in (
-        _random_words(2 * count, seed, stream, attempt).reshape(count, 2) >> np.uint64(1)
-    ).tolist():
-        one = first % len(edges)
-        other = second % len(edges)
-        (a, b) = edges[one]
-        (c, d) = edges[other][:: 1 if second // len(edges) % 2 else -1]
+    draws = _random_words(2 * count, seed, stream, attempt).reshape(count, 2) >> np.uint64(1)
+    for first_draw, second_draw in draws.tolist():
+        first = first_draw % len(edges)
+        second = second_draw % len(edges)
+        direction = 1 if second_draw // len(edges) % 2 else -1
+        a, b = edges[first]
+        c, d = edges[second][::direction]
         new = [(min(a, d), max(a, d)), (min(c, b), max(c, b))]
         if len({a, b, c, d}) == 4 and taken.isdisjoint(new):
-            taken -= {edges[one], edges[other]}
+            taken -= {edges[first], edges[second]}
             taken.update(new)
-            edges[one], edges[other] = new
+            edges[first], edges[second] = new
     return Graph.undirected(size, edges)
 
 
@@ -226,4 +232,5 @@ def _random_words(count: int, seed: int, stream: int, attempt: int) -> Words:
 
 def _uniform(drawn: Words) -> NDArray[np.float64]:
     """Convert random words to floats in [0, 1)."""
+    # The top 53 bits of a word are exact in a float64.
     return (drawn >> np.uint64(11)).astype(np.float64) * 2.0**-53

@@ -99,12 +99,11 @@ class Schedule:
         Raises:
             TopologyError: If ``present`` holds a node that does not exist.
         """
-        if (
-            present is None and self.period and self._steps
-        ):  # The fast path, which matters for short messages.
+        # The fast path, which matters for short messages.
+        if present is None and self.period and self._steps:
             return self._steps[round_ % self.period]
-        at = round_ if self.period is None else round_ % self.period
-        return self._matrix(at, self._validate_present(present))
+        round_in_period = round_ if self.period is None else round_ % self.period
+        return self._matrix(round_in_period, self._validate_present(present))
 
     def between(self, round_: int, present: frozenset[int] | None = None) -> MixingMatrix:
         """Return a round's mixing matrix between the group means. An absent group has an identity row."""
@@ -118,7 +117,8 @@ class Schedule:
         """
         known = self._validate_present(present)
         graphs = [self.matrix(round_ + t, known).graph() for t in range(self._topology.window)]
-        return tuple(c for c in graphs[0].union(graphs[1:]).components() if c[0] in known)
+        union = graphs[0].union(graphs[1:])
+        return tuple(component for component in union.components() if component[0] in known)
 
     @property
     def target(self) -> tuple[float, ...]:
@@ -212,12 +212,17 @@ class Schedule:
         return given
 
     def _check(self) -> None:
-        kinds = [keeps_mean(w, self._target, f"{self.name}, round {t}") for t, w in enumerate(self._steps)]
-        self._keeps_mean = all(kinds)
+        # A list, so that every round is validated even after one that does not keep the mean.
+        keeps_by_round = [
+            keeps_mean(matrix, self._target, f"{self.name}, round {t}")
+            for t, matrix in enumerate(self._steps)
+        ]
+        self._keeps_mean = all(keeps_by_round)
         if self.groups and not self._keeps_mean:
             raise TopologyError(f"{self.name}: weights between groups must be doubly stochastic; use auto")
         if self._join and not (self._keeps_mean or self.static):
             raise TopologyError(f"{self.name}: join=True needs weights that keep the mean in every round")
+
         parts = ["{" + listed(component) + "}" for component in self.components()]
         if len(parts) > 1:
             rounds = f"{len(self._steps)} rounds" if len(self._steps) > 1 else "the graph"
@@ -225,7 +230,8 @@ class Schedule:
                 f"{self.name}: {rounds} not connected: the components {listed(parts, 4)} cannot all "
                 "reach each other; add edges between them, both ways or in a cycle"
             )
-        no_self_weight = [i for w in self._steps for i in range(self.size) if w.self_weight(i) == 0]
+
+        no_self_weight = [i for step in self._steps for i in range(self.size) if step.self_weight(i) == 0]
         if no_self_weight and second_eigenvalue(dense_product(self._steps)) > 1 - 1e-9:
             raise TopologyError(
                 f"{self.name}: no consensus is reached, because nodes {listed(no_self_weight)} have a self "
@@ -233,10 +239,11 @@ class Schedule:
             )
 
     def _make(self, round_: int, present: frozenset[int]) -> MixingMatrix:
-        everybody = present == self._all
-        matrix = (
-            self._apply_weights(round_, present) if everybody else self._with_absent_nodes(round_, present)
-        )
+        if present == self._all:
+            matrix = self._apply_weights(round_, present)
+        else:
+            matrix = self._with_absent_nodes(round_, present)
+
         if self._lazy and self.groups:
             groups = restrict_groups(self.groups, present)
             return expand_to_nodes(halved(contract_to_groups(matrix, groups)), groups, self.size)
@@ -261,6 +268,7 @@ class Schedule:
             graph = graph.restricted(present)
         if not self.groups:
             return self._rule(self._target.tolist())(graph)
+
         groups = restrict_groups(self.groups, present)
         between = group_graph(graph, groups)
         sizes = list(map(len, groups))

@@ -90,8 +90,11 @@ def _second_modulus(factors: Sequence[Any], left: Array, *, symmetric: bool) -> 
     options = {"v0": start, "return_eigenvectors": False, **_ARPACK}
     if np.linalg.norm(apply(start)) < _EXACT:  # ARPACK fails on an operator that is zero.
         return 0.0
+
     with suppress(ArpackNoConvergence):
         operator = LinearOperator((size, size), apply, dtype=np.float64)
         return float(np.abs(solve(operator, 1, maxiter=_RESTARTS, **options)).max() ** power)
+
+    # The iteration did not converge, so factorise the product and find its 4 eigenvalues nearest to 1.
     product = reduce(lambda before, factor: factor @ before, factors).tocsc()
     return float(np.sort(np.abs(solve(product, 4, sigma=_SHIFT, **options)))[-2] ** power)

@@ -274,7 +274,7 @@ def _dimensions(name: str, size: int) -> list[EdgeArray]:
     if size < 1 or size & (size - 1):
         raise TopologyError(f"{name}: {size} nodes; a power of two expected, or use the exponential graph")
     nodes = np.arange(size)
-    return [np.stack([nodes, (nodes ^ 1 << bit) % size]) for bit in range(max(_doublings(size), 1))]
+    return [np.stack([nodes, (nodes ^ (1 << bit)) % size]) for bit in range(max(_doublings(size), 1))]
 
 
 def _rectangle(name: str, size: int, rows: int | None) -> tuple[int, int]:

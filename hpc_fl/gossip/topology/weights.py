@@ -64,8 +64,10 @@ def uniform(graph: Graph) -> MixingMatrix:
 
     ``w_ij = 1 / (in-degree of i + 1)``. Rows sum to one, and so do columns if the graph is regular.
     """
-    sources = map(graph.sources, range(graph.size))
-    return MixingMatrix.from_others(dict.fromkeys(of, rounded(1.0 / (len(of) + 1))) for of in sources)
+    sources_by_node = map(graph.sources, range(graph.size))
+    return MixingMatrix.from_others(
+        dict.fromkeys(sources, rounded(1.0 / (len(sources) + 1))) for sources in sources_by_node
+    )
 
 
 def push_sum(graph: Graph) -> MixingMatrix:
@@ -74,11 +76,11 @@ def push_sum(graph: Graph) -> MixingMatrix:
     ``w_ij = 1 / (out-degree of j + 1)``. Rows need not sum to one, because push-sum divides by a scalar
     weight that is mixed along with the values.
     """
-    targets = [len(graph.targets(j)) for j in range(graph.size)]
-    share = [rounded(1.0 / (count + 1)) for count in targets]
+    out_degrees = [len(graph.targets(j)) for j in range(graph.size)]
+    share = [rounded(1.0 / (degree + 1)) for degree in out_degrees]
     return MixingMatrix(
         tuple(
-            {i: 1.0 - targets[i] * share[i], **{j: share[j] for j in graph.sources(i)}}
+            {i: 1.0 - out_degrees[i] * share[i], **{j: share[j] for j in graph.sources(i)}}
             for i in range(graph.size)
         )
     )
@@ -117,7 +119,10 @@ def lazy(matrix: MixingMatrix) -> MixingMatrix:
     pairs = [(w, rows[j].get(i, 0.0)) for i, row in enumerate(rows) for j, w in row.items()]
     if not all(isclose(there, back, abs_tol=1e-12) for there, back in pairs):
         return MixingMatrix(tuple({**row, i: matrix.self_weight(i) / 2 + 0.5} for i, row in enumerate(rows)))
-    bits = _LAZY_BITS - frexp(min((min(pair) for pair in pairs), default=1.0))[1]
+
+    smallest_weight = min((min(pair) for pair in pairs), default=1.0)
+    _, exponent = frexp(smallest_weight)
+    bits = _LAZY_BITS - exponent
     return MixingMatrix.from_others(
         {j: rounded(min(w, rows[j][i]), bits) for j, w in row.items()} for i, row in enumerate(rows)
     )
