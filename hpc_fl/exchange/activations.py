@@ -58,6 +58,7 @@ class Activations:
         self.transforms.per_party({_KIND: rows}, range(len(rows)), number)
         if self.mechanism is not None:
             rows = self.mechanism.release_rows([rows], party)[0].to(rows.dtype)
+        # The difference is zero, but carries the gradient.
         return rows + (activations - activations.detach())
 
     def add_up(self, own: Tensor, number: int) -> Tensor | None:
@@ -88,15 +89,16 @@ class Activations:
 
     def _received(self, like: Tensor, ranks: Sequence[int]) -> list[Tensor]:
         dtype = like.dtype if self.codec is None else torch.float32
-        found = [torch.full((like.numel(),), torch.nan, dtype=dtype) for _ in ranks]
+        # A buffer stays NaN if its sender had no finite values to encode.
+        buffers = [torch.full((like.numel(),), torch.nan, dtype=dtype) for _ in ranks]
         if self.codec is None:
-            exchange(self.transport, [], list(zip(found, ranks, strict=True)), shorter="no")
+            exchange(self.transport, [], list(zip(buffers, ranks, strict=True)), shorter="no")
         else:
             size = like.numel()
             codec = self.codec
             room = room_for(codec, size)
-            coming = [PendingPayload.expect(self.transport, rank, size, room) for rank in ranks]
-            for flat, arrival in zip(found, coming, strict=True):
+            arrivals = [PendingPayload.expect(self.transport, rank, size, room) for rank in ranks]
+            for flat, arrival in zip(buffers, arrivals, strict=True):
                 if (payload := arrival.payload()) is not None:
                     codec.decode(payload, flat)
-        return [flat.view(like.shape).to(like) for flat in found]
+        return [flat.view(like.shape).to(like) for flat in buffers]

@@ -52,8 +52,9 @@ class DenseExchange(Exchange):
         # On the device of the last element, the tail needs no transfer of its own.
         devices = [self.device, *(span.device for layout in layouts for span in layout.spans)]
         layouts.append(DeviceLayout.of([(_TAIL, devices[-1])]))
-        whole = reduce(add, layouts)
-        self._message = whole.zeros() if self.memory is None else self.memory[: whole.n]
+        message_layout = reduce(add, layouts)
+        self._message = message_layout.zeros() if self.memory is None else self.memory[: message_layout.n]
+
         bounds = accumulate((layout.n for layout in layouts), initial=0)
         *buffers, self._tail = (self._message[start:stop] for start, stop in pairwise(bounds))
         self._host_tail = self._tail.numpy() if self._tail.is_cpu else None
@@ -92,7 +93,7 @@ class DenseExchange(Exchange):
         weight, loss, parties, left_out, stop = self._tail.tolist()
         outbox = self._outbox
         outbox.rescale(outbox.total, weight)
-        plain = round(parties) * self._party_bytes
+        plain_bytes = round(parties) * self._party_bytes
         return ExchangeResult(
             buffers=outbox.buffers,
             weight=weight,
@@ -100,7 +101,7 @@ class DenseExchange(Exchange):
             parties=round(parties),
             left_out=gather_party_ids(self.transport, self.left_out) if left_out else (),
             stop=stop > 0,
-            payload_bytes=plain,
-            plain_bytes=plain,
+            payload_bytes=plain_bytes,
+            plain_bytes=plain_bytes,
             dense_bytes=self._dense_bytes,
         )

@@ -59,7 +59,7 @@ class ExactRows:
 
     def layouts(self, others: Mapping[str, DeviceLayout]) -> dict[str, DeviceLayout]:
         """Return the layouts of the ``others`` buffers, and that of the rows if there are any."""
-        parts = [others[name][one] for name in self.names for one in self.ranges]
+        parts = [others[name][span] for name in self.names for span in self.ranges]
         return {**others, EXACT_ROWS: reduce(add, parts)} if parts else dict(others)
 
     def added_to(self, buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -69,8 +69,8 @@ class ExactRows:
     def hide(self, buffers: Mapping[str, Tensor]) -> None:
         """Zero the ``hidden`` ranges of ``buffers`` (length,), which :meth:`written_back` fills again."""
         for name in self.names:
-            for one in self.hidden:
-                buffers[name][one].zero_()
+            for span in self.hidden:
+                buffers[name][span].zero_()
 
     def written_back(self, buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Overwrite the rows of ``buffers`` (length,) with the exact ones, and drop that buffer."""
@@ -81,4 +81,4 @@ class ExactRows:
         return {name: buffer for name, buffer in buffers.items() if name != EXACT_ROWS}
 
     def _views(self, buffers: Mapping[str, Tensor]) -> list[Tensor]:
-        return [buffers[name][..., one] for name in self.names for one in self.ranges]
+        return [buffers[name][..., span] for name in self.names for span in self.ranges]

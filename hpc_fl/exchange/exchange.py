@@ -244,20 +244,19 @@ class Exchange(ABC):
     def _gather(self, updates: Iterable[Updates], round_: int, total: float) -> None:
         self.left_out = []
         self._open(round_, total)
-        earlier = self._feedback_state() if self.tracked else {}
+        earlier_feedback = self._feedback_state() if self.tracked else {}
         for update in updates:
             with self.spans("encode"):
-                self._note_reported(update, earlier)
+                self._note_reported(update, earlier_feedback)
                 update = self._choose(self._prepared(update))  # noqa: PLW2901 - frees the dense update
                 self.transforms.per_party(update.buffers, update.party_ids, round_)
                 for name in self.tracked:
                     for party, row in zip(update.party_ids, update.buffers[name], strict=True):
                         self._tracker.record(name, party, self._at_full_length(name, row))
-                self._add(
-                    replace(update, buffers=self.exact_rows.added_to(update.buffers))
-                    if self.exact_rows.ranges
-                    else update
-                )
+                if self.exact_rows.ranges:
+                    self._add(replace(update, buffers=self.exact_rows.added_to(update.buffers)))
+                else:
+                    self._add(update)
             del update  # This frees its memory before the next parties train.
 
     def _note_reported(self, updates: Updates, feedback: PartyStates) -> None:
@@ -281,10 +280,12 @@ class Exchange(ABC):
             result = self._result()
             if self.exact_rows.ranges:
                 result = copy_with(result, buffers=self.exact_rows.written_back(result.buffers))
+
             ended = self._ended([*result.left_out, *result.superseded])
             noise_only = not result.weight > 0 and not result.refused and self.transforms.always
             result = copy_with(result, counted=() if result.refused else ended.counted, noise_only=noise_only)
             self._guard_against_oscillation(result, ended.local_lr)
+
             untransformed = {name: result.buffers[name].clone() for name in self.tracked}
             if result.changes:
                 self.transforms.serve(ended)
@@ -298,6 +299,8 @@ class Exchange(ABC):
         for name, aggregate in untransformed.items():
             self._tracker.adjust(name, result.counted, result.buffers[name] - aggregate)
         deliveries = self._tracker.take(result.counted)
+
+        # What a party's residual has gained in this round will be applied later, so it counts as applied.
         feedback = self._feedback_state()
         before = self._state_before
         self._state_before = {}

@@ -85,18 +85,20 @@ class GossipExchange:
             The hosted parties that were excluded because a buffer was not finite.
         """
         matrix = self.schedule.matrix(round_, present)
-        left = [self.mixers[name].mix(of, matrix, round_) for name, of in rows.items()]
-        return tuple(sorted({party for parties in left for party in parties}))
+        excluded = [self.mixers[name].mix(buffer, matrix, round_) for name, buffer in rows.items()]
+        return tuple(sorted({party for parties in excluded for party in parties}))
 
     def start(self, rows: Mapping[str, Tensor], round_: int, present: Present = None) -> PendingMixing:
         """Start :meth:`mix` without waiting. Do not touch ``rows`` until ``wait()`` has returned."""
         matrix = self.schedule.matrix(round_, present)
-        return PendingMixing([self.mixers[name].start(of, matrix, round_) for name, of in rows.items()])
+        return PendingMixing(
+            [self.mixers[name].start(buffer, matrix, round_) for name, buffer in rows.items()]
+        )
 
     def simulated_bytes(self, rows: Mapping[str, Tensor], round_: int, present: Present = None) -> int:
         """Return the payload bytes that the hosted parties would have sent in a round from a rank each."""
         matrix = self.schedule.matrix(round_, present)
-        row_bytes = {name: of.shape[1] * of.element_size() for name, of in rows.items()}
+        row_bytes = {name: buffer.shape[1] * buffer.element_size() for name, buffer in rows.items()}
         return sum(self.mixers[name].bytes_between_nodes(matrix, size) for name, size in row_bytes.items())
 
     def report(self, sums: NDArray[np.float64], left_out: Sequence[int], stop: bool) -> ExchangeResult:
@@ -119,28 +121,28 @@ class GossipExchange:
 
     def combine(self, rounds: Sequence[LocalTotals], stop: bool) -> list[ExchangeResult]:
         """Do :meth:`report` for several rounds in one collective. Every rank must call this."""
-        mine = np.array([[*one.sums, len(one.left_out), stop] for one in rounds], np.float64)
-        table = np.zeros((self.transport.size, *mine.shape))
-        declare(self.transport, ROUND_TOTALS).allgather(mine.reshape(-1), table.reshape(-1, mine.size))
+        local = np.array([[*totals.sums, len(totals.left_out), stop] for totals in rounds], np.float64)
+        table = np.zeros((self.transport.size, *local.shape))  # (ranks, rounds, _TOTALS)
+        declare(self.transport, ROUND_TOTALS).allgather(local.reshape(-1), table.reshape(-1, local.size))
+
+        summed = table.sum(0).tolist()
         return [
             ExchangeResult(
                 buffers={},
                 weight=weight,
                 loss=loss / weight if weight > 0 else float("nan"),
                 parties=round(parties),
-                left_out=gather_party_ids(self.transport, one.left_out) if left_out else (),
+                left_out=gather_party_ids(self.transport, totals.left_out) if left_out else (),
                 stop=bool(stops),
                 dense_bytes=dense_bytes(self.elements, self.transport.size),
             )
-            for one, (weight, loss, parties, left_out, stops) in zip(
-                rounds, table.sum(0).tolist(), strict=True
-            )
+            for totals, (weight, loss, parties, left_out, stops) in zip(rounds, summed, strict=True)
         ]
 
     def settle(self, rows: Mapping[str, Tensor]) -> None:
         """Complete ``rows`` once all ranks have ended their steps. See :meth:`Mixer.settle`."""
-        for name, of in rows.items():
-            self.mixers[name].settle(of)
+        for name, buffer in rows.items():
+            self.mixers[name].settle(buffer)
 
     def agree(self, values: Mapping[str, Tensor]) -> None:
         """Tell the mixers that all parties now hold these buffers (length,). Every rank must call this.

@@ -70,7 +70,9 @@ class MeanEstimate:
         self._ledger = ledger
         self._compressed = compressed
         self._exact = exact
-        bounds = np.arange(transport.size + 1) * -(-compressed // ROTATED_BLOCK) // transport.size
+        # Each rank owns a shard of whole blocks. ``_counts`` has the encoded bytes of each shard.
+        blocks = -(-compressed // ROTATED_BLOCK)
+        bounds = np.arange(transport.size + 1) * blocks // transport.size
         self._counts: list[int] = (np.diff(bounds) * _WIDTH).tolist()
         self._updates = 0
         self._sent = self.value = self._shard = torch.empty(0, dtype=torch.float32)
@@ -95,15 +97,15 @@ class MeanEstimate:
         """
         transport = self._transport
         n = self._compressed
-        own = self._counts[self._transport.rank]
+        shard_bytes = self._counts[self._transport.rank]
         self._updates += 1
         received_sum, sent_sum = self._shard
 
         # Reduce-scatter what the owners have not received yet.
         flips = random_flips(self._updates, 0)
         message = _encode(term[:n], flips, self._sent)
-        received = np.empty((transport.size, own // _WIDTH, _WIDTH), np.uint8)
-        transport.alltoallv(message.ravel(), self._counts, received.ravel(), [own] * transport.size)
+        received = np.empty((transport.size, shard_bytes // _WIDTH, _WIDTH), np.uint8)
+        transport.alltoallv(message.ravel(), self._counts, received.ravel(), [shard_bytes] * transport.size)
         _add(received, flips, received_sum)
 
         # Allgather the sums. They are sent in the owners' blocks, so each block keeps its place.
@@ -111,10 +113,14 @@ class MeanEstimate:
         transport.allgatherv(_encode(received_sum, flips, sent_sum).ravel(), message.ravel(), self._counts)
         _add(message[None], flips, self.value[:n])
 
-        if len(exact := self.value[self._exact]):
-            transport.allreduce(on_host := term[self._exact].to("cpu", copy=True))
+        exact = self.value[self._exact]
+        if len(exact):
+            on_host = term[self._exact].to("cpu", copy=True)
+            transport.allreduce(on_host)
             exact.copy_(on_host)
-        sent = message.nbytes + (transport.size - 2) * own + ring_bytes(exact.nbytes, transport.size)
+
+        # This rank has sent the other ranks' shards once, and its own shard to each other rank.
+        sent = message.nbytes + (transport.size - 2) * shard_bytes + ring_bytes(exact.nbytes, transport.size)
         self._ledger.add("measuring", sent)
         return bool((_scales(message) & _EXPONENT != _EXPONENT).all())
 
@@ -132,6 +138,7 @@ class MeanEstimate:
         sums = torch.cat([sketches.sum(0), sketches.square().sum().view(1)]) / count
         self._transport.allreduce(sums)
         self._ledger.add("measuring", ring_bytes(sums.nbytes, self._transport.size))
+        # The mean squared distance from the mean is E ||s||^2 - ||E s||^2, over the sketches s.
         return float((sums[-1] - sums[:-1].square().sum()).clamp_min(0).sqrt())
 
 
@@ -150,7 +157,7 @@ def _encode(x: Tensor, flips: Array, sent: Tensor) -> Message:
 def _add(messages: Message, flips: Array, out: Tensor) -> None:
     """Add the sum of some results (m, M, _WIDTH) of :func:`_encode` to ``out``."""
     array = as_array(out)
-    (count, blocks, _) = messages.shape
+    count, blocks, _ = messages.shape
     bits = np.ascontiguousarray(messages[..., 2:]).reshape(count, blocks * SIGN_BYTES)
     backend_of(array).add_rotated(*[*move_all_like([bits, _scales(messages), flips], array), array])
 
@@ -166,28 +173,31 @@ def _sketches(rows: Tensor, generator: np.random.Generator) -> Tensor:
     column. Such signs are pairwise independent, which is all that the expectation needs.
     """
     width = -(-rows.shape[1] // ROTATED_BLOCK)
-    of_columns, of_lines = (
+    column_signs, line_signs = (
         torch.from_numpy(1 - 2 * generator.integers(2, size=size).astype(np.float32))
         for size in (width, ROTATED_BLOCK)
     )
     lines = torch.zeros(len(rows), ROTATED_BLOCK, dtype=torch.float64)
     start = 0
     for part in parts_of(rows):
-        lines += _line_sums(part, start, of_columns.to(part.device))
+        lines += _line_sums(part, start, column_signs.to(part.device))
         start += part.shape[1]
-    return (lines * of_lines).view(len(rows), -1, _PROJECTIONS).sum(1)
+    return (lines * line_signs).view(len(rows), -1, _PROJECTIONS).sum(1)
 
 
 def _line_sums(part: Tensor, start: int, signs: Tensor) -> Tensor:
     """Return each line's signed sum (B, 256) over ``part``, the rows' elements from ``start`` on."""
     width = len(signs)
     sums = part.new_zeros(len(part), ROTATED_BLOCK + 1)
+
+    # The part has ``head`` elements of its first line, then full lines, then ``tail`` elements of its last.
     line, column = divmod(start, width)
     head = min(part.shape[1], width - column)
-    whole, tail = divmod(part.shape[1] - head, width)
-    for row, of_row in zip(part, sums, strict=True):
+    full_lines, tail = divmod(part.shape[1] - head, width)
+    for row, row_sums in zip(part, sums, strict=True):
         # Products of a matrix and a vector never use TF32.
-        of_row[line] = row[:head] @ signs[column : column + head]
-        of_row[line + 1 : line + 1 + whole] = row[head : head + whole * width].view(whole, width) @ signs
-        of_row[line + 1 + whole] = row[len(row) - tail :] @ signs[:tail]
+        row_sums[line] = row[:head] @ signs[column : column + head]
+        middle = row[head : head + full_lines * width].view(full_lines, width)
+        row_sums[line + 1 : line + 1 + full_lines] = middle @ signs
+        row_sums[line + 1 + full_lines] = row[len(row) - tail :] @ signs[:tail]
     return sums[:, :ROTATED_BLOCK].cpu()

@@ -102,9 +102,10 @@ class Incoming:
                 f"message of round {its_round} with {its_buffers} buffers, "
                 f"expected round {round_} with {buffers}"
             )
+
         layout = ("int64", head.n), ("int64", None), ("float32", 2 * head.n)
         ids, left_out, numbers = (part.tolist() for part in validated_parts(head, data, *layout))
-        found = []
+        contributions = []
         for party_id, weight, loss in zip(ids, numbers[::2], numbers[1::2], strict=True):
             if not (math.isfinite(weight) and weight >= 0 and math.isfinite(loss)):
                 raise WireError(f"party {party_id}: weight {weight} and loss {loss} cannot enter a mean")
@@ -115,17 +116,18 @@ class Incoming:
                 except WireError as error:
                     raise WireError(f"party {party_id}: {error}") from error
                 payloads.append(payload)
-            found.append(Contribution(party_id, weight, loss, tuple(payloads)))
+            contributions.append(Contribution(party_id, weight, loss, tuple(payloads)))
+
         if len(body):
             raise WireError(f"message has {len(body)} bytes that belong to no party")
-        return cls(bool(stop), found, left_out)
+        return cls(bool(stop), contributions, left_out)
 
 
 def _split_first_payload(data: memoryview) -> tuple[Payload, memoryview]:
     """Split off the first payload, and return it with the bytes that follow its padding."""
     end = size_at_head(data)
     payload = Payload.frombytes(data[:end])
-    start = end + -end % 8
-    if data[end:start] != bytes(start - end):
+    padded_end = end + -end % 8
+    if data[end:padded_end] != bytes(padded_end - end):
         raise WireError("zeros up to a multiple of 8 bytes expected behind the payload")
-    return payload, data[start:]
+    return payload, data[padded_end:]

@@ -65,6 +65,8 @@ class MixingProbe:
         actual = _sketch(rows).sub_(self._before).double()
         self._mixer.mix(prescribed, matrix, round_)
         prescribed = prescribed.sub_(self._before).double()
+
+        # The share is <actual, prescribed> / ||prescribed||^2. The third sum is the level of rounding errors.
         terms = actual * prescribed, prescribed.square(), (_ROUNDING * self._before.double()).square()
         sums = np.array([term.sum().item() for term in terms])
         sent = sum(self._sent.take().values()) + ring_bytes(sums.nbytes, self._transport.size)
@@ -81,9 +83,9 @@ class MixingProbe:
         if measured:
             self._transport.allreduce(sums)
         shares = {
-            place: float(one[0] / one[1])
-            for place, one in zip(measured, sums, strict=True)
-            if np.isfinite(one).all() and one[1] > one[2]
+            place: float(totals[0] / totals[1])
+            for place, totals in zip(measured, sums, strict=True)
+            if np.isfinite(totals).all() and totals[1] > totals[2]
         }
         return [shares.get(place) for place in range(len(rounds))]
 

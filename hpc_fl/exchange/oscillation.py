@@ -102,15 +102,20 @@ class OscillationGuard:
             self._waited = 0
             self._calmest = 0.0
         self._local_lr = local_lr
+
         length, sketch = _measure(aggregate)
-        self._rounds, self._waited = self._rounds + 1, self._waited + 1
+        self._rounds += 1
+        self._waited += 1
         self._average += (length - self._average) / min(self._rounds, _WINDOW)
         self._path += length - self._path / _PATH_ROUNDS
+
+        # These are views of the rows of ``_sums``, which change in place.
         total, smoothed, centre = self._sums
         total += sketch
         # Smoothing twice leaves the centre of an oscillation, which is the run's true progress.
         smoothed += (total - smoothed) / min(self._rounds, _WINDOW / 2)
         centre += (smoothed - centre) / min(self._rounds, _WINDOW)
+
         if self._waited >= _WINDOW and self._average:
             # The centre lags behind a spike, which the sum itself has followed at once.
             cancels = self._path > _SPIKE_DETOUR * np.linalg.norm(total)
@@ -121,10 +126,12 @@ class OscillationGuard:
         # Aggregates that have shrunk to half of the first ones are converging, whatever their noise does.
         self._harmless = self._harmless or length / 2
         self._calmest = min(self._calmest or inf, length)
+
         filled = self.waiting + _WINDOW  # The average lags behind the aggregates by a window.
         # An element then holds the noise of that many rounds, against a window's in the first average.
         explained = sqrt(filled / _WINDOW) if self._rounds <= filled and not self.detected else 1.0
         growth = length / self._calmest / explained
+
         # Growth makes up for up to half of the detour.
         urgency = 2.0 if self.is_bounded else min(max(1.0, growth / self._filling), 2.0)
         allowed = _MOST_DETOUR * progress / urgency
@@ -137,7 +144,8 @@ class OscillationGuard:
             self._on_detection()
         self.alarms += 1
         self.damping *= _MILD_DAMPING if is_mild else RESIDUAL_DAMPING
-        self._waited, self._calmest = 0, self._average  # Only new growth shows that this is too weak.
+        self._waited = 0
+        self._calmest = self._average  # Only new growth shows that this damping is too weak.
 
     def state(self) -> dict[str, Tensor]:
         """Return the guard's state on the host."""
@@ -160,11 +168,14 @@ class OscillationGuard:
 
 def _upgraded(stored: list[float]) -> list[float]:
     """Return a state in today's layout. One of format 7 or 8 keeps its damping, and any sums."""
-    is_short = len(stored) == _FORMAT_7_NUMBERS
-    if not (is_short or stored[6]):
+    is_format_7 = len(stored) == _FORMAT_7_NUMBERS
+    if not (is_format_7 or stored[6]):  # Today's layout has a zero in place 6, and format 8 never does.
         return stored
+
     was_damped = stored[1] >= 3  # Those guards acted after three long aggregates in a row.
-    damping = (RESIDUAL_DAMPING if is_short else stored[8]) if was_damped else 1.0
+    damping = 1.0
+    if was_damped:
+        damping = RESIDUAL_DAMPING if is_format_7 else stored[8]
     sums = stored[_NUMBERS:] or [0.0] * (3 * _SKETCH)
     # The first aggregates are unknown, so only twice the latest length counts as growth.
     return [0, was_damped, 0, 0, 2 * stored[2], 0, 0, 0, damping, 0, 0, *sums]
@@ -176,6 +187,7 @@ def _measure(aggregate: Tensor) -> tuple[float, np.typing.NDArray[np.float64]]:
     offset = 0
     totals = []
     for part in parts_of(aggregate):
+        # The sum of squares, followed by the sums of the elements at each position modulo ``width``.
         total = torch.zeros(1 + width, dtype=torch.float64, device=part.device)
         for chunk in torch.split(part.detach().reshape(-1), _CHUNK if part.is_cuda else _CPU_CHUNK):
             padding = offset % width, -(offset + len(chunk)) % width
@@ -184,6 +196,7 @@ def _measure(aggregate: Tensor) -> tuple[float, np.typing.NDArray[np.float64]]:
             total[1:] += values.view(-1, width).sum(0)
             offset += len(chunk)
         totals.append(total)
+
     whole = np.sum([total.cpu().numpy() for total in totals], axis=0)
     # Opposite signs keep the elements' common mean from piling up.
     sketch = whole[1 : 1 + _SKETCH] - whole[1 + _SKETCH :]

@@ -70,6 +70,7 @@ class Outbox:
         """Add parties to the sum, and return the ids of those excluded for a non-finite update or loss."""
         if self._stale and len(updates.party_ids) == 1 and updates.buffers.keys() == self.buffers.keys():
             return self._begin_with(updates)
+
         entering = list(updates.party_ids)
         left_out = []
         weights = updates.weights
@@ -77,21 +78,24 @@ class Outbox:
         parts = {
             name: parts_of(place_like(rows, self.buffers[name])) for name, rows in updates.buffers.items()
         }
+
+        # The parties are checked one by one only if the cheap check of all has failed.
         if not all_finite(losses, updates.buffers):
-            by_part = (finite_rows(part).cpu() for of in parts.values() for part in of)
+            by_part = (finite_rows(part).cpu() for buffer_parts in parts.values() for part in buffer_parts)
             finite = torch.stack([losses.isfinite(), *by_part]).all(0)
-            left_out = [p for p, ok in zip(entering, finite.tolist(), strict=True) if not ok]
-            entering = [p for p, ok in zip(entering, finite.tolist(), strict=True) if ok]
-            parts = {name: [part[finite] for part in of] for name, of in parts.items()}
+            left_out = [party for party, ok in zip(entering, finite.tolist(), strict=True) if not ok]
+            entering = [party for party, ok in zip(entering, finite.tolist(), strict=True) if ok]
+            parts = {name: [part[finite] for part in buffer_parts] for name, buffer_parts in parts.items()}
             weights = weights[finite.numpy()]
             losses = losses[finite]
         if not entering:
             return left_out
+
         self.clear_if_stale()
         shares = weights / np.float32(self.total)
         scale = torch.from_numpy(shares)
-        for name, of in parts.items():
-            for total, rows in zip(parts_of(self.buffers[name]), of, strict=True):
+        for name, buffer_parts in parts.items():
+            for total, rows in zip(parts_of(self.buffers[name]), buffer_parts, strict=True):
                 if len(shares) == 1:
                     total.add_(rows[0], alpha=shares.item())
                 else:
@@ -184,14 +188,14 @@ def gather_round_totals(
         left_out: The number of this rank's excluded parties.
         stop: Whether this rank asks all ranks to stop.
     """
-    mine = np.array([*sums, left_out, float(stop)])
-    table = np.zeros((transport.size, len(mine)))
-    declare(transport, ROUND_TOTALS).allgather(mine, table)
-    ledger.add("headers", allgather_bytes_sent(mine.nbytes, transport.size))
-    return RoundTotals(table[:, :3], bool(table[:, 3].any()), bool(table[:, 4].any()))
+    local_totals = np.array([*sums, left_out, float(stop)])
+    table = np.zeros((transport.size, len(local_totals)))
+    declare(transport, ROUND_TOTALS).allgather(local_totals, table)
+    ledger.add("headers", allgather_bytes_sent(local_totals.nbytes, transport.size))
+    return RoundTotals(sums=table[:, :3], left_out=bool(table[:, 3].any()), stop=bool(table[:, 4].any()))
 
 
 def gather_party_ids(transport: Transport, names: Sequence[int]) -> tuple[int, ...]:
     """Gather party ids from all ranks, and return them in ascending order. Every rank must call this."""
-    ranks = allgather_json(declare(transport, ROUND_TOTALS), list(names))
-    return tuple(sorted(party for theirs in ranks for party in theirs))
+    ids_by_rank = allgather_json(declare(transport, ROUND_TOTALS), list(names))
+    return tuple(sorted(party for ids in ids_by_rank for party in ids))

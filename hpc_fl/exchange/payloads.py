@@ -108,10 +108,12 @@ class PayloadExchange(Exchange):
         self._outgoing = Outgoing(round_, len(self.encoders))
 
     def _add(self, updates: Updates) -> None:
-        rows = zip(updates.party_ids, updates.weights.tolist(), updates.losses.tolist(), strict=True)
-        for index, (party, weight, loss) in enumerate(rows):
+        parties = zip(updates.party_ids, updates.weights.tolist(), updates.losses.tolist(), strict=True)
+        for index, (party, weight, loss) in enumerate(parties):
             try:
-                payloads = self._encode(party, loss, {name: b[index] for name, b in updates.buffers.items()})
+                payloads = self._encode(
+                    party, loss, {name: rows[index] for name, rows in updates.buffers.items()}
+                )
             except NotFiniteError:
                 self.left_out.append(party)
             else:
@@ -153,23 +155,36 @@ class PayloadExchange(Exchange):
     def _result(self) -> ExchangeResult:
         messages = [self._unpack(rank, data) for rank, data in enumerate(self._gathering.messages)]
         self._gathering = Gathering((), ())  # The messages are freed when this returns.
-        received = [(rank, one) for rank, message in enumerate(messages) for one in message.contributions]
+
+        received = [
+            (rank, contribution)
+            for rank, message in enumerate(messages)
+            for contribution in message.contributions
+        ]
         received.sort(key=lambda pair: pair[1].party_id)
-        weight = sum(one.weight for _, one in received)
+        weight = sum(contribution.weight for _, contribution in received)
         left_out = tuple(sorted(party for message in messages for party in message.left_out))
+
         if self.aggregator is not None:
             self._context = self._ended(left_out)
             self.aggregator = with_round(self.aggregator, self._context)
         buffers, indices = self._combine(received, weight)
+
+        if weight > 0:
+            loss = sum(contribution.weight * contribution.loss for _, contribution in received) / weight
+        else:
+            loss = float("nan")
         return ExchangeResult(
             buffers=buffers,
             indices=indices,
             weight=weight,
-            loss=sum(one.weight * one.loss for _, one in received) / weight if weight > 0 else float("nan"),
+            loss=loss,
             parties=len(received),
             left_out=left_out,
             stop=any(message.stop for message in messages),
-            payload_bytes=sum(payload.nbytes for _, one in received for payload in one.payloads),
+            payload_bytes=sum(
+                payload.nbytes for _, contribution in received for payload in contribution.payloads
+            ),
             plain_bytes=len(received) * 4 * self._dense_length,
             dense_bytes=dense_bytes(self._dense_length, self.transport.size),
         )
@@ -189,20 +204,25 @@ class PayloadExchange(Exchange):
     ) -> None:
         """Aggregate the ``place``-th payload of every party into the buffer ``name``."""
         buffer = self._buffers[name]
-        weighted = [(rank, one) for rank, one in received if one.weight > 0]
-        parties = [one.party_id for _, one in weighted]
+        weighted = [(rank, contribution) for rank, contribution in received if contribution.weight > 0]
+        parties = [contribution.party_id for _, contribution in weighted]
+
         if name == STATISTICS and self.statistics is not None:
             assert self._context.agreed is not None
             current = self._context.agreed[-len(buffer) :]
             buffer.copy_(self.statistics(self._rows(weighted, place, name), parties, current))
         elif name == STATISTICS or self.aggregator is None:
-            for rank, one in received:
-                self._decode(rank, one, place, name, one.weight / weight, buffer)
+            for rank, contribution in received:
+                self._decode(rank, contribution, place, name, contribution.weight / weight, buffer)
                 if name in self.tracked and rank == self.transport.rank:
-                    self._tracker.record(name, one.party_id, self._rows([(rank, one)], place, name)[0])
+                    self._tracker.record(
+                        name, contribution.party_id, self._rows([(rank, contribution)], place, name)[0]
+                    )
         else:
             weights = torch.tensor(
-                [one.weight for _, one in weighted], dtype=buffer.dtype, device=buffer.device
+                [contribution.weight for _, contribution in weighted],
+                dtype=buffer.dtype,
+                device=buffer.device,
             )
             buffer.copy_(self.aggregator(self._rows(weighted, place, name), weights))
             if name in self.tracked:  # The rule may have overwritten its rows, so they are decoded again.
@@ -213,8 +233,8 @@ class PayloadExchange(Exchange):
     def _rows(self, received: Sequence[tuple[int, Contribution]], place: int, name: str) -> Tensor:
         """Decode the ``place``-th payload of each contribution into a row."""
         rows = self.layouts[name].zeros(len(received))
-        for row, (rank, one) in zip(rows, received, strict=True):
-            self._decode(rank, one, place, name, 1.0, row)
+        for row, (rank, contribution) in zip(rows, received, strict=True):
+            self._decode(rank, contribution, place, name, 1.0, row)
         return rows
 
     def _record_applied(self, name: str, parties: Sequence[int], applied: Tensor) -> None:
@@ -245,9 +265,9 @@ class PayloadExchange(Exchange):
 
     def shared_state(self) -> dict[str, Tensor]:
         spreads = {
-            name: torch.tensor(one.value, dtype=torch.float64)
-            for name, one in self._spreads.items()
-            if one.value
+            name: torch.tensor(spread.value, dtype=torch.float64)
+            for name, spread in self._spreads.items()
+            if spread.value
         }
         statistics = {} if self.statistics is None else self.statistics.state()
         return flatten_state({"spread": spreads, "statistics": statistics})

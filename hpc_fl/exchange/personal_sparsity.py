@@ -39,22 +39,23 @@ class PersonalSparsifier(Plain):
 
     def start(self, parties: Sequence[int]) -> list[Tensor]:
         """Return the model (n,) with which each of these parties starts its local training."""
-        found = []
+        models = []
         for party in parties:
-            found.append(self.agreed.clone())
-            if own := self.parties.get(party):
-                n = len(own["taken"])
+            models.append(self.agreed.clone())
+            if state := self.parties.get(party):
+                n = len(state["taken"])
                 agreed = self.agreed[:n]
-                taken = place_like(own["taken"], agreed)
-                model = place_like(own["model"][:n], agreed)
-                torch.where(taken > 0, agreed, model, out=found[-1][:n])
-        return found
+                taken = place_like(state["taken"], agreed)
+                model = place_like(state["model"][:n], agreed)
+                torch.where(taken > 0, agreed, model, out=models[-1][:n])
+        return models
 
     def encode(self, party_id: int, round_: int, x: Tensor) -> Payload:
         codec = self.codec.at(round_, party_id)
         payload = codec.encode(x)
         taken = torch.zeros_like(x, dtype=torch.uint8)
-        with on_device(array := as_array(x)):
+        array = as_array(x)
+        with on_device(array):
             set_elements(taken, codec.read(payload, array).indices, 1)
         model = self.agreed.clone()
         model[: len(x)].add_(x)
@@ -78,13 +79,13 @@ class LocalResidualSparsifier(PersonalSparsifier):
     """
 
     def start(self, parties: Sequence[int]) -> list[Tensor]:
-        found = []
+        models = []
         for party in parties:
-            found.append(self.agreed.clone())
-            if own := self.parties.get(party):
-                shared = found[-1][: len(own["unsent"])]
-                shared.add_(place_like(own["unsent"], shared))
-        return found
+            models.append(self.agreed.clone())
+            if state := self.parties.get(party):
+                shared = models[-1][: len(state["unsent"])]
+                shared.add_(place_like(state["unsent"], shared))
+        return models
 
     def encode(self, party_id: int, round_: int, x: Tensor) -> Payload:
         payload = self.codec.at(round_, party_id).encode(x)
@@ -92,8 +93,8 @@ class LocalResidualSparsifier(PersonalSparsifier):
         return payload
 
     def arrived(self, update: Tensor) -> None:
-        for own in self.parties.values():
-            own["unsent"] = place_like(own["unsent"], update).masked_fill_(update != 0, 0)
+        for state in self.parties.values():
+            state["unsent"] = place_like(state["unsent"], update).masked_fill_(update != 0, 0)
 
     def take(self, parties: Sequence[int]) -> None:
         """Do nothing, because parties store only residuals and no copy of the global model."""

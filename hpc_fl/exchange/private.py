@@ -96,18 +96,24 @@ class NoisySumExchange(SumExchange):
     def _open(self, round_: int, total: float) -> None:
         self._allocate(round_)
         noise = self._noise
-        cohort = len(self._cohort)
+
+        # Bound the noisy sum by the most parties that a round can have, plus the tail of the noise.
+        cohort_size = len(self._cohort)
         if noise.sampling is not None and noise.sampling.rate is not None:
             # The grid shows in the model, so it must not depend on the secret size of the cohort.
-            most = min(noise.sampling.parties, self.expected + _TAIL * sqrt(self.expected) + 2 * _TAIL)
+            most_parties = min(
+                noise.sampling.parties, self.expected + _TAIL * sqrt(self.expected) + 2 * _TAIL
+            )
         else:
-            most = max(1, cohort)
-        self._bound = most * noise.norm + _TAIL * noise.deviation * sqrt(self._variance)
+            most_parties = max(1, cohort_size)
+        self._bound = most_parties * noise.norm + _TAIL * noise.deviation * sqrt(self._variance)
+
         # The parties of an absent site add no noise, so the others divide all of it among themselves.
         self._present = sum(map(len, self._cohort_by_rank))
         known = max(map(len, self._cohort_by_rank)) / self._present if self._present else 0.0
         min_step = 0.0 if self.secure is None else self._bound / _INT32
         self._mechanism = noise.mechanism(self._event(self._context, known), min_step)
+
         votes = [] if self._adaptive is None else [torch.zeros((), dtype=torch.float32)]
         self._sum = self._mechanism.sum_like([*self._buffers.values(), *votes])
         self._contributors = 0
@@ -140,26 +146,33 @@ class NoisySumExchange(SumExchange):
 
     def _communicate(self) -> None:
         mechanism = self._mechanism
-        mine = np.array([len(self._counted), self._loss if self.secure is None else 0.0, 0.0], np.float64)
+        # Under secure aggregation, the loss is not sent in the clear.
+        local_sums = np.array(
+            [len(self._counted), self._loss if self.secure is None else 0.0, 0.0], np.float64
+        )
         self._facts = gather_round_totals(
-            self.transport, self.ledger, mine, len(self.left_out), self._asks_stop
+            self.transport, self.ledger, local_sums, len(self.left_out), self._asks_stop
         )
         if self.transport.rank == 0:
             mechanism.record.add(mechanism.event)
         contributors, loss, _ = self._facts.sums.sum(0).tolist()
         self._contributors = round(contributors)
+
         if self.secure is None:
-            self._loss, integers = loss, self._in_the_clear(self._sum.on_host())
+            integers = self._in_the_clear(self._sum.on_host())
+            self._loss = loss
         elif self._claim_round(self._counted, [self.secure]):
             integers = self._securely(self.secure, self._sum.on_host())
         else:
             self._replay()
             return
+
         sums = self._sum.shaped(mechanism.to_float(integers))
         votes = 0.0
         del self._sum
         if self._adaptive is not None:
-            self._adaptive.receive(votes := sums.pop().item() / self._vote_weight)
+            votes = sums.pop().item() / self._vote_weight
+            self._adaptive.receive(votes)
         for buffer, total in zip(self._buffers.values(), sums, strict=True):
             buffer.copy_(total.div_(self.expected))
         self._keep_round(parties=self._contributors, loss=self._loss, votes=votes)
@@ -167,7 +180,8 @@ class NoisySumExchange(SumExchange):
     def _replay(self) -> None:
         """Take the numbers of a repeated round from its kept result, which has its noise already."""
         del self._sum
-        self._contributors, self._loss = round(self._kept_number("parties")), self._kept_number("loss", nan)
+        self._contributors = round(self._kept_number("parties"))
+        self._loss = self._kept_number("loss", nan)
         self.transforms.discard()
         if self._adaptive is not None and self._claim.result:
             self._adaptive.receive(self._kept_number("votes"))
@@ -176,7 +190,8 @@ class NoisySumExchange(SumExchange):
         if self.transport.rank == 0:
             integers += self._mechanism.noise(len(integers))
         if self.transport.size > 1:
-            integers = integers.int() if self._bound / self._mechanism.step < _INT32 else integers
+            if self._bound / self._mechanism.step < _INT32:
+                integers = integers.int()
             self.sum_integers(integers)
         return integers
 
@@ -184,6 +199,7 @@ class NoisySumExchange(SumExchange):
         """Sum with all ranks that host a party of the cohort, and set the summed loss."""
         if not self._members:
             return self._with_central_noise(integers.int())
+
         secure.among(self._members, self._members, self._context.number)
         enough = self._contributors >= parties_needed(self.threshold, len(self._cohort))
         enough = enough and not self._claim.too_few
@@ -191,6 +207,7 @@ class NoisySumExchange(SumExchange):
         if enough:
             secure.allreduce(losses)
         self._loss = losses.item()
+
         # A refused round would show in the model. If too few parties came to reveal their sum to the ranks,
         # central noise is therefore added in shares too, which gives the model the same distribution.
         self._in_shares = in_shares = self._noise.where == "distributed" or not enough
@@ -241,7 +258,8 @@ class LocalNoiseExchange(Exchange):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._noise, self._hosted = _noise_of(self), frozenset(self.hosted)
+        self._noise = _noise_of(self)
+        self._hosted = frozenset(self.hosted)
         # Against participants, who see every message, the bound covers the replacement of the update.
         self._event = self._noise.event(participants=self._noise.multiplier / 2)
         if self.transport.rank == 0:
@@ -297,8 +315,8 @@ class LocalNoiseExchange(Exchange):
 
     def _result(self) -> ExchangeResult:
         result = self.inner._result()
-        mine = np.array([self._contributors, 0, 0], np.float64)
-        totals = gather_round_totals(self.transport, self.ledger, mine, len(self.left_out))
+        local_sums = np.array([self._contributors, 0, 0], np.float64)
+        totals = gather_round_totals(self.transport, self.ledger, local_sums, len(self.left_out))
         failed = gather_party_ids(self.transport, self.left_out) if totals.left_out else ()
         contributors = round(totals.sums[:, 0].sum()) if result.weight > 0 else 0
         return replace(

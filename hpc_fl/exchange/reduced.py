@@ -128,6 +128,7 @@ class ReducedExchange(Exchange):
         self._totals = gather_round_totals(
             self.transport, self.ledger, outbox.sums, len(self.left_out), self._asks_stop
         )
+
         weight = float(self._totals.sums[:, 0].sum())
         outbox.rescale(outbox.total, weight)
         self._round_share = weight / (self._all_weight or weight or 1.0)
@@ -143,11 +144,13 @@ class ReducedExchange(Exchange):
         totals = self._totals
         if self.memory is not None:
             compressed_part(self.reductions["update"]).deliver(outbox.buffers["update"])
+
         # The parties of a rank that the reduction has excluded do not count.
-        lost = sorted({rank for reduced in self._reduced for rank in reduced.left_out})
+        lost_ranks = sorted({rank for reduced in self._reduced for rank in reduced.left_out})
         entered = totals.sums.copy()
-        entered[lost] = 0
+        entered[lost_ranks] = 0
         weight, loss, parties = entered.sum(0).tolist()
+
         if self._round_share:
             for name in self.paired:
                 outbox.buffers[name].div_(self._round_share)
@@ -155,14 +158,15 @@ class ReducedExchange(Exchange):
         if own_weight > 0:
             for name, retained in self.retained.items():
                 self._charge_error(name, retained, own_weight, weight)
-        if lost:
+        if lost_ranks:
             outbox.rescale(float(totals.sums[:, 0].sum()), weight)
+
         return ExchangeResult(
             buffers=outbox.buffers,
             weight=weight,
             loss=loss * outbox.total / weight if weight > 0 else float("nan"),
             parties=round(parties),
-            left_out=self._excluded_parties(lost),
+            left_out=self._excluded_parties(lost_ranks),
             stop=totals.stop,
             dense_bytes=dense_bytes(self._dense_length, self.transport.size),
         )
@@ -171,10 +175,10 @@ class ReducedExchange(Exchange):
         """Return all ranks' excluded parties. Their ids are sent only in a round that has any."""
         if not (lost_ranks or self._totals.left_out):
             return ()
-        mine = list(self.left_out)
+        excluded_here = list(self.left_out)
         if self.transport.rank in lost_ranks:
-            mine += self._outbox.parties
-        return gather_party_ids(self.transport, mine)
+            excluded_here += self._outbox.parties
+        return gather_party_ids(self.transport, excluded_here)
 
     def _charge_error(self, name: str, retained: float, own_weight: float, weight: float) -> None:
         """Move the part of the residuals that is not ``retained`` to the account of this rank's parties."""
@@ -203,10 +207,10 @@ class ReducedExchange(Exchange):
         return {}  # The residuals belong to the rank, not to a party.
 
     def state(self) -> PartyStates:
-        kept = flatten_state({name: reduction.state() for name, reduction in self.reductions.items()})
-        if self._home is None or not kept:
+        tensors = flatten_state({name: reduction.state() for name, reduction in self.reductions.items()})
+        if self._home is None or not tensors:
             return {}
-        return {self._home: kept}
+        return {self._home: tensors}
 
     def restore(self, state: PartyStates) -> None:
         """See :meth:`Exchange.restore`. Every rank must call this."""

@@ -106,7 +106,9 @@ class SumExchange(Exchange):
         sparse = self.elements if round_ >= self.warmup else {}
         if self._buffers and sparse.keys() == self._sparse.keys():
             return
-        self._sparse, layouts = sparse, dict(self.layouts)
+
+        self._sparse = sparse
+        layouts = dict(self.layouts)
         for name, chosen in sparse.items():
             # The values selected from a split buffer are collected on the host, where they are masked.
             device, *others = layouts[name].devices
@@ -115,13 +117,13 @@ class SumExchange(Exchange):
 
     def _choose_indices(self, round_: int, name: str, sum_up: Callable[[Tensor], None]) -> None:
         elements = self.elements[name]
-        mine = self._cohort_by_rank[self.transport.rank]
+        hosted = self._cohort_by_rank[self.transport.rank]
 
         def sum_norms(norms: Tensor) -> None:  # Without a sum, the indices are random.
-            parties = elements.with_residuals(mine)
+            parties = elements.with_residuals(hosted)
             self.opened.sum(f"norms of {name}", parties, norms.numpy(), partial(sum_up, norms))
 
-        elements.choose(round_, mine, sum_norms, self._buffers[name].device)
+        elements.choose(round_, hosted, sum_norms, self._buffers[name].device)
 
     def _claim_round(self, parties: Sequence[int], sums: Collection[SecureSum]) -> bool:
         """Return whether the round's ``sums`` may be opened with this rank's ``parties`` (collective).
@@ -132,8 +134,9 @@ class SumExchange(Exchange):
         optional = self.secret_cohorts or self.may_skip
         once = self.secret_cohorts
         self._claim = claim = self.opened.claim(UPDATES_SUM, parties, shapes, optional=optional, once=once)
-        for one in sums:
-            one.before_opening = claim.record
+        for secure_sum in sums:
+            secure_sum.before_opening = claim.record
+
         if claim.repeated:
             for name, buffer in self._buffers.items():
                 if claim.result:
@@ -229,14 +232,14 @@ class SecureExchange(SumExchange):
         self._weighted: set[int] = set()
         if self._sparse:
             self._among(self._members)
-            for one in self.sums.values():
-                one.before_opening = Claim().record  # The sums of norms have their own records.
+            for secure_sum in self.sums.values():
+                secure_sum.before_opening = Claim().record  # The sums of norms have their own records.
         for name in self._sparse:
             self._choose_indices(round_, name, self.sums[name].allreduce)
 
     def _among(self, present: Collection[int]) -> None:
-        for one in {self.exact, *self.sums.values()}:
-            one.among(self._members, present, self._round)
+        for secure_sum in {self.exact, *self.sums.values()}:
+            secure_sum.among(self._members, present, self._round)
 
     def _add(self, updates: Updates) -> None:
         """Add the weighted updates to this rank's float sum, excluding those that are not finite."""
@@ -248,18 +251,23 @@ class SecureExchange(SumExchange):
         if not all(map(all_finite, outbox.buffers.values())):  # Finite updates can overflow in their sum.
             self.left_out += outbox.parties
             outbox.open(outbox.total)
+
+        # 1. Share the weights and the numbers of parties in the clear. The loss is summed securely in step 3.
         weight, loss, parties = outbox.sums
-        mine = np.array([weight, 0.0, parties])
+        public_sums = np.array([weight, 0.0, parties])
         self._facts = facts = gather_round_totals(
-            self.transport, self.ledger, mine, len(self.left_out), self._asks_stop
+            self.transport, self.ledger, public_sums, len(self.left_out), self._asks_stop
         )
         self._weight, _, self._parties = facts.sums.sum(0).tolist()
         present = np.flatnonzero(facts.sums[:, 0]).tolist()
         self._among(present)
+
+        # 2. Open no sum if the round was opened before with other members, or too few have contributed.
         self._refused = ""
         weighted = [party for party in outbox.parties if party in self._weighted]
         if not self._claim_round(weighted, [self.exact, *self.sums.values()]):
-            self._weight, self._parties = self._kept_number("weight"), self._kept_number("parties")
+            self._weight = self._kept_number("weight")
+            self._parties = self._kept_number("parties")
             self._loss = self._kept_number("loss", float("nan"))
             self.transforms.discard()
             return
@@ -269,6 +277,8 @@ class SecureExchange(SumExchange):
             outbox.open(outbox.total)
             self.transforms.discard()
             return
+
+        # 3. Sum the buffers, and then the loss.
         outbox.rescale(outbox.total, self._weight)
         for name, buffer in outbox.buffers.items():
             self._sum(name, buffer, weight)

@@ -72,7 +72,7 @@ class SharedIndices:
         """
         self._pending.clear()
         key = rng.key(self.codec.seed, round_)
-        found = torch.from_numpy(random_indices(key, self.n, self.amount).astype("int64"))
+        chosen = torch.from_numpy(random_indices(key, self.n, self.amount).astype("int64"))
         if self.shapes:
             squares = torch.zeros(self.n, dtype=torch.float32)
             for party in parties:
@@ -83,8 +83,8 @@ class SharedIndices:
             if sums.any():
                 scores = torch.cat([score.flatten() for score in self._products(sums)])
                 # All ranks have the same sums, and ties go to the lower index.
-                found = torch.sort(-scores, stable=True).indices[: self.amount].sort().values
-        self.indices = found.to(device)
+                chosen = torch.sort(-scores, stable=True).indices[: self.amount].sort().values
+        self.indices = chosen.to(device)
 
     def _matrices(self) -> Iterator[tuple[int, int]]:
         """Yield the numbers of rows and columns of every tensor. A vector is one column."""
@@ -119,9 +119,10 @@ class SharedIndices:
         """Return the values that a party sends of its update ``row`` (n,) plus its residual."""
         if not self.decay:
             return self._selected(row) * (self.n / self.amount if self.codec.unbiased else 1.0)
+
         whole = row + place_like(self._residuals[party], row) if party in self._residuals else row.clone()
         values = self._selected(whole)
-        set_elements(whole, self.indices, 0)
+        set_elements(whole, self.indices, 0)  # What remains is the next residual.
         if all_finite(whole):  # Under local noise, a party with a non-finite update still counts.
             self._pending[party] = whole if self.decay == 1 else whole.mul_(self.decay)
         return values
@@ -150,4 +151,4 @@ class SharedIndices:
 
     def restore(self, state: PartyStates) -> None:
         """Load a result of :meth:`state`."""
-        self._residuals = {party: dict(residual)["residual"] for party, residual in state.items()}
+        self._residuals = {party: dict(saved)["residual"] for party, saved in state.items()}

@@ -61,8 +61,8 @@ class SparseMeanExchange(PayloadExchange):
         indices = {}
         for place, (name, buffer) in enumerate(self._buffers.items()):
             with on_device(as_array(buffer)):
-                found = self._mean(received, place, name)
-                indices[name], values[name] = (as_tensor(one).to(buffer.device) for one in found)
+                entries = self._mean(received, place, name)
+                indices[name], values[name] = (as_tensor(array).to(buffer.device) for array in entries)
         return values, indices
 
     def _mean(
@@ -71,15 +71,16 @@ class SparseMeanExchange(PayloadExchange):
         """Return the indices and the values of the mean of every party's ``place``-th payload."""
         buffer = self._buffers[name]
         sent = []
-        for rank, one in received:
-            codec = self.encoders[name].codec.at(self._round, one.party_id)
-            with payload_of(rank, one.party_id):
-                indices, values = _entries(codec, one.payloads[place], buffer)
-            if indices.size and one.weight > 0:
-                weights = module_of(values).full(values.size, one.weight, np.float32)
-                sent.append(_Sums(indices, values * np.float32(one.weight), weights))
+        for rank, contribution in received:
+            codec = self.encoders[name].codec.at(self._round, contribution.party_id)
+            with payload_of(rank, contribution.party_id):
+                indices, values = _entries(codec, contribution.payloads[place], buffer)
+            if indices.size and contribution.weight > 0:
+                weights = module_of(values).full(values.size, contribution.weight, np.float32)
+                sent.append(_Sums(indices, values * np.float32(contribution.weight), weights))
         if not sent:
             return np.empty(0, np.int32), np.empty(0, np.float32)
+
         sums = _merged(sent, len(buffer))
         mean = sums.values
         mean /= sums.weights
@@ -108,7 +109,8 @@ def _entries(codec: Codec, payload: Payload, scratch: Tensor) -> tuple[Array, Ar
     codec.decode(payload, scratch)  # A user's codec need not list its entries.
     dense = move_like(out, out)
     [indices] = dense.nonzero()
-    return indices.astype(np.int32 if len(sections_of(out.size)) == 1 else np.int64), dense[indices]
+    has_one_section = len(sections_of(out.size)) == 1
+    return indices.astype(np.int32 if has_one_section else np.int64), dense[indices]
 
 
 def _without_zeros(indices: Array, values: Array) -> tuple[Array, Array]:

@@ -87,9 +87,9 @@ class Transforms:
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:
         """Apply all transforms to the updates in place. Averaged statistics (BatchNorm) stay unchanged."""
         for step in self._steps:
-            step.per_party({name: of for name, of in rows.items() if name != STATISTICS}, ids, round_)
+            step.per_party({name: buffer for name, buffer in rows.items() if name != STATISTICS}, ids, round_)
 
     def aggregate(self, mixed: Mapping[str, Tensor]) -> None:
         """Apply the transforms in reverse order to the aggregates in place, except to averaged statistics."""
         for step in reversed(self._steps):
-            step.aggregate({name: of for name, of in mixed.items() if name != STATISTICS})
+            step.aggregate({name: buffer for name, buffer in mixed.items() if name != STATISTICS})

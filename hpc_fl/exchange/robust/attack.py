@@ -30,8 +30,8 @@ def _a_little(own: Tensor, honest: Tensor, _: torch.Generator) -> Tensor:
     parties = len(own) + len(honest)
     supporters = parties // 2 + 1 - len(own)
     share = (len(honest) - max(supporters, 0.5)) / len(honest)  # Attackers may be a majority of a round.
-    deviations = NormalDist().inv_cdf(max(0.5, share))
-    return honest.mean(0) - deviations * honest.std(0, correction=int(len(honest) > 1))
+    z_score = NormalDist().inv_cdf(max(0.5, share))
+    return honest.mean(0) - z_score * honest.std(0, correction=int(len(honest) > 1))
 
 
 def _gaussian(own: Tensor, _: Tensor, random: torch.Generator) -> Tensor:

@@ -40,7 +40,7 @@ class OutlierScale:
     def inliers(self, distances: Sequence[float]) -> list[bool]:
         """Take in a round's distances, and return which of them are at most three times the spread."""
         self.value = max(median(distances), _SPREAD_DECAY * self.value)
-        return [one <= _OUTLIER_FACTOR * self.value for one in distances]
+        return [length <= _OUTLIER_FACTOR * self.value for length in distances]
 
 
 def contributions(
@@ -61,12 +61,14 @@ def contributions(
     Returns:
         One row for each party, up to a common offset.
     """
-    if (own := getattr(aggregator, "contributions", None)) is not None:
-        admitted: Tensor = own(rows, weights, result, spread)
+    if (method := getattr(aggregator, "contributions", None)) is not None:
+        admitted: Tensor = method(rows, weights, result, spread)
         return admitted
+
     kept = torch.tensor(spread.inliers([distance(row, result) for row in rows]), device=weights.device)
     if kept.all():
         return rows
+
     mean_of_kept = _mean(rows, weights * kept)
     means_of_all = _mean(rows, weights), _mean(rows, torch.ones_like(weights))
     if min(distance(mean, result) for mean in means_of_all) > distance(mean_of_kept, result):

@@ -45,17 +45,18 @@ def median_over_ranks(
     n = rows.shape[1]
     if not total:
         return None
+
     median = torch.empty(n, dtype=rows.dtype)
     width = max(1, _GATHERED_ELEMENTS // total)
     for start in range(0, n, width):
-        mine = rows[:, start : start + width].cpu().contiguous()
-        gathered = torch.empty(total, mine.shape[1], dtype=rows.dtype)
+        block = rows[:, start : start + width].cpu().contiguous()
+        gathered = torch.empty(total, block.shape[1], dtype=rows.dtype)
         transport.allgatherv(
-            mine.numpy().ravel(), gathered.numpy().ravel(), (counts * mine.shape[1]).tolist()
+            block.numpy().ravel(), gathered.numpy().ravel(), (counts * block.shape[1]).tolist()
         )
         median[start : start + width] = Median()(gathered, torch.ones(total, dtype=torch.float32))
         if ledger is not None:
-            ledger.add(kind, mine.nbytes * (transport.size - 1))
+            ledger.add(kind, block.nbytes * (transport.size - 1))
     return median
 
 
@@ -91,12 +92,18 @@ class RobustConsensusEvaluator(ConsensusEvaluator):
         trainable = self.model.trainable
         assert median is not None
         consensus = place_like(median, self.model.values)
+
         hosted = list(self.store.party_ids)
         distances = np.zeros(self.parties)
         distances[hosted] = [distance(row[:trainable], consensus[:trainable]) for row in rows]
         self._measure.reduce(distances, "control", message=PARTY_MODELS)
         kept = OutlierScale().inliers(distances.tolist())
-        mean = super().mean(rows if all(kept) else self._without_outliers(rows, [kept[p] for p in hosted]))
+
+        # Outliers enter the mean over all parties as zeros, so it is rescaled to the parties that are kept.
+        if all(kept):
+            mean = super().mean(rows)
+        else:
+            mean = super().mean(self._without_outliers(rows, [kept[party] for party in hosted]))
         consensus[:trainable] = mean[:trainable] * (self.parties / sum(kept))
         return consensus
 

@@ -33,7 +33,7 @@ class GeometricMedian:
             tolerance = _TOLERANCE * median(distances)
             if not tolerance:
                 break
-            pulls = [1 / max(distance, tolerance) for distance in distances]
+            pulls = [1 / max(length, tolerance) for length in distances]
             next_estimate = torch.zeros_like(estimate)
             for row, pull in zip(rows, pulls, strict=True):
                 next_estimate.add_(row, alpha=pull / sum(pulls))

@@ -18,9 +18,10 @@ def ranking(rows: Tensor, attackers: int) -> list[int]:
     """Return the indices of ``rows`` (B, n) by ascending Krum score, with ties in index order."""
     count = len(rows)
     squared = [[0.0] * count for _ in rows]
-    for one in range(count):
-        for other in range(one):
-            squared[one][other] = squared[other][one] = distance(rows[one], rows[other]) ** 2
+    for i in range(count):
+        for j in range(i):
+            squared[i][j] = squared[j][i] = distance(rows[i], rows[j]) ** 2
+
     nearest = max(1, count - attackers - 2)
     # Skip each row's distance of 0 to itself.
     scores = [sum(sorted(distances)[1 : nearest + 1]) for distances in squared]
@@ -52,5 +53,6 @@ class MultiKrum:
     attackers: int = 1
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
-        kept = rows[sorted(ranking(rows, self.attackers)[: max(1, len(rows) - self.attackers)])]
+        best = ranking(rows, self.attackers)[: max(1, len(rows) - self.attackers)]
+        kept = rows[sorted(best)]
         return kept.div_(len(kept)).sum(0)

@@ -24,6 +24,8 @@ def norm(row: Tensor) -> float:
     largest = row.abs().max().item() if len(row) else 0.0
     if not largest:
         return 0.0
+
+    # Each square is scaled to at most 2^bits, so that the sum of all of them fits into an int64.
     bits = min(52, 62 - len(row).bit_length())
     total = 0
     for part in torch.split(row, _PART):

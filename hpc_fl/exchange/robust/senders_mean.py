@@ -12,5 +12,6 @@ class SendersMean:
     """The weighted mean of each element over the parties whose update is non-zero there."""
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
-        sent = weights @ (rows != 0).to(weights.dtype)
-        return (weights @ rows).div_(sent.clamp_(min=float(weights.min())))
+        senders_weight = weights @ (rows != 0).to(weights.dtype)
+        # The clamp avoids 0 / 0 for an element that no party has sent.
+        return (weights @ rows).div_(senders_weight.clamp_(min=float(weights.min())))

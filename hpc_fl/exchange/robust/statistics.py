@@ -53,8 +53,11 @@ class StatisticsMedian:
         fresh = list(rows.cpu())
         for party in parties:
             self._latest.pop(party, None)
-        earlier = list(self._latest.values())[::-1][: max(0, self._window - len(fresh))]
+        # The newest reports of other parties fill the rest of the window.
+        room = max(0, self._window - len(fresh))
+        earlier = list(self._latest.values())[::-1][:room]
         self._remember(parties, fresh)
+
         # Until the window has filled once, the first arrivals must not form a majority by themselves.
         needed = self._window if self._reports < self._window else self._fewest
         padding = [current.cpu()] * (needed - len(fresh) - len(earlier))
