@@ -117,10 +117,12 @@ class AcrossIslands:
         self.island = island
         self._ledger = ledger
         self.weight = 1.0
-        [name] = island.max(randbits(62))
-        table = allgather_integers(ranks, name, island.shard, island.leads, *description).tolist()
+
+        [island_id] = island.max(randbits(62))
+        table = allgather_integers(ranks, island_id, island.shard, island.leads, *description).tolist()
         members = [_Member(row[0], row[1], row[2], Description(*row[3:])) for row in table]
         self._check(members)
+
         if len({(member.shard, member.leads) for member in members}) > 1:
             ranks = ranks.split(island.shard + 1 if island.leads else 0)
         self.transport = ranks if island.leads else solo()
@@ -166,11 +168,13 @@ class AcrossIslands:
         these over the islands that pass ``counts``, if there are any.
         """
         values = self.island.replica_mean(values)
+        # 0: not finite; 1: finite; 2: finite and counted. Only the highest priority enters the mean.
         priority = int(self.island.all_finite(values)) * (1 + (counts and self.weight > 0))
         weight = np.float64(self.weight or 1.0)
         checksums, priorities, weights = self._gather(
             checksum(values), priority, int(weight.view(np.int64))
         ).T
+
         if (checksums != checksums[0]).any():
             if priority < priorities.max():
                 values.zero_()
@@ -198,6 +202,7 @@ class AcrossIslands:
     def _check(self, members: Sequence[_Member]) -> None:
         reached = digest(sorted({member.island for member in members}))
         highest, negated_lowest = self.island.max(reached, -reached)
+
         first = next(rank for rank, member in enumerate(members) if member.shard == self.island.shard)
         differing = [
             rank
@@ -205,11 +210,13 @@ class AcrossIslands:
             if member.shard == self.island.shard
             and member.description.weights != members[first].description.weights
         ]
-        found = _problems(members) | {
+        problems = _problems(members) | {
             _Problem.OTHER_ISLANDS: highest != -negated_lowest,
             _Problem.WEIGHTS: bool(differing),
         }
-        [worst] = self.max(max((problem for problem, holds in found.items() if holds), default=_Problem.NONE))
+
+        worst_here = max((problem for problem, holds in problems.items() if holds), default=_Problem.NONE)
+        [worst] = self.max(worst_here)
         if worst:
             who = f"rank {few(differing)}" if differing else "a rank"
             words = self.island.words
@@ -230,18 +237,19 @@ def _problems(members: Sequence[_Member]) -> dict[_Problem, bool]:
     descriptions = [member.description for member in members]
     return {
         _Problem.ONE_ISLAND: len(islands) == 1 < len(members),
-        _Problem.SHAPES: len({one.shapes for one in descriptions}) > 1,
-        _Problem.SHARDING: len({one.sharding for one in descriptions}) > 1,
-        _Problem.OPTIONS: len({one.options for one in descriptions}) > 1,
+        _Problem.SHAPES: len({description.shapes for description in descriptions}) > 1,
+        _Problem.SHARDING: len({description.sharding for description in descriptions}) > 1,
+        _Problem.OPTIONS: len({description.options for description in descriptions}) > 1,
         _Problem.MIXED_SHARDS: any(leaders.count(shard) != len(islands) for shard in set(leaders)),
     }
 
 
 def _finite_mean(values: Tensor, sum_: Callable[[Tensor], None], weight: float = 1.0) -> Tensor:
     """Return the mean of the finite ``values`` of the ranks over which ``sum_`` adds in place."""
+    # The last element sums the weights.
     terms = torch.cat([values, values.new_ones(1)]).mul_(weight)
     if not values.isfinite().all():
         terms.zero_()
     sum_(terms)
-    count = float(terms[-1])
-    return terms[:-1].div_(count) if count else values
+    total_weight = float(terms[-1])
+    return terms[:-1].div_(total_weight) if total_weight else values

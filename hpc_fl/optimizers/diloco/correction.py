@@ -68,8 +68,8 @@ class Correction:
         self._across = across
         self._exchanges = exchanges
         self._delay = replace(self._delay, has_residuals=across.transport.size > 1)  # One encodes nothing.
-        for one in exchanges:
-            one.guard = self._new_guard()
+        for exchange in exchanges:
+            exchange.guard = self._new_guard()
 
     def _new_guard(self) -> OscillationGuard | None:
         warn = partial(Correction._warn, proxy(self))  # A cycle would keep the exchanges' buffers.
@@ -84,11 +84,12 @@ class Correction:
         """Learn the islands' inner optimisers from their ``work`` since the last send (collective)."""
         if not self.matters:
             return
-        found = self._across.highest(steps=work.steps, lr=float(work.lr), is_sgd=work.is_sgd)
-        if not found["steps"]:
+        highest = self._across.highest(steps=work.steps, lr=float(work.lr), is_sgd=work.is_sgd)
+        if not highest["steps"]:
             return
-        self._local_lr = found["lr"]
-        self._is_adaptive = not found["is_sgd"]
+        self._local_lr = highest["lr"]
+        self._is_adaptive = not highest["is_sgd"]
+
         if not self._has_begun and self._across.island.first:
             only_averages = isinstance(self.server, FedAvgM) and not self.server.momentum
             name = "fedavg" if only_averages else getattr(self.server, "name", "")
@@ -138,6 +139,7 @@ class Correction:
         was_on = bool(saved[0])
         self._local_lr = saved[1]
         self._is_adaptive = bool(saved[2])
+
         if self._switch is None and self.is_coarse:
             if not was_on and _STATE not in state and self._exchanges[0].guard and self._across.island.first:
                 self._warn(
@@ -145,6 +147,7 @@ class Correction:
                     "diverge. Pass delay_compensation=True to correct it."
                 )
             self._is_on = was_on
+
         self.attach(self._across, self._exchanges)
         for number, exchange in enumerate(self._exchanges):
             if exchange.guard:

@@ -84,6 +84,7 @@ class ElasticDiLoCo(DiLoCo):
                 "ElasticDiLoCo: the model is distributed by DDP or FSDP2, whose process group cannot outlive "
                 "a rank. Make each island one process, or use DiLoCo and resume from checkpoints."
             )
+
         self._island = Island()
         self._replicas = Replicas(0)
         self._journal = Journal()
@@ -92,8 +93,11 @@ class ElasticDiLoCo(DiLoCo):
         self._attempt: Attempt | None = None
         self._unfinished = False
         """Whether the current step has yet to exchange its fragments."""
-        self._merged = self._ended = False
-        """Whether this island has the generation's final model, and whether it has left the run."""
+        self._merged = False
+        """Whether this island has the generation's final model."""
+        self._ended = False
+        """Whether this island has left the run."""
+
         self._membership = self._enter()
         self._recover()
         ELASTIC_LOOPS.add(id(self))
@@ -109,6 +113,7 @@ class ElasticDiLoCo(DiLoCo):
             return UlfmMembership(ranks)
         if self.comm is not None:
             raise ConfigError("ElasticDiLoCo: comm: the islands are the workers of the job. Leave comm out.")
+
         metadata: dict[str, object] = {f"option {name}": float(getattr(self, name)) for name in _OPTIONS}
         metadata["codec"] = repr(self._codec)
         metadata["option delay_compensation"] = repr(self.delay_compensation)
@@ -147,11 +152,13 @@ class ElasticDiLoCo(DiLoCo):
         if not self._unfinished:
             # The recovery has found this step committed, or has moved on to a later one.
             return True
+
         step = self.steps + 1
         # An island that has completed this step does not answer its roll call again.
         averaged = self._streams.meets(step) and step > self._ahead and self._agree_on_step(step)
         applied = self._exchange_fragments(step)
         newcomers = (applied or averaged) and self._commit(self._snapshot(step))
+
         if self._streams.sends(step):
             self._watch.mark_synchronised()
         self._revertible.accept()
@@ -227,16 +234,17 @@ class ElasticDiLoCo(DiLoCo):
         """Rebuild the streams for a generation and commit them. Return any reason to stop."""
         self._free()
         self._merged = False
-        found = self._replicas.locate(attempt.transport, attempt.generation)
-        if found.choice is not None:
-            self._select_committed(found.meta)
-        self._connect_islands(attempt.transport, resumed=found.choice is not None or self.state is not None)
+        commit = self._replicas.locate(attempt.transport, attempt.generation)
+        if commit.choice is not None:
+            self._select_committed(commit.meta)
+        self._connect_islands(attempt.transport, resumed=commit.choice is not None or self.state is not None)
         self._agree_on_options(self._first_strategy)
         self._attempt = attempt
         self._islands = attempt.generation.workers
-        if found.choice is None and self.state is not None:
+
+        if commit.choice is None and self.state is not None:
             super().load_state_dict(self.state)
-        snapshot = self._snapshot(self.steps) if found.choice is None else self._restore(attempt, found)
+        snapshot = self._snapshot(self.steps) if commit.choice is None else self._restore(attempt, commit)
         try:
             self._commit(snapshot)
         except RunEndedError as ended:
@@ -259,12 +267,14 @@ class ElasticDiLoCo(DiLoCo):
         residuals = {self.rank: snapshot.parties.get(party, {})}
         for number, fragment in enumerate(streams.fragments):
             fragment.exchange.restore(party_substates(residuals, f"{number}"))
+
         is_new = self._islands[self.rank] not in found.meta["islands"]
         if is_new or snapshot.round > self.steps:
             self._revertible.accept()
             self.steps = snapshot.round
             self._unfinished = False
         self._revertible.revert()
+
         self._ahead = int(allgather_integers(attempt.transport, self.steps).max())
         if is_new:
             self._load_global(snapshot.tensors, found.meta)
@@ -296,11 +306,13 @@ class ElasticDiLoCo(DiLoCo):
         self._leave()
         if ended.finished and self._merged:
             raise _FinishedError
+
         commits = [commit for commit in self._replicas.held if commit.contents is not None]
         if commits and self._attempt is not None:
             last = max(commits, key=lambda commit: commit.order)
             self._select_committed(last.meta)
-            if [name for part in self._streams.names.values() for name in part] != self._shard.parameters:
+            streamed_names = [name for part in self._streams.names.values() for name in part]
+            if streamed_names != self._shard.parameters:
                 self._free()
                 group = self._transport  # It still tells the script which island this is.
                 self._connect_islands(solo(), resumed=True)

@@ -29,9 +29,9 @@ from hpc_fl.optimizers.diloco.words import Words
 def connect(comm: Ranks | DeviceMesh | None, device: torch.device, words: Words) -> Transport:
     """Return a transport over ``comm``, which on a process group makes only torch's collectives."""
     ranks = dist.group.WORLD if comm is None and default_group_is_the_job() else _ranks(comm, words)
-    return (
-        transport_on(ranks, device=device) if runtime.is_process_group(ranks) else own_transport(comm, words)
-    )
+    if runtime.is_process_group(ranks):
+        return transport_on(ranks, device=device)
+    return own_transport(comm, words)
 
 
 def own_transport(comm: Ranks | DeviceMesh | None, words: Words) -> Transport:
@@ -77,6 +77,7 @@ def open_exchange(
         encoders = {"update": Plain(codec)}
         gather = Allgather(transport, ledger)
         return SparseMeanExchange(transport, encoders, gather, lengths=lengths, device=device)
+
     reductions = {"update": reduction(transport, codec, mean=False, ledger=ledger, **route.arguments(codec))}
     warn_of_small_saving(reductions["update"], n, device)
     hosted = [transport.rank]

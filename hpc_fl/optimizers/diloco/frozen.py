@@ -47,8 +47,8 @@ class FrozenWatch:
         """Return a 64-bit hash of this rank's part of each named parameter."""
         tensors = self._shard.all_parameters()
         device = self._shard.model_device
-        found = [_fingerprint(local_part(tensors[name])).to(device) for name in names]
-        return torch.stack(found).tolist() if found else []
+        hashes = [_fingerprint(local_part(tensors[name])).to(device) for name in names]
+        return torch.stack(hashes).tolist() if hashes else []
 
 
 def _fingerprint(tensor: Tensor) -> Tensor:
@@ -56,11 +56,13 @@ def _fingerprint(tensor: Tensor) -> Tensor:
     is_packed = tensor.is_quantized or hasattr(tensor, "__tensor_flatten__")
     if is_packed or tensor.is_meta or tensor.layout != torch.strided:
         return torch.tensor(0)
+
+    # The terms are the column sums of the full rows of int64 values, and then each remaining byte.
     data = as_bytes(tensor)
-    whole = len(data) - len(data) % (8 * _COLUMNS)
-    terms = data[whole:].long()
-    if whole:
+    full_rows_end = len(data) - len(data) % (8 * _COLUMNS)
+    terms = data[full_rows_end:].long()
+    if full_rows_end:
         aligned = data.clone() if data.storage_offset() % 8 else data
-        terms = torch.cat([aligned[:whole].view(torch.int64).view(-1, _COLUMNS).sum(0), terms])
+        terms = torch.cat([aligned[:full_rows_end].view(torch.int64).view(-1, _COLUMNS).sum(0), terms])
     # Odd factors lose no bit, and a high power keeps small changes from cancelling.
     return (terms * (2 * torch.arange(len(terms), device=terms.device) + 1).pow(15)).sum()

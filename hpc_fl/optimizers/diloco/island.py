@@ -61,8 +61,8 @@ class Island:
 
     def max(self, *numbers: int) -> list[int]:
         """Return the elementwise maximum of the ranks' int64 ``numbers``."""
-        found: list[int] = self._reduce(torch.tensor(numbers), dist.ReduceOp.MAX, self._groups).tolist()
-        return found
+        maxima: list[int] = self._reduce(torch.tensor(numbers), dist.ReduceOp.MAX, self._groups).tolist()
+        return maxima
 
     def sum_(self, values: Tensor) -> None:
         """Overwrite ``values`` with the sum over the ranks."""
@@ -78,6 +78,7 @@ class Island:
         sums = [part.float().view(torch.int32).sum(dtype=torch.int32) for part in parts]
         # The sum wraps, so the order of its terms does not matter.
         total = torch.stack(sums).sum(dtype=torch.int32).long() if sums else torch.tensor(0)
+        # The bounds are the maximum and the negated minimum, which cancel if all totals are equal.
         bounds = self._reduce(torch.stack([total, -total]), dist.ReduceOp.MAX, self.replica_groups)
         return bool(bounds.sum())
 
@@ -115,13 +116,13 @@ class Island:
         return values
 
     def _broadcast(self, values: Tensor, groups: Sequence[dist.ProcessGroup]) -> Tensor:
-        home = values.device
+        original_device = values.device
         if values.numel():
             for group in groups:
                 values = values.to(self.device)
                 with _transport_errors("broadcast", self.words):
                     dist.broadcast(values, group=group, group_src=0)
-        return values.to(home)
+        return values.to(original_device)
 
 
 @contextmanager
@@ -138,22 +139,25 @@ def island_of(module: nn.Module, names: Collection[str], words: Words = DILOCO) 
     Raises:
         ModelError: If these parameters are not all distributed over the same ranks in the same way.
     """
-    wrapped = {
+    ddp_islands = {
         id(parameter): Island([layer.process_group], device=layer.device)
         for layer in module.modules()
         if isinstance(layer, DistributedDataParallel)
         for name, parameter in layer.module.named_parameters()
         if name not in layer.parameters_to_ignore
     }
-    (first, island), *others = (
-        (name, _island_of_mesh(parameter) if is_dtensor(parameter) else wrapped.get(id(parameter), Island()))
+    (first_name, island), *others = (
+        (
+            name,
+            _island_of_mesh(parameter) if is_dtensor(parameter) else ddp_islands.get(id(parameter), Island()),
+        )
         for name, parameter in module.named_parameters()
         if name in names
     )
     for name, other in others:
         if other != island and _ranks(other) != _ranks(island):
             raise ModelError(
-                f"{words.name}: the parameter {first} is {_describe(island)}, but {name} is "
+                f"{words.name}: the parameter {first_name} is {_describe(island)}, but {name} is "
                 f"{_describe(other)}. Apply DDP or fully_shard to the whole model with one group or mesh, or "
                 "freeze the parameters that it leaves out."
             )
@@ -173,7 +177,7 @@ def _island_of_mesh(parameter: DTensor) -> Island:
 def _ranks(island: Island) -> list[list[list[int]]]:
     """Return the global ranks of the replica groups, and those of the shard groups."""
     kinds = island.replica_groups, island.shard_groups
-    return [[dist.get_process_group_ranks(one) for one in groups if one.size() > 1] for groups in kinds]
+    return [[dist.get_process_group_ranks(group) for group in groups if group.size() > 1] for groups in kinds]
 
 
 def _describe(island: Island) -> str:

@@ -118,7 +118,7 @@ class JournaledStreams(IslandStreams):
             super()._send(fragment, parties, round_, total, wait=True)
             return
         number = self.fragments.index(fragment)
-        self._sent[number] = Sent([_copy(one) for one in self._updates(fragment, parties)], {})
+        self._sent[number] = Sent([_copy(updates) for updates in self._updates(fragment, parties)], {})
         self._send_recorded(number, round_, total)
 
     def _send_recorded(self, number: int, step: int, total: float) -> None:

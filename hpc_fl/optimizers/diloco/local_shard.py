@@ -55,29 +55,33 @@ class LocalShard:
                 f"{words.name}: model: got {type(module).__name__}, expected a torch module or a FlatModel. "
                 f"{words.name} does not wrap the optimiser; call it after the optimiser's step()."
             )
+
         self._units = fsdp_units(module)
         self._reshard()
         named = dict(module.named_parameters())
-        floats = [name for name, buffer in module.named_buffers() if _can_average(buffer)]
+        float_buffers = [name for name, buffer in module.named_buffers() if _can_average(buffer)]
         if isinstance(model, FlatModel):
             self.parameters = [segment.name for segment in model.segments]
             self.names = list(dict.fromkeys([*self.parameters, *filter(model.share.holds, named)]))
             self.statistics = [segment.name for segment in model.buffer_segments]
-            others = []  # a FlatModel has a rule for every buffer
+            other_buffers = []  # a FlatModel has a rule for every buffer
         else:
             self.names = list(named)
             self.parameters = [name for name in named if named[name].requires_grad]
             normalisation = running_statistics(module)
-            self.statistics = [name for name in floats if name in normalisation]
-            others = [name for name in floats if name not in normalisation and _is_saved(module, name)]
-        self._slots = {name: Slot(module, name) for name in (*named, *self.statistics, *others)}
-        used = (*self.parameters, *self.statistics, *others)
+            self.statistics = [name for name in float_buffers if name in normalisation]
+            other_buffers = [
+                name for name in float_buffers if name not in normalisation and _is_saved(module, name)
+            ]
+
+        self._slots = {name: Slot(module, name) for name in (*named, *self.statistics, *other_buffers)}
+        used = (*self.parameters, *self.statistics, *other_buffers)
         tensors = {name: local_part(self._slots[name].tensor) for name in used}
         self.model_device = _device_of(self.words.name, {name: tensors[name] for name in self.parameters})
         self.device = torch.device("cpu") if offload else self.model_device
         self._block = CHUNK if self.model_device.type == "cpu" else _GPU_BLOCK
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
-        self._checksums = {name: checksum(tensors[name]) for name in others}
+        self._checksums = {name: checksum(tensors[name]) for name in other_buffers}
         self._held = self._present(self.names)
 
     @property
@@ -94,19 +98,21 @@ class LocalShard:
     def held_parameters(self) -> dict[str, Tensor]:
         """Return :meth:`all_parameters` without resharding, which a backward pass would not survive."""
         now = self._present(self.names)
-        return self._held | {name: one for name, one in now.items() if is_dtensor(one) or not self._units}
+        return self._held | {
+            name: param for name, param in now.items() if is_dtensor(param) or not self._units
+        }
 
     def _present(self, names: Iterable[str]) -> dict[str, Tensor]:
-        found = {}
+        tensors = {}
         for name in names:
             with suppress(KeyError):
-                found[name] = self._slots[name].tensor
-        return {name: tensor for name, tensor in found.items() if tensor is not None}
+                tensors[name] = self._slots[name].tensor
+        return {name: tensor for name, tensor in tensors.items() if tensor is not None}
 
     def require_no_new_parameters(self) -> None:
         """Raise ModelError if the module has gained a trainable parameter."""
         held = set(map(id, self._present(self._slots).values()))
-        new = {name: one for name, one in self.module.named_parameters() if id(one) not in held}
+        new = {name: param for name, param in self.module.named_parameters() if id(param) not in held}
         if new:
             self.follow_replaced_modules()
         for name, parameter in new.items():
@@ -211,7 +217,9 @@ class LocalShard:
 
     def block_places(self, names: Sequence[str]) -> list[slice]:
         """Return the range of each of the :meth:`blocks` in a vector of the named tensors."""
-        sizes = (one.stop - one.start for name in names for one in chunks(self.numel([name]), self._block))
+        sizes = (
+            chunk.stop - chunk.start for name in names for chunk in chunks(self.numel([name]), self._block)
+        )
         return [slice(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
 
     def blocks(self, names: Sequence[str]) -> Iterator[Tensor]:
@@ -230,12 +238,14 @@ class LocalShard:
     def _cut(self, tensor: Tensor) -> list[Tensor]:
         flat = tensor.view(-1)
         n = flat.numel()
-        return [flat] if 0 < n <= self._block else [flat[part] for part in chunks(n, self._block)]
+        if 0 < n <= self._block:
+            return [flat]
+        return [flat[part] for part in chunks(n, self._block)]
 
     def extremes(self, names: Sequence[str]) -> Tensor:
         """Return the least and the largest value of each block, which are finite only if all values are."""
-        found = [extreme for block in self.blocks(names) for extreme in block.aminmax()]
-        return torch.stack(found) if found else self.empty(())
+        extremes = [extreme for block in self.blocks(names) for extreme in block.aminmax()]
+        return torch.stack(extremes) if extremes else self.empty(())
 
     def write(self, names: Sequence[str], vector: Tensor) -> None:
         """Copy the float32 ``vector`` into the named tensors, rounding it to their dtypes."""
@@ -276,7 +286,9 @@ def checksum(tensor: Tensor) -> int:
 
 
 def _splits(tensor: Tensor) -> list[tuple[str, int]]:
-    dimensions = zip(tensor.placements, tensor.device_mesh.shape, strict=True) if is_dtensor(tensor) else ()
+    if not is_dtensor(tensor):
+        return []
+    dimensions = zip(tensor.placements, tensor.device_mesh.shape, strict=True)
     return [(repr(placed), size) for placed, size in dimensions if size > 1 and not placed.is_replicate()]
 
 
@@ -300,6 +312,6 @@ def _device_of(who: str, parameters: Mapping[str, Tensor]) -> torch.device:
                 f"{who}: {name} is a {tensor.layout} tensor of {tensor.dtype} on {tensor.device}. "
                 "Trainable parameters must be dense, real and initialised."
             )
-    devices = list(dict.fromkeys(part.device for one in parameters.values() for part in parts_of(one)))
+    devices = list(dict.fromkeys(part.device for param in parameters.values() for part in parts_of(param)))
     require_one_device(devices, who)
     return devices[0]

@@ -147,7 +147,9 @@ class DiLoCo(OuterLoop, FixedOptions):
         self._prepare(shard, correction, saves_work=correction.is_coarse)
         if self.state is None:
             shard.fragments(self.fragments, shard.parameters)  # It raises if there are too few parameters.
-        self._fix(*{one.name for one in fields(DiLoCo)} - {*_ADJUSTABLE, "state", "steps"})
+
+        fixed_options = {option.name for option in fields(DiLoCo)} - {*_ADJUSTABLE, "state", "steps"}
+        self._fix(*fixed_options)
 
     def _settings(self) -> object:
         first = self._first_strategy  # An island that joins later knows only these values.
@@ -167,7 +169,9 @@ class DiLoCo(OuterLoop, FixedOptions):
 
     def _agree_on_options(self, strategy: OuterStep) -> None:
         """Adopt what any island has assigned since ``strategy``, even on ended islands (collective)."""
-        votes = self._across.highest(**dict.fromkeys(_ADJUSTABLE, -inf) | self._assigned_since(strategy))
+        # A vote of -inf says that the option was not assigned.
+        proposals = dict.fromkeys(_ADJUSTABLE, -inf) | self._assigned_since(strategy)
+        votes = self._across.highest(**proposals)
         for name, value in votes.items():
             if value == -inf:
                 continue
@@ -175,11 +179,13 @@ class DiLoCo(OuterLoop, FixedOptions):
             if not 0 <= value < limit:
                 raise ConfigError(f"DiLoCo: {name}: got {value}, expected 0 or more and less than {limit}")
             setattr(self, name, bool(value) if name == "nesterov" else value)
+
         self._strategy = replace(strategy, **{name: getattr(self, name) for name in _ADJUSTABLE})
         self._streams.strategy = self._correction.server = self._strategy
 
     def _make_streams(self, **parts: Any) -> IslandStreams:
-        return (PhasedStreams if self._on_group else IslandStreams)(self._strategy, **parts, local=self.local)
+        streams_class = PhasedStreams if self._on_group else IslandStreams
+        return streams_class(self._strategy, **parts, local=self.local)
 
     def _check_options(self) -> None:
         if not 1 <= self.fragments <= self.every:
@@ -202,6 +208,7 @@ class DiLoCo(OuterLoop, FixedOptions):
                 "DiLoCo: local: got True with levels=2 or a scheme, but each island needs every other "
                 "island's own message. Leave those out."
             )
+
         options = {name: getattr(self, name) for name in ("lr", "momentum", "nesterov", "delay", "blend")}
         self._strategy = self._first_strategy = OuterStep(**options)
 

@@ -130,6 +130,7 @@ class OuterLoop(ABC):
             Fragment(slice(start, stop), self._exchange(stop - start, part if leads else []))
             for (start, stop), part in zip(bounds, names, strict=True)
         ]
+
         self._correction.attach(self._across, [fragment.exchange for fragment in fragments])
         self._streams = self._make_streams(
             every=self.every,
@@ -198,11 +199,13 @@ class OuterLoop(ABC):
         """Call the islands that have ended to ``step``, and return whether the global model has changed."""
         if self._ended_at is None:
             self._shard.require_no_new_parameters()
+
         uses = self._watch.uses()
-        own = Roll(step=step, changes=self._streams.sends(step) and self._differ(uses))
-        own = own._replace(loaded=self._has_loaded(), spoilt=self._streams.may_be_spoilt(step))
-        while (roll := self._call_roll(own)).finishing:
+        own_roll = Roll(step=step, changes=self._streams.sends(step) and self._differ(uses))
+        own_roll = own_roll._replace(loaded=self._has_loaded(), spoilt=self._streams.may_be_spoilt(step))
+        while (roll := self._call_roll(own_roll)).finishing:
             pass  # Those islands have learnt the step, and answer the next call from it.
+
         if start := self._step_watch.start:
             start.is_compared = True
         if roll.loaded:
@@ -210,6 +213,7 @@ class OuterLoop(ABC):
         self._repair(roll)
         averaged = self._follow(uses, idle=self._ended_at is not None) if roll.changes else []
         self._watch.known.update(averaged)
+
         if self._streams.sends(step):
             work = self._step_watch.work
             self._step_watch.work = LocalWork()
@@ -233,6 +237,7 @@ class OuterLoop(ABC):
             changed = {*shard.statistics, *filter(shard.changed_buffers().get, buffers), *frozen.changed()}
             is_stuck = self.excluded or bool(roll.step and self._ended_at is not None)
             replace_non_finite(names, changed, shard, self._across, is_stuck=is_stuck)
+
         if {*shard.statistics} & {*buffers}:  # FedAvg's streams restore their own.
             now = shard.read(shard.statistics)
             self._statistics = now.where(now.isfinite(), self._statistics)
@@ -260,17 +265,19 @@ class OuterLoop(ABC):
         """
         shard = self._shard
         trained, averaged = vote_on_parameters(self._across, own, shard.parameters, idle=idle)
-        differs = trained != shard.parameters
-        if differs:
+        selection_changes = trained != shard.parameters
+        if selection_changes:
             island_of(shard.module, {*self._initial, *trained}, shard.words)  # It raises if they do not fit.
             self._streams.idle = idle
             self._streams.apply_in_flight()
+
         frozen = [name for name in averaged if name not in shard.parameters]
         equal = {*frozen} - {*self._differing(frozen)}  # such as a base model that all have loaded
         for name, counts in averaged.items():
             if name not in equal:
                 self._average(name, counts=counts)
-        if differs:
+
+        if selection_changes:
             states = self._streams.outer_states()
             self._select(trained)
             self._streams.take_over(states)
@@ -285,10 +292,12 @@ class OuterLoop(ABC):
                 mean = shard.split(shard.parameters, self._streams.global_params())[name]
             if not torch.equal(mean, shard.read([name])):  # A write would round a float64 parameter.
                 shard.write([name], mean)
-        elif type(own := shard.all_parameters()[name]) is nn.Parameter or is_dtensor(own):
-            own = local_part(own)  # Integers take the first island's values. A subclass may need its scales.
-            self._transport.broadcast(data := as_bytes(own).to(shard.device, copy=True))
-            own.copy_(self._island.from_leader(data).view(own.dtype).view_as(own))
+        elif type(param := shard.all_parameters()[name]) is nn.Parameter or is_dtensor(param):
+            # Integers take the first island's values. A subclass may need its scales.
+            param = local_part(param)
+            data = as_bytes(param).to(shard.device, copy=True)
+            self._transport.broadcast(data)
+            param.copy_(self._island.from_leader(data).view(param.dtype).view_as(param))
 
     def _select(self, names: Sequence[str]) -> None:
         """Replace the streams by new ones over the named parameters. Every rank must call this."""
@@ -359,12 +368,13 @@ class OuterLoop(ABC):
         assert self._ended_at is not None
         self._wait_for_fragments()
         uses = self._watch.uses(final=True)
-        own = Roll(finishing=True, last=steps, own_model=own_model, changes=self._differ(uses))
-        own = own._replace(loaded=self._has_loaded(), spoilt=self._streams.may_be_spoilt())
-        while (roll := self._call_roll(own)).consensus:
+        own_roll = Roll(finishing=True, last=steps, own_model=own_model, changes=self._differ(uses))
+        own_roll = own_roll._replace(loaded=self._has_loaded(), spoilt=self._streams.may_be_spoilt())
+        while (roll := self._call_roll(own_roll)).consensus:
             self._mean_statistics()
         if roll.step:
             return roll.step
+
         shard = self._shard
         idle = self._ended_at < roll.last
         loaded = not roll.own_model and self._across.are_equal(shard.read(shard.parameters))
@@ -372,6 +382,7 @@ class OuterLoop(ABC):
             self._streams.restart_from(shard.read(shard.parameters))
         elif roll.loaded:
             self._adopt_loaded()
+
         self._repair(roll)
         if roll.changes:
             self._follow(uses, idle=idle)
@@ -399,23 +410,26 @@ class OuterLoop(ABC):
         The state belongs to this rank, so every rank saves its own, together or one after the other.
         """
         shared, kept = self._streams.state()
-        own = {f"{KEPT}.{name}": tensor for name, tensor in kept.get(self._transport.rank, {}).items()}
-        return self._copies(shared | own | {KEPT_COUNT: torch.tensor(len(own))})
+        codec_state = {
+            f"{KEPT}.{name}": tensor for name, tensor in kept.get(self._transport.rank, {}).items()
+        }
+        return self._copies(shared | codec_state | {KEPT_COUNT: torch.tensor(len(codec_state))})
 
     def _copies(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return copies of the streams' ``state``, the global model, the correction and the position."""
         identity = shard_identity(self._shard, self._island, self._shard.parameters)
         numbers = {STEPS: torch.tensor(self.steps), SHARD: torch.tensor(identity)}
-        found = {**numbers, PARAMETERS: self._watch.state(), "params": self._streams.agreed, **state}
-        found |= self._correction.state() | (
-            {LOCAL_WORK: self._step_watch.state()} if self._saves_work else {}
-        )
+        entries = {**numbers, PARAMETERS: self._watch.state(), "params": self._streams.agreed, **state}
+        entries |= self._correction.state()
+        if self._saves_work:
+            entries[LOCAL_WORK] = self._step_watch.state()
+
         # A new state has neither entry, which torch.distributed.checkpoint would miss in an earlier one.
         if self.steps and any(flags := [*self._shard.changed_buffers().values()]):
-            found[CHANGED_BUFFERS] = torch.tensor(flags)
+            entries[CHANGED_BUFFERS] = torch.tensor(flags)
         if (start := self._step_watch.start) and start.has_trained and start.loaded is not None:
-            found[LOADED] = start.loaded
-        return {name: one.detach().to(self._state_device, copy=True) for name, one in found.items()}
+            entries[LOADED] = start.loaded
+        return {name: tensor.detach().to(self._state_device, copy=True) for name, tensor in entries.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Continue from a saved state. Every rank must call this.
@@ -431,10 +445,11 @@ class OuterLoop(ABC):
         self._streams.make_way()
         state, names = check_state(state, self._shard, self._across, self.fragments, self._streams.vectors())
         require_intact_on_all(self._across, self._correction.faults(state))
+
         if names != self._shard.parameters:
             self._select(names)
         self._correction.restore(state)  # The guard must see an exchange that the streams repeat.
-        self._step_watch.work = LocalWork(*state[LOCAL_WORK].tolist() if LOCAL_WORK in state else ())
+        self._step_watch.work = LocalWork(*state[LOCAL_WORK].tolist()) if LOCAL_WORK in state else LocalWork()
         self._streams.restore(state, {self._transport.rank: substate(state, KEPT)})
         if CHANGED_BUFFERS in state:
             self._shard.restore_changed_buffers(state[CHANGED_BUFFERS].flatten().tolist())
@@ -451,6 +466,7 @@ class OuterLoop(ABC):
         keeps_own = self.fragments > 1 or streams.local or streams.strategy.blend or self._transport.size == 1
         if LOADED not in state and (has_work or (self.steps and keeps_own)):
             return None
+
         start = Start(self._streams, warns=False)
         if LOADED in state:
             start.loaded = state[LOADED].clone()

@@ -71,12 +71,14 @@ class PhasedExchange:
         phases, self._phases = self._phases, None  # A generator that has raised cannot continue.
         assert phases is not None
         # A trainer may ask for the state, and so run a phase, inside its evaluation's modes.
-        modes = torch.inference_mode(False), torch.autocast(self._device.type, enabled=False)
+        no_inference_mode = torch.inference_mode(False)
+        no_autocast = torch.autocast(self._device.type, enabled=False)
         try:
-            with modes[0], modes[1], self._side.after_current(self._device):
+            with no_inference_mode, no_autocast, self._side.after_current(self._device):
                 while next(phases) is SOON:
                     pass
-            self._phases, self.transfers = phases, self.transfers + 1
+            self._phases = phases
+            self.transfers += 1
         except StopIteration as end:
             self._outcome = end.value
             self._side.join()
@@ -103,9 +105,9 @@ class _Input:
 
     def copying(self, updates: Iterable[Updates]) -> Iterator[Updates]:
         """Pass on the island's update, if it contributes one. The exchange overwrites the original."""
-        for one in updates:
-            self.update = one.buffers["update"][0].clone()
-            yield one
+        for contribution in updates:
+            self.update = contribution.buffers["update"][0].clone()
+            yield contribution
 
 
 class _Flight(NamedTuple):
@@ -143,13 +145,15 @@ class PhasedStreams(IslandStreams):
             # Of k transfers, number i (from 0) is launched i * window // k steps after the first. This rounds
             # down, because a launch costs no wait under NCCL.
             expected = self._transfers[fragment]
-            exchange.advance_to(sum(sent + i * window // expected <= steps for i in range(expected)))
-            self._input = self._input if exchange.is_running else None
+            transfers_due = sum(sent + i * window // expected <= steps for i in range(expected))
+            exchange.advance_to(transfers_due)
+            if not exchange.is_running:
+                self._input = None
         return applied
 
     def make_way(self) -> None:
         if self._flight is not None:
-            (fragment, exchange, _) = self._flight
+            fragment, exchange, _ = self._flight
             self._flight = None
             self._input = None
             exchange.advance_to(torch.inf)
@@ -159,8 +163,9 @@ class PhasedStreams(IslandStreams):
         """See Streams. Nothing is launched, so one rank alone may call this."""
         if self._flight is None or self._input is None or not self._flight.exchange.is_running:
             return super().state()
+
         fragment = self._flight.fragment
-        own = self._input.update
+        own_update = self._input.update
         self._side.join()
         in_flight = fragment.under_way
         fragment.under_way = None
@@ -169,8 +174,10 @@ class PhasedStreams(IslandStreams):
                 shared, kept = super().state()
         finally:
             fragment.under_way = in_flight
-        shared["update"][fragment.place] = 0.0 if own is None else own
-        return shared | {UNSENT: torch.tensor([self.fragments.index(fragment), own is not None])}, kept
+
+        shared["update"][fragment.place] = 0.0 if own_update is None else own_update
+        unsent = torch.tensor([self.fragments.index(fragment), own_update is not None])
+        return shared | {UNSENT: unsent}, kept
 
     def _start(
         self, fragment: Fragment, updates: Iterable[Updates], round_: int, total: float
@@ -182,6 +189,7 @@ class PhasedStreams(IslandStreams):
         if isinstance(reduction, Compressed) and type(reduction.codec) is not Identity:
             self._input = _Input(reduction)
             updates = self._input.copying(updates)
+
         phases = fragment.exchange.phases(updates, round_, total=total)
         exchange = PhasedExchange(phases, self._side, self.shard.device)
         self._flight = _Flight(fragment, exchange, self._step)

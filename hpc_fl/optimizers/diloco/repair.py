@@ -25,8 +25,11 @@ _ZERO_AT_FIRST: Final = {"step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "mom
 def reset_optimizers(optimizers: Collection[Optimizer], shard: LocalShard, island: Island) -> None:
     """Reset each optimiser state that is not finite in some shard. The whole island must call this."""
     parameters = shard.all_parameters().values()
-    own = [any(not _are_finite(one.state.get(p, {}).values()) for one in optimizers) for p in parameters]
-    for parameter, is_spoilt in zip(parameters, island.max(*map(int, own)), strict=True):
+    spoilt_here = [
+        any(not _are_finite(optimizer.state.get(parameter, {}).values()) for optimizer in optimizers)
+        for parameter in parameters
+    ]
+    for parameter, is_spoilt in zip(parameters, island.max(*map(int, spoilt_here)), strict=True):
         if is_spoilt:
             for optimizer in optimizers:
                 state = optimizer.state.get(parameter, {})
@@ -48,16 +51,19 @@ def replace_non_finite(
     """Give each ``changed`` tensor of ``names`` that is not finite the other islands' mean (collective)."""
     if not across.agree(digest(shard.whole_shapes(names))) or not names:
         return
-    own = (name in changed and not _are_finite(shard.blocks([name])) for name in names)
-    here = across.island.max(*map(int, own))
+
+    spoilt_on_rank = (name in changed and not _are_finite(shard.blocks([name])) for name in names)
+    spoilt_on_island = across.island.max(*map(int, spoilt_on_rank))
+    spoilt_anywhere = across.vote(*spoilt_on_island)
     lost = []
-    for name, is_spoilt, anywhere in zip(names, here, across.vote(*here), strict=True):
+    for name, is_spoilt, anywhere in zip(names, spoilt_on_island, spoilt_anywhere, strict=True):
         if anywhere:
             mean = across.shard_mean(shard.read([name]), counts=True)
             if is_spoilt and _are_finite([mean]):
                 shard.write([name], mean)
             if name not in shard.statistics and across.island.max(int(mean.isnan().any()))[0]:
                 lost.append(name)
+
     message = (
         f"{shard.words.name}: a NaN has reached {few(lost)} in all {shard.words.islands}, so none can "
         "restore the values. Resume from a checkpoint, and update these tensors only after a finite loss."
@@ -69,5 +75,5 @@ def replace_non_finite(
 
 
 def _are_finite(values: Iterable[object]) -> bool:
-    tensors = (local_part(one) for one in values if isinstance(one, Tensor))
-    return all(one.to_dense().float().isfinite().all() for one in tensors)
+    tensors = (local_part(value) for value in values if isinstance(value, Tensor))
+    return all(tensor.to_dense().float().isfinite().all() for tensor in tensors)

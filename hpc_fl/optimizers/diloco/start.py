@@ -35,17 +35,17 @@ class Start:
         self.warns = warns
         self.loaded: Tensor | None = None
         self.has_trained = self.has_stepped = self.is_compared = False
-        own = ref(self)  # The model must not keep the outer state alive.
+        weak_self = ref(self)  # The model must not keep the outer state alive.
 
         def on_gradient(_: Tensor) -> None:
-            if (start := own()) is not None and not start.has_trained:
+            if (start := weak_self()) is not None and not start.has_trained:
                 start.has_trained = True
                 start.look()
 
         self._hooks = [
-            one.register_hook(unserializable_hook(on_gradient))  # type: ignore[no-untyped-call]
-            for one in streams.shard.all_parameters().values()
-            if one.requires_grad and one.is_leaf and not is_dtensor(one)
+            param.register_hook(unserializable_hook(on_gradient))  # type: ignore[no-untyped-call]
+            for param in streams.shard.all_parameters().values()
+            if param.requires_grad and param.is_leaf and not is_dtensor(param)
         ]
 
     def before_step(self, *, moves: bool) -> None:
@@ -80,17 +80,13 @@ def adopt_loaded(start: Start | None, streams: IslandStreams) -> bool:
     if not across.differ([checksum(values)], replicas=False)[0]:
         streams.restart_from(values)
         return True
+
     # A sharpness-aware step perturbs the weights, and restores them only up to rounding.
     held = streams.shard.held_parameters()
     rounding = max((torch.finfo(held[name].dtype).eps for name in streams.shard.parameters), default=0)
     differs = loaded is not None and loaded.dist(streams.agreed.cpu()) > rounding * loaded.norm()
-    if (
-        across.vote(int(differs))[0]
-        and start
-        and start.warns
-        and across.island.first
-        and across.transport.rank == 0
-    ):
+    differs_anywhere = across.vote(int(differs))[0]
+    if differs_anywhere and start and start.warns and across.island.first and across.transport.rank == 0:
         name, _, islands = across.island.words
         logger.warning(
             "%s: the %s' weights came to differ before their first step, and the change counts as an update. "

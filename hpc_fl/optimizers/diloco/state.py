@@ -71,8 +71,13 @@ def check_state(
     words = shard.words
     require_intact_on_all(across, tensor_faults(state))
     if not island.leads:  # such a replica needs only the schedule
-        state = {name: one[:0] if name in vectors else one for name, one in state.items() if "." not in name}
+        state = {
+            name: tensor[:0] if name in vectors else tensor
+            for name, tensor in state.items()
+            if "." not in name
+        }
     require_intact_on_all(across, _schedule_faults(state, vectors))
+
     steps = int(state[STEPS])
     names = saved_parameters(shard, state.get(PARAMETERS))
     fits = (
@@ -80,20 +85,21 @@ def check_state(
     )
     misfit, last, negated_first = across.max(int(not fits), steps, -steps)
     if misfit or names is None:
-        whole = sum(map(prod, shard.whole_shapes(names or shard.parameters)))
-        [largest] = across.max(state["params"].numel())
-        saved = -(-whole // (largest or whole or 1))
-        shards = prod(one.size() for one in island.shard_groups)
+        model_numel = sum(map(prod, shard.whole_shapes(names or shard.parameters)))
+        [largest_shard] = across.max(state["params"].numel())
+        saved_shards = -(-model_numel // (largest_shard or model_numel or 1))  # rounds up
+        shards = prod(group.size() for group in island.shard_groups)
         raise CheckpointError(
             f"{words.name}: this is the state of another model, or of other fragments, or of another rank of "
             f"the {words.island}. Its size suggests that the number of ranks that shard the model was "
-            f"{saved}, and in this run it is {shards}. Load on each rank the state that it saved, with the "
-            f"same model, options and ranks per {words.island}. {MODEL_ALONE}"
+            f"{saved_shards}, and in this run it is {shards}. Load on each rank the state that it saved, "
+            f"with the same model, options and ranks per {words.island}. {MODEL_ALONE}"
         )
     if last != -negated_first:
         raise CheckpointError(
             f"{words.name}: the ranks have states of steps {-negated_first} to {last}. Load one checkpoint."
         )
+
     lengths = [shard.numel(part) for part in shard.padded_fragments(fragments, names)]
     require_intact_on_all(across, _residual_faults(state, island, lengths))
     return state, names
@@ -133,15 +139,15 @@ def _fits(
 ) -> bool:
     identity = shard_identity(shard, island, names)
     n = shard.numel(names) if island.leads else 0
-    saved = int(state.get(SHARD, identity))  # earlier releases saved none
-    return saved == identity and all(state[name].shape == (n,) for name in vectors)
+    saved_identity = int(state.get(SHARD, identity))  # earlier releases saved none
+    return saved_identity == identity and all(state[name].shape == (n,) for name in vectors)
 
 
 def _residual_faults(state: Mapping[str, Tensor], island: Island, lengths: Sequence[int]) -> Iterator[str]:
-    found = len(substate(state, KEPT))
+    present = len(substate(state, KEPT))
     # Earlier releases saved no count, and an elastic run saves neither a count nor residuals.
-    if island.leads and found < (saved := int(state.get(KEPT_COUNT, 0))):
-        yield f"{saved - found} of the {saved} residual entries, named {KEPT}.*, are missing"
+    if island.leads and present < (saved := int(state.get(KEPT_COUNT, 0))):
+        yield f"{saved - present} of the {saved} residual entries, named {KEPT}.*, are missing"
     for number, n in enumerate(lengths):
         prefix = f"{KEPT}.{number}.update"
         yield from reduction_faults(substate(state, prefix), n, f"{prefix}.")

@@ -42,14 +42,15 @@ class StepWatch:
                 # A compiled step must not trace the hooks. torch.compiler.disable would import the compiler.
                 register_optimizer_step_pre_hook(_disable_dynamo(StepWatch._start_in_all))
                 register_optimizer_step_post_hook(_disable_dynamo(StepWatch._note_in_all))
-            StepWatch._all = (*(one for one in self._all if one()), weakref.ref(self))
+            StepWatch._all = (*(reference for reference in self._all if reference()), weakref.ref(self))
 
     @staticmethod
     def _start_in_all(optimizer: Optimizer, *_: object) -> None:
         for reference in StepWatch._all:
             if (watch := reference()) and (start := watch.start) and not start.has_stepped:
                 ids = set(map(id, watch._shard.held_parameters().values()))  # A load may replace them.
-                if groups := [one for one in optimizer.param_groups if ids & {*map(id, one["params"])}]:
+                groups = [group for group in optimizer.param_groups if ids & {*map(id, group["params"])}]
+                if groups:
                     watch._ids = ids
                     start.before_step(moves=any(group.get("lr") != 0 for group in groups))
 
@@ -64,10 +65,11 @@ class StepWatch:
         for group in optimizer.param_groups:
             if not self._ids.isdisjoint(map(id, group["params"])):
                 self.optimizers.add(optimizer)
-                kind = isinstance(optimizer, SGD), bool(optimizer.state)
-                self.work = LocalWork(self.work.steps + 1, group.get("lr") or 0.0, *kind)
+                is_sgd = isinstance(optimizer, SGD)
+                has_state = bool(optimizer.state)
+                self.work = LocalWork(self.work.steps + 1, group.get("lr") or 0.0, is_sgd, has_state)
                 return
 
     def state(self) -> Tensor:
         """Return ``work`` as a vector."""
-        return torch.tensor([float(one) for one in self.work], dtype=torch.float64, device="cpu")
+        return torch.tensor([float(value) for value in self.work], dtype=torch.float64, device="cpu")

@@ -144,13 +144,14 @@ class IslandStreams(Streams):
             for fragment, names in self.names.items():
                 values = self.shard.split(names, self.agreed[fragment.place])
                 server = {
-                    key: self.shard.split(names, x[fragment.place]) for key, x in self.server_state().items()
+                    key: self.shard.split(names, vector[fragment.place])
+                    for key, vector in self.server_state().items()
                 }
                 residual = self._whole_residual(fragment)
                 residuals = {} if residual is None else self.shard.split(names, residual)
                 for name in names:
-                    own = {key: parts[name] for key, parts in server.items()}
-                    states[name] = OuterState(values[name], own, residuals.get(name))
+                    param_state = {key: parts[name] for key, parts in server.items()}
+                    states[name] = OuterState(values[name], param_state, residuals.get(name))
         return states
 
     def _whole_residual(self, fragment: Fragment) -> Tensor | None:
@@ -160,21 +161,22 @@ class IslandStreams(Streams):
 
     def take_over(self, states: Mapping[str, OuterState]) -> None:
         """Continue from the :meth:`outer_states` of streams over other parameters (collective)."""
-        own = self.outer_states()
-        for name in own.keys() & states.keys():
-            own[name].values.copy_(states[name].values)
-            for key, vector in own[name].server.items():
+        targets = self.outer_states()
+        for name in targets.keys() & states.keys():
+            targets[name].values.copy_(states[name].values)
+            for key, vector in targets[name].server.items():
                 vector.copy_(states[name].server[key])
+
         residuals = {name: state.residual for name, state in states.items() if state.residual is not None}
         for fragment, names in self.names.items():
-            kept = {}
+            exchange_state = {}
             if residuals.keys() & names:
                 parts = [
                     residuals.get(name, torch.zeros(self.shard.numel([name]), dtype=torch.float32))
                     for name in names
                 ]
-                kept[self.across.transport.rank] = {f"update.{RESIDUAL}": torch.cat(parts)}
-            fragment.exchange.restore(kept)
+                exchange_state[self.across.transport.rank] = {f"update.{RESIDUAL}": torch.cat(parts)}
+            fragment.exchange.restore(exchange_state)
 
     def has_moved(self) -> bool:
         """Return whether this rank is a first replica whose parameters are not the global model."""
@@ -182,7 +184,7 @@ class IslandStreams(Streams):
         held = shard.held_parameters()
         parts = shard.split(shard.parameters, self.agreed) if self.across.island.leads else {}
         pairs = ((local_part(held[name]).flatten(), values) for name, values in parts.items())
-        return any(not torch.equal(own, values.to(own)) for own, values in pairs)
+        return any(not torch.equal(param, values.to(param)) for param, values in pairs)
 
     def global_params(self) -> Tensor:
         """Return this rank's shard of the global model. Every rank of the island must call this."""
@@ -196,9 +198,11 @@ class IslandStreams(Streams):
         mean = self._mean_of_differing_replicas(names)
         if island.leads:
             self.shard.subtract_written(names, self.agreed[fragment.place], change, mean)
+
         if not self._compared:
             self._compared = True
             self._warn_if_identical(change)
+
         if self.idle and not island.max(int(change.any()))[0]:
             return
         if self._admit(change):
@@ -233,18 +237,18 @@ class IslandStreams(Streams):
     def average_buffers(self, weight: float = 1.0) -> None:
         """Average the running statistics and any changed floating-point buffer. Every rank must call this."""
         shard = self.shard
-        others = self.shard.changed_buffers()
-        anywhere = self.across.max(*map(int, others.values())) if others else []
+        changed_here = self.shard.changed_buffers()
+        changed_anywhere = self.across.max(*map(int, changed_here.values())) if changed_here else []
         names = [
             *shard.statistics,
-            *(name for name, changed in zip(others, anywhere, strict=True) if changed),
+            *(name for name, changed in zip(changed_here, changed_anywhere, strict=True) if changed),
         ]
         shard.write(names, self.across.mean(shard.read(names), weight))
 
     def _as_updates(self, change: Tensor) -> Updates:
-        number = self.across.transport.rank
+        rank = self.across.transport.rank
         return Updates(
-            [number], {"update": change[None]}, np.ones(1, np.float32), torch.zeros(1, dtype=torch.float32)
+            [rank], {"update": change[None]}, np.ones(1, np.float32), torch.zeros(1, dtype=torch.float32)
         )
 
     def _apply(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> None:
@@ -257,15 +261,18 @@ class IslandStreams(Streams):
         keeps_own = self.local or bool(self.strategy.blend and not self.idle)
         if keeps_own and (mean := self._mean_of_differing_replicas(names)) is not None:
             shard.write(names, mean)
+
         if island.leads and self.local:
             self._apply_sparse(fragment)
         elif island.leads:
             self._apply_dense(fragment, blends=keeps_own)
+
         # Without a delay, the island's own values have not changed since they were checked for sending.
         if keeps_own and self.strategy.delay:
             finite = island.all_finite(shard.extremes(names if island.leads else ()))
             if island.leads and not finite:
                 shard.write(names, self.agreed[fragment.place])
+
         if island.replica_groups:
             for tensor in shard.edit(names, whole=True):
                 tensor.copy_(island.from_leader(tensor))
@@ -279,11 +286,12 @@ class IslandStreams(Streams):
             self.apply_now(fragment.place, fragment.update, {}, counted=fragment.weight > 0)
         elif fragment.weight > 0:  # The velocity would equal the update, and no later step would use it.
             global_values.add_(fragment.update, alpha=self.strategy.lr)
+
         if not blends:
             shard.write(names, global_values)
             return
-        for own, place in zip(shard.edit(names), shard.block_places(names), strict=True):
-            own.copy_(global_values[place].lerp(own.to(global_values), self.strategy.blend))
+        for block, place in zip(shard.edit(names), shard.block_places(names), strict=True):
+            block.copy_(global_values[place].lerp(block.to(global_values), self.strategy.blend))
 
     def _apply_sparse(self, fragment: Fragment) -> None:
         """Take the outer step, and change the island's model only where the update is not zero."""
@@ -293,24 +301,27 @@ class IslandStreams(Streams):
         if strategy.momentum:  # The momentum also moves elements of the global model that nobody has sent.
             dense = fragment.expand_update(fragment.exchange.workspace("update"))
             self.apply_now(fragment.place, dense, {}, counted=fragment.weight > 0)
+
         indices = fragment.indices
         values = fragment.update
         if indices is None:  # A checkpoint holds the update with all its elements.
             indices = values.nonzero()[:, 0]
             values = values[indices]
+
+        # The indices ascend, so those of each block are one range, between two edges.
         places = self.shard.block_places(names)
         edges = torch.searchsorted(indices, indices.new_tensor([0, *(place.stop for place in places)]))
         blocks = zip(self.shard.edit(names), places, pairwise(edges.tolist()), strict=True)
-        for own, place, (first, last) in blocks:
-            at = indices[first:last].long() - place.start
-            merged = global_values[place].index_select(0, at)
+        for block, place, (first, last) in blocks:
+            offsets = indices[first:last].long() - place.start
+            merged = global_values[place].index_select(0, offsets)
             if not strategy.momentum:
                 merged.add_(values[first:last], alpha=strategy.lr)
-                global_values[place].index_copy_(0, at, merged)
-            at = at.to(own.device)
+                global_values[place].index_copy_(0, offsets, merged)
+            offsets = offsets.to(block.device)
             if strategy.blend:
-                merged.lerp_(own.index_select(0, at).to(merged), strategy.blend)
-            own.index_copy_(0, at, merged.to(own))
+                merged.lerp_(block.index_select(0, offsets).to(merged), strategy.blend)
+            block.index_copy_(0, offsets, merged.to(block))
 
     def _mean_of_differing_replicas(self, names: Sequence[str]) -> Tensor | None:
         """Return the replicas' mean of the named parameters, or None if the replicas are identical."""

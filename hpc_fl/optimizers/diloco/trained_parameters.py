@@ -73,7 +73,7 @@ class TrainingWatch:
     def _update_frozen(self, name: str) -> bool:
         """Record the values of a frozen parameter, and return whether they have changed."""
         tensor = self._tensors[name]
-        before = self._frozen.get(name)
+        before = self._frozen.get(name)  # (version, fingerprint)
         if before is not None and before[0] == tensor._version:
             return False
         fingerprint = int(local_part(tensor).float().view(torch.int32).sum(dtype=torch.int32))
@@ -126,7 +126,9 @@ class TrainingWatch:
         self.known = set(_flagged(names, state[1]))
         self._changed = set(_flagged(names, state[2] % 2))
         self.frozen = FrozenWatch(self._shard, _flagged(names, state[2] // 2))
-        self._trained_for = {name: n for name, n in zip(names, state[3].tolist(), strict=True) if n}
+        self._trained_for = {
+            name: steps for name, steps in zip(names, state[3].tolist(), strict=True) if steps
+        }
 
 
 def saved_parameters(shard: LocalShard, state: Tensor | None) -> list[str] | None:

@@ -69,14 +69,15 @@ def vote_on_parameters(
             f"{who}: the {islands}' models have {-negated_fewest} to {most} parameters, so changes of the "
             "frozen ones cannot be matched. Build the same model."
         )
-    here = across.island.max(*(min(use, Use.CHANGED) if idle else use for use in own.values()))
-    anywhere = dict(zip(own, across.vote(*here), strict=True))
+
+    island_uses = across.island.max(*(min(use, Use.CHANGED) if idle else use for use in own.values()))
+    highest_use = dict(zip(own, across.vote(*island_uses), strict=True))
+
     before = set(synchronised)
-    trained = [name for name in own if anywhere[name] == Use.TRAINED]
+    trained = [name for name in own if highest_use[name] == Use.TRAINED]
     staying = before.intersection(trained)
-    averaged = {
-        name: name in before or use != Use.FROZEN or anywhere[name] == Use.WRITTEN
-        for name, use in zip(own, here, strict=True)
-        if name not in staying and (name in before or anywhere[name] != Use.FROZEN)
-    }
+    averaged: dict[str, bool] = {}
+    for name, use in zip(own, island_uses, strict=True):
+        if name not in staying and (name in before or highest_use[name] != Use.FROZEN):
+            averaged[name] = name in before or use != Use.FROZEN or highest_use[name] == Use.WRITTEN
     return trained, averaged

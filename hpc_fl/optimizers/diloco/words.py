@@ -19,4 +19,6 @@ FEDAVG: Final = Words("FedAvg", "party", "parties")
 def describe_layout(sizes: Collection[int]) -> str:
     """Return a phrase such as "2 parties of 4 ranks", given each party's number of ranks."""
     ranks = " or ".join(map(str, sorted({*sizes})))
-    return f"{len(sizes)} {'party' if len(sizes) == 1 else 'parties'} of {ranks} rank{'s' * (ranks != '1')}"
+    party_noun = "party" if len(sizes) == 1 else "parties"
+    rank_noun = "rank" if ranks == "1" else "ranks"
+    return f"{len(sizes)} {party_noun} of {ranks} {rank_noun}"
