@@ -178,28 +178,35 @@ def _smallest_noise(cost: Callable[[float], float], epsilon: float, delta: float
             f"epsilon {epsilon:g} at delta {delta:g} is not within reach: a noise multiplier of "
             f"{_LARGEST_MULTIPLIER:g} still costs {least:.3g}. Use a larger epsilon or fewer rounds."
         )
+
     high = _LARGEST_MULTIPLIER
     while (low := high / 10) > _SMALLEST_MULTIPLIER and cost(low) <= epsilon:
         high = low
+
     # A subsampled cost is slow to compute. It is nearly a power of the noise, so a few secants find the root.
     points = (high, low)
     step = 0
     while high > _TOLERANCE * low:
-        a, b = points
-        guess = _secant((a, cost(a)), (b, cost(b)), epsilon) if step < _SECANTS else None
+        older, newer = points
+        guess: float | None = None
+        if step < _SECANTS:
+            guess = _secant((older, cost(older)), (newer, cost(newer)), epsilon)
         if guess is None or not low <= guess <= high:
             guess = sqrt(low * high)
         guess = min(max(guess, low * sqrt(_TOLERANCE)), high / sqrt(_TOLERANCE))
-        low, high = (low, guess) if cost(guess) <= epsilon else (guess, high)
-        points = (points[1], guess)
-        step = step + 1
+        if cost(guess) <= epsilon:
+            high = guess
+        else:
+            low = guess
+        points = (newer, guess)
+        step += 1
     return high
 
 
 def _secant(first: tuple[float, float], second: tuple[float, float], epsilon: float) -> float | None:
     """Return the noise at which the power law through two (noise, cost) points costs ``epsilon``, if any."""
-    (noise_a, cost_a) = first
-    (noise_b, cost_b) = second
+    noise_a, cost_a = first
+    noise_b, cost_b = second
     try:
         return float(noise_b * (epsilon / cost_b) ** (log(noise_b / noise_a) / log(cost_b / cost_a)))
     except (ArithmeticError, ValueError):

@@ -47,13 +47,13 @@ class FixedPoint:
     """
 
     def __init__(self, bits: int, ranks: int) -> None:
-        carry = (ranks - 1).bit_length()
+        carry_bits = (ranks - 1).bit_length()
         self.exact = bits == 32
-        self.width = 32 if self.exact else bits + carry
+        self.width = 32 if self.exact else bits + carry_bits
         """The bits that a value takes in a word, including room for carries."""
         self.each = 32 // self.width
         """The number of values in a word."""
-        self.largest = 2 ** (30 - carry) if self.exact else 2 ** (bits - 1) - 1
+        self.largest = 2 ** (30 - carry_bits) if self.exact else 2 ** (bits - 1) - 1
         powers = np.arange(-128, 128).clip(ZERO_EXPONENT) + 1
         self._scales = np.ldexp(float(self.largest), -powers).astype(np.float32)
         with np.errstate(over="ignore"):  # Only with 2 bits, for the highest exponent.
@@ -136,7 +136,7 @@ def sum_as_floats(integers: Tensor, add: Callable[[Tensor], None], ranks: int) -
     """
     width = 24 - (ranks - 1).bit_length()
     shifts = torch.arange(0, 8 * integers.element_size(), width)[:, None]
-    digits = (integers >> shifts & 2**width - 1).float()
+    digits = ((integers >> shifts) & (2**width - 1)).float()  # (digits, integers)
     add(digits.view(-1))
     integers.copy_((digits.long() << shifts).sum(0))
 

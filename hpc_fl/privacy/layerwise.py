@@ -105,7 +105,9 @@ def gather_gradients(
     sizes = [parameter.numel() for parameter in parameters]
     flat = parameters[0].new_empty(rows.stop - rows.start, sum(sizes))
     columns = dict(zip(map(id, parameters), flat.split_with_sizes(sizes, 1), strict=True))
-    unused, tied = dict(columns), list[tuple[Tensor, Tensor]]()
+    unused = dict(columns)
+    # A parameter's second use writes to a temporary, which is then added to the parameter's columns.
+    tied = list[tuple[Tensor, Tensor]]()
 
     def out(parameter: Tensor) -> Tensor:
         if id(parameter) in unused:
@@ -149,7 +151,7 @@ class _Checker(TorchFunctionMode):
         return result
 
     def per_sample(self, func: _Function, x: Tensor, *args: Any, **kwargs: Any) -> Any:
-        others = [one for one in (*args, *kwargs.values()) if isinstance(one, Tensor)]
+        others = [argument for argument in (*args, *kwargs.values()) if isinstance(argument, Tensor)]
         if kwargs.get("inplace") or "out" in kwargs:  # The inputs and outputs of layers are needed later.
             return None
         if not all(id(other) in self.batches and other.ndim == x.ndim for other in others):
@@ -185,9 +187,9 @@ class _Checker(TorchFunctionMode):
             return None
         convolution = None
         if func is F.conv2d:  # The options are stride, padding, dilation and groups, as nn.Conv2d gives them.
-            if options[2:] != [(1, 1), 1] or not all(
-                isinstance(o, tuple) and len(o) == 2 for o in options[:2]
-            ):
+            if options[2:] != [(1, 1), 1]:
+                return None
+            if not all(isinstance(option, tuple) and len(option) == 2 for option in options[:2]):
                 return None
             convolution = options[0], options[1]
         outputs: Tensor = func(x, *args)

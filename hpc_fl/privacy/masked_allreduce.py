@@ -56,8 +56,8 @@ class MaskedAllreduce:
         declare(transport, SUM_KEYS).allgather(public, publics)
         self._ledger.add("headers", allgather_bytes_sent(len(public), transport.size))
         return {
-            rank: derive_shared_key(private, theirs.tobytes(), b"hpc_fl masked allreduce")
-            for rank, theirs in enumerate(publics)
+            rank: derive_shared_key(private, peer_public.tobytes(), b"hpc_fl masked allreduce")
+            for rank, peer_public in enumerate(publics)
             if rank != transport.rank
         }
 
@@ -73,21 +73,21 @@ class MaskedAllreduce:
         The ranks search for it by asking whether any of them reaches a level. They learn neither how many
         ranks reach it nor which. A rank can also tell whether the others reach the levels that were asked.
         """
-        found = self._search(levels)
+        highest = self._search(levels)
         # Random words cancel with probability 2^-32, which leaves a result too low. The check has 128 bits.
-        while self._any(np.full(4, (levels > found).any())).any():
-            found = np.maximum(found, self._search(levels))
-        return found
+        while self._any(np.full(4, (levels > highest).any())).any():
+            highest = np.maximum(highest, self._search(levels))
+        return highest
 
     def _search(self, levels: NDArray[np.uint8]) -> NDArray[np.uint8]:
         """Find the maximum from its highest bits to its lowest, several bits at a time for few levels."""
         width = next((bits for bits in (4, 2) if len(levels) << bits <= _FEW_WORDS), 1)
         digits = np.arange(1, 1 << width, dtype=np.uint8)[:, None]
-        found = np.zeros_like(levels)
+        highest = np.zeros_like(levels)
         for shift in range(_LEVEL_BITS - width, -1, -width):
-            reached = self._any(levels >= found + (digits << shift))
-            found += (reached * digits).max(0) << shift
-        return found
+            reached = self._any(levels >= highest + (digits << shift))  # (digits, levels)
+            highest += (reached * digits).max(0) << shift
+        return highest
 
     def _any(self, flags: NDArray[np.bool_]) -> NDArray[np.bool_]:
         """Return where any rank's flag is set. A set flag is a random word, so the sum gives no count."""
@@ -104,7 +104,8 @@ class MaskedAllreduce:
         mask = np.empty_like(words)
         for rank, key in self._keys.items():
             KeyStream(sha256(key + self._calls.to_bytes(8)).digest()).write(mask.data.cast("B"), 0)
-            (np.add if transport.rank < rank else np.subtract)(words, mask, out=words)
+            apply_mask = np.add if transport.rank < rank else np.subtract
+            apply_mask(words, mask, out=words)
         transport.allreduce(words)
         self._ledger.add("headers", dense_bytes(len(words), transport.size, words.itemsize))
 

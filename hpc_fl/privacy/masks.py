@@ -53,6 +53,7 @@ class KeyStream:
     def write(self, out: memoryview, first: int) -> None:
         """Fill the bytes ``out`` with whole words from position ``first``."""
         if first != self._next:
+            # An AES block holds 4 words. Seek to the block, and skip its words before ``first``.
             self._encryptor.reset_nonce((first // 4).to_bytes(_BLOCK))
             self._encryptor.update(_ZEROS[: first % 4 * 4])
         self._next = first + len(out) // 4
@@ -72,6 +73,7 @@ class Masks:
     """
 
     def __init__(self, streams: Iterable[tuple[KeyStream, bool]]) -> None:
+        # A group is its streams, the added ones before the subtracted ones, and the number of added ones.
         ordered = sorted(streams, key=lambda stream: stream[1])
         groups = [ordered[start : start + _ROWS] for start in range(0, len(ordered), _ROWS)]
         self._groups = [

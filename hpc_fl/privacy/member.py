@@ -74,14 +74,18 @@ class Member:
             )
         self._publics = publics
         places = sorted(publics)
-        secret = self._key.private_bytes_raw()
-        shares = zip(*(split(one, self._threshold, len(places)) for one in (self._seed, secret)), strict=True)
+        private_key = self._key.private_bytes_raw()
+        shares_by_secret = (
+            split(secret, self._threshold, len(places)) for secret in (self._seed, private_key)
+        )
+        shares = zip(*shares_by_secret, strict=True)
+
         sealed = {}
-        for place, (seed, key) in zip(places, shares, strict=True):
+        for place, (seed_share, key_share) in zip(places, shares, strict=True):
             if place == self.place:
-                self._held[place] = seed, key
+                self._held[place] = seed_share, key_share
             else:
-                text = seed.to_bytes(SHARE) + key.to_bytes(SHARE)
+                text = seed_share.to_bytes(SHARE) + key_share.to_bytes(SHARE)
                 sealed[place] = self._cipher(place, self.place, place).encrypt(_NONCE, text, None)
         return sealed
 
@@ -113,7 +117,10 @@ class Member:
                 "which have shared their secrets"
             )
         self._present = frozenset(present)
-        return {place: held[place not in present] for place, held in self._held.items()}
+        return {
+            place: seed_share if place in present else key_share
+            for place, (seed_share, key_share) in self._held.items()
+        }
 
 
 def unmasking_streams(
@@ -138,24 +145,27 @@ def unmasking_streams(
     holders = sorted(opened)[:threshold]
     numbers = {place: i for i, place in enumerate(sorted(publics))}
     weights = lagrange_coefficients([numbers[holder] for holder in holders])
-    found = list[tuple[KeyStream, bool]]()
+
+    streams = list[tuple[KeyStream, bool]]()
     for place in opened[holders[0]]:
         secret = join({holder: opened[holder][place] for holder in holders}, weights)
         if place in present:
-            found.append((KeyStream(secret), True))
+            streams.append((KeyStream(secret), True))
         else:  # A dropout's pairwise masks have not cancelled.
-            found += _pairwise_masks(place, X25519PrivateKey.from_private_bytes(secret), publics, present)
-    return found
+            streams += _pairwise_masks(place, X25519PrivateKey.from_private_bytes(secret), publics, present)
+    return streams
 
 
 def _pairwise_masks(
     place: int, key: X25519PrivateKey, publics: Mapping[int, PublicKeys], others: Iterable[int]
 ) -> list[tuple[KeyStream, bool]]:
     """Return a member's pairwise masks. The lower member of a pair adds, and the higher one subtracts."""
-    found = []
+    streams = []
     for other in sorted(others):
         if other != place:
             low, high = sorted((place, other))
             purpose = b"hpc_fl mask" + publics[low].mask + publics[high].mask
-            found.append((KeyStream(derive_shared_key(key, publics[other].mask, purpose)), place > other))
-    return found
+            stream = KeyStream(derive_shared_key(key, publics[other].mask, purpose))
+            subtract = place > other
+            streams.append((stream, subtract))
+    return streams

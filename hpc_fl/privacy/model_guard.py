@@ -45,9 +45,8 @@ class ModelGuard:
         self._record = record
         self._on_leak = on_leak
         # A model with averaged or local buffers is rejected where the noise is built.
-        self._updated = {one.name for one in (*model.segments, *model.buffer_segments)} | {
-            *model.local_state()
-        }
+        segment_names = {segment.name for segment in (*model.segments, *model.buffer_segments)}
+        self._updated = segment_names | {*model.local_state()}
         self.constants = self._digests() if constants is None else constants
 
     def for_model(self, model: FlatModel) -> ModelGuard:
@@ -62,7 +61,8 @@ class ModelGuard:
         """Call :meth:`report` if a constant has changed. Call this before anything is sent or saved."""
         self._model.require_joined()
         if not self._record.unbounded:
-            self.report({name for name, _ in self._digests().items() ^ self.constants.items()})
+            changed = {name for name, _ in self._digests().items() ^ self.constants.items()}
+            self.report(changed)
 
     @contextmanager
     def trial(self) -> Iterator[None]:
@@ -81,7 +81,8 @@ class ModelGuard:
         """
         if not names or (self._on_leak == "raise" and self._record.unbounded):
             return
-        kind = "parameter" if set(names) <= dict(self._model.module.named_parameters()).keys() else "tensor"
+        only_parameters = set(names) <= dict(self._model.module.named_parameters()).keys()
+        kind = "parameter" if only_parameters else "tensor"
         reason = f"the forward pass changes the {kind} {few(sorted(names))} outside the noise"
         if self._on_leak == "raise":
             raise ModelError(

@@ -81,6 +81,7 @@ class OpenedLog:
             self._read_members(path)
         self._in_folder = set(self._members)
         self._elsewhere: dict[SumKey, Path] = {}
+
         # The folder is listed only once, so that a round's cost does not grow with the stored results.
         self._sizes: dict[Path, int] = {}
         self._oldest_first: list[tuple[int, Path]] = []
@@ -88,6 +89,7 @@ class OpenedLog:
         for path in self._folder.glob("[1-9]*.sum"):
             with suppress(FileNotFoundError):  # Another rank that shares the folder may have pruned it.
                 self._count(int(path.name.partition("-")[0]), path, path.stat().st_size)
+
         if self._copy is None:
             logger.warning(_NO_COPY, "there is no home folder; set XDG_CACHE_HOME")
         else:
@@ -169,14 +171,15 @@ class OpenedLog:
 
     def result(self, key: SumKey) -> dict[str, NDArray[Any]]:
         """Return the arrays of all intact parts of a sum's result."""
-        found: dict[str, NDArray[Any]] = {}
+        arrays: dict[str, NDArray[Any]] = {}
         folder = self._folder if key in self._in_folder else self._elsewhere.get(key, self._folder)
         for path in sorted(folder.glob(f"{key[0]}-{key[1]}-*.sum")):
             with suppress(OSError):
                 content = path.read_bytes()
-                if sha256(data := content[_DIGEST:]).digest() == content[:_DIGEST]:
-                    found |= load(data)
-        return found
+                data = content[_DIGEST:]
+                if sha256(data).digest() == content[:_DIGEST]:
+                    arrays |= load(data)
+        return arrays
 
     def prune(self, first_round: int) -> None:
         """Delete the results of rounds before ``first_round``, and the oldest ones beyond 1 GiB."""

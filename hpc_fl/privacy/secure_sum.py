@@ -121,27 +121,30 @@ class SecureSum(Algorithm):
     def _sum(self, array: Floats) -> None:
         """Agree on a fixed-point grid and sum ``array`` in place, with the noise set by :meth:`noisy`."""
         transport = self._transport
-        (deviation, bound) = self._noise
+        deviation, bound = self._noise
         self._noise = _NO_NOISE
         if transport.size == 1 and not deviation:
             return
-        integers = FixedPoint(self._bits, transport.size)
-        here = transport.rank in self.present
+
+        fixed_point = FixedPoint(self._bits, transport.size)
+        contributes = transport.rank in self.present
         if bound:
             exponents = uniform_exponents(bound, len(array))
-            deviation *= integers.unit(bound)
+            deviation *= fixed_point.unit(bound)
         else:
-            exponents = exponents_of(array) if here else uniform_exponents(0.0, len(array))
+            exponents = exponents_of(array) if contributes else uniform_exponents(0.0, len(array))
             exponents = largest_exponents(exponents, self._scales.maximum)
             if (exponents == NOT_FINITE).any():
                 array.fill(np.nan)
                 return
+
         if transport.size > 1:
-            self._sum_on_grid(array, integers, exponents, deviation)
+            self._sum_on_grid(array, fixed_point, exponents, deviation)
             return
-        words = integers.encode(array, exponents, 0, self._random)
+        # A single rank needs no masks, and only adds its noise.
+        words = fixed_point.encode(array, exponents, first=0, random=self._random)
         add_noise(words, deviation)
-        integers.decode(words, exponents, 0, 1, array)
+        fixed_point.decode(words, exponents, first=0, ranks=1, out=array)
 
     def sum_integers(self, integers: NDArray[np.int32]) -> None:
         """Sum integers exactly and in place. The sum must fit into int32. Every rank must call this."""
@@ -152,24 +155,25 @@ class SecureSum(Algorithm):
         self, array: Floats, integers: FixedPoint, exponents: NDArray[np.int8], deviation: float
     ) -> None:
         """Sum under masks. ``deviation`` is the standard deviation of this rank's noise, in grid steps."""
-        in_place, count = integers.each == 1, integers.words(len(array))
+        in_place = integers.each == 1
+        word_count = integers.words(len(array))
         # The packed words are reused, because new memory costs page faults. A call that fails does not hand
         # them back, because its messages may still be in flight.
         packed = self._packed
         self._packed = np.empty(0, np.uint32)
-        if not in_place and len(packed) < count:
-            packed = np.empty(count, np.uint32)
-        words = array.view(np.uint32) if in_place else packed[:count]
+        if not in_place and len(packed) < word_count:
+            packed = np.empty(word_count, np.uint32)
+        words = array.view(np.uint32) if in_place else packed[:word_count]
 
         def encode(part: slice) -> None:
-            mine = words[part]
+            part_words = words[part]
             error = self.rounding_error
-            integers.encode(array, exponents, part.start, self._random, mine)
+            integers.encode(array, exponents, part.start, self._random, part_words)
             if error is not None and not in_place:
-                integers.decode(mine, exponents, part.start, 1, error)
-                for _, values in integers.fields(len(array), part.start, len(mine)):
+                integers.decode(part_words, exponents, part.start, 1, error)
+                for _, values in integers.fields(len(array), part.start, len(part_words)):
                     np.subtract(array[values], error[values], out=error[values])
-            add_noise(mine, deviation)
+            add_noise(part_words, deviation)
 
         def decode(part: slice) -> None:
             integers.decode(words[part], exponents, part.start, len(self.present), array)
@@ -181,12 +185,12 @@ class SecureSum(Algorithm):
         self, words: Words, encode: Callable[[slice], None], decode: Callable[[slice], None]
     ) -> None:
         """Sum ``words`` under masks. ``encode`` writes a part of them, and ``decode`` reads a summed part."""
-        here = self._transport.rank in self.present
+        contributes = self._transport.rank in self.present
         publics, member = self._share_secrets()
-        masks = Masks(member.masks() if here and member is not None else [])
+        masks = Masks(member.masks() if contributes and member is not None else [])
 
         def fill(part: slice) -> None:
-            if here:
+            if contributes:
                 encode(part)
                 masks.apply(words[part], part.start)
             else:
@@ -194,20 +198,21 @@ class SecureSum(Algorithm):
 
         plan = self._ring.add(words, fill)
         self.before_opening()
-        left = self._open(publics, member if here else None)
-        self._ring.spread(words, plan, lambda part: left.apply(words[part], part.start), decode)
+        remaining_masks = self._open(publics, member if contributes else None)
+        self._ring.spread(words, plan, lambda part: remaining_masks.apply(words[part], part.start), decode)
 
     def _share_secrets(self) -> tuple[dict[int, PublicKeys], Member | None]:
         """Exchange keys and secret shares. Return the members' public keys, and this rank if it is one."""
         rank = self._transport.rank
         size = self._transport.size
         member = Member(rank, self.needed, self._channel) if rank in self._members else None
-        masks = self._allgather_bytes(bytes(_KEY) if member is None else member.public.mask)
-        publics = {place: PublicKeys(self._channels[place], masks[place]) for place in self._members}
+        mask_keys = self._allgather_bytes(bytes(_KEY) if member is None else member.public.mask)
+        publics = {place: PublicKeys(self._channels[place], mask_keys[place]) for place in self._members}
+
         sealed = np.zeros((size, SEALED_SHARES_BYTES), np.uint8)
         if member is not None:
-            for place, text in member.share(publics).items():
-                sealed[place] = np.frombuffer(text, np.uint8)
+            for place, ciphertext in member.share(publics).items():
+                sealed[place] = np.frombuffer(ciphertext, np.uint8)
         received = np.empty_like(sealed)
         self._keys.alltoall(sealed, received)
         self._ledger.add("headers", (size - 1) * SEALED_SHARES_BYTES)
@@ -217,11 +222,12 @@ class SecureSum(Algorithm):
 
     def _open(self, publics: Mapping[int, PublicKeys], member: Member | None) -> Masks:
         """Reconstruct the masks that remain on the sum from the shares of the present members."""
-        mine = {} if member is None else member.open(self.present)
-        said = self._allgather_bytes(b"".join(mine.get(place, 0).to_bytes(SHARE) for place in self._members))
+        shares = {} if member is None else member.open(self.present)
+        message = b"".join(shares.get(place, 0).to_bytes(SHARE) for place in self._members)
+        messages = self._allgather_bytes(message)
         opened = {
             holder: {
-                place: int.from_bytes(said[holder][i * SHARE : (i + 1) * SHARE])
+                place: int.from_bytes(messages[holder][i * SHARE : (i + 1) * SHARE])
                 for i, place in enumerate(self._members)
             }
             for holder in sorted(self.present)
