@@ -33,8 +33,8 @@ logger = logging.getLogger(__name__)
 
 def file_versions(paths: Iterable[Path]) -> list[tuple[str, int, int, int]]:
     """Return a key that changes with the files, without reading them. A copy may keep mtime, not ctime."""
-    found = ((str(path.resolve()), path.stat()) for path in paths)
-    return [(name, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) for name, stat in found]
+    stats = ((str(path.resolve()), path.stat()) for path in paths)
+    return [(name, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) for name, stat in stats]
 
 
 def cached_bytes(kind: str, key: object, write: Callable[[IO[bytes]], None], origin: Origin = ()) -> Array:
@@ -87,7 +87,9 @@ def cached_rows(
         metadata: dict[str, Any] = {}
         for block in convert(metadata):
             file.write(np.ascontiguousarray(block).data)
-        np.savez(packed := BytesIO(), no_rows=block[:0], **metadata)
+        # The metadata follow the rows, and end with the offset at which they start.
+        packed = BytesIO()
+        np.savez(packed, no_rows=block[:0], **metadata)
         file.write(packed.getvalue() + file.tell().to_bytes(_OFFSET_BYTES))
 
     mapped = cached_bytes(kind, key, write, origin)
@@ -142,7 +144,8 @@ def _remove_outdated(path: Path) -> None:
     A map outlives the removal of its file, but under NFS only on the host that removes the file. Without
     flock, the readers are unknown and nothing is removed.
     """
-    for version in {file.name.partition(".")[0] for file in path.parent.glob("[!.]*")} - {path.name}:
+    versions = {file.name.partition(".")[0] for file in path.parent.glob("[!.]*")}
+    for version in versions - {path.name}:
         files = [*path.parent.glob(f"{version}*")]
         with suppress(OSError):  # A lock is held by a writer, or by another host's reader.
             for file in set(files) - {path.with_name(f"{version}.{gethostname()}.reader")}:

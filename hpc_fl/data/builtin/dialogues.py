@@ -21,12 +21,15 @@ def dialogue_text(record: Any) -> str | None:
         parts = [*_earlier_turns(record.get("history")), *asked, *_values(record, _ANSWERS)[:1]]
     else:
         return "" if any(record.get(key) == [] for key in _CHATS) else None
+
     text = ""
     for part in (*_values(record, ("system",)), *parts):
-        if (more := str(part) if isinstance(part, str | int | float) else chat_text(part)) is None:
+        part_text = str(part) if isinstance(part, str | int | float) else chat_text(part)
+        if part_text is None:
             return None
         # A completion such as " blue." brings its own separator.
-        text += more if not text or text[-1].isspace() or more[:1].isspace() else f"\n{more}"
+        is_separated = not text or text[-1].isspace() or part_text[:1].isspace()
+        text += part_text if is_separated else f"\n{part_text}"
     return text
 
 

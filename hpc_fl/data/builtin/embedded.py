@@ -59,8 +59,9 @@ def raw_breast_cancer() -> tuple[Array, Int64Array]:
 
 
 def _dataset(name: str, x: Array, y: Int64Array, train: Int64Array, test: Int64Array) -> Dataset:
-    own, held_out = (ArraySource(x[rows], y[rows]) for rows in (train, test))
-    return Dataset(name, own, held_out, classes=int(y.max()) + 1, provenance=PUBLIC)
+    train_source = ArraySource(x[train], y[train])
+    test_source = ArraySource(x[test], y[test])
+    return Dataset(name, train_source, test_source, classes=int(y.max()) + 1, provenance=PUBLIC)
 
 
 def _table(filename: str, loader: str, *, header_lines: int = 0) -> npt.NDArray[np.float64]:

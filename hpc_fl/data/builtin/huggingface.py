@@ -89,37 +89,40 @@ def _load(
             raise DataError(f"data.holdout: no party of {path} has a sample to spare. Add a split test.")
         return _inputs(table, columns["input"], order, colour=colour)
 
-    files = file_versions(Path(one["filename"]) for one in table.cache_files)
-    key = (files, [one._fingerprint for one in splits.values()])
+    files = file_versions(Path(file["filename"]) for file in table.cache_files)
+    key = (files, [split._fingerprint for split in splits.values()])
     local = expand_home(path)
-    origin = local.resolve() if local.exists() else str(path), subset, columns, holdout, random_rows
+    location = local.resolve() if local.exists() else str(path)
+    origin = (location, subset, columns, holdout, random_rows)
     try:
-        x, found = cached_rows("huggingface", key, partial(convert, colour=False), origin)
+        x, stored = cached_rows("huggingface", key, partial(convert, colour=False), origin)
     except _HasColourError:
-        x, found = cached_rows("huggingface", key, partial(convert, colour=True), origin)
-    notes = found["notes"].tolist()
-    trained = int(found["trained"])
+        x, stored = cached_rows("huggingface", key, partial(convert, colour=True), origin)
+
+    notes = stored["notes"].tolist()
+    train_size = int(stored["trained"])
     if x.dtype == np.int64:
         notes.append(
             f"the integers in {columns['input']!r} are tokens; if they are features, cast them to floats"
         )
+
     scale = scaled_pixels if x.dtype == np.uint8 else None
     train, test = (
         ArraySource(
-            x[part], found["y"][part], found["groups"][part] if has_parties else None, transform=scale
+            x[part], stored["y"][part], stored["groups"][part] if has_parties else None, transform=scale
         )
-        for part in (slice(trained), slice(trained, None))
+        for part in (slice(train_size), slice(train_size, None))
     )
     with_random_rows = partial(_load, path, subset, columns, holdout, random_rows=True)
     return Dataset(
         Path(path).name,
         train,
         test,
-        int(found["classes"]) or None,
+        int(stored["classes"]) or None,
         tuple(notes),
-        provenance=Provenance(across_parties=tuple(found["steps"].tolist())),
-        group_names=tuple(map(str, found["names"])),
-        as_in_format_8=with_random_rows if found["by_ends"] else None,
+        provenance=Provenance(across_parties=tuple(stored["steps"].tolist())),
+        group_names=tuple(map(str, stored["names"])),
+        as_in_format_8=with_random_rows if stored["by_ends"] else None,
     )
 
 
@@ -140,6 +143,7 @@ def _arrange(
     party = columns.get("party")
     names, groups = _parties(table, party) if party else (np.empty(0), np.zeros(len(table), np.int64))
     y, classes, declared = _targets(table, inputs, label)
+
     order = np.arange(len(table))
     notes = []
     steps = []
@@ -149,13 +153,19 @@ def _arrange(
             notes.append(_RANDOM_WINDOWS)
         elif spans := _spans(table, inputs, y, np.flatnonzero(groups == np.bincount(groups).argmax())):
             gap = _gap(spans)
-            notes += [_SHUFFLED] if gap is None and _is_text(table, inputs) and is_shuffled(spans) else []
-        order, trained = _held_out_last(groups, share) if gap is None else _held_out_ends(groups, share, gap)
-        where = "" if gap is None else ", from the end of each text"
+            if gap is None and _is_text(table, inputs) and is_shuffled(spans):
+                notes.append(_SHUFFLED)
+        if gap is None:
+            order, trained = _held_out_last(groups, share)
+            where = ""
+        else:
+            order, trained = _held_out_ends(groups, share, gap)
+            where = ", from the end of each text"
         notes.append(f"{len(order) - trained} samples of the split train are held out for testing{where}")
         steps.append("the test samples are chosen by their positions (give the data set a test split)")
     if not declared and not np.isin(y, y[order[trained:]]).all():
         steps.append(f"{INFERRED_CLASSES} (make the column a ClassLabel)")
+
     metadata.update(y=y[order], groups=groups[order].astype(np.min_scalar_type(len(names))), names=names)
     metadata.update(classes=classes or 0, trained=trained, by_ends=gap is not None, notes=notes, steps=steps)
     return order
@@ -177,7 +187,7 @@ def _gap(spans: list[str]) -> int | None:
     """Return how many later windows share text with a window, or None unless most overlap the next one."""
     # Rows that are mostly padding overlap by chance, but not by one stride.
     strides = Counter(shift(*pair) for pair in pairwise(spans))
-    stride = next((one for one, pairs in strides.items() if 2 * pairs >= len(spans)), None)
+    stride = next((step for step, pairs in strides.items() if 2 * pairs >= len(spans)), None)
     return stride and (len(spans[0]) - 2) // stride
 
 
@@ -189,17 +199,18 @@ def _open(path: str, subset: str | None, *, with_test: bool) -> dict[str, Any]:
     local = expand_home(path)
     try:
         if any((local / marker).exists() for marker in ("dataset_dict.json", "state.json")):
-            found = datasets.load_from_disk(str(local))
+            loaded = datasets.load_from_disk(str(local))
         elif local.is_file():
-            found = datasets.Dataset.from_parquet(str(local))
+            loaded = datasets.Dataset.from_parquet(str(local))
         else:
-            found = datasets.load_dataset(str(local), subset)
+            loaded = datasets.load_dataset(str(local), subset)
     except Exception as error:  # The library passes on the errors of its many readers.
         raise DataError(
             f"data.path: {path} cannot be loaded ({error.__cause__ or error}). Give a data set's name or "
             "folder, or a Parquet file."
         ) from error
-    splits = found if isinstance(found, dict) else {"train": found}
+
+    splits = loaded if isinstance(loaded, dict) else {"train": loaded}
     if not splits.get("train"):
         raise DataError(f"data.path: {path} has the splits {few([*splits])}. It needs samples in train.")
     tests = [name for name in ("test", "validation", "valid") if with_test and splits.get(name)]
@@ -239,8 +250,9 @@ def _parties(table: Any, column: str) -> tuple[Array, Int64Array]:
         np.unique(_column(table.shard(chunks, chunk, contiguous=True), column), return_inverse=True)
         for chunk in range(chunks)
     ]
-    names = np.unique(np.concatenate([own for own, _ in parts]))
-    return names, np.concatenate([np.searchsorted(names, own)[numbers] for own, numbers in parts])
+    names = np.unique(np.concatenate([chunk_names for chunk_names, _ in parts]))
+    groups = np.concatenate([np.searchsorted(names, chunk_names)[numbers] for chunk_names, numbers in parts])
+    return names, groups
 
 
 def _held_out_ends(groups: Int64Array, share: float, gap: int) -> tuple[Int64Array, int]:
@@ -256,7 +268,7 @@ def _held_out_ends(groups: Int64Array, share: float, gap: int) -> tuple[Int64Arr
 
 
 def _held_out_last(groups: Int64Array, share: float) -> tuple[Int64Array, int]:
-    """Return the rows with a share of each group at the end, and the number of the others."""
+    """Hold out ``share`` of each group. Return all rows, test rows last, and the number of training rows."""
     rows = ArraySource(np.empty((len(groups), 0)), groups, groups)
     train, test = hold_out(rows, natural(rows, int(groups.max()) + 1, rng=np.random.default_rng(0)), share)
     return np.concatenate([*map(np.sort, (*train.rows, *test.rows))]), int(train.sizes.sum())

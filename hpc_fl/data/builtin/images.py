@@ -89,7 +89,8 @@ def _idx_dataset(
     def read(file: str, dimensions: int) -> Bytes:
         names = (file, f"{file}.gz")
         folders = (root, root / torchvision, root / "raw")
-        folder = next((one for one in folders if any((one / name).is_file() for name in names)), root)
+        with_file = (folder for folder in folders if any((folder / name).is_file() for name in names))
+        folder = next(with_file, root)
         path = _find_file(folder, names, source, verify=False)
         content = _gunzip(path) if path.suffix == ".gz" else _map_bytes(path)
         if checksums is not None:  # Distributions compress the files again, so the content counts.
@@ -98,8 +99,8 @@ def _idx_dataset(
 
     train, test = (
         ArraySource(
-            read(f"{part}-images-idx3-ubyte", 3)[:, None],
-            read(f"{part}-labels-idx1-ubyte", 1),
+            read(f"{part}-images-idx3-ubyte", dimensions=3)[:, None],
+            read(f"{part}-labels-idx1-ubyte", dimensions=1),
             transform=scaled_pixels,
         )
         for part in ("train", "t10k")

@@ -54,7 +54,8 @@ def _records(content: str, file: str) -> list[Any] | None:
         # splitlines() would also split at characters that a JSON string may contain, such as U+2028.
         for number, line in enumerate(content.split("\n"), 1):
             try:
-                records += [json.loads(line)] if line.strip() else []
+                if line.strip():
+                    records.append(json.loads(line))
             except json.JSONDecodeError as error:
                 if not is_named_json:
                     return None
@@ -95,13 +96,14 @@ def _dialogues(records: list[Any], file: str) -> Iterator[str]:
 def _texts(records: list[Any], file: str, field: str) -> Iterator[str]:
     for number, record in enumerate(records, 1):
         value = record.get(field, ...) if isinstance(record, dict) else ...
-        if (text := value if isinstance(value, str) else chat_text(value)) is not None:
+        text = value if isinstance(value, str) else chat_text(value)
+        if text is not None:
             yield text
         elif value is not None:
-            found = "no such key" if value is ... else f"a {type(value).__name__} there"
+            instead = "no such key" if value is ... else f"a {type(value).__name__} there"
             others = [key for key in _keys(records) if key != field]
             choice = f"set data.field to another key ({few(others)}), " if others else ""
             raise DataError(
-                f"{file}: record {number} has no string under {field!r}, but {found}. Give it a string or "
+                f"{file}: record {number} has no string under {field!r}, but {instead}. Give it a string or "
                 f"{_MESSAGES}, {choice}{_AS_IT_IS}."
             )

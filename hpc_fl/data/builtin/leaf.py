@@ -65,6 +65,7 @@ def _load(root: Path, sequences: bool, *, joins_shuffled: bool) -> Dataset:
     x, train = converted("train", {})
     by_user = dict(zip(train["users"], np.split(x, np.cumsum(train["sizes"])[:-1]), strict=True))
     x_test, test = converted("test", {user: by_user[user] for user in train["shuffled"]})
+
     name, classes = _kind(x, np.concatenate([train["y"], test["y"]], axis=None), train["y"].ndim)
     if sequences and name != "shakespeare":
         raise DataError(f"data.sequences is for text, but {root} holds images or vectors. Remove it.")
@@ -164,11 +165,14 @@ class _TextReader:
             raise ValueError("a label is not one character")
         spans = [window + label for window, label in zip(x, y, strict=True)]
         length = len(x[0])
-        text = self.trained[role].tobytes() if role in self.trained else b""
-        if overlaps := any(half.tobytes() in text for half in windows[:_SEARCHED_WINDOWS, length // 2 :]):
+
+        train_text = self.trained[role].tobytes() if role in self.trained else b""
+        second_halves = windows[:_SEARCHED_WINDOWS, length // 2 :]
+        if overlaps := any(half.tobytes() in train_text for half in second_halves):
             self.overlapping.append(role)
         if shuffled := is_shuffled(spans):
             self.shuffled.append(role)
+
         if not self.sequences:
             return windows, following[:, 0]
         if overlaps and self.joins_shuffled:
@@ -201,8 +205,8 @@ def _convert(files: Sequence[Path], text: _TextReader, metadata: dict[str, Any])
         for user, x, y in _read(path, text):
             first_with_form.setdefault(f"{x.dtype} {x.shape[1:]} with labels {y.shape[1:]}", path)
             if len(first_with_form) > 1:
-                found = " and ".join(f"{form} in {file}" for form, file in first_with_form.items())
-                raise DataError(f"the samples are {found}. Keep one data set in a folder.")
+                forms = " and ".join(f"{form} in {file}" for form, file in first_with_form.items())
+                raise DataError(f"the samples are {forms}. Keep one data set in a folder.")
             users.append(user)
             targets.append(y)
             yield x
@@ -237,9 +241,9 @@ def _read(path: Path, text: _TextReader) -> Iterator[tuple[str, Array, Array]]:
             "more memory, or divide the file's users among several files."
         ) from error
     except (OSError, ValueError, TypeError, KeyError, OverflowError, RecursionError) as error:
-        if x and y and (held := _other_kind(x[0], y[0])):
+        if x and y and (kind := _other_kind(x[0], y[0])):
             raise DataError(
-                f"{path} holds {held}, such as {x[0]!r:.100}. data: leaf reads only numbers, and text whose "
+                f"{path} holds {kind}, such as {x[0]!r:.100}. data: leaf reads only numbers, and text whose "
                 "label is its next character. Make a data set for each user, and use hpc_fl.from_torch."
             ) from None
         known = {KeyError: f"the key {error} is missing", RecursionError: "its JSON is nested too deeply"}

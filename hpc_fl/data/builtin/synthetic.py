@@ -60,7 +60,8 @@ class _Synthetic(ABC):
         if len(indices) > 2 * self._samples:  # Most rows repeat, and copying is faster than generating.
             x, y = self.rows(np.arange(self._samples))
             return x[indices], y[indices]
-        x, y = self._make(indices[:0])
+
+        x, y = self._make(indices[:0])  # Only for the shapes and dtypes.
         x = np.empty((len(indices), *x.shape[1:]), x.dtype)
         y = np.empty((len(indices), *y.shape[1:]), y.dtype)
         step = max(1, _CHUNK // prod(self.shape))
@@ -117,13 +118,15 @@ class _Tokens(_Synthetic):
         length = self.shape[0]
         classes = np.uint64(len(self._successors))
         words = rng.words(self._key[_FEATURES], rows, length + 1)
+        # Of a random word, 3 bits choose the successor, 29 whether a random token replaces it, 32 that token.
         branch = _BRANCHES[(words & np.uint64(7)).astype(np.int64)]
-        free = ((words >> np.uint64(3)) & np.uint64(2**29 - 1)) < np.uint64(round(self._noise * 2**29))
-        drawn = (((words >> np.uint64(32)) * classes) >> np.uint64(32)).astype(np.int64)
-        tokens = drawn.copy()
+        is_random = ((words >> np.uint64(3)) & np.uint64(2**29 - 1)) < np.uint64(round(self._noise * 2**29))
+        random_tokens = (((words >> np.uint64(32)) * classes) >> np.uint64(32)).astype(np.int64)
+
+        tokens = random_tokens.copy()
         for t in range(1, length + 1):
-            follows = self._successors[tokens[:, t - 1], branch[:, t]]
-            tokens[:, t] = np.where(free[:, t], drawn[:, t], follows)
+            successors = self._successors[tokens[:, t - 1], branch[:, t]]
+            tokens[:, t] = np.where(is_random[:, t], random_tokens[:, t], successors)
         return tokens[:, :-1], tokens[:, 1:]
 
 
@@ -192,6 +195,7 @@ def synthetic(
         raise DataError(f"shape={list(shape)}: give the sizes of one sample, each at least 1")
     if not 0 <= noise <= kind.most_noise:
         raise DataError(f"noise={noise}: {task} takes 0..{kind.most_noise}")
+
     require_memory(
         f"{samples:,} training and {test_samples:,} test samples",
         _DRAW_BYTES * (samples + test_samples),
@@ -202,6 +206,7 @@ def synthetic(
     require_memory(
         f"shape={list(shape)} with classes={classes}", _DRAW_BYTES * truth, "lower data.shape or data.classes"
     )
+
     train = kind(samples, shape, classes, seed, _TRAIN, noise)
     test = kind(test_samples, shape, classes, seed, _TEST, noise)
     return Dataset("synthetic", train, test, classes, provenance=PUBLIC)

@@ -64,11 +64,15 @@ class TextSource:
         self, corpus: Corpus, documents: Int64Array, length: int, stride: int, vocabulary: str
     ) -> None:
         sizes = corpus.sizes[documents]
-        counts = np.where(sizes > 1, 1 + -(-np.maximum(sizes - 1 - length, 0) // stride), 0)
-        number = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
+        # A document has size - 1 targets, so it needs 1 + ceil((size - 1 - length) / stride) windows.
+        later_windows = -(-np.maximum(sizes - 1 - length, 0) // stride)
+        counts = np.where(sizes > 1, 1 + later_windows, 0)
+        index_in_document = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
         self.groups: Int64Array | None = np.repeat(documents, counts)
-        self._tokens, self._ends = corpus.tokens, np.cumsum(corpus.sizes)[self.groups]
-        self._starts = self._ends - corpus.sizes[self.groups] + stride * number
+        self._tokens = corpus.tokens
+        self._ends = np.cumsum(corpus.sizes)[self.groups]
+        self._starts = self._ends - corpus.sizes[self.groups] + stride * index_in_document
+
         self.shape: tuple[int, ...] = (length,)
         self.vocabulary = vocabulary
         self.tokens = int(sizes.sum())
@@ -125,44 +129,54 @@ def text(
     Raises:
         DataError: If a file or the tokenizer cannot be read, or no text is left for training or testing.
     """
-    own, shared, notes = _documents(train, test, partial(_read, field=field, numeric_answers=numeric_answers))
-    names = [*own, *shared]
+    read_file = partial(_read, field=field, numeric_answers=numeric_answers)
+    train_documents, test_documents, notes = _documents(train, test, read_file)
+    names = [*train_documents, *test_documents]
     encoder = _tokenizer(tokenizer)
     origin = (Path(train).absolute(), test, tokenizer, field, numeric_answers) if train else ()
-    corpus = _encoded({**own, **shared}, encoder, origin)
-    held_out = np.arange(len(names)) >= len(own)
-    by_length = not shared and not grows and (train is None or split == "stratified")
+    corpus = _encoded({**train_documents, **test_documents}, encoder, origin)
+
+    # The test data are the end of a single document, a choice of whole documents, or the test files.
+    held_out = np.arange(len(names)) >= len(train_documents)
+    by_length = not test_documents and not grows and (train is None or split == "stratified")
     share = _HOLDOUT if holdout is None else holdout
     if len(names) == 1 and not grows:
         corpus = _cut(corpus, share)
         names = names * 2
         held_out = np.array([False, True])
         by_length = True
-    elif not shared:
+    elif not test_documents:
         held_out = _held_out(names, corpus.sizes if by_length else None, share, grows)
-    train_source, test_source = (
-        TextSource(corpus, np.flatnonzero(which), length, step, encoder.vocabulary)
-        for which, step in ((~held_out, stride or length), (held_out, length))
-    )
+
+    train_stride = stride or length
+    test_stride = length
+    train_source = TextSource(corpus, np.flatnonzero(~held_out), length, train_stride, encoder.vocabulary)
+    test_source = TextSource(corpus, np.flatnonzero(held_out), length, test_stride, encoder.vocabulary)
     if not len(train_source) or not len(test_source):
         lacking = "test on" if len(train_source) else "learn from"
         raise DataError(
             f"{few(names, 4)}: no document with text is left to {lacking}, as each is held out whole or "
             "not at all; give more files, or others in data.test"
         )
+
     if empty := [Path(name).name for name, size in zip(names, corpus.sizes, strict=True) if size < 2]:
         notes.append(f"{few(empty, 4)}: too short to learn from")
     if short := np.count_nonzero((corpus.sizes > 1) & (corpus.sizes <= length)):
         notes.append(f"{short} of {len(names)} documents are shorter than data.length, {length} tokens")
-    provenance = PUBLIC if train is None else _provenance(by_length, overlap=(stride or length) < length)
-    named = tuple(f"{site or 'text'}: {note}" for note in notes)
-    made = Dataset(site or "text", train_source, test_source, encoder.classes, named, provenance=provenance)
-    return replace(made, group_names=tuple(Path(name).stem for name in names))
+
+    provenance = PUBLIC if train is None else _provenance(by_length, overlap=train_stride < length)
+    title = site or "text"
+    titled_notes = tuple(f"{title}: {note}" for note in notes)
+    dataset = Dataset(title, train_source, test_source, encoder.classes, titled_notes, provenance=provenance)
+    return replace(dataset, group_names=tuple(Path(name).stem for name in names))
 
 
 def _cut(corpus: Corpus, share: float) -> Corpus:
     """Make the last ``share`` of a single document a second one. The bytes are divided like the tokens."""
-    sizes, lengths = (np.diff([0, int((1 - share) * n), n]) for (n,) in (corpus.sizes, corpus.lengths))
+    (token_count,) = corpus.sizes
+    (byte_count,) = corpus.lengths
+    sizes = np.diff([0, int((1 - share) * token_count), token_count])
+    lengths = np.diff([0, int((1 - share) * byte_count), byte_count])
     return Corpus(corpus.tokens, sizes, lengths)
 
 
@@ -185,15 +199,23 @@ def _documents(
         from pydoc_data.topics import topics
 
         return {name: partial(str, topic) for name, topic in topics.items()}, {}, []
-    own, shared = ({str(path): encoding_of(path) for path in paths} for paths in matching_files(train, test))
-    assumed: dict[str, list[str]] = {}
-    for name, found in {**own, **shared}.items():
-        assumed.setdefault(found.remark, []).append(Path(name).name)
-    notes = [f"{few(names, 4)}: {remark}" for remark, names in assumed.items() if remark]
-    read, held = (
-        {name: partial(read_file, name, one.name) for name, one in part.items()} for part in (own, shared)
-    )
-    return read, held, notes
+
+    train_paths, test_paths = matching_files(train, test)
+    train_encodings = {str(path): encoding_of(path) for path in train_paths}
+    test_encodings = {str(path): encoding_of(path) for path in test_paths}
+
+    names_by_remark: dict[str, list[str]] = {}
+    for name, encoding in {**train_encodings, **test_encodings}.items():
+        names_by_remark.setdefault(encoding.remark, []).append(Path(name).name)
+    notes = [f"{few(names, 4)}: {remark}" for remark, names in names_by_remark.items() if remark]
+
+    train_documents = {
+        name: partial(read_file, name, encoding.name) for name, encoding in train_encodings.items()
+    }
+    test_documents = {
+        name: partial(read_file, name, encoding.name) for name, encoding in test_encodings.items()
+    }
+    return train_documents, test_documents, notes
 
 
 def _read(file: str, encoding: str, *, field: str | Literal[False] | None, numeric_answers: bool) -> str:
@@ -214,12 +236,14 @@ def _held_out(
         return hashes < share * 2**32
     if sizes is None:
         return np.argsort(np.argsort(hashes)) < max(1, held_out_count(len(names), share))
+
     held = np.zeros(len(names), bool)
-    room = share * sizes.sum()
+    tokens_left = share * sizes.sum()
     for document in np.argsort(hashes):
-        held[document] = 1 < sizes[document] <= room
-        room -= held[document] * sizes[document]
-    if not held.any():
+        held[document] = 1 < sizes[document] <= tokens_left
+        if held[document]:
+            tokens_left -= sizes[document]
+    if not held.any():  # No document fits, so take the shortest one that has a target.
         held[np.where(sizes > 1, sizes, sizes.max() + 1).argmin()] = True
     return held
 
@@ -235,21 +259,21 @@ def _tokenizer(name: str) -> Tokenizer:
         ) from error
     try:
         if Path(name).is_dir():
-            found = tokenizers.Tokenizer.from_file(str(Path(name) / "tokenizer.json"))
+            loaded = tokenizers.Tokenizer.from_file(str(Path(name) / "tokenizer.json"))
         else:
-            found = tokenizers.Tokenizer.from_pretrained(name)
+            loaded = tokenizers.Tokenizer.from_pretrained(name)
     except Exception as error:  # tokenizers raises plain Exception
         raise DataError(
             f"data.tokenizer: {name} cannot be loaded ({str(error).partition(chr(10))[0]}); "
             "expected bytes, or the name or the folder of a Hugging Face tokenizer with a tokenizer.json"
         ) from error
-    found.no_truncation()
-    found.no_padding()
-    classes = 1 + max(found.get_vocab().values())
-    digest = blake2b(found.to_str().encode(), digest_size=4).hexdigest()
-    return Tokenizer(
-        lambda text: found.encode(text, add_special_tokens=False).ids, classes, f"{classes} tokens ({digest})"
-    )
+
+    loaded.no_truncation()
+    loaded.no_padding()
+    classes = 1 + max(loaded.get_vocab().values())
+    digest = blake2b(loaded.to_str().encode(), digest_size=4).hexdigest()
+    vocabulary = f"{classes} tokens ({digest})"
+    return Tokenizer(lambda text: loaded.encode(text, add_special_tokens=False).ids, classes, vocabulary)
 
 
 def _encoded(documents: Documents, tokenizer: Tokenizer, origin: Origin) -> Corpus:
@@ -260,6 +284,7 @@ def _encoded(documents: Documents, tokenizer: Tokenizer, origin: Origin) -> Corp
         utf8 = read().encode()
         content.update(blake2b(utf8).digest())
         lengths.append(len(utf8))
+
     mapped = cached_bytes(
         "text", content.hexdigest(), lambda file: _write(file, documents, tokenizer), origin
     )

@@ -24,13 +24,14 @@ def passages_in_order(spans: Sequence[str]) -> list[str]:
     """Join each run of spans that advance by one character."""
     starts = [0, *(row for row in range(1, len(spans)) if spans[row - 1][1:] != spans[row][:-1]), len(spans)]
     return [
-        spans[first][:-1] + "".join(one[-1] for one in spans[first:end]) for first, end in pairwise(starts)
+        spans[first][:-1] + "".join(span[-1] for span in spans[first:end]) for first, end in pairwise(starts)
     ]
 
 
 def passages_of_shuffled(spans: Sequence[str]) -> list[str]:
     """Join spans that share half of their text, wherever they are in the list."""
-    half, by_start = (len(spans[0]) + 1) // 2, defaultdict(list)
+    half = (len(spans[0]) + 1) // 2
+    by_start = defaultdict(list)
     for span in spans:
         by_start[span[:half]].append(span)
 
