@@ -68,16 +68,17 @@ class Bucket:
 
     def collect_in(self, flat: Tensor) -> None:
         """Copy local gradients into ``flat`` from now on, instead of into ``result``."""
-        self.flat, self._input_views = flat, views_of(flat, self.parameters)
+        self._input_views = views_of(flat, self.parameters)
+        self.flat = flat
 
     @property
     def shapes(self) -> tuple[tuple[int, ...], ...]:
         """The shape of each parameter, with its dimensions in memory order."""
-        found = []
+        shapes = []
         for parameter in map(local_part, self.parameters):
             order = np.argsort([-stride for stride in strides_of(parameter)], kind="stable")
-            found.append(tuple(parameter.shape[place] for place in order))
-        return tuple(found)
+            shapes.append(tuple(parameter.shape[dim] for dim in order))
+        return tuple(shapes)
 
     @property
     def kinds(self) -> str:
@@ -131,9 +132,14 @@ class Bucket:
             torch.mul(gradient.detach(), self.factor, out=view)
         elif gradient.data_ptr() != view.data_ptr():
             view.copy_(gradient.detach())
-        self._kinds[self._places[id(parameter)]] = (
-            NONE if gradient is None else SPARSE if gradient.is_sparse else DENSE
-        )
+
+        if gradient is None:
+            kind = NONE
+        elif gradient.is_sparse:
+            kind = SPARSE
+        else:
+            kind = DENSE
+        self._kinds[self._places[id(parameter)]] = kind
         self._missing.discard(id(parameter))
         return not self._missing
 
@@ -146,11 +152,12 @@ class Bucket:
         """Allocate a new result buffer if the caller still references gradients of an earlier step."""
         if 0 < _storage_uses(self.result) <= self._storage_uses:
             return
-        collects = self.flat is not self.result
+        has_separate_input = self.flat is not self.result
         self.result = torch.empty_like(self.result)
         self._result_views = views_of(self.result, self.parameters)
-        if not collects:
-            self.flat, self._input_views = self.result, self._result_views
+        if not has_separate_input:
+            self.flat = self.result
+            self._input_views = self._result_views
 
     def fill(self) -> None:
         """Copy in every gradient that is still missing."""
@@ -165,9 +172,8 @@ class Bucket:
         ``everyone`` holds the :attr:`kinds` of all ranks. A view of kind ``NONE`` must not be applied.
         ``finite`` says that the result is known to be finite, which saves a wait for a GPU.
         """
-        for (parameter, view), kinds in zip(
-            self._result_views.items(), zip(*everyone, strict=True), strict=True
-        ):
+        kinds_by_parameter = zip(*everyone, strict=True)
+        for (parameter, view), kinds in zip(self._result_views.items(), kinds_by_parameter, strict=True):
             kind = min(kinds)
             if kind != NONE:
                 self.carry.pop(parameter, None)
@@ -191,7 +197,11 @@ class Bucket:
 
     def state(self) -> dict[str, Tensor]:
         """Return the carry-over of parameters without a gradient (see ``share``), named by their index."""
-        return {str(index): self.carry[p] for index, p in enumerate(self.parameters) if p in self.carry}
+        return {
+            str(index): self.carry[param]
+            for index, param in enumerate(self.parameters)
+            if param in self.carry
+        }
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """Load a result of :meth:`state` from any device."""
@@ -230,15 +240,21 @@ def give_placeholders(optimizer: Optimizer) -> None:
 
     Placeholders that are still zero are reset to None just before the optimiser's next step.
     """
-    parameters = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
-    bare = [] if isinstance(optimizer, SparseAdam) else [p for p in parameters if p.grad is None]
-    for parameter in bare:
+    parameters = [
+        param for group in optimizer.param_groups for param in group["params"] if param.requires_grad
+    ]
+    needs_sparse = isinstance(optimizer, SparseAdam)
+    without_grad = [] if needs_sparse else [param for param in parameters if param.grad is None]
+    for parameter in without_grad:
         parameter.grad = torch.zeros_like(parameter)
         parameter.grad.is_placeholder = True
-    hooks = (one for one in optimizer._optimizer_step_pre_hooks.values() if isinstance(one, _Placeholders))
-    if (hook := next(hooks, None)) is None:
-        optimizer.register_step_pre_hook(hook := _Placeholders())
-    hook.parameters += bare
+
+    pre_hooks = optimizer._optimizer_step_pre_hooks.values()
+    hook = next((pre_hook for pre_hook in pre_hooks if isinstance(pre_hook, _Placeholders)), None)
+    if hook is None:
+        hook = _Placeholders()
+        optimizer.register_step_pre_hook(hook)
+    hook.parameters += without_grad
 
 
 class _Placeholders:
@@ -257,5 +273,5 @@ def _storage_uses(tensor: Tensor) -> int:
     """Return the number of tensors, including views, that share this tensor's storage, or 0 if unknown."""
     if not hasattr(torch._C, "_storage_Use_Count"):  # The CPU builds of torch 2.6 and 2.7 lack it.
         return 0
-    found: int = torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
-    return found
+    uses: int = torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
+    return uses

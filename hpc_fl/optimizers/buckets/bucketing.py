@@ -61,16 +61,17 @@ class BucketQueue:
         while len(self._in_flight) < len(self.laid_out):
             self.laid_out[len(self._in_flight)].fill()
             self._send_next()
-        leaving = self._in_flight
+
+        waits = self._in_flight
         self._in_flight = []
-        for bucket, wait in zip(self.laid_out, leaving, strict=True):
+        for bucket, wait in zip(self.laid_out, waits, strict=True):
             yield bucket, wait()
 
     def forget(self) -> None:
         """Reset for a new step, after waiting for any buckets that a failed backward pass has sent."""
-        leaving = self._in_flight
+        waits = self._in_flight
         self._in_flight = []
-        for wait in leaving:
+        for wait in waits:
             wait()
         for bucket in self.laid_out:
             bucket.begin()
@@ -139,7 +140,9 @@ class Buckets(BucketQueue):
                 continue
             if (other := _WATCHERS.get(id(parameter))) is not None:
                 other._hooks.pop(parameter).remove()
-            _WATCHERS[id(parameter)], trainable = self, parameter.requires_grad
+            _WATCHERS[id(parameter)] = self
+
+            trainable = parameter.requires_grad
             hooked = parameter.requires_grad_()  # torch refuses to hook a frozen tensor
             self._hooks[parameter] = hooked.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
             parameter.requires_grad_(trainable)
@@ -156,7 +159,11 @@ class Buckets(BucketQueue):
         return (self.exchanged or self._passed > 0) and self._versions != self._current_versions()
 
     def _current_versions(self) -> dict[nn.Parameter, tuple[int, int]]:
-        return {one: (id(one.grad), one.grad._version) for one in self.parameters if one.grad is not None}
+        return {
+            param: (id(param.grad), param.grad._version)
+            for param in self.parameters
+            if param.grad is not None
+        }
 
     def _on_gradient(self, parameter: nn.Parameter) -> None:
         """Handle a newly accumulated gradient. This is the post-accumulate-grad hook."""
@@ -164,17 +171,21 @@ class Buckets(BucketQueue):
             self.reopen()
         elif self.exchanged:
             self._reducer.discard()
+
+        # The parameter moves to the end of the order of arrival.
         self._order.pop(parameter, None)
         self._order[parameter] = None
-        early = self._reducer.may_overlap()
-        current = torch._C._current_graph_task_id()
-        if current != self._task:
-            self._task = current
+
+        may_overlap = self._reducer.may_overlap()
+        task = torch._C._current_graph_task_id()
+        if task != self._task:
+            self._task = task
             self._reducer.follow()
-            if early:
+            if may_overlap:
                 torch.autograd.Variable._execution_engine.queue_callback(self._on_backward_end)
-        if not early:
+        if not may_overlap:
             return
+
         if parameter in self._seen_this_pass:
             self._repeated.add(parameter)
         self._seen_this_pass.add(parameter)
@@ -187,10 +198,10 @@ class Buckets(BucketQueue):
 
         ``Module.zero_grad`` clears them without the optimiser's knowledge, possibly in place.
         """
-        others = [one.grad for one in self._versions if one is not first]
-        if any(map(is_nonzero, others)):
+        other_grads = [param.grad for param in self._versions if param is not first]
+        if any(map(is_nonzero, other_grads)):
             return True
-        if first not in self._versions or first.grad is None or any(one is None for one in others):
+        if first not in self._versions or first.grad is None or any(grad is None for grad in other_grads):
             return False
         identity, version = self._versions[first]
         # The accumulation itself has advanced the version by one.
@@ -228,8 +239,8 @@ class Buckets(BucketQueue):
 
     def exchange(self) -> None:
         """Send the remaining buckets, wait for all of them, and set each ``grad`` to the reduced gradient."""
-        for bucket, everyone in self.arrivals():
-            bucket.give(everyone)
+        for bucket, kinds_by_rank in self.arrivals():
+            bucket.give(kinds_by_rank)
 
     def settle(self) -> None:
         """Record that the current gradients have been reduced over all ranks."""
@@ -240,7 +251,8 @@ class Buckets(BucketQueue):
     def reopen(self) -> None:
         """Record that local gradients were added to the reduced ones, so that another exchange is due."""
         self.forget()
-        self.added, self._passed = True, self.passes - 1
+        self.added = True
+        self._passed = self.passes - 1
 
     def forget(self) -> None:
         super().forget()
@@ -280,8 +292,8 @@ class BucketSizeTuner:
         seconds = float(median(np.diff(self._ends[1:]))) if self._ends else 0.0
         self._tried[self.size] = max_over_ranks(transport, seconds)
         self._ends = []
-        left = [size for size in _SIZES if size not in self._tried]
-        self.size = left[0] if left else min(self._tried, key=self._tried.__getitem__)
+        untried = [size for size in _SIZES if size not in self._tried]
+        self.size = untried[0] if untried else min(self._tried, key=self._tried.__getitem__)
 
 
 def is_nonzero(gradient: Tensor | None) -> bool:
@@ -300,12 +312,12 @@ def grouped(
     parameters: Sequence[nn.Parameter], groups: Sequence[Sequence[nn.Parameter]]
 ) -> list[list[nn.Parameter]]:
     """Partition ``parameters`` by their group, dtype and device. A parameter in no group stands alone."""
-    mine = {parameter: number for number, group in enumerate(groups) for parameter in group}
-    together: dict[object, list[nn.Parameter]] = {}
+    group_of = {parameter: number for number, group in enumerate(groups) for parameter in group}
+    parts: dict[object, list[nn.Parameter]] = {}
     for parameter in parameters:
-        kind = mine.get(parameter, parameter), parameter.dtype, parameter.device
-        together.setdefault(kind, []).append(parameter)
-    return list(together.values())
+        kind = group_of.get(parameter, parameter), parameter.dtype, parameter.device
+        parts.setdefault(kind, []).append(parameter)
+    return list(parts.values())
 
 
 def agree_on_order(transport: Transport, arrived: Iterable[int], count: int) -> list[int]:
@@ -327,7 +339,8 @@ def split_by_size(parts: Sequence[Sequence[nn.Parameter]], first: int, most: int
     size = 0
     kind = None
     for part in parts:
-        if (part[0].dtype, part[0].device) != kind or size >= (most if len(groups) > 1 else first):
+        limit = most if len(groups) > 1 else first
+        if (part[0].dtype, part[0].device) != kind or size >= limit:
             groups.append([])
             size = 0
             kind = (part[0].dtype, part[0].device)
@@ -344,5 +357,5 @@ def pack_buckets(
     The first bucket is smaller. ``dtype`` is that of the buckets, or None for the parameters' own. ``factor``
     is passed to :class:`Bucket`.
     """
-    groups = split_by_size(parts, most // 8, most)
+    groups = split_by_size(parts, first=most // 8, most=most)
     return [Bucket(number, group, dtype, factor) for number, group in enumerate(groups)]

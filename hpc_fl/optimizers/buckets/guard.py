@@ -37,13 +37,13 @@ class BucketGuard:
 
     def restore(self, codec: Codec | Spec | None, state: State, *, has_begun: bool = False) -> None:
         """Continue under ``codec`` from a saved state. A run that ``has_begun`` unguarded stays so."""
-        own = substate(state, GUARD)
+        guard_state = substate(state, GUARD)
         self._codec = codec
         self._created: StepGuard | None = None
-        if own:
-            self._guard.restore(own)
-        self._is_allowed = bool(own) or not has_begun
-        self.is_wanted = bool(own)
+        if guard_state:
+            self._guard.restore(guard_state)
+        self._is_allowed = bool(guard_state) or not has_begun
+        self.is_wanted = bool(guard_state)
         self.is_active = False
         self.halvings = 0
         self.sketch = None
@@ -67,10 +67,10 @@ class BucketGuard:
 
     def agree(self, words: Collection[bytes]) -> None:
         """Begin a step, given the words of all ranks' notes."""
-        asked = [int(word.removeprefix(_WORD)) for word in words if word.startswith(_WORD)]
-        self.is_active = bool(asked)
-        self.halvings = max(asked, default=0)
-        if asked:
+        asked_halvings = [int(word.removeprefix(_WORD)) for word in words if word.startswith(_WORD)]
+        self.is_active = bool(asked_halvings)
+        self.halvings = max(asked_halvings, default=0)
+        if asked_halvings:
             self.is_wanted = self._is_allowed = True
 
     def settle(self) -> None:

@@ -95,7 +95,7 @@ class BucketReductions:
     @property
     def has_two_levels(self) -> bool:
         """Whether only the nodes' sums are compressed, so that the ledger counts the bytes between nodes."""
-        return any(isinstance(one, NodeSumCompression) for one in self._reductions.values())
+        return any(isinstance(reduction, NodeSumCompression) for reduction in self._reductions.values())
 
     def lay_out(self, buckets: Sequence[Bucket]) -> None:
         """Free the reductions of the previous layout, and switch to these buckets (collective)."""
@@ -108,13 +108,14 @@ class BucketReductions:
         }
         self._signature = CallSignature(settings)
         self._nodes = find_nodes(self._transport, settings, wanted=self._route.levels != 1)
-        parameters = [one for bucket in buckets for one in bucket.parameters]
+
+        parameters = [param for bucket in buckets for param in bucket.parameters]
         smallest = self.method.smallest(parameters) if self.method else set()
         for bucket in buckets:
             ranges = []
             start = 0
-            for one, size in zip(bucket.parameters, bucket.sizes, strict=True):
-                if size and one in smallest:
+            for param, size in zip(bucket.parameters, bucket.sizes, strict=True):
+                if size and param in smallest:
                     ranges.append(torch.arange(start, start + size))
                 start += size
             if ranges:
@@ -128,14 +129,18 @@ class BucketReductions:
             collective = reduction_class(codec)
             if not collective.carries(codec):
                 raise CodecError(f"collective {collective.name} cannot carry {codec.name}")
+
             # Both roundings of a method have one format, and a joined or new rank may have the other.
             sent = self.method.evenly_spaced().codec if self.method and self.disposable else codec
             handshake(self._transport, {"bucket": bucket.number, "codec": sent, "elements": bucket.n})
+
             nodes = self._nodes if wants_two_levels(codec, self._route.levels, collective) else None
             memory = {"disposable": True} if self.disposable else {"deferred": self.deferred}
             options = self._route.scheme_for(codec) | {"decay": decay} | memory
             self._reductions[bucket.number] = self._open(nodes, codec, **options)
-            if bucket.n == max((one.n for one in self._buckets), default=0):  # A short one says little.
+
+            largest = max((other.n for other in self._buckets), default=0)
+            if bucket.n == largest:  # A short bucket says little about the saving.
                 warn_of_small_saving(self._reductions[bucket.number], bucket.n, bucket.flat.device)
             if bucket.number in self._small and self._small_reduction is None:
                 self._small_reduction = self._open(nodes, BF16(), feedback=False)
@@ -147,7 +152,7 @@ class BucketReductions:
 
     def describe(self) -> str:
         """Return the algorithms of the buckets' last exchanges."""
-        return "; ".join(dict.fromkeys(one.describe() for one in self._reductions.values()))
+        return "; ".join(dict.fromkeys(reduction.describe() for reduction in self._reductions.values()))
 
     def begin(self, weight: float, round_: int, discarded: Collection[int] = ()) -> None:
         """Agree on a step's number and weights, for all its buckets (collective).
@@ -157,7 +162,7 @@ class BucketReductions:
         agreement = self._agree(weight, round_, discarded)
         checks = Checks() if self.deferred else None
         self._call = CollectiveCall.from_handshake(agreement, round_, mean=self._mean, checks=checks)
-        words = {word for theirs in set(agreement.notes) for word in theirs.split()}
+        words = {word for note in set(agreement.notes) for word in note.split()}
         self._damps = self.method is not None and self.method.corrects
         self.guard.agree(words)
         for number in map(int, filter(bytes.isdigit, words)):
@@ -188,16 +193,17 @@ class BucketReductions:
         """Run a bucket's reduction up to its delivery, and set :attr:`overflowed` if the host sees a NaN."""
         call = self._call
         reduction = self.of(bucket)
-        own = self._begin_damping(bucket)
+        own_norm = self._begin_damping(bucket)
         small = None
         if (positions := self._small.get(bucket.number)) is not None:
             small = bucket.flat.index_select(0, positions)
             bucket.flat.index_fill_(0, positions, 0.0)
+
         failed = yield from _fails(reduction, bucket.flat, call)
         if small is not None:
             assert self._small_reduction is not None
             failed |= yield from _fails(self._small_reduction, small, call)
-        self._undelivered[bucket.number] = Undelivered(own, small, failed)
+        self._undelivered[bucket.number] = Undelivered(own_norm, small, failed)
         self.overflowed |= failed
 
     def _begin_damping(self, bucket: Bucket) -> Tensor | None:
@@ -217,10 +223,12 @@ class BucketReductions:
             if self.disposable:
                 self.of(bucket).clear_residuals()
             return
+
         norms = self._deliver(bucket) or ()
         if (values := self._with_sketch(norms, [bucket])) is None:
             return
-        measured = values.cpu()
+
+        measured = values.cpu()  # the local and the reduced gradient's norms, if any, then the sketch
         if self.guard.is_active:  # The shift keeps buckets from sharing the first elements.
             sketch = measured[len(norms) :]
             earlier = self.guard.sketch
@@ -232,25 +240,26 @@ class BucketReductions:
     def _with_sketch(self, norms: Sequence[Tensor], buckets: Sequence[Bucket]) -> Tensor | None:
         """Return the norms and, if the guard is active, the sketch of the buckets, or None for neither."""
         parts = [torch.stack(list(norms))] if norms else []
-        parts += [sketch_of(one.flat for one in buckets)] if self.guard.is_active else []
+        if self.guard.is_active:
+            parts += [sketch_of(bucket.flat for bucket in buckets)]
         return torch.cat(parts) if parts else None
 
     def _deliver(self, bucket: Bucket) -> tuple[Tensor, Tensor] | None:
-        """Write a finite bucket's result. For damping, return the local gradient's norm and its own."""
-        own, small, _ = self._undelivered.pop(bucket.number)
+        """Write a finite bucket's result. For damping, return the local gradient's norm and the result's."""
+        own_norm, small, _ = self._undelivered.pop(bucket.number)
         self.of(bucket).deliver(bucket.flat)
         if small is not None:
             bucket.flat.index_copy_(0, self._small[bucket.number], small)
-        return None if own is None else (own, l2_norm(bucket.flat))
+        return None if own_norm is None else (own_norm, l2_norm(bucket.flat))
 
     def _gather_norms(self, own: float) -> NDArray[np.float32]:
-        """Return each rank's norm as (ranks, 1), or copies of the own if no other is used (collective)."""
-        everyone = np.full((self._transport.size, 1), own, np.float32)
+        """Return each rank's norm as (ranks, 1), or under ``as_released`` copies of ``own`` (collective)."""
+        norms = np.full((self._transport.size, 1), own, np.float32)
         if not (self.method and self.method.as_released):
             gather = (self._nodes or self._transport).allgather
-            gather(everyone[0].copy().view(np.uint8), everyone.reshape(-1).view(np.uint8))
-            self._charge_headers(everyone[0].nbytes)
-        return everyone
+            gather(norms[0].copy().view(np.uint8), norms.reshape(-1).view(np.uint8))
+            self._charge_headers(norms[0].nbytes)
+        return norms
 
     def _compare_norms(
         self, buckets: Sequence[Bucket], own: NDArray[np.float32], results: Sequence[float]
@@ -260,9 +269,11 @@ class BucketReductions:
         rank = self._transport.rank
         if not weights[rank]:
             return
+
         counted = weights > 0
         total = 1.0 if self._mean else sum(self._call.weights)
         as_released = self.method is not None and self.method.as_released
+        # A true mean gradient is no longer than the weighted mean of the ranks' norms.
         bounds = own[rank] if as_released else weights[counted] / weights.sum() @ own[counted]
         for bucket, bound, result in zip(buckets, bounds.tolist(), results, strict=True):
             bucket.damping = residual_damping(bound, result / total)

@@ -53,24 +53,33 @@ class OneBitLamb(Moments):
         super().__post_init__()
         self._check_option("warmup", self.warmup >= 1, "1 or more (steps that measure variance and ratios)")
         self._check_option("beta3", 0 <= self.beta3 < 1, "0 or more and below 1")
-        self._layers = [slice(s.start, s.stop) for s in self.model.segments if s.stop > s.start]
-        self.ratios, self.factors, self.magnitudes = (
-            torch.full((len(self._layers),), first, dtype=torch.float64, device=self.model.device)
-            for first in (0.0, 1.0, 1.0)
-        )
+
+        segments = self.model.segments
+        self._layers = [
+            slice(segment.start, segment.stop) for segment in segments if segment.stop > segment.start
+        ]
+        shape = (len(self._layers),)
+        self.ratios = torch.full(shape, 0.0, dtype=torch.float64, device=self.model.device)
+        self.factors = torch.full(shape, 1.0, dtype=torch.float64, device=self.model.device)
+        self.magnitudes = torch.full(shape, 1.0, dtype=torch.float64, device=self.model.device)
 
     def _advance(self, weight: float) -> Reduced:
-        warm = self.steps < self.warmup
-        reduced = self._refresh(weight) if warm else self._compressed_step(weight)
+        in_warmup = self.steps < self.warmup
+        reduced = self._refresh(weight) if in_warmup else self._compressed_step(weight)
         if reduced.weight > 0:
-            growth = None if warm else self._growth()
+            growth = None if in_warmup else self._growth()
             direction = torch.div(self.momentum, self.denominator, out=self.model.grads)
-            for part, age in self._by_age(direction, 0):
+            for part, age in self._by_age(direction, column=0):
                 part.div_(1 - self.betas[0] ** (age + 1))
-            before = after = self._norms(direction)
+
+            plain_norms = decayed_norms = self._norms(direction)
             if self.weight_decay:
-                after = self._norms(direction.add_(self.model.params, alpha=self.weight_decay))
-            scales = self._ratio(after) if growth is None else self._scale(growth, before, after)
+                decayed_norms = self._norms(direction.add_(self.model.params, alpha=self.weight_decay))
+            if growth is None:
+                scales = self._ratio(decayed_norms)
+            else:
+                scales = self._scale(growth, plain_norms, decayed_norms)
+
             for layer, scale in zip(self._layers, scales.float(), strict=True):
                 direction[layer].mul_(scale)
             self.model.params.add_(direction, alpha=-self.lr)
@@ -78,9 +87,10 @@ class OneBitLamb(Moments):
 
     def _save_unused(self, *more: Tensor) -> None:
         super()._save_unused(*more)
-        absent = {s.start for s, has in zip(self.model.segments, self.model.has_grad, strict=True) if not has}
+        segments = zip(self.model.segments, self.model.has_grad, strict=True)
+        unused_starts = {segment.start for segment, has_grad in segments if not has_grad}
         for number, layer in enumerate(self._layers):
-            if layer.start in absent:
+            if layer.start in unused_starts:
                 parts = self.ratios[number : number + 1], self.factors[number : number + 1]
                 self._saved += [(part, part.clone()) for part in parts]
 
@@ -90,6 +100,7 @@ class OneBitLamb(Moments):
             sizes = torch.tensor([layer.stop - layer.start for layer in self._layers])
             magnitudes = self._norms(self.momentum) / sizes.sqrt().to(self.magnitudes)
             self.magnitudes.copy_(torch.where(magnitudes > 0, magnitudes, 1.0))
+
         momentum = self._local_momentum()
         beta1 = self.betas[0]
         reduced = self._exchange(momentum, weight)
@@ -101,9 +112,9 @@ class OneBitLamb(Moments):
 
     def _ratio(self, norms: Tensor) -> Tensor:
         """Return each layer's trust ratio and update its average. A zero norm gives 1 and no update."""
-        sizes = self._norms(self.model.params)
-        known = (sizes > 0) & (norms > 0)
-        ratio = torch.where(known, (sizes / norms).clamp(*RATIOS), 1.0)
+        weight_norms = self._norms(self.model.params)
+        known = (weight_norms > 0) & (norms > 0)
+        ratio = torch.where(known, (weight_norms / norms).clamp(*RATIOS), 1.0)
         average = torch.where(self.ratios > 0, self.ratios.lerp(ratio, 1 - self.beta3), ratio)
         self.ratios.copy_(torch.where(known, average, self.ratios))
         return ratio
@@ -142,10 +153,10 @@ class OneBitLamb(Moments):
 
 def norm(x: Tensor) -> Tensor:
     """Return the L2 norm of float32 ``x`` as a float64 scalar, bitwise identical for any thread count."""
-    whole = x.numel() // _ROW * _ROW
-    parts = [torch.linalg.vector_norm(x[whole:]).reshape(1)]
-    if whole:
+    full_rows_end = x.numel() // _ROW * _ROW
+    parts = [torch.linalg.vector_norm(x[full_rows_end:]).reshape(1)]
+    if full_rows_end:
         # torch distributes the rows over threads, but never splits a row.
-        parts.append(torch.linalg.vector_norm(x[:whole].view(-1, _ROW), dim=1))
+        parts.append(torch.linalg.vector_norm(x[:full_rows_end].view(-1, _ROW), dim=1))
     joined = torch.cat(parts)
     return norm(joined).double() if joined.numel() > _ROW else torch.linalg.vector_norm(joined.double())

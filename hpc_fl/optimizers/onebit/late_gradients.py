@@ -33,15 +33,17 @@ def mean_variances(
 
     The substitute is the mean of the parameter's positive variances, or of the model's if it has none.
     """
-    known = variance.cpu().numpy()  # unlike torch's, NumPy's sums do not depend on the thread count
-    found = []
+    of_model = variance.cpu().numpy()  # unlike torch's, NumPy's sums do not depend on the thread count
+    substitutes = []
     for segment in segments:
-        mine = late[(late >= segment.start) & (late < segment.stop)]
-        own = known[segment.start : segment.stop]
-        others = own[own > 0] if own.any() else known[known > 0]
-        if len(mine) and len(others):
-            found.append((segment.name, torch.from_numpy(mine), float(others.mean(dtype=np.float64))))
-    return found
+        indices = late[(late >= segment.start) & (late < segment.stop)]
+        of_param = of_model[segment.start : segment.stop]
+        positive = of_param[of_param > 0] if of_param.any() else of_model[of_model > 0]
+        if len(indices) and len(positive):
+            substitutes.append(
+                (segment.name, torch.from_numpy(indices), float(positive.mean(dtype=np.float64)))
+            )
+    return substitutes
 
 
 def warn_late_elements(optimizer: str, names: Sequence[str], elements: int) -> None:

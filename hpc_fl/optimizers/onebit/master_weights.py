@@ -16,7 +16,7 @@ class MasterWeights:
     def __init__(self, model: FlatModel) -> None:
         self._model = model
         pairs = zip(model.segments, model.parameters, strict=True)
-        self._pairs = [(segment, one) for segment, one in pairs if segment.dtype != torch.float32]
+        self._pairs = [(segment, param) for segment, param in pairs if segment.dtype != torch.float32]
         self._versions: dict[str, int] = {}
 
     def tensors(self) -> dict[str, Tensor]:

@@ -85,8 +85,9 @@ class Moments(PerStep):
         self._check_option("betas", in_range, "two numbers, 0 or more and below 1,")
         self._check_option("eps", 0 < self.eps < inf, "a finite number above 0")
         self._check_option("weight_decay", 0 <= self.weight_decay < inf, "a finite number, 0 or more,")
-        known = self.rank is not None or self.transforms is None
-        self._check_option("rank", known, "with transforms, this process's rank")
+        has_needed_rank = self.rank is not None or self.transforms is None
+        self._check_option("rank", has_needed_rank, "with transforms, this process's rank")
+
         self.refreshes = 0
         """The number of variance updates so far."""
         zeros = torch.zeros_like(self.model.params)
@@ -161,8 +162,11 @@ class Moments(PerStep):
 
     def _save_unused(self, *more: Tensor) -> None:
         """Save the values, variance and ``more`` of parameters without a gradient, which must not change."""
-        absent = [s for s, has in zip(self.model.segments, self.model.has_grad, strict=True) if not has]
-        parts = [s.of(x) for s in absent for x in (self.model.params, self.variance, *more)]
+        segments = zip(self.model.segments, self.model.has_grad, strict=True)
+        unused = [segment for segment, has_grad in segments if not has_grad]
+        parts = [
+            segment.of(vector) for segment in unused for vector in (self.model.params, self.variance, *more)
+        ]
         self._saved = [(part, part.clone()) for part in parts]
 
     def _restore_unused(self) -> None:
@@ -180,7 +184,7 @@ class Moments(PerStep):
     def _compute_denominator(self, out: Tensor) -> Tensor:
         """Write the bias-corrected denominator d of the current variance to ``out`` and return it."""
         torch.sqrt(self.variance, out=out)
-        for part, age in self._by_age(out, 1):
+        for part, age in self._by_age(out, column=1):
             part.div_(sqrt(1 - self.betas[1] ** max(1, age)))
         return out.add_(self.eps)
 
@@ -197,8 +201,10 @@ class Moments(PerStep):
     def _apply_update(self) -> None:
         """Apply weight decay and the Adam update m / d to the parameters."""
         tensors = self.model.params, self.momentum, self.denominator
-        for (params, age), (m, _), (d, _) in zip(*(self._by_age(x, 0) for x in tensors), strict=True):
-            params.mul_(self._decay_factor).addcdiv_(m, d, value=-self.lr / (1 - self.betas[0] ** (age + 1)))
+        split_by_age = (self._by_age(tensor, column=0) for tensor in tensors)
+        for (params, age), (momentum, _), (denominator, _) in zip(*split_by_age, strict=True):
+            rate = self.lr / (1 - self.betas[0] ** (age + 1))
+            params.mul_(self._decay_factor).addcdiv_(momentum, denominator, value=-rate)
 
     @property
     def idle(self) -> Tensor:
@@ -230,8 +236,10 @@ class Moments(PerStep):
         not_finite = momentum.sum() * 0  # Clamping would hide an infinity, which must exclude this rank.
         self._to_wire(momentum, self._most_local_step * unit)
         momentum[:1].add_(not_finite)
+
         reduced = self.compressed.allreduce(momentum, weight, self.steps, self._note())
         self._from_wire(momentum, _MOST_STEP * unit)
+
         if reduced.weight > 0:
             self._merge_has_grad(reduced)
             self._save_unused()
@@ -275,14 +283,15 @@ class Moments(PerStep):
 
         The codec's output for them is kept, because error feedback has counted it as sent.
         """
-        for segment, has in zip(self.model.segments, self.model.has_grad, strict=True):
-            if not has:
+        for segment, has_grad in zip(self.model.segments, self.model.has_grad, strict=True):
+            if not has_grad:
                 segment.of(momentum).add_(segment.of(self.momentum), alpha=1 - self.betas[0])
 
     def _note(self) -> bytes:
         """Return the gradient flags, followed by the indices of this rank's late elements."""
-        has = self.model.has_grad
-        return bytes(has) + self._late.tobytes() if len(self._late) else super()._note()
+        if len(self._late):
+            return bytes(self.model.has_grad) + self._late.tobytes()
+        return super()._note()
 
     def _record_late(self, x: Tensor) -> None:
         """Record the idle elements at which ``x`` (trainable,) is non-zero as late elements."""
@@ -297,16 +306,18 @@ class Moments(PerStep):
         late = reported_late_elements(reduced, len(segments))
         if not len(late):
             return
+
         ages = {segment.name: age for segment, (_, age) in zip(segments, self.ages.tolist(), strict=True)}
-        found = mean_variances(self.variance, segments, late)
-        for name, places, mean in found:
+        substitutes = mean_variances(self.variance, segments, late)
+        for name, places, mean in substitutes:
             self.variance[places] = mean
             self.denominator[places] = sqrt(mean / (1 - self.betas[1] ** max(1, ages[name]))) + self.eps
         self._idle = self.denominator.isinf().nonzero().squeeze(1)
+
         rank = getattr(getattr(self.compressed, "transport", None), "rank", self.rank or 0)
-        if found and rank == 0 and not self._warned_late:
+        if substitutes and rank == 0 and not self._warned_late:
             self._warned_late = True
-            warn_late_elements(type(self).__name__, [name for name, _, _ in found], len(late))
+            warn_late_elements(type(self).__name__, [name for name, _, _ in substitutes], len(late))
 
     def _scale_units(self, momentum: Tensor, scale: Callable[[Tensor, Tensor], Tensor]) -> None:
         """Apply ``scale`` (in-place division or multiplication) to convert momentum to or from wire units."""
@@ -315,10 +326,10 @@ class Moments(PerStep):
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return copies of the optimiser's state and this rank's error-feedback state, without the model."""
-        kept = {_STEPS: torch.tensor([self.steps, self.refreshes])} | self._state()
-        kept |= flatten_state({_MASTER: self._master.tensors()})
-        kept |= flatten_state({"dense": self.dense.state(), "compressed": self.compressed.state()})
-        return {name: tensor.detach().clone() for name, tensor in kept.items()}
+        state = {_STEPS: torch.tensor([self.steps, self.refreshes])} | self._state()
+        state |= flatten_state({_MASTER: self._master.tensors()})
+        state |= flatten_state({"dense": self.dense.state(), "compressed": self.compressed.state()})
+        return {name: tensor.detach().clone() for name, tensor in state.items()}
 
     def load_state_dict(self, first: Mapping[str, Tensor], *others: Mapping[str, Tensor]) -> None:
         """Load saved states, possibly from a run with another number of ranks.
@@ -334,13 +345,15 @@ class Moments(PerStep):
         """
         for state in (first, *others):
             require_intact(type(self).__name__, self._faults(state))
-        own = self._state()
+
+        targets = self._state()
         counts = torch.zeros(2, dtype=torch.int64)
         if _STEPS in first:  # states of earlier versions have no ages
             first = {"ages": first[_STEPS].expand_as(self.ages), **first}
         if substate(first, _MASTER):  # nor do they have master weights
-            own |= flatten_state({_MASTER: self._master.tensors()})
-        self._fill({_STEPS: counts, **own}, first)
+            targets |= flatten_state({_MASTER: self._master.tensors()})
+        self._fill({_STEPS: counts, **targets}, first)
+
         self._master.invalidate()
         self.steps, self.refreshes = counts.tolist()
         infinite = self.denominator.isinf()

@@ -71,10 +71,10 @@ class ZeroOneAdam(Moments):
         self._check_option("freeze", self.freeze is None or self.freeze >= 1, "1 or more, or None,")
         self._check_option("doubling", self.doubling >= 1, "1 or more")
         self._check_option("longest", self.longest >= 1, "1 or more")
+
         size = 0 if self.freeze is None or self.longest == 1 else self.momentum.numel()
-        self.anchor, self.gathered = (
-            torch.zeros(size, dtype=torch.float32, device=self.model.device) for _ in range(2)
-        )
+        self.anchor = torch.zeros(size, dtype=torch.float32, device=self.model.device)
+        self.gathered = torch.zeros(size, dtype=torch.float32, device=self.model.device)
         self._since = torch.tensor(_AFTER_EXCHANGE, dtype=torch.float64)
         self._had_grad = [False] * len(self.model.segments)
 
@@ -101,32 +101,35 @@ class ZeroOneAdam(Moments):
     def _exchange_step(self, weight: float, frozen: bool) -> Reduced:
         params = self.model.params
         rate = self._rate
-        local_steps, rates, product, weights = self._since.tolist()
+        local_steps, rate_sum, decay_product, weight_sum = self._since.tolist()
         gathered = self._local_momentum().mul_(rate)
         if local_steps:
             gathered.add_(self.gathered)
-        self.model.has_grad = [a or b for a, b in zip(self._had_grad, self.model.has_grad, strict=True)]
-        reduced = self._exchange(gathered, weight + weights, frozen=frozen, unit=rates + rate)
+        self.model.has_grad = [
+            had or has for had, has in zip(self._had_grad, self.model.has_grad, strict=True)
+        ]
+
+        reduced = self._exchange(gathered, weight + weight_sum, frozen=frozen, unit=rate_sum + rate)
         if reduced.weight > 0:
             self._had_grad = [False] * len(self._had_grad)
             if local_steps:
                 params.copy_(self.anchor)
                 self._save_unused()
             self._preserve_unused(gathered)
-            params.mul_(product * self._decay_factor).addcdiv_(gathered, self.denominator, value=-1)
-            torch.div(gathered, rates + rate, out=self.momentum)
+            params.mul_(decay_product * self._decay_factor).addcdiv_(gathered, self.denominator, value=-1)
+            torch.div(gathered, rate_sum + rate, out=self.momentum)
             self._since.copy_(torch.tensor(_AFTER_EXCHANGE, dtype=torch.float64))
         return reduced
 
     def _preserve_unused(self, momentum: Tensor) -> None:
         """Adjust the summed update so that parameters without gradients keep their last synchronised m."""
-        local_steps, rates, _, _ = self._since.tolist()
+        local_steps, rate_sum, _, _ = self._since.tolist()
         decayed = self.betas[0] ** local_steps or 1.0  # without beta1 there is no m
-        for segment, has in zip(self.model.segments, self.model.has_grad, strict=True):
-            if not has:
+        for segment, has_grad in zip(self.model.segments, self.model.has_grad, strict=True):
+            if not has_grad:
                 gathered = segment.of(momentum)
                 m = segment.of(self.momentum)
-                gathered.add_(m, alpha=(rates + self._rate) / decayed - self._rate * self.betas[0])
+                gathered.add_(m, alpha=(rate_sum + self._rate) / decayed - self._rate * self.betas[0])
                 if local_steps:
                     gathered.sub_(segment.of(self.gathered))
 
@@ -137,25 +140,32 @@ class ZeroOneAdam(Moments):
         gradient on any rank becomes known only at the next exchange.
         """
         rate = self._rate
-        had = zip(self._had_grad, self.model.has_grad, strict=True)
-        self._had_grad = [before or now for before, now in had]
+        self._had_grad = [had or has for had, has in zip(self._had_grad, self.model.has_grad, strict=True)]
         frozen = [segment.of(self.model.params) for segment in self.model.frozen_segments()]
         self._saved = [(part, part.clone()) for part in frozen]
         self.model.has_grad = [True] * len(self._had_grad)
         if not self.local_steps:
             self.anchor.copy_(self.model.params)
             self.gathered.zero_()
+
         self.momentum.copy_(self._local_momentum())
         self._record_late(self.momentum)
         self.momentum.index_fill_(0, self.idle, 0.0)
         not_finite = self.momentum.sum() * 0  # An infinity must still exclude this rank from the exchange.
         self._clamp(self.momentum, self._most_local_step)
         self.momentum[:1].add_(not_finite)
+
         self.gathered.add_(self.momentum, alpha=rate)
         self.model.params.mul_(self._decay_factor).addcdiv_(self.momentum, self.denominator, value=-rate)
-        _, rates, product, weights = self._since.tolist()
-        now = (self.local_steps + 1, rates + rate, product * self._decay_factor, weights + weight)
-        self._since.copy_(torch.tensor(now, dtype=torch.float64))
+
+        _, rate_sum, decay_product, weight_sum = self._since.tolist()
+        counters = (
+            self.local_steps + 1,
+            rate_sum + rate,
+            decay_product * self._decay_factor,
+            weight_sum + weight,
+        )
+        self._since.copy_(torch.tensor(counters, dtype=torch.float64))
         return Reduced(1.0, ())
 
     def load_state_dict(self, first: Mapping[str, Tensor], *others: Mapping[str, Tensor]) -> None:

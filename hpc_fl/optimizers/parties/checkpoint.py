@@ -76,13 +76,14 @@ class PartyCheckpoint:
         federation = self.federation
         call = _dcp_arguments()
         # A tuple is saved whole, so its entries may differ from those of a new object.
-        others = tuple((name, one.state_dict()) for name, one in self.others.items())
-        unused = [not one.state for one in self.optimizers]
+        others = tuple((name, stateful.state_dict()) for name, stateful in self.others.items())
+        unused = [not optimizer.state for optimizer in self.optimizers]
         if "storage_reader" in call:
             self._check_layout(call)
         else:
             others += ((_OWN_FROZEN, self.rounds.own_frozen(compares=_is_on_all_ranks(call))),)
             others += ((_HASHES, self.rounds.frozen_hashes()), (_UNUSED, unused))
+
         model, optimizers = get_state_dict(self.model, self.optimizers)
         self._clear_optimizers(unused)
         return {
@@ -98,7 +99,7 @@ class PartyCheckpoint:
             optimizer.state.clear()
 
     def _pop_frozen(self, model: dict[str, Any]) -> dict[str, Any]:
-        still_frozen = (name for name, one in self.model.named_parameters() if not one.requires_grad)
+        still_frozen = (name for name, param in self.model.named_parameters() if not param.requires_grad)
         shared = {_WRAPPERS.sub("", name) for name in still_frozen if name in self.federation.frozen}
         return {name: model.pop(name) for name in list(model) if name in shared}
 
@@ -120,7 +121,10 @@ class PartyCheckpoint:
             )
         else:
             message = "FedAvg: the checkpoint was saved by other parties, which another rank names."
-        if rounds.anywhere(is_misfit) if _is_on_all_ranks(call) else is_misfit:
+
+        if _is_on_all_ranks(call):
+            is_misfit = rounds.anywhere(is_misfit)
+        if is_misfit:
             raise CheckpointError(message)
         if layouts and rounds.ranks_inside not in possible:
             self._other_layout = message
@@ -128,23 +132,28 @@ class PartyCheckpoint:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load what ``dcp.load`` has put into a :meth:`state_dict`. Every rank must call this."""
         federation = self.federation
-        own = state[f"party_{federation.party}"]
-        model = {**state["frozen"], **own["model"]}
+        party_state = state[f"party_{federation.party}"]
+        model = {**state["frozen"], **party_state["model"]}
         set_state_dict(
-            self.model, self.optimizers, model_state_dict=model, optim_state_dict=own["optimizers"]
+            self.model, self.optimizers, model_state_dict=model, optim_state_dict=party_state["optimizers"]
         )
+
         saved = dict(state["others"][federation.key])
         self._clear_optimizers(saved.get(_UNUSED, ()))
-        for name, one in self.others.items():
-            one.load_state_dict(saved[name])
+        for name, stateful in self.others.items():
+            stateful.load_state_dict(saved[name])
         self.rounds.load_frozen(saved.get(_OWN_FROZEN, {}))
         try:
             federation.load_state_dict(state["federation"])
         except CheckpointError as error:
             raise CheckpointError(self._other_layout or str(error)) from None
-        before = saved.get(_HASHES, {})
-        now = self.rounds.frozen_hashes()
-        if wrong := few([key[0] for key in now if key in before and before[key] != now[key]]):
+
+        # The keys are (name, dtype).
+        saved_hashes = saved.get(_HASHES, {})
+        hashes = self.rounds.frozen_hashes()
+        if wrong := few(
+            [key[0] for key in hashes if key in saved_hashes and saved_hashes[key] != hashes[key]]
+        ):
             logging.getLogger(__name__).warning(
                 f"FedAvg: {federation.key} has got another party's values of the frozen {wrong}. Restore "
                 "their initial values now. In future, pass dcp.save the entry itself, on all ranks."
@@ -192,6 +201,7 @@ def _saved_layouts(reader: Any) -> dict[str, Counter[int]]:
     """Return the number of ranks of each party, by the prefix of each federation in a checkpoint."""
     layouts: dict[str, Counter[int]] = defaultdict(Counter)
     with suppress(Exception):  # torch reads the metadata next, and reports any fault on all ranks.
-        for found in filter(None, map(_RANK_KEY.fullmatch, reader.read_metadata().state_dict_metadata)):
-            layouts[found[1]][int(found[2])] += 1
+        for match in filter(None, map(_RANK_KEY.fullmatch, reader.read_metadata().state_dict_metadata)):
+            prefix, party = match[1], int(match[2])
+            layouts[prefix][party] += 1
     return layouts

@@ -97,7 +97,7 @@ class FedAvg(FixedOptions):
         )
         self.ledger = rounds.ledger
         self._fix("ledger")
-        self.frozen = {name for name, one in model.named_parameters() if not one.requires_grad}
+        self.frozen = {name for name, param in model.named_parameters() if not param.requires_grad}
         """The parameters that were frozen at the start."""
         self.key = f"party_{rounds.party}_rank_{rounds.rank_inside}"
         """A name that only this rank has."""
@@ -192,15 +192,18 @@ class FedAvg(FixedOptions):
             CheckpointError: On all ranks, if a state is damaged, or is of another rank, method or round.
         """
         states = state if isinstance(state, Mapping) else {}
-        own = states.get(self.key, next(iter(states.values()), None))  # Another rank's names the layout too.
-        is_state = isinstance(own, tuple) and own and isinstance(own[0], str)
-        method, *items = own if is_state else ("another rank or program",)
+        # Another rank's state cannot be loaded, but it still tells the error message the saved layout.
+        packed = states.get(self.key, next(iter(states.values()), None))
+        is_state = isinstance(packed, tuple) and packed and isinstance(packed[0], str)
+        method, *items = packed if is_state else ("another rank or program",)
         entries = dict(items)
+
         ranks = self._rounds.ranks_inside
-        saved = int(entries.pop(_RANKS, ranks))  # Earlier releases saved none.
-        layout = (
-            f" It was saved with {saved} ranks per party, and this run has {ranks}." if saved != ranks else ""
-        )
+        saved_ranks = int(entries.pop(_RANKS, ranks))  # Earlier releases saved none.
+        layout = ""
+        if saved_ranks != ranks:
+            layout = f" It was saved with {saved_ranks} ranks per party, and this run has {ranks}."
+
         if self._rounds.anywhere(self.key not in states or method != self._method()):
             raise CheckpointError(
                 f"FedAvg: a state does not fit. {self.key} runs {self._method()}, and got the state of "

@@ -54,6 +54,7 @@ class GossipStreams(PartyStreams):
         if self.carries_momentum and not self._has_mixed:  # The first round shows which method is stable.
             self._start_gossip(short_rounds=True)
         self._has_mixed = True
+
         shard = self.shard
         island = self.across.island
         names = self.shard.parameters
@@ -65,11 +66,13 @@ class GossipStreams(PartyStreams):
             values.zero_()
             shard.write(shard.statistics, self._statistics)
         self._statistics = self.across.mean_inside(shard.read(shard.statistics))
+
         if self._gossip is not None:
             self._gossip.begin(local_momentum=self._short_rounds)
             self._gossip.stepped(self.local_lr)
             self._gossip.mix(values.add_(self.agreed), steps - 1, self._statistics)
         del values
+
         self._statistics = island.from_leader(self._statistics)
         shard.write(shard.statistics, self._statistics)
         shard.write(names, self.global_params())
@@ -95,10 +98,10 @@ class GossipStreams(PartyStreams):
         return {}
 
     def state(self) -> tuple[dict[str, Tensor], PartyStates]:
-        own = {} if self._gossip is None else self._gossip.state()
-        own.pop(_OWN_MODEL, None)
+        gossip_state = {} if self._gossip is None else self._gossip.state()
+        gossip_state.pop(_OWN_MODEL, None)
         shared = self.shared_state() | {_METHOD: torch.tensor([self._has_mixed, self._short_rounds])}
-        return shared, {self.across.transport.rank: own}
+        return shared, {self.across.transport.rank: gossip_state}
 
     def restore(self, shared: Mapping[str, Tensor], kept: PartyStates) -> None:
         self.restore_shared(shared)

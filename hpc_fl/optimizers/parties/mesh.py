@@ -37,22 +37,23 @@ def party_mesh(
         ConfigError: If the ranks do not divide into parties of equal size.
     """
     device = device or ("cuda" if torch.cuda.is_available() else "cpu")
-    backend = (
-        "cpu:gloo,cuda:nccl" if device == "cuda" else "gloo"
-    )  # With gloo, offloading needs no GPU memory.
-    starts = not dist.is_initialized()
-    if starts:
+    # With gloo, offloading needs no GPU memory.
+    backend = "cpu:gloo,cuda:nccl" if device == "cuda" else "gloo"
+    needs_start = not dist.is_initialized()
+    if needs_start:
         _start(backend, timeout)
+
     host = os.environ.get("SLURMD_NODENAME") or socket.gethostname()
     hosts: list[object] = [None] * dist.get_world_size()
     dist.all_gather_object(hosts, (host, os.environ.get("GROUP_RANK")))
     nodes: dict[object, list[int]] = {}
     for rank, node in enumerate(hosts):
         nodes.setdefault(node, []).append(rank)
-    if starts and device == "cuda":
+    if needs_start and device == "cuda":
         local_rank = nodes[hosts[dist.get_rank()]].index(dist.get_rank())
         torch.cuda.set_device(device_rank(local_rank) % torch.cuda.device_count())
-    ranks = _divide(list(nodes.values()), ranks_per_party)
+
+    ranks = _divide(list(nodes.values()), ranks_per_party)  # (parties, ranks per party)
     groups = [
         dist.new_subgroups_by_enumeration(rows.tolist(), timeout, backend)[0]  # type: ignore[no-untyped-call]
         for rows in (ranks.T, ranks)
@@ -92,17 +93,19 @@ def _start(backend: str, timeout: timedelta) -> None:
     if launch.needs_torch:
         dist.init_process_group(backend, timeout=timeout)
         return
+
     # The tasks of srun meet without MPI, which may not be built for this Slurm.
     transport = runtime.start(transport="torch" if as_srun_tasks(launch) else "auto")
     store = None
-    place = None
+    endpoint = None
     if transport.rank == 0:
         is_local = transport.local_size == transport.size
         address = addresses.loopback() if is_local else addresses.chosen_address(None)
         store = serve_store(address or addresses.outward_address())
-        place = json.dumps([store.host, store.port]).encode()
-    host, port = json.loads(broadcast_bytes(transport, place))
+        endpoint = json.dumps([store.host, store.port]).encode()
+    host, port = json.loads(broadcast_bytes(transport, endpoint))
     store = store or TCPStore(host, port, timeout=START_WITHIN)
+
     # gloo would take the address of this host's name, which is often that of loopback.
     os.environ.setdefault(
         "GLOO_SOCKET_IFNAME", addresses.interface_of(addresses.address_towards(host) or host)

@@ -58,10 +58,12 @@ class PartyRounds(OuterLoop):
         self.fragments = 1
         self.steps = 0
         self.ledger = Ledger()
+
         shard = LocalShard(self.model, offload=self.offload, words=FEDAVG)
         server = None if isinstance(self.strategy, Decentralised) else self.strategy
         correction = Correction(server or FedAvg(), self.codec if server else None, was_corrected=True)
         self._prepare(shard, correction, saves_work=True)
+
         ranks = connect(self.comm, shard.model_device, FEDAVG) if server else own_transport(self.comm, FEDAVG)
         self._connect_islands(ranks, resumed=self.resumes)
         self._streams.prepare(LocalWork())  # It checks the weights before any training.
@@ -80,7 +82,8 @@ class PartyRounds(OuterLoop):
         device = self._shard.device
         if self.topology is None:
             # As in train, no result may depend on where the ranks run.
-            route = Route(1, "exact" if codec and codec.collectives[:1] == ("sparse",) else "auto")
+            scheme = "exact" if codec and codec.collectives[:1] == ("sparse",) else "auto"
+            route = Route(levels=1, scheme=scheme)
             return open_exchange(self._transport, self.ledger, codec, n, device, route, local=False)
         return open_exchange(self._transport, self.ledger, None, 0, device, Route(), local=False)
 
@@ -96,9 +99,9 @@ class PartyRounds(OuterLoop):
         return GossipStreams(Schedule(), **parts, method=self.strategy, topology=graph, ledger=self.ledger)
 
     def _number_parties(self) -> None:
-        own = self._transport
-        self.party, self.parties = self._island.max(own.rank, own.size)
-        if self.anywhere(self._island.leads and own.rank != self.party):
+        transport = self._transport
+        self.party, self.parties = self._island.max(transport.rank, transport.size)
+        if self.anywhere(self._island.leads and transport.rank != self.party):
             raise ConfigError(
                 "comm: the shards of a party order the parties differently. Give each party consecutive "
                 "ranks, or use party_mesh()."
@@ -125,11 +128,13 @@ class PartyRounds(OuterLoop):
         """
         names = self._watch.frozen.names()
         compares = compares and self._across.agree(len(names))
-        own = self._differing(names) if compares else self.changed_frozen()
+        own_names = self._differing(names) if compares else self.changed_frozen()
         tensors = self._shard.all_parameters()
-        number = self._shard.names.index
+        number_of = self._shard.names.index
         return {
-            number(one): local_part(tensors[one]).to("cpu", copy=True) for one in own if self._island.leads
+            number_of(name): local_part(tensors[name]).to("cpu", copy=True)
+            for name in own_names
+            if self._island.leads
         }
 
     def frozen_hashes(self) -> dict[tuple[str, str], int]:
@@ -145,10 +150,10 @@ class PartyRounds(OuterLoop):
         tensors = self._shard.all_parameters()
         flags = self._island.from_leader(torch.tensor([int(number in saved) for number in range(len(names))]))
         for number in flags.nonzero()[:, 0].tolist():
-            own = local_part(tensors[names[number]])
-            if number in saved and saved[number].shape == own.shape:  # load_state_dict rejects other shards.
-                own.copy_(saved[number])
-            own.copy_(self._island.from_leader(own.contiguous()))
+            part = local_part(tensors[names[number]])
+            if number in saved and saved[number].shape == part.shape:  # load_state_dict rejects other shards.
+                part.copy_(saved[number])
+            part.copy_(self._island.from_leader(part.contiguous()))
 
     def anywhere(self, condition: bool) -> bool:
         """Return whether ``condition`` holds on any rank (collective)."""

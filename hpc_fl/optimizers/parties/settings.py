@@ -42,6 +42,7 @@ def strategy_of(given: AnyStrategy | str | None, *, gossips: bool) -> AnyStrateg
     }
     if not gossips:
         table = {name: kind for name, kind in table.items() if _only_steps(kind)}
+
     if given is None or (isinstance(given, str) and given in table):
         return table[given or next(iter(table))]()
     if isinstance(given, str) or type(given) not in table.values() or getattr(given, "overlap", False):
@@ -61,9 +62,9 @@ def _only_steps(kind: type[AnyStrategy]) -> bool:
 
 def topology_of(given: graphs.Topology | str, parties: int) -> graphs.Topology:
     """Return the graph for an object or a name."""
-    made = getattr(graphs, given)(parties) if isinstance(given, str) and given in _GRAPHS else given
-    if not isinstance(made, graphs.Topology):
+    graph = getattr(graphs, given)(parties) if isinstance(given, str) and given in _GRAPHS else given
+    if not isinstance(graph, graphs.Topology):
         raise ConfigError(f"topology: got {given!r}, expected a Topology or one of {', '.join(_GRAPHS)}")
-    if made.size != parties:
-        raise ConfigError(f"topology: {made.name} has {made.size} nodes, but there are {parties} parties")
-    return made
+    if graph.size != parties:
+        raise ConfigError(f"topology: {graph.name} has {graph.size} nodes, but there are {parties} parties")
+    return graph

@@ -63,24 +63,27 @@ class PartyStreams(IslandStreams):
         weight = float(given) if is_valid else 0.0
         if self.weighting is not None:
             weight = float(self.weighting.weights(np.array([weight]))[0])
+
+        # The maximum and the negated minimum cancel if all ranks of the party have the same weight.
         differs_inside = sum(self.across.island.max(digest(weight), -digest(weight))) != 0
-        found = self.across.highest(
+        highest = self.across.highest(
             is_invalid=not is_valid or differs_inside,
             weight=weight,
             negated_weight=-weight,
             lr=float(work.lr),
             carries_momentum=momentum_lasts(work.steps, has_state=bool(work.has_state)),
         )
-        if found["is_invalid"]:
+        if highest["is_invalid"]:
             raise ConfigError(
                 f"weight: got {given!r} on this rank. Every party needs a finite number from 0, such "
                 "as the size of its whole data set, and all its ranks must pass the same one."
             )
-        if self.weighting is None and found["weight"] != -found["negated_weight"]:
+        if self.weighting is None and highest["weight"] != -highest["negated_weight"]:
             raise ConfigError("weight: the parties' weights differ, but gossip has none. Leave weight out.")
+
         self.across.weight = 1.0 if self.weighting is None else weight
-        self.local_lr = found["lr"]
-        self.carries_momentum = bool(found["carries_momentum"])
+        self.local_lr = highest["lr"]
+        self.carries_momentum = bool(highest["carries_momentum"])
 
     def server_state(self) -> dict[str, Tensor]:
         return {}
