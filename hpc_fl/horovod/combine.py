@@ -69,33 +69,38 @@ def allreduce_into(
     dtype = sources[0].dtype
     op = options.op
     ranks = engine.transport.size
-    before = options.before
-    after = options.after / ranks if op is Average else options.after
+    prescale = options.before
+    postscale = options.after / ranks if op is Average else options.after
     if dtype.is_floating_point and op in (Sum, Average):
-        before, after = options.factor(ranks), 1.0  # one pass in place of two
+        prescale, postscale = options.factor(ranks), 1.0  # one pass in place of two
+
+    # Put the prescaled values into one buffer. A single target that needs no wider dtype is that buffer.
     if len(sources) == 1 and dtype not in WIDER:
         flat = targets[0]
-        if before != 1.0 and dtype == torch.float32 and flat.is_cpu and flat.numel() <= SMALL:
-            np.multiply(sources[0].numpy(), before, out=flat.numpy())  # torch takes 5 us more
-        elif dtype.is_floating_point and before != 1.0:
-            torch.mul(sources[0], before, out=flat)
+        if prescale != 1.0 and dtype == torch.float32 and flat.is_cpu and flat.numel() <= SMALL:
+            np.multiply(sources[0].numpy(), prescale, out=flat.numpy())  # torch takes 5 us more
+        elif dtype.is_floating_point and prescale != 1.0:
+            torch.mul(sources[0], prescale, out=flat)
         elif flat is not sources[0]:
             flat.copy_(sources[0])
     else:
-        rows = [one.reshape(-1) for one in sources]
+        rows = [source.reshape(-1) for source in sources]
         if not all(row.is_cpu for row in rows):  # A group may span the devices of a model-parallel module.
             rows = [row.to(rows[0].device) for row in rows]
         flat = torch.cat(rows).to(WIDER.get(dtype, dtype))
     if flat is not targets[0] or not dtype.is_floating_point:
-        scaled(flat, before)
+        scaled(flat, prescale)
+
     if ranks > 1 and flat.dtype == torch.float32 and op in (Sum, Average) and flat.numel() > SMALL:
         engine.dense.allreduce(flat if flat.dim() == 1 else flat.view(-1))
     elif ranks > 1:
         engine.transport.allreduce(flat, _OTHERS.get(op, "sum"))
-    scaled(flat, after)
+
+    scaled(flat, postscale)
     if flat is not targets[0]:
-        for one, part in zip(targets, torch.split(flat, [one.numel() for one in targets]), strict=True):
-            one.copy_(part.view(one.shape))
+        sizes = [target.numel() for target in targets]
+        for target, part in zip(targets, torch.split(flat, sizes), strict=True):
+            target.copy_(part.view(target.shape))
 
 
 def adasum(transport: Transport, tensor: Tensor) -> None:
@@ -105,14 +110,15 @@ def adasum(transport: Transport, tensor: Tensor) -> None:
     sum of orthogonal vectors and the mean of parallel ones. Maleki et al.: Scaling Distributed Training with
     Adaptive Summation, MLSys 2021.
     """
-    theirs = torch.empty_like(tensor)
+    received = torch.empty_like(tensor)
     distance = 1
     while distance < transport.size:
         partner = transport.rank ^ distance
-        incoming = transport.irecv(theirs, partner, shorter="no")
+        incoming = transport.irecv(received, partner, shorter="no")
         transport.send(tensor, partner)
         incoming.wait()
-        low, high = (tensor, theirs) if transport.rank < partner else (theirs, tensor)
+
+        low, high = (tensor, received) if transport.rank < partner else (received, tensor)
         a = low.double().reshape(-1)
         b = high.double().reshape(-1)
         dot = float(a @ b)

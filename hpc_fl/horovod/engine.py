@@ -77,15 +77,18 @@ class Engine:
         self._state = 0
         self._closed = False
         self._refusal = _SHUT_DOWN
-        self._limit, self._timed_out = stall_limit() or inf, False
-        """The seconds that a request may wait for other ranks, and whether a vote is in flight after them."""
+        self._limit = stall_limit() or inf
+        """The seconds that a request may wait for other ranks."""
+        self._timed_out = False
+        """Whether a vote has timed out, and so is still in flight."""
         self.lost = False
         """Whether a rank has died."""
         self.mixers: list[Any] = []
         """The ``ParameterMixer`` of each optimiser that is connected to gossip neighbours."""
         self._while_joined: list[Callable[[], None]] = []
         vote = np.zeros(2, np.int64)
-        self._vote, self._votes = vote.data, 0  # a memoryview's elements are faster to access
+        self._vote = vote.data  # a memoryview's elements are faster to access
+        self._votes = 0
         self._vote_allreduce = transport.repeated_allreduce(vote, "min")
         self._naps = backoff_delays(_LONGEST_NAP)
         """The backoff between exchanges of queues that have nothing in common."""
@@ -109,7 +112,8 @@ class Engine:
             raise HorovodInternalError(
                 "asynchronous calls need MPI_THREAD_MULTIPLE; leave mpi4py's thread level as it is"
             )
-        request.waiting, request.carry = self.wait, with_thread_context(request.carry)
+        request.waiting = self.wait
+        request.carry = with_thread_context(request.carry)
         with self._changed:
             self._add(request)
             self._changed.notify_all()
@@ -182,6 +186,8 @@ class Engine:
         queue = [*self._pending.values()]  # a copy: other threads may add some now
         head = queue[0] if queue else None
         word = self._state if head is None else head.digest
+
+        # min(~word) is ~max(word), so one allreduce of minima shows whether all ranks' words are equal.
         vote = self._vote
         vote[0] = word
         vote[1] = ~word
@@ -252,32 +258,38 @@ class Engine:
         self._fail_all(HorovodInternalError(reason))
 
     def _fail_all(self, error: Exception) -> None:
-        found = self.explained(error)
+        failure = self.explained(error)
         for request in list(self._pending.values()):
-            request.error = found
+            request.error = failure
             self._complete(request)
         if self._state:
-            raise found
+            raise failure
 
     def _match_queues(self) -> None:
         """Exchange the queues, and execute their common requests in the first active rank's order."""
         queue = list(self._pending.values())
         now = time.perf_counter()
-        described = {one.name: (one.facts, one.own) for one in queue}
-        waiting = [Waiting(one.name, one.sequence, now - one.began > self._limit) for one in queue]
-        everyone = allgather_json(self.transport, [self._state, described, waiting])
-        if any(state == _LEAVING for state, *_ in everyone):
+        described = {request.name: (request.facts, request.own) for request in queue}
+        waiting = [
+            Waiting(request.name, request.sequence, overdue=now - request.began > self._limit)
+            for request in queue
+        ]
+        reports = allgather_json(self.transport, [self._state, described, waiting])
+
+        if any(state == _LEAVING for state, *_ in reports):
             if self._state != _LEAVING:
                 self._fail_all(HorovodInternalError(_SHUT_DOWN))
             return
-        active = [rank for rank, (state, requests, _) in enumerate(everyone) if requests or state != _JOINED]
-        if stall := find_stall({rank: [Waiting(*one) for one in everyone[rank][2]] for rank in active}):
+        active = [rank for rank, (state, requests, _) in enumerate(reports) if requests or state != _JOINED]
+        waiting_by_rank = {rank: [Waiting(*fields) for fields in reports[rank][2]] for rank in active}
+        if stall := find_stall(waiting_by_rank):
             self._shut_down(stall)
             return
-        wanted: list[dict[str, Described]] = [everyone[rank][1] for rank in active]
-        common = [name for name in wanted[0] if all(name in theirs for theirs in wanted)]
+
+        queues: list[dict[str, Described]] = [reports[rank][1] for rank in active]
+        common = [name for name in queues[0] if all(name in rank_queue for rank_queue in queues)]
         for name in common:
-            self._execute_if_consistent(name, [theirs[name] for theirs in wanted], active)
+            self._execute_if_consistent(name, [rank_queue[name] for rank_queue in queues], active)
         if common:
             self._naps = backoff_delays(_LONGEST_NAP)
         else:
@@ -286,24 +298,25 @@ class Engine:
     def _execute_if_consistent(self, name: str, asked: Sequence[Described], ranks: Sequence[int]) -> None:
         """Execute a request that all ``ranks`` have queued, or fail it everywhere if their facts differ."""
         request = self._pending.get(name)
-        facts = [theirs for theirs, _ in asked]
-        why = ""
-        if any(theirs != facts[0] for theirs in facts):
-            texts = ({str(label): str(value) for label, value in theirs} for theirs in facts)
-            why = f"{name}: {describe_mismatch(dict(zip(ranks, texts, strict=True)))}"
-        absent = len(ranks) < self.transport.size
-        kind = str(facts[0][0][1])
-        if absent and not why and kind not in self.for_absent:
-            why = f"{name}: {kind} cannot be done while ranks have joined; only allreduce can"
-        if why:
+        facts = [rank_facts for rank_facts, _ in asked]
+        problem = ""
+        if any(rank_facts != facts[0] for rank_facts in facts):
+            texts = ({str(label): str(value) for label, value in rank_facts} for rank_facts in facts)
+            problem = f"{name}: {describe_mismatch(dict(zip(ranks, texts, strict=True)))}"
+        some_have_joined = len(ranks) < self.transport.size
+        operation = str(facts[0][0][1])  # The first pair of a request's facts is ("operation", its name).
+        if some_have_joined and not problem and operation not in self.for_absent:
+            problem = f"{name}: {operation} cannot be done while ranks have joined; only allreduce can"
+
+        if problem:
             if request is not None:
-                request.error = HorovodInternalError(why)
+                request.error = HorovodInternalError(problem)
                 self._complete(request)
         elif request is not None:
-            request.everyone = [own for _, own in asked]
+            request.everyone = [rank_text for _, rank_text in asked]
             self._execute(request)
         else:
-            self.for_absent[kind](facts[0])
+            self.for_absent[operation](facts[0])
 
     def join(self) -> int:
         """Contribute zeros to the others' reductions until all ranks have joined. Return the last to join."""

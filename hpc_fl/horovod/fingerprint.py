@@ -18,10 +18,10 @@ def fingerprint(tensors: Iterable[Tensor | None], *, whole: bool) -> int:
     It covers a sample of each tensor. With ``whole`` it also covers the wrapping integer sum of all elements,
     which costs a pass over memory but is several times faster than their CRC.
     """
-    found = 0
+    checksum = 0
     for tensor in tensors:
         if tensor is None:
-            found = crc32(b"none", found)
+            checksum = crc32(b"none", checksum)
             continue
         values = tensor.detach().coalesce().values() if tensor.is_sparse else tensor.detach()
         words = values.reshape(-1).view(_WORDS[values.itemsize])
@@ -30,5 +30,5 @@ def fingerprint(tensors: Iterable[Tensor | None], *, whole: bool) -> int:
             parts.append(words.sum(dtype=words.dtype))
         for part in parts:
             # A copy, because numpy() forbids resizing the storage, which sparse accumulation needs.
-            found = crc32(part.to("cpu", copy=True).numpy().tobytes(), found)
-    return found
+            checksum = crc32(part.to("cpu", copy=True).numpy().tobytes(), checksum)
+    return checksum

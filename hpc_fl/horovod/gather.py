@@ -30,14 +30,14 @@ def _allgather(
     if any(sendable(tensor).dim() == 0 for tensor in tensors):
         raise IndexError("allgather: a tensor without dimensions was given; pass x.reshape(1)")
     engine = engine_of(members)
-    facts = (("operation", "allgather"), *shape_facts(kinds_of(tensors), 1))
+    facts = (("operation", "allgather"), *shape_facts(kinds_of(tensors), first=1))
     transport = engine.transport
 
     def gather(tensor: Tensor) -> Tensor:
-        entries = allgather_integers(transport, tensor.shape[0])[:, 0]
-        result = tensor.new_empty((int(entries.sum()), *tensor.shape[1:]))
-        transport.allgatherv(tensor.detach(), result, (entries * tensor.shape[1:].numel()).tolist())
-        lengths.append(entries.tolist())
+        row_counts = allgather_integers(transport, tensor.shape[0])[:, 0]
+        result = tensor.new_empty((int(row_counts.sum()), *tensor.shape[1:]))
+        transport.allgatherv(tensor.detach(), result, (row_counts * tensor.shape[1:].numel()).tolist())
+        lengths.append(row_counts.tolist())
         return result
 
     return CollectiveRequest(
@@ -65,12 +65,16 @@ def grouped_allgather(
     Returns:
         For each tensor, the concatenation of all ranks' tensors along dimension 0.
     """
-    engine, lengths = engine_of(process_set), list[list[int]]()
+    engine = engine_of(process_set)
+    lengths: list[list[int]] = []
 
     def gradient(grads: Sequence[Tensor]) -> list[Tensor]:
         means = grouped_allreduce(grads, op=Average, process_set=process_set)
         rank = engine.transport.rank
-        return [mean.narrow(0, sum(n[:rank]), n[rank]) for mean, n in zip(means, lengths, strict=True)]
+        return [
+            mean.narrow(0, sum(row_counts[:rank]), row_counts[rank])
+            for mean, row_counts in zip(means, lengths, strict=True)
+        ]
 
     return differentiable(
         lambda given: engine.run(_allgather(given, name, process_set, lengths)), gradient, tensors
@@ -197,16 +201,18 @@ def _alltoall(tensor: Tensor, splits: Splits, name: str | None, members: Process
     engine = engine_of(members)
     transport = engine.transport
     counts = np.array(_splits(sendable(tensor), splits, transport.size), np.int64)
-    row = tensor.shape[1:].numel()
+    row_size = tensor.shape[1:].numel()
 
     def carry() -> tuple[Tensor, Tensor]:
         incoming = np.zeros_like(counts)
         transport.alltoall(counts, incoming)
         result = tensor.new_empty((int(incoming.sum()), *tensor.shape[1:]))
-        transport.alltoallv(tensor.detach(), (counts * row).tolist(), result, (incoming * row).tolist())
+        transport.alltoallv(
+            tensor.detach(), (counts * row_size).tolist(), result, (incoming * row_size).tolist()
+        )
         return result, torch.from_numpy(incoming).int()
 
-    facts = (("operation", "alltoall"), *shape_facts(kinds_of([tensor]), 1))
+    facts = (("operation", "alltoall"), *shape_facts(kinds_of([tensor]), first=1))
     return CollectiveRequest(engine.named("alltoall", name), facts, carry)
 
 
@@ -237,21 +243,21 @@ def alltoall(
     Returns:
         The received rows. If ``splits`` is given, a pair of those and the number from each rank.
     """
-    received: list[Tensor] = []
+    received_counts: list[Tensor] = []
 
     def call(given: Sequence[Tensor]) -> list[Tensor]:
         result, counts = engine_of(process_set).run(_alltoall(given[0], splits, name, process_set))
-        received.append(counts)
+        received_counts.append(counts)
         return [result]
 
     def gradient(grads: Sequence[Tensor]) -> list[Tensor]:
-        back, _ = alltoall(grads[0], received[0], process_set=process_set)
-        unsent = back.new_zeros((shape[0] - len(back), *shape[1:]))
-        return [torch.cat([back, unsent])]
+        sent_grad, _ = alltoall(grads[0], received_counts[0], process_set=process_set)
+        unsent_grad = sent_grad.new_zeros((shape[0] - len(sent_grad), *shape[1:]))
+        return [torch.cat([sent_grad, unsent_grad])]
 
     shape = tensor.shape
     (result,) = differentiable(call, gradient, [tensor])
-    return result if splits is None else (result, received[0])
+    return result if splits is None else (result, received_counts[0])
 
 
 def sparse_allreduce_async(

@@ -25,7 +25,8 @@ class FixedMembership(Membership):
 
     def form(self) -> Generation:
         self._transport.barrier()  # If a rank has died after all, this error ends the recovery.
-        self._number, size = self._number + 1, self._transport.size
+        self._number += 1
+        size = self._transport.size
         return Generation(self._number, self._transport, [f"worker{n}" for n in range(size)], [""] * size)
 
     def leave(self) -> None:
@@ -59,7 +60,10 @@ class ScriptMembership(Membership):
         store.idle = True
         self.calls = 0
         self.starting: Transport | None = None
-        self.interrupted = self.closed = self._at_end = self._reusable = False
+        self.interrupted = False
+        self.closed = False
+        self._at_end = False
+        self._reusable = False
         self._generation: Generation | None = None
 
     def begin_call(self) -> None:
@@ -89,7 +93,10 @@ class ScriptMembership(Membership):
 
     def _compare_calls(self, transport: Transport) -> None:
         calls = allgather_integers(transport, self.calls)[:, 0]
-        starting = transport.split(min(self.calls, 1)) if calls.any() and not calls.all() else transport
+        starting = transport
+        if calls.any() and not calls.all():
+            # Separate the ranks that have begun no call from the others.
+            starting = transport.split(min(self.calls, 1))
         self.starting = None if calls[0] else starting
         if self._at_end and calls.max() > self.calls:
             raise RunEndedError("the other workers have seen the end of this call", EXIT_OK, finished=True)

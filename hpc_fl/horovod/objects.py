@@ -43,7 +43,7 @@ def broadcast_parameters(
     tensors = [pair[1] if isinstance(pair, tuple) else pair for pair in pairs]
     in_flight = []
     with torch.no_grad():
-        for number, tensor in enumerate(one for one in tensors if isinstance(one, Tensor)):
+        for number, tensor in enumerate(entry for entry in tensors if isinstance(entry, Tensor)):
             contiguous = tensor.detach().contiguous()
             request = broadcast_async_(contiguous, root_rank, f"of parameter {number}", process_set)
             in_flight.append((tensor, contiguous, request))
@@ -78,12 +78,15 @@ def broadcast_optimizer_state(
         )
     if is_waiting():  # The elastic state brings the values.
         return
+
+    # Send the structure first, with tensors that have no data, so that the other ranks can allocate them.
     state = optimizer.state_dict() if rank() == root_rank else {"state": {}}
     skeleton = {**state, "state": tree_map_only(Tensor, lambda one: one.to("meta"), state["state"])}
     root_state = broadcast_state(skeleton, "the optimiser's state_dict()", root_rank)
     if rank() != root_rank:
         zeros = tree_map_only(Tensor, lambda one: torch.zeros_like(one, device="cpu"), root_state["state"])
         optimizer.load_state_dict({**root_state, "state": zeros})
+
     broadcast_parameters(tree_leaves(optimizer.state_dict()["state"]), root_rank)
     give_placeholders(optimizer)
 
@@ -114,8 +117,8 @@ class _Unpickler(pickle.Unpickler):
         return super().find_class(module, name)
 
     def _load_storage(self, data: bytes) -> Any:
-        places = {self._senders_gpu: "cuda"} if torch.cuda.is_available() else "cpu"
-        return torch.load(io.BytesIO(data), map_location=places, weights_only=False)
+        map_location = {self._senders_gpu: "cuda"} if torch.cuda.is_available() else "cpu"
+        return torch.load(io.BytesIO(data), map_location=map_location, weights_only=False)
 
     def persistent_load(self, pid: str) -> object:
         return self._own[pid]
@@ -126,7 +129,8 @@ def _pickled(obj: object, own: Mapping[str, object]) -> bytearray:
     file = io.BytesIO()
     on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
     pickle.dump(f"cuda:{torch.cuda.current_device()}" if on_gpu else None, file)
-    (_Pickler(file, own) if own else cloudpickle.Pickler(file)).dump(obj)
+    pickler = _Pickler(file, own) if own else cloudpickle.Pickler(file)
+    pickler.dump(obj)
     return bytearray(file.getbuffer())
 
 
@@ -162,7 +166,7 @@ def broadcast_object(
 
 
 def _broadcast_bytes(data: bytearray, root_rank: int, process_set: ProcessSet) -> bytearray:
-    """Return the root's ``data``, which is not empty. That of the other ranks must be."""
+    """Return the root's ``data``, which must not be empty. The other ranks must pass an empty ``data``."""
     length = torch.tensor([len(data)])
     broadcast_(length, root_rank, None, process_set)
     data = data or bytearray(int(length))
@@ -204,6 +208,6 @@ def allgather_object(
     """
     data = torch.frombuffer(_pickled(obj, {}), dtype=torch.uint8)
     lengths = allgather(torch.tensor([len(data)]), None, process_set)
-    everything = allgather(data, name, process_set).numpy()
-    parts = np.split(everything, lengths.cumsum(0)[:-1].numpy())
+    gathered = allgather(data, name, process_set).numpy()
+    parts = np.split(gathered, lengths.cumsum(0)[:-1].numpy())
     return [_Unpickler(part.tobytes(), {}).load() for part in parts]

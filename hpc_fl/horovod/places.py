@@ -30,21 +30,22 @@ def local_size() -> int:
 
 def cross_rank() -> int:
     """Return this process's index among the ranks that have the same local rank."""
-    numbers = world().places[:, 0]
+    local_ranks = world().places[:, 0]
     rank = world().transport.rank
-    return int((numbers[:rank] == numbers[rank]).sum())
+    return int((local_ranks[:rank] == local_ranks[rank]).sum())
 
 
 def cross_size() -> int:
     """Return the number of machines that have a process with this local rank."""
-    numbers = world().places[:, 0]
+    local_ranks = world().places[:, 0]
     rank = world().transport.rank
-    return int((numbers == numbers[rank]).sum())
+    return int((local_ranks == local_ranks[rank]).sum())
 
 
 def is_homogeneous() -> bool:
     """Return whether all machines run the same number of ranks."""
-    return len(set(world().places[:, 1].tolist())) == 1
+    local_sizes = world().places[:, 1].tolist()
+    return len(set(local_sizes)) == 1
 
 
 def mpi_threads_supported() -> bool:

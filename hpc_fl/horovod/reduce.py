@@ -52,22 +52,23 @@ def _allreduce(
             raise ValueError("allreduce: there is no average of torch.bool; take Sum, Min or Max")
     if op is Adasum:
         check_adasum(sources, options.members, engine.transport.size)
-    facts, of_facts = _facts_and_digest(options, kinds_of(sources))
+    facts, facts_digest = _facts_and_digest(options, kinds_of(sources))
 
     def carry() -> Sequence[Tensor]:
-        given, wanted = [detached(one) for one in sources], [detached(one) for one in targets]
+        inputs = [detached(tensor) for tensor in sources]
+        outputs = [detached(tensor) for tensor in targets]
         if op is Adasum:
-            for source, target in zip(given, wanted, strict=True):
+            for source, target in zip(inputs, outputs, strict=True):
                 adasum(engine.transport, target.copy_(source))
-        elif len(given) == 1:
-            allreduce_into(engine, given, wanted, options)
+        elif len(inputs) == 1:
+            allreduce_into(engine, inputs, outputs, options)
         else:
-            for kind in dict.fromkeys(tensor.dtype for tensor in given):
-                alike = [number for number, tensor in enumerate(given) if tensor.dtype == kind]
-                allreduce_into(engine, [given[n] for n in alike], [wanted[n] for n in alike], options)
+            for dtype in dict.fromkeys(tensor.dtype for tensor in inputs):
+                indices = [index for index, tensor in enumerate(inputs) if tensor.dtype == dtype]
+                allreduce_into(engine, [inputs[i] for i in indices], [outputs[i] for i in indices], options)
         return targets
 
-    return CollectiveRequest(engine.named("allreduce", name), facts, carry, of_facts)
+    return CollectiveRequest(engine.named("allreduce", name), facts, carry, facts_digest)
 
 
 @lru_cache(4096)
@@ -99,9 +100,10 @@ def check_adasum(tensors: Sequence[Tensor], members: ProcessSet, ranks: int) -> 
 def allreduce_zeros_after_join(facts: Sequence[Sequence[Any]]) -> None:
     """Contribute zeros to the other ranks' allreduce, described by ``facts``, after this rank has joined."""
     by_label = {str(label): value for label, value in facts}
-    before, after = by_label["factors"]
+    prescale, postscale = by_label["factors"]
     zeros = zeros_for(facts)
-    _allreduce(zeros, zeros, "", ReduceOptions(Op[by_label["op"]], before, after, global_process_set)).carry()
+    options = ReduceOptions(Op[by_label["op"]], prescale, postscale, global_process_set)
+    _allreduce(zeros, zeros, name="", options=options).carry()
 
 
 JOINED_HANDLERS["allreduce"] = allreduce_zeros_after_join
@@ -158,7 +160,7 @@ def grouped_allreduce_async_(tensors: Sequence[Tensor], *args: Any, **more: Any)
 
 def grouped_allreduce_async(tensors: Sequence[Tensor], *args: Any, **more: Any) -> CollectiveRequest:
     """Start an allreduce into new tensors and return a handle. See :func:`grouped_allreduce_`."""
-    engine, request = _build_request(tensors, [torch.empty_like(one) for one in tensors], *args, **more)
+    engine, request = _build_request(tensors, [torch.empty_like(tensor) for tensor in tensors], *args, **more)
     return engine.start(request)
 
 
@@ -261,10 +263,10 @@ def allreduce(
         transport = engine.transport
         arguments = average, op, float(prescale_factor), float(postscale_factor), process_set
         if plan := _short_sum_plan(transport.size, tensor.dtype, tensor.shape, *arguments):
-            factor, facts, of_facts = plan
+            factor, facts, facts_digest = plan
             result = torch.mul(tensor, factor)
             carry = partial(transport.allreduce, result)
-            engine.run(CollectiveRequest(engine.named("allreduce", name), facts, carry, of_facts))
+            engine.run(CollectiveRequest(engine.named("allreduce", name), facts, carry, facts_digest))
             return result
     return grouped_allreduce(
         [tensor], average, name, compression, op, prescale_factor, postscale_factor, process_set

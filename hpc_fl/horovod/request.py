@@ -55,8 +55,8 @@ class CollectiveRequest:
     error: BaseException | None = None
 
     def __post_init__(self) -> None:
-        facts = digest(self.facts) if self.of_facts is None else self.of_facts
-        self.digest = digest(self.name + self.own) ^ facts
+        facts_digest = digest(self.facts) if self.of_facts is None else self.of_facts
+        self.digest = digest(self.name + self.own) ^ facts_digest
         self.everyone: Sequence[str] = (self.own,)
 
     def wait(self) -> Any:

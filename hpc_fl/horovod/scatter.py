@@ -26,15 +26,18 @@ def _reducescatter(tensors: Sequence[Tensor], name: str | None, options: ReduceO
     transport = engine.transport
 
     def part(tensor: Tensor) -> Tensor:
-        given = scaled(tensor.detach().to(WIDER.get(tensor.dtype, tensor.dtype), copy=True), options.before)
-        parts = torch.tensor_split(given, transport.size)  # the first ranks get the remainder
+        sum_dtype = WIDER.get(tensor.dtype, tensor.dtype)
+        prescaled = scaled(tensor.detach().to(sum_dtype, copy=True), options.before)
+        parts = torch.tensor_split(prescaled, transport.size)  # the first ranks get the remainder
         counts = [part.numel() for part in parts]
-        mine = parts[transport.rank]
-        arrived = given.new_empty((transport.size, *mine.shape))
-        transport.alltoallv(given, counts, arrived, [mine.numel()] * transport.size)
-        total = arrived.sum(0, dtype=given.dtype)
-        share = options.after / transport.size if options.op is Average else options.after
-        return scaled(total, share).to(tensor.dtype)
+
+        local_part = parts[transport.rank]
+        received = prescaled.new_empty((transport.size, *local_part.shape))
+        transport.alltoallv(prescaled, counts, received, [local_part.numel()] * transport.size)
+
+        total = received.sum(0, dtype=prescaled.dtype)
+        postscale = options.after / transport.size if options.op is Average else options.after
+        return scaled(total, postscale).to(tensor.dtype)
 
     facts: Facts = (("operation", "reducescatter"), *options.facts, *shape_facts(kinds_of(tensors)))
     return CollectiveRequest(
@@ -80,18 +83,16 @@ def grouped_reducescatter(
     Returns:
         This rank's rows of each reduced tensor.
     """
-    engine, options = (
-        engine_of(process_set),
-        ReduceOptions(Op(op), prescale_factor, postscale_factor, process_set),
-    )
+    engine = engine_of(process_set)
+    options = ReduceOptions(Op(op), prescale_factor, postscale_factor, process_set)
 
     def gradient(grads: Sequence[Tensor]) -> list[Tensor]:
         factor = prescale_factor * postscale_factor * (engine.transport.size if op == Sum else 1)
         return grouped_allgather([grad * factor for grad in grads], process_set=process_set)
 
     compressed = [compression.compress(tensor) for tensor in tensors]
-    given = [tensor for tensor, _ in compressed]
-    results = differentiable(lambda x: engine.run(_reducescatter(x, name, options)), gradient, given)
+    inputs = [tensor for tensor, _ in compressed]
+    results = differentiable(lambda x: engine.run(_reducescatter(x, name, options)), gradient, inputs)
     return [
         compression.decompress(tensor, context)
         for tensor, (_, context) in zip(results, compressed, strict=True)

@@ -35,11 +35,12 @@ def stall_limit() -> float | None:
 
 def find_stall(queues: Mapping[int, Sequence[Waiting]]) -> str | None:
     """Return why the ranks cannot continue, given the queue of each rank that has not joined, or None."""
+    # For each sequence, the name of each rank's first request in it.
     heads: dict[str, dict[int, str]] = {}
     for rank, queue in queues.items():
-        for one in queue:
-            if one.sequence:
-                heads.setdefault(one.sequence, {}).setdefault(rank, one.name)
+        for request in queue:
+            if request.sequence:
+                heads.setdefault(request.sequence, {}).setdefault(rank, request.name)
     for sequence, names in heads.items():
         if len(set(names.values())) > 1:
             return (
@@ -47,8 +48,9 @@ def find_stall(queues: Mapping[int, Sequence[Waiting]]) -> str | None:
                 "happens if a backward pass fails, or is repeated or discarded, on some ranks only. Skip or "
                 "repeat a batch on all ranks, or pass overlap=False, which sends nothing before step()."
             )
-    common = set.intersection(*({one.name for one in queue} for queue in queues.values()))
-    if any(one.overdue and one.name not in common for queue in queues.values() for one in queue):
+
+    common = set.intersection(*({request.name for request in queue} for queue in queues.values()))
+    if any(request.overdue and request.name not in common for queue in queues.values() for request in queue):
         names = {rank: queue[0].name for rank, queue in queues.items() if queue}
         return (
             f"the ranks have waited in different collectives for longer than {LIMIT_VARIABLE}: "
@@ -58,7 +60,7 @@ def find_stall(queues: Mapping[int, Sequence[Waiting]]) -> str | None:
 
 
 def _who_waits(names: Mapping[int, str]) -> str:
-    ranks: dict[str, list[int]] = {}
+    ranks_by_name: dict[str, list[int]] = {}
     for rank, name in names.items():
-        ranks.setdefault(name, []).append(rank)
-    return few([f"rank {few(ones, 4)} in {name!r}" for name, ones in ranks.items()], 4)
+        ranks_by_name.setdefault(name, []).append(rank)
+    return few([f"rank {few(ranks, 4)} in {name!r}" for name, ranks in ranks_by_name.items()], 4)

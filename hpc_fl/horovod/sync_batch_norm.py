@@ -26,18 +26,20 @@ class SyncBatchNorm(_BatchNorm):
         if not (self.training and is_initialized() and size() > 1):
             return super().forward(x)
         self._check_input_dim(x)
+
         reduced_dims = [dimension for dimension in range(x.dim()) if dimension != 1]
-        wide = x.float()
+        x_fp32 = x.float()
         count = torch.full((1,), float(x.numel() // x.shape[1]), dtype=torch.float32, device=x.device)
-        sums = allreduce(torch.cat([wide.sum(reduced_dims), count]), op=Sum)
+        sums = allreduce(torch.cat([x_fp32.sum(reduced_dims), count]), op=Sum)  # (channels + 1,)
         count = sums[-1].detach()
-        shape = [1, -1] + [1] * (x.dim() - 2)
-        centred = wide - (sums[:-1] / count).view(shape)
+        shape = [1, -1] + [1] * (x.dim() - 2)  # (1, channels, 1, ...)
+        centred = x_fp32 - (sums[:-1] / count).view(shape)
         # Use the centred values, because E[x^2] - E[x]^2 loses precision.
         variance = allreduce(centred.square().sum(reduced_dims), op=Sum) / count
         self._update_running_stats(
             (sums[:-1] / count).detach(), (variance * (count / (count - 1).clamp(min=1))).detach()
         )
+
         output = centred * torch.rsqrt(variance + self.eps).view(shape)
         if self.affine:
             output = output * self.weight.view(shape) + self.bias.view(shape)

@@ -57,9 +57,9 @@ class ProcessSet:
         elif hasattr(ranks_or_comm, "Get_group"):
             from mpi4py import MPI
 
-            theirs = ranks_or_comm.Get_group()
-            everyone = MPI.COMM_WORLD.Get_group()
-            ranks_or_comm = MPI.Group.Translate_ranks(theirs, range(theirs.Get_size()), everyone)
+            comm_group = ranks_or_comm.Get_group()
+            world_group = MPI.COMM_WORLD.Get_group()
+            ranks_or_comm = MPI.Group.Translate_ranks(comm_group, range(comm_group.Get_size()), world_group)
         if not isinstance(ranks_or_comm, Iterable):
             raise ValueError("ProcessSet: give a list of ranks, an mpi4py communicator or a ProcessGroup")
         self.ranks = sorted(ranks_or_comm)
@@ -68,11 +68,9 @@ class ProcessSet:
 
     def included(self) -> bool | None:
         """Return whether this rank is a member, or None before ``init``."""
-        return (
-            None
-            if self.ranks is None or _Current.world is None
-            else _Current.world.transport.rank in self.ranks
-        )
+        if self.ranks is None or _Current.world is None:
+            return None
+        return _Current.world.transport.rank in self.ranks
 
     def size(self) -> int | None:
         """Return the number of members, or None if the set is not registered."""
@@ -130,8 +128,8 @@ class HorovodWorld:
     timeline: Path | None = None
 
     def __post_init__(self) -> None:
-        here = self.transport.local_rank, self.transport.local_size
-        self.places = allgather_integers(self.transport, *here)
+        placement = self.transport.local_rank, self.transport.local_size
+        self.places = allgather_integers(self.transport, *placement)
         """The (local rank, local size) of every rank."""
 
     def add(self, members: ProcessSet) -> None:
@@ -141,18 +139,20 @@ class HorovodWorld:
             raise ValueError(f"{members}: give different ranks from 0 to {self.transport.size - 1}")
         if ranks in self.sets:
             raise ValueError(f"{members}: a process set of these ranks exists already: {self.sets[ranks]}")
-        members.process_set_id = number = next(iter(self.ids))
+
+        members.process_set_id = set_id = next(iter(self.ids))
         included = self.transport.rank in ranks
         group = self.transport.split(0 if included else 1)
         self.sets[ranks] = members
         if included:
-            self.engines[number] = Engine(group, f"process set {self.number}.{number}")
+            self.engines[set_id] = Engine(group, f"process set {self.number}.{set_id}")
         else:
             group.close()
 
     def close(self) -> None:
         """Wait for the other ranks, unless one has failed, and free the engines and the transport."""
-        group, error = self.group, getattr(sys, "last_value", None)  # Python keeps an uncaught exception.
+        group = self.group
+        error = getattr(sys, "last_value", None)  # Python keeps an uncaught exception.
         with suppress(HorovodInternalError, TransportError):  # a rank has died: there is nobody to wait for
             if group is None or not (error or group.broken):
                 for engine in self.engines.values():
@@ -189,9 +189,8 @@ def engine_of(process_set: ProcessSet) -> Engine:
     """Return the engine that runs a process set's collectives. Raises ValueError on non-members."""
     if _Current.world is None:
         raise HorovodInternalError("Horovod has not been initialized; use hvd.init().")
-    engine = _Current.world.engines.get(
-        -1 if process_set.process_set_id is None else process_set.process_set_id
-    )
+    set_id = -1 if process_set.process_set_id is None else process_set.process_set_id
+    engine = _Current.world.engines.get(set_id)
     if engine is None:
         raise ValueError(
             f"rank {world().transport.rank} is not in the process set {process_set}, or it was not added; "
@@ -220,18 +219,19 @@ def init(
     """
     if _Current.world is not None:
         return
-    hook = threading.excepthook
-    patience = stall_limit()
+    script_excepthook = threading.excepthook
+    timeout = stall_limit()
     if (ticket := Ticket.from_environment()) is not None and not comm:
-        group = ScriptMembership(admit(ticket, timeout=patience), shutdown)
+        group = ScriptMembership(admit(ticket, timeout=timeout), shutdown)
         try:
             _init_worker(group, process_sets or ())
         except RunEndedError as ended:
             group.close()
             raise exit_for(ended, has_state=False) from None
         return
-    transport = _start(comm, patience)
-    threading.excepthook = hook  # a failure in one of the script's threads must not end the job
+
+    transport = _start(comm, timeout)
+    threading.excepthook = script_excepthook  # a failure in one of the script's threads must not end the job
     begin(transport, process_sets or ())
 
 
@@ -245,7 +245,11 @@ def _init_worker(group: ScriptMembership, process_sets: Sequence[ProcessSet] | s
         with suppress(DeadRanksError):
             begin(group.starting, process_sets, group)
             return
-    size = max(2, group.store.wait_for_start() + (ticket.slot is None and not ticket.spare))
+
+    job_size = group.store.wait_for_start()
+    is_joiner = ticket.slot is None and not ticket.spare
+    # At least 2, so that the provisional rank, which is the last, is not 0.
+    size = max(2, job_size + (1 if is_joiner else 0))
     _Current.world = HorovodWorld(solo(), group, expected_size=size)
     global_process_set.ranks = [0]
     _Current.world.add(global_process_set)
@@ -275,17 +279,20 @@ def _start(ranks: "Sequence[int] | runtime.Communicator | None", timeout: float 
         return runtime.start(ranks, timeout)
     if not ranks:
         return runtime.start(None, timeout)
+
     if (launch := connectable_launch()) is not None and launch.needs_torch:
         from hpc_fl.comm.torch.bootstrap import over_launch
 
         _require_member(launch.rank, ranks, launch.size)
         return over_launch(launch, ranks, timeout)
+
     library.initialise()
     from mpi4py import MPI
 
-    everyone = MPI.COMM_WORLD
-    _require_member(everyone.Get_rank(), ranks, everyone.Get_size())
-    return runtime.start(everyone.Create_group(everyone.Get_group().Incl(list(ranks))), timeout)
+    world_comm = MPI.COMM_WORLD
+    _require_member(world_comm.Get_rank(), ranks, world_comm.Get_size())
+    members_comm = world_comm.Create_group(world_comm.Get_group().Incl(list(ranks)))
+    return runtime.start(members_comm, timeout)
 
 
 def _require_member(rank: int, ranks: Sequence[int], size: int) -> None:
@@ -310,13 +317,13 @@ def shutdown() -> None:
 
 def restart(transport: Transport) -> None:
     """Reinitialise over the ranks of ``transport`` (collective). All process sets but the global one end."""
-    before = world()
-    before.abandon()
-    for members in before.sets.values():
+    old_world = world()
+    old_world.abandon()
+    for members in old_world.sets.values():
         if members is not global_process_set:
             members.process_set_id = None
-    begin(transport, (), before.group)
-    world().call = before.call
+    begin(transport, (), old_world.group)
+    world().call = old_world.call
 
 
 def _close_before_mpi() -> None:
@@ -365,11 +372,11 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
 
 def remove_process_set(process_set: ProcessSet) -> bool:
     """Unregister a process set. Every rank must call this. Returns False for the global or an unknown set."""
-    number = process_set.process_set_id
-    if not number or _Current.world is None:
+    set_id = process_set.process_set_id
+    if not set_id or _Current.world is None:
         return False
     _Current.world.sets.pop(tuple(process_set.ranks or ()))
-    if (engine := _Current.world.engines.pop(number, None)) is not None:
+    if (engine := _Current.world.engines.pop(set_id, None)) is not None:
         engine.close()
     process_set.process_set_id = None
     return True
@@ -382,10 +389,10 @@ def start_timeline(file_path: str, mark_cycles: bool = False) -> None:  # noqa: 
         file_path: The trace file, which :func:`stop_timeline` or :func:`shutdown` writes.
         mark_cycles: Ignored, because this implementation has no cycles.
     """
-    here = world()
-    here.timeline = Path(file_path)
-    for engine in here.engines.values():
-        engine.trace = Trace(here.transport.rank)
+    current_world = world()
+    current_world.timeline = Path(file_path)
+    for engine in current_world.engines.values():
+        engine.trace = Trace(current_world.transport.rank)
 
 
 def stop_timeline() -> None:
@@ -399,14 +406,15 @@ def _write_timeline(here: HorovodWorld) -> None:
     here.timeline = None
     if path is None:
         return
-    whole = Trace(here.transport.rank)
+
+    merged_trace = Trace(here.transport.rank)
     for engine in here.engines.values():
         trace = engine.trace
         engine.trace = None
         if trace is not None:
-            whole.extend(trace)
+            merged_trace.extend(trace)
     if here.transport.rank == 0:
-        whole.write(path)
+        merged_trace.write(path)
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
