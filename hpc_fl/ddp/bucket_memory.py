@@ -52,17 +52,18 @@ class BucketMemory:
         if twin is None or not _has_parameters(twin, parameters):
             return list(self._place(received, joined=joined))
         # DDP has written zeros for the parameters without a gradient.
-        twin.mark_filled([NONE if joined or one.grad is None else DENSE for one in parameters])
+        twin.mark_filled([NONE if joined or param.grad is None else DENSE for param in parameters])
         return [twin]
 
     def _place(self, received: DDPBucket, *, joined: bool) -> Iterator[Bucket]:
         """Choose the memory for a buffer that is new, or whose parameters are not those of one bucket."""
         parameters, buffer = received
         self._views |= views_of(buffer, parameters)
-        for bucket in {self._queue.bucket_of[one] for one in parameters}:
-            self._twins = {address: one for address, one in self._twins.items() if one is not bucket}
+        for bucket in {self._queue.bucket_of[param] for param in parameters}:
+            self._twins = {address: twin for address, twin in self._twins.items() if twin is not bucket}
             was_shared = bucket in self._borrowing or self.staged.pop(bucket, None) is not None
             self._borrowing.discard(bucket)
+
             is_twin = _has_parameters(bucket, parameters) and bucket.n > 0
             if is_twin and buffer.dtype == torch.float32:
                 self._borrowing.add(bucket)
@@ -78,17 +79,19 @@ class BucketMemory:
             self._twins[buffer.data_ptr()] = bucket
             yield from self.fill(received, joined=joined)
             return
+
+        # No bucket matches the buffer, so each gradient is copied.
         for parameter in parameters:
             bucket = self._queue.bucket_of[parameter]
             if bucket.put(parameter, None if joined or parameter.grad is None else self._views[parameter]):
                 yield bucket
 
     def _slot(self, bucket: Bucket) -> Tensor:
-        key = bucket.flat.device, bucket.number % IN_FLIGHT
+        slot_number = bucket.number % IN_FLIGHT
+        key = bucket.flat.device, slot_number
         if key not in self._slots:
-            self._slots[key] = bucket.flat.new_empty(
-                max(one.n for one in self._queue.laid_out[key[1] :: IN_FLIGHT])
-            )
+            largest = max(sharer.n for sharer in self._queue.laid_out[slot_number::IN_FLIGHT])
+            self._slots[key] = bucket.flat.new_empty(largest)
         return self._slots[key][: bucket.n]
 
     def borrows(self, bucket: Bucket) -> bool:

@@ -66,21 +66,23 @@ class Checkpoint:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as built-in types and tensors, which ``torch.load`` accepts by default."""
-        entries = {"shared": list(self.shared)} | {str(rank): list(own) for rank, own in self.ranks.items()}
+        names_by_rank = {str(rank): list(tensors) for rank, tensors in self.ranks.items()}
+        entries = {"shared": list(self.shared)} | names_by_rank
         return {"format": _FORMAT, **vars(self), "entries": entries}
 
     @classmethod
     def from_dicts(cls, states: Sequence[Mapping[str, Any]]) -> Self:
         """Merge several ranks' state dicts. Raise CheckpointError unless they are intact and of one step."""
-        names = [one.name for one in fields(cls) if one.name != "method"]
+        names = [attribute.name for attribute in fields(cls) if attribute.name != "method"]
         for state in states:
             if not isinstance(state, Mapping) or state.get("format") != _FORMAT or set(names) - set(state):
-                found = few(list(state)) if isinstance(state, Mapping) else type(state).__name__
+                got = few(list(state)) if isinstance(state, Mapping) else type(state).__name__
                 raise CheckpointError(
                     "ddp.compress: load_state_dict needs a result of CompressionState.state_dict() in "
-                    f"format {_FORMAT}, but got {found}"
+                    f"format {_FORMAT}, but got {got}"
                 )
             require_intact("ddp.compress", _faults(state))
+
         parts = [
             cls(**{name: state[name] for name in names}, method=state.get("method", "")) for state in states
         ]
@@ -88,7 +90,8 @@ class Checkpoint:
             raise CheckpointError(
                 f"ddp.compress: the states are from different runs or steps ({few([p.steps for p in parts])})"
             )
-        return replace(parts[0], ranks={rank: own for part in parts for rank, own in part.ranks.items()})
+        ranks = {rank: tensors for part in parts for rank, tensors in part.ranks.items()}
+        return replace(parts[0], ranks=ranks)
 
     @property
     def identity(self) -> str:
@@ -105,15 +108,15 @@ class Checkpoint:
 
     def residuals_of(self, bucket: int) -> list[Tensor]:
         """Return, for each rank that has one here, all that it has yet to send of a bucket."""
-        own = (substate(state, str(bucket)) for state in self.ranks.values())
-        return [whole_residual(one, mean=True) for one in own if RESIDUAL in one]
+        bucket_states = (substate(state, str(bucket)) for state in self.ranks.values())
+        return [whole_residual(state, mean=True) for state in bucket_states if RESIDUAL in state]
 
     def store(self, rank: int, bucket: Bucket, reduction: Compressed, *, zeroed: bool) -> None:
         """Add copies of a bucket's state, with zeros for its residuals if ``zeroed``."""
         state = state_of(bucket, reduction, zeroed=zeroed)
-        own = self.ranks.setdefault(rank, {})
+        rank_state = self.ranks.setdefault(rank, {})
         for name, tensor in state.items():
-            target = own if name.partition(".")[0] in _PER_RANK else self.shared
+            target = rank_state if name.partition(".")[0] in _PER_RANK else self.shared
             target[f"{bucket.number}.{name}"] = tensor.to("cpu", copy=True)
 
     def part_for(
@@ -127,7 +130,9 @@ class Checkpoint:
         Raises:
             CheckpointError: If the job has another model, or a tensor does not fit its bucket.
         """
-        if differing := [n for n in {**self.shapes, **job.shapes} if self.shapes.get(n) != job.shapes.get(n)]:
+        all_names = {**self.shapes, **job.shapes}
+        differing = [name for name in all_names if self.shapes.get(name) != job.shapes.get(name)]
+        if differing:
             first = differing[0]
             raise CheckpointError(
                 f"ddp.compress: the state is of another model, with different trainable parameters "
@@ -135,40 +140,50 @@ class Checkpoint:
                 f"{job.shapes.get(first, 'absent')} now). Skip load_state_dict to start without residuals."
             )
         require_intact("ddp.compress", self._misfits(parameters))
+
         wanted = range(rank, self.world_size, job.world_size)
-        held = sorted(one for one, own in self.ranks.items() if own)
+        held = sorted(saved_rank for saved_rank, tensors in self.ranks.items() if tensors)
         # Without any residuals, only the job's own codec shows that the state should have some.
         expected = held or (feedback and self.codec == job.codec and self.steps and self.buckets)
         if (held or self.has_mean) and not feedback:
             _warn(f"the residuals of {self.codec} are dropped, because the codec {job.codec} keeps none.")
-        elif expected and not self.has_mean and (lost := len(wanted) - sum(one in wanted for one in held)):
-            first_lost = few(list(islice((one for one in wanted if not self.ranks.get(one)), _LISTED)))
-            holders = f"rank {few(held)} only" if held else "no rank"
-            more = f" and {lost - _LISTED} more" if lost > _LISTED else ""
-            _warn(
-                f"the state holds the residuals of {holders}, so those of rank {first_lost}{more} are lost "
-                f"and restart from zero. {_GATHER}"
-            )
-        return replace(self, ranks={one: self.ranks[one] for one in sorted(self.ranks) if one in wanted})
+        elif expected and not self.has_mean:
+            lost = len(wanted) - sum(saved_rank in wanted for saved_rank in held)
+            if lost:
+                lost_ranks = (saved_rank for saved_rank in wanted if not self.ranks.get(saved_rank))
+                first_lost = few(list(islice(lost_ranks, _LISTED)))
+                holders = f"rank {few(held)} only" if held else "no rank"
+                more = f" and {lost - _LISTED} more" if lost > _LISTED else ""
+                _warn(
+                    f"the state holds the residuals of {holders}, so those of rank {first_lost}{more} are "
+                    f"lost and restart from zero. {_GATHER}"
+                )
+
+        ranks = {
+            saved_rank: self.ranks[saved_rank] for saved_rank in sorted(self.ranks) if saved_rank in wanted
+        }
+        return replace(self, ranks=ranks)
 
     def _misfits(self, parameters: Mapping[str, Tensor]) -> Iterator[str]:
         yield from layout_faults(self.buckets, parameters, complete=True)
         layout = [[parameters[name] for name in names] for names in self.buckets]
         yield from bucket_faults(self.shared, layout, "shared: ")
-        for rank, own in self.ranks.items():
-            yield from bucket_faults(own, layout, f"rank {rank}: ")
+        for rank, tensors in self.ranks.items():
+            yield from bucket_faults(tensors, layout, f"rank {rank}: ")
 
     def restore(self, bucket: Bucket, reduction: Compressed, world_size: int, codec: str) -> None:
         """Load a bucket's state from a result of :meth:`part_for` into a job of this size and codec."""
         shared = substate(self.shared, str(bucket.number))
-        own = [substate(state, str(bucket.number)) for state in self.ranks.values()]
+        rank_states = [substate(state, str(bucket.number)) for state in self.ranks.values()]
         bucket.restore(substate(shared, "carry") if reduction.feedback else {})
         if (world_size, codec) == (self.world_size, self.codec):
-            reduction.restore(shared | (own[0] if own else {}))
+            reduction.restore(shared | (rank_states[0] if rank_states else {}))
             return
+
         factor = world_size / self.world_size  # It keeps the mean over the ranks.
-        residuals = [{RESIDUAL: one * factor} for one in self.residuals_of(bucket.number)]
-        residuals += [{RESIDUAL: shared.pop(RESIDUAL)}] if self.has_mean else []
+        residuals = [{RESIDUAL: residual * factor} for residual in self.residuals_of(bucket.number)]
+        if self.has_mean:
+            residuals.append({RESIDUAL: shared.pop(RESIDUAL)})
         # Given several states, a reduction resets what depends on the job. Every rank must get that result.
         reduction.restore(shared if codec == self.codec else {}, {}, *residuals)
 
@@ -188,18 +203,20 @@ def _faults(state: Mapping[str, Any]) -> Iterator[str]:
     ):
         if not valid:
             yield f"{name} is {state[name]!r:.60}, expected {expected}"
+
     yield from layout_faults(state["buckets"], state["shapes"], complete=False)
     yield from tensor_faults(state["shared"], "shared: ")
     # DCP fills in no tensor if a script gives it the state_dict() of a new state. part_for warns of that.
     if state["shared"] or ranks or list(entries) != ["shared"]:
         yield from absence_faults(state["shared"], entries.get("shared", []), "shared: ")
+
     if not ranks and (saved := [rank for rank, names in entries.items() if names and rank != "shared"]):
         yield f"the residuals of rank {few(saved)} are missing"
-    for rank, own in ranks.items():
+    for rank, tensors in ranks.items():
         if not is_count(rank, 0, state["world_size"] - 1):
             yield f"it has residuals of rank {rank!r}, but world_size is {state['world_size']}"
-        yield from tensor_faults(own, f"rank {rank}: ")
-        yield from absence_faults(own, entries.get(str(rank), []), f"rank {rank}: ")
+        yield from tensor_faults(tensors, f"rank {rank}: ")
+        yield from absence_faults(tensors, entries.get(str(rank), []), f"rank {rank}: ")
 
 
 def warn_of_lone_save(rank: int) -> None:

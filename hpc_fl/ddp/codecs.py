@@ -34,6 +34,7 @@ def resolve_codec(given: CodecLike, n: int) -> Codec | None:
         raise CodecError(
             f"codec: {given!r} given; pass a codec such as TopK(ratio=0.01), a name such as 'onebit', or None"
         )
+
     codec = _for_model(given, n)
     collective = REDUCTIONS.get(codec.collectives[0])
     if collective is None or not collective.carries(codec):
@@ -55,7 +56,9 @@ def _from_section(options: dict[str, Any]) -> Codec:
     try:
         section: sections.CodecSection = TypeAdapter(sections.Codec).validate_python(options)
     except ValidationError as error:
-        problems = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
+        problems = "; ".join(
+            f"{'.'.join(map(str, fault['loc']))}: {fault['msg']}" for fault in error.errors()
+        )
         raise CodecError(f"codec: {problems}") from None
     if section.own_elements:
         raise CodecError("codec: personal needs a model per party, but DDP has one model. Leave it out.")
@@ -66,7 +69,7 @@ def _from_section(options: dict[str, Any]) -> Codec:
 
 def _for_model(spec: Spec, n: int) -> Codec:
     """Turn a specification into its codec, and a number ``k`` of the model's elements into a ratio."""
-    options = {one.name: getattr(spec, one.name) for one in fields(spec) if one.init}
+    options = {option.name: getattr(spec, option.name) for option in fields(spec) if option.init}
     changes: dict[str, Any] = {
         name: _for_model(inner, n) for name, inner in options.items() if isinstance(inner, Spec)
     }
@@ -76,6 +79,7 @@ def _for_model(spec: Spec, n: int) -> Codec:
         changes |= {"k": None, "ratio": spec.k / n}
     if "lowrank" in spec.collectives:
         changes["shapes"] = _NO_SHAPES
+
     if isinstance(spec, Codec):
         return replace(spec, **changes) if changes else spec
     return CODECS[spec.name](**options | changes)

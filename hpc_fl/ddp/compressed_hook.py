@@ -78,6 +78,7 @@ class CompressedHook(Hook):
         self._codec = codec
         self._read_scale = scale
         self._compensates = compensates
+
         self._guard = BucketGuard("ddp.compress", "the default ratio")
         self._guard.restore(codec, {})
         self._reductions = StepReductions(
@@ -93,12 +94,14 @@ class CompressedHook(Hook):
         self._pending: Checkpoint | None = None
         """A loaded checkpoint whose buckets do not exist yet."""
         self._saved = False
+
         self._discards = DiscardDetector(replica.names)
         self._watch = UseWatch("ddp.compress", DROPS_EXCHANGE)
         self.codec_corrections = CodecCorrections(codec, replica.names, is_allowed=compensates)
         self._corrections: Corrections | None = None
         self._memory = BucketMemory(self._queue)
-        self._has_several_devices = len({one.device for one in replica.names}) > 1
+        self._has_several_devices = len({param.device for param in replica.names}) > 1
+
         used: dict[nn.Parameter, None] = {}
         self._used = used
         """The parameters that autograd has reached since the last step, in order."""
@@ -156,12 +159,14 @@ class CompressedHook(Hook):
                 "host in each step. Run backward() outside the capture. In torchtitan, set "
                 "training.disable_cuda_graphs."
             )
+
         self._joined = self.replica.has_joined
         self._scales = dict[torch.device, float | Tensor]()
         # In a majority vote, zeros would count as positive signs.
         abstains = not self.replica.counts_joined_ranks or self._codec.collectives[0] == "vote"
         self._weight = 0.0 if self._joined and abstains else 1.0
         self._received: list[tuple[DDPBucket, Future[Tensor]]] = []
+
         self._reductions.settle()
         self._reductions.overflowed = False
         if (
@@ -171,18 +176,20 @@ class CompressedHook(Hook):
             and self.method != self._reductions.method
         ):
             self._reductions.switch_rounding(self.method)
+
         self._discarded = self._buckets_of(self._discards.begin())
         for bucket in self._discarded:
             bucket.carry = {}  # It cancels a part of the residuals, which all ranks are about to zero.
 
     def _buckets_of(self, parameters: Iterable[nn.Parameter]) -> set[Bucket]:
-        return {self._queue.bucket_of[one] for one in parameters}
+        return {self._queue.bucket_of[param] for param in parameters}
 
     def _average(self, bucket: DDPBucket, *, last: bool) -> Future[Tensor]:
         future: Future[Tensor] = Future()
         self._received.append((bucket, future))
         if (device := bucket.buffer.device) not in self._scales:
             self._scales[device] = self._read_scale(device)
+
         is_first = not self._queue.laid_out or self._pending is not None
         try:
             if not is_first:
@@ -211,9 +218,10 @@ class CompressedHook(Hook):
             self._install(self._layout_in(loaded))
             self._restore(loaded)
             return
+
         parameters = list(self.replica.names)
         index = {parameter: number for number, parameter in enumerate(parameters)}
-        order = agree_on_order(self.transport, [index[one] for one in self._used], len(parameters))
+        order = agree_on_order(self.transport, [index[param] for param in self._used], len(parameters))
         self._install(self.replica.final_layout([parameters[number] for number in order]))
 
     def _layout_in(self, checkpoint: Checkpoint) -> Layout:
@@ -221,7 +229,8 @@ class CompressedHook(Hook):
         return [[by_name[name] for name in names] for names in checkpoint.buckets]
 
     def _install(self, layout: Layout) -> None:
-        self._queue.lay_out([Bucket(number, one, torch.float32, 1.0) for number, one in enumerate(layout)])
+        buckets = [Bucket(number, params, torch.float32, factor=1.0) for number, params in enumerate(layout)]
+        self._queue.lay_out(buckets)
         self._reductions.method = self.method
         self._reductions.lay_out(self._queue.laid_out)
         self._memory.reset(may_stage=self._reductions.disposable)
@@ -235,7 +244,8 @@ class CompressedHook(Hook):
 
     def _send(self, bucket: Bucket) -> BucketWait:
         if bucket.number == 0:
-            self._reductions.begin(self._weight, self.steps, [one.number for one in self._discarded])
+            self._reductions.begin(self._weight, self.steps, [lost.number for lost in self._discarded])
+
         device = bucket.flat.device
         phases = self._exchange(bucket)
         if self._has_several_devices:
@@ -255,6 +265,7 @@ class CompressedHook(Hook):
             bucket.flat.mul_(1 / scale)
         if bucket.carry:
             bucket.add_carry(bucket.carry)
+
         yield from self._reductions.exchange(bucket)
         if staged is not None:
             staged.copy_(bucket.flat if scale is None else bucket.flat.mul_(scale))
@@ -270,18 +281,23 @@ class CompressedHook(Hook):
         with self._streams.on(buckets[0].flat.device):
             self._pipeline.drain()
         self._streams.join()
+
         self._reductions.overflowed |= self.abandoned
-        letters = _ABANDONED * self.abandoned + _SAVED * self._saved
-        note = _SEPARATOR.join(bucket.kinds for bucket in buckets) + letters
-        notes = {theirs.decode() for theirs in set(self._reductions.conclude(note.encode()))}
-        if any((_ABANDONED in theirs) != self.abandoned for theirs in notes):
+        own_note = _SEPARATOR.join(bucket.kinds for bucket in buckets)
+        if self.abandoned:
+            own_note += _ABANDONED
+        if self._saved:
+            own_note += _SAVED
+        notes = {note.decode() for note in set(self._reductions.conclude(own_note.encode()))}
+
+        if any((_ABANDONED in note) != self.abandoned for note in notes):
             raise TransportError(
                 "ddp.compress: the backward pass was interrupted in only some replicas, so they are at "
                 "different batches. Repeat a failed batch in all replicas, or resume from a checkpoint."
             )
-        if self._saved and not all(_SAVED in theirs for theirs in notes):
+        if self._saved and not all(_SAVED in note for note in notes):
             warn_of_lone_save(self.transport.rank)
-        kinds = (theirs.rstrip(_ABANDONED + _SAVED).split(_SEPARATOR) for theirs in notes)
+        kinds = (note.rstrip(_ABANDONED + _SAVED).split(_SEPARATOR) for note in notes)
         return list(zip(*kinds, strict=True))
 
     @torch.no_grad()
@@ -293,18 +309,20 @@ class CompressedHook(Hook):
         if not self.abandoned:
             is_scaled = self._scale_of(self._queue.laid_out[0]) is not None
             self._watch.count(dropped=self._reductions.overflowed, is_scaled=is_scaled)
+
         if self._reductions.overflowed:
             self._reductions.roll_back()
             for received, _ in self._received:  # Every optimiser of the model must skip this step.
                 received.buffer.fill_(torch.nan)
         else:
             self._reductions.deliver()
-            for bucket, everyone in zip(self._queue.laid_out, self._kinds, strict=True):
-                self._deliver(bucket, everyone)
+            for bucket, kinds_by_rank in zip(self._queue.laid_out, self._kinds, strict=True):
+                self._deliver(bucket, kinds_by_rank)
             self.steps += 1
             self.codec_corrections.exchanged(self._guard.halvings)
             if self._corrections is not None:
                 self._corrections.exchanged(self._guard.halvings)
+
         for received, future in self._received:
             future.set_result(received.buffer)
         self._memory.end_step(is_first=is_first)
@@ -325,6 +343,7 @@ class CompressedHook(Hook):
             bucket.flat.copy_(staged).mul_(1 if scale is None else 1 / scale)
         elif staged is not None:
             return
+
         results = [] if is_complete and borrows else list(bucket.results(kinds, finite=True))
         if scale is not None:
             bucket.flat.mul_(scale)
@@ -342,8 +361,8 @@ class CompressedHook(Hook):
     def unused(self) -> Collection[nn.Parameter]:
         return {
             parameter
-            for bucket, everyone in zip(self._queue.laid_out, self._kinds, strict=True)
-            for parameter, *kinds in zip(bucket.parameters, *everyone, strict=True)
+            for bucket, kinds_by_rank in zip(self._queue.laid_out, self._kinds, strict=True)
+            for parameter, *kinds in zip(bucket.parameters, *kinds_by_rank, strict=True)
             if min(kinds) == NONE
         }
 
@@ -379,7 +398,7 @@ class CompressedHook(Hook):
             self._restore(checkpoint)
 
     def _names(self) -> list[list[str]]:
-        return [[self.replica.names[one] for one in bucket.parameters] for bucket in self._queue.laid_out]
+        return [[self.replica.names[param] for param in bucket.parameters] for bucket in self._queue.laid_out]
 
     def _restore(self, checkpoint: Checkpoint) -> None:
         self._reductions.unprepare()

@@ -61,7 +61,11 @@ class DiscardDetector:
         self._samples: list[Tensor] = []
         self._versions_show_steps = self._exchanging = self._warned = False
         self._task = self._exchanges = self._discards = 0
-        self._handles = [one.register_hook(self.before_gradient) for one in parameters if one.requires_grad]  # type: ignore[no-untyped-call]
+        self._handles = [
+            param.register_hook(self.before_gradient)  # type: ignore[no-untyped-call]
+            for param in parameters
+            if param.requires_grad
+        ]
         observe_steps(self)
 
     def begin(self) -> set[nn.Parameter]:
@@ -74,8 +78,9 @@ class DiscardDetector:
 
     def end(self, exchanged: Iterable[nn.Parameter]) -> None:
         """End an exchange that has put the gradients of ``exchanged`` into the residuals."""
-        self._unapplied |= {one: one._version for one in exchanged}
-        self._exchanging, self._exchanges = False, self._exchanges + 1
+        self._unapplied |= {param: param._version for param in exchanged}
+        self._exchanging = False
+        self._exchanges += 1
         self._samples = [] if self._optimizers or self._versions_show_steps else self._sample()
         if self._unapplied and torch._C._current_graph_task_id() >= 0:
             # DDP writes the gradients in a callback that it has yet to queue. The second one follows that.
@@ -85,7 +90,7 @@ class DiscardDetector:
     def lost(self) -> set[nn.Parameter]:
         """Return the parameters whose last gradients a run that resumes from now would never apply."""
         self._check()
-        return self._discarded | {one for one in self._unapplied if one in self._optimizers}
+        return self._discarded | {param for param in self._unapplied if param in self._optimizers}
 
     def forget(self) -> None:
         """Forget all earlier exchanges, because their residuals are being replaced."""
@@ -95,7 +100,7 @@ class DiscardDetector:
     def before_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
         """Note the optimiser of ``parameters``, and whether their gradients were cleared before its step."""
         self._optimizers |= dict.fromkeys(parameters, weakref.ref(optimizer))
-        unapplied = [one for one in parameters if one in self._unapplied]
+        unapplied = [param for param in parameters if param in self._unapplied]
         if unapplied and not self._are_kept(unapplied, wait=False):
             self._settle(unapplied, by_hand=False)
 
@@ -103,7 +108,7 @@ class DiscardDetector:
         """Note that the gradients of ``parameters`` are applied."""
         # A GradScaler calls a fused optimiser also after an overflow, which may be another module's.
         if (overflow := getattr(optimizer, "found_inf", None)) is not None:
-            trainable = sum(one.requires_grad for one in parameters_of(optimizer))
+            trainable = sum(param.requires_grad for param in parameters_of(optimizer))
             if trainable > len(parameters) and overflow:
                 return
         for parameter in parameters:
@@ -130,8 +135,9 @@ class DiscardDetector:
         """Settle the unapplied gradients of each optimiser if they have all been cleared."""
         groups: dict[Optimizer | None, list[nn.Parameter]] = defaultdict(list)
         for parameter in self._unapplied:
-            known = self._optimizers.get(parameter)
-            groups[None if known is None else known()].append(parameter)
+            optimizer_ref = self._optimizers.get(parameter)
+            groups[None if optimizer_ref is None else optimizer_ref()].append(parameter)
+
         for optimizer, parameters in groups.items():
             if optimizer is None and self._optimizers:  # Nothing trains them, so their residuals do no harm.
                 self._drop(parameters)
@@ -150,14 +156,16 @@ class DiscardDetector:
 
     def _settle(self, parameters: list[nn.Parameter], *, by_hand: bool) -> None:
         """Record cleared gradients as discarded, unless they have changed the parameters."""
-        updated = any(one._version != self._unapplied[one] for one in parameters)
+        updated = any(param._version != self._unapplied[param] for param in parameters)
         self._drop(parameters)
         if by_hand:
             self._versions_show_steps |= updated
             updated = updated or not all(map(torch.equal, self._samples, self._sample()))
         if not updated or (self.despite_updates and not by_hand):
             self._discarded.update(parameters)
-        self._discards += not updated
+
+        if not updated:
+            self._discards += 1
         if not self._warned and self._discards >= max(_WARN_AT, _WARN_SHARE * self._exchanges):
             self._warned = True
             warnings.warn(
@@ -176,15 +184,15 @@ class DiscardDetector:
     def _note_gradients(self) -> None:
         # A DTensor's version misses the foreach operations with which optimisers zero their gradients.
         self._gradients = {
-            id(one): (id(gradient), gradient._version)
-            for one in self._unapplied
-            if one.is_cuda and (gradient := one.grad) is not None and type(gradient) is Tensor
+            id(param): (id(gradient), gradient._version)
+            for param in self._unapplied
+            if param.is_cuda and (gradient := param.grad) is not None and type(gradient) is Tensor
         }
 
     def _sample(self) -> list[Tensor]:
         """Return a few values of each parameter, by device. They reveal updates through ``.data``."""
         parts = defaultdict(list)
-        for one in self.parameters:
-            flat = local_part(one).reshape(-1)
-            parts[one.device].append(flat[:: max(1, len(flat) // _SAMPLE)].float())
+        for param in self.parameters:
+            flat = local_part(param).reshape(-1)
+            parts[param.device].append(flat[:: max(1, len(flat) // _SAMPLE)].float())
         return [torch.cat(values) for values in parts.values()]

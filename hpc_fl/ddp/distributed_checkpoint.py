@@ -31,26 +31,28 @@ def states_being_loaded() -> list[Saved] | None:
         frame = frame.f_back
     if frame is None or not {"key", "storage_reader"} <= set(frame.f_locals):
         return None
+
     try:
         metadata = frame.f_locals["storage_reader"].read_metadata()
     except OSError:  # dcp.load is about to report that, or to read the metadata of each rank instead.
         return None
     if not metadata.planner_data:  # The script's planner has not flattened the dictionaries.
         return None
+
     entries = {
         path: metadata.state_dict_metadata[name]
         for name, path in metadata.planner_data.items()
         if path[0] == frame.f_locals["key"] and name in metadata.state_dict_metadata
     }
     # An object of the script's may have put the state anywhere inside its own.
-    roots = [
-        path[:-1]
-        for path in entries
-        for first, *others in _SIGNATURES
-        if path[-1] == first and all((*path[:-1], other) in entries for other in others)
-    ]
+    roots = []
+    for path in entries:
+        parent = path[:-1]
+        for first, *others in _SIGNATURES:
+            if path[-1] == first and all((*parent, other) in entries for other in others):
+                roots.append(parent)
     return [
-        {path[len(root) :]: one for path, one in entries.items() if path[: len(root)] == root}
+        {path[len(root) :]: entry for path, entry in entries.items() if path[: len(root)] == root}
         for root in roots
     ]
 
@@ -60,19 +62,27 @@ def template_of(states: list[Saved], names: Collection[str], rank: int, ranks: i
 
     Of several ``states``, it takes the one whose parameters have the module's ``names``.
     """
-    fitting = (one for one in states if {path[1] for path in one if path[0] == "shapes"} == set(names))
+    fitting = (state for state in states if {path[1] for path in state if path[0] == "shapes"} == set(names))
     template: dict[str, Any] = {"shapes": {}, "shared": {}, "ranks": {}}
     for (*parents, name), metadata in next(fitting, states[0]).items():
-        owner = parents[1] if parents[:1] == ["ranks"] else name if parents == ["entries"] else "shared"
+        if parents[:1] == ["ranks"]:
+            owner = parents[1]
+        elif parents == ["entries"]:
+            owner = name
+        else:
+            owner = "shared"
         if owner != "shared" and int(owner) % ranks != rank:
             continue
+
         place: dict[Any, Any] = template
         for depth, parent in enumerate(parents):
-            place = place.setdefault(int(parent) if depth == 1 and parents[0] == "ranks" else parent, {})
+            is_rank_number = depth == 1 and parents[0] == "ranks"
+            place = place.setdefault(int(parent) if is_rank_number else parent, {})
         is_tensor = hasattr(metadata, "size")
-        place[name] = (
-            torch.empty(metadata.size, dtype=metadata.properties.dtype, device="cpu") if is_tensor else None
-        )
+        if is_tensor:
+            place[name] = torch.empty(metadata.size, dtype=metadata.properties.dtype, device="cpu")
+        else:
+            place[name] = None
     return template
 
 

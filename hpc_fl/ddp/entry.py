@@ -112,17 +112,20 @@ def compress(
                 RuntimeWarning,
                 stacklevel=2,
             )
+
     model = getattr(model, "_modules", {}).get("_forward_module", model)  # inside Fabric's wrapper
     ratio = _ratio(codec, optimizer, ratio)
     route = Route(levels, scheme)
     compensates = delay_compensation is not False
     create_hook = partial(_create_hook, codec, optimizer, ratio, loss_scale, route, compensates=compensates)
+
     if isinstance(model, nn.Module) and fsdp_units(model):
         shard = ShardedReplica(model, replicas)
         takeover = Takeover(shard)
         position = f"{shard.shards.rank()} of {shard.shards.size()}"
         hook, chosen = create_hook(shard, shard.group, {"shard, which all replicas must share": position})
         return ShardedCompressionState(shard, takeover, hook, chosen, optimizer=optimizer, ratio=ratio)
+
     ddp = unwrap(model)
     if replicas is not None:
         raise ModelError("ddp.compress: DDP's process group has the replicas already. Leave replicas= out.")
@@ -155,20 +158,24 @@ def _create_hook(
     """Return the hook and its codec, once the ranks agree on the arguments and on ``common`` (collective)."""
     method = None if ratio is None else Method.within(ratio)
     optimizers = resolve_optimizers(optimizer, replica.names) if method and method.corrects else []
-    chosen = method.codec if method else resolve_codec(codec, sum(one.numel() for one in replica.names))
-    if chosen is not None and (names := [name for p, name in replica.names.items() if p.is_complex()]):
+    chosen = method.codec if method else resolve_codec(codec, sum(param.numel() for param in replica.names))
+    if chosen is not None and (
+        names := [name for param, name in replica.names.items() if param.is_complex()]
+    ):
         raise ModelError(f"ddp.compress: codecs need real gradients, but {few(names)} is complex. Pass None.")
     route.arguments(chosen)
     if chosen is None and route.levels == 2:
         raise CodecError(
             "ddp.compress: levels=2 needs a codec or optimizer=. Leave it out for DDP's own sum."
         )
+
     transport = transport_on(group, device=next(iter(replica.names)).device)
-    parameters = blake2b(repr(replica.shapes()).encode(), digest_size=4).hexdigest()
-    arguments = {"ddp.compress codec": method or chosen, "digest of the parameters": parameters}
+    shapes_digest = blake2b(repr(replica.shapes()).encode(), digest_size=4).hexdigest()
+    arguments = {"ddp.compress codec": method or chosen, "digest of the parameters": shapes_digest}
     handshake(transport, {**arguments, **vars(route), "delay_compensation": compensates, **common})
     if chosen is None:
         return DenseHook(replica, transport), None
+
     check_setting(transport, chosen, next(iter(replica.names)).device)
     if loss_scale is None:
         watch_scalers()

@@ -25,10 +25,10 @@ _AT_ONCE: Final = 64 << 20
 
 def gathered(checkpoint: Checkpoint, transport: GroupTransport, timeout: float) -> Checkpoint:
     """Return the checkpoint with all ranks' residuals on rank 0, and unchanged elsewhere (collective)."""
-    parts = flatten_state({str(rank): own for rank, own in checkpoint.ranks.items()})
+    parts = flatten_state({str(rank): tensors for rank, tensors in checkpoint.ranks.items()})
     ranks = dict(checkpoint.ranks)
-    for theirs in gather_bytes(transport, safetensors.torch.save(parts) if transport.rank else b"", timeout):
-        for key, tensor in safetensors.torch.load(theirs).items():
+    for message in gather_bytes(transport, safetensors.torch.save(parts) if transport.rank else b"", timeout):
+        for key, tensor in safetensors.torch.load(message).items():
             rank, _, name = key.partition(".")
             ranks.setdefault(int(rank), {})[name] = tensor
     return replace(checkpoint, ranks=ranks)
@@ -38,12 +38,14 @@ def averaged(checkpoint: Checkpoint, transport: GroupTransport, timeout: float) 
     """Return the checkpoint with the mean of all ranks' residuals in place of its own (collective)."""
     _wait_for_all(transport, timeout)
     handshake(transport, {"ddp.compress call": 'state_dict(residuals="mean")', "state": checkpoint.identity})
+
     shared = dict(checkpoint.shared)
     for number in range(len(checkpoint.buckets)):
-        own = checkpoint.residuals_of(number)
+        residuals = checkpoint.residuals_of(number)
         # A rank has no residual if it has never sent this bucket, or has loaded a smaller job's state.
-        if n := int(allgather_integers(transport, len(own[0]) if own else 0).max()):
-            total = sum(own, torch.zeros(n, dtype=torch.float32, device="cpu"))
+        local_length = len(residuals[0]) if residuals else 0
+        if n := int(allgather_integers(transport, local_length).max()):
+            total = sum(residuals, torch.zeros(n, dtype=torch.float32, device="cpu"))
             transport.allreduce(total)
             shared.setdefault(f"{number}.{RESIDUAL}", total.div_(checkpoint.world_size))
     return replace(checkpoint, shared=shared, ranks={})
@@ -53,22 +55,26 @@ def gather_bytes(transport: GroupTransport, own: bytes | memoryview, timeout: fl
     """Yield the other ranks' messages on rank 0, and nothing elsewhere. Every rank must iterate over this."""
     _wait_for_all(transport, timeout)
     handshake(transport, {"ddp.compress call": "state_dict(gather=True)"})
+
     is_root = transport.rank == 0
     size = transport.size
     message = np.frombuffer(b"" if is_root else own, np.uint8)
     lengths = allgather_integers(transport, len(message))[:, 0]
-    step = max(1, _AT_ONCE // size)
+
+    piece_bytes = max(1, _AT_ONCE // size)
     messages = [bytearray() for _ in range(size)]
-    for start in range(0, lengths.max(), step):
-        piece = message[start : start + step]
-        counts = np.clip(lengths - start, 0, step) * is_root
+    for start in range(0, lengths.max(), piece_bytes):
+        piece = message[start : start + piece_bytes]
+        counts = np.clip(lengths - start, 0, piece_bytes) * is_root  # Only rank 0 receives.
         received = np.empty(counts.sum(), np.uint8)
-        transport.alltoallv(piece, [len(piece), *[0] * (size - 1)], received, counts.tolist())
+        send_counts = [len(piece)] + [0] * (size - 1)
+        transport.alltoallv(piece, send_counts, received, counts.tolist())
         for whole, part in zip(messages, np.split(received, np.cumsum(counts)[:-1]), strict=True):
             whole.extend(part.data)
+
     while messages:
-        if theirs := messages.pop(0):
-            yield bytes(theirs)
+        if rank_message := messages.pop(0):
+            yield bytes(rank_message)
 
 
 def _wait_for_all(transport: GroupTransport, timeout: float) -> None:

@@ -111,6 +111,7 @@ class Hook(ABC):
             self._refusal = self._refusal or "after an interrupted backward pass"
         if self._refusal:
             self.require_usable()
+
         # bucket.index() and is_last() are wrong in the first step of a static graph, so count parameters.
         if not self._missing:
             self._missing = len(self.replica.names)
@@ -118,6 +119,7 @@ class Hook(ABC):
             self._begin()
         self._missing -= len(parameters)
         self._arrived.add(parameters[0])
+
         # A script may call backward() inside autocast, which would round a codec's matrix products.
         device_type = received.buffer.device.type
         if not torch.is_autocast_enabled(device_type):
@@ -167,7 +169,8 @@ class Hook(ABC):
 def run_hook(hook: Hook, bucket: GradBucket) -> Future[Tensor]:
     """Run ``hook`` on a bucket, also inside a compiled training step. DDP calls this function."""
     parameters: Any = bucket.parameters()
-    hook.count_dense(buffer := bucket.buffer())
+    buffer = bucket.buffer()
+    hook.count_dense(buffer)
     return hook.run(DDPBucket(parameters, buffer))
 
 
@@ -185,10 +188,12 @@ class DenseHook(Hook):
             self._ranks = int(active[0])
 
     def _average(self, bucket: DDPBucket, *, last: bool) -> Future[Tensor]:
-        self.steps += last and not self.abandoned
+        if last and not self.abandoned:
+            self.steps += 1
         buffer = bucket.buffer
         self.ledger.add("allreduce", dense_bytes(buffer.numel(), self.transport.size, buffer.element_size()))
         buffer.mul_(1 / self._ranks)
+
         mean: Future[Tensor] = Future()
         if buffer.is_cpu and self.transport.nccl:  # The transport sends offloaded gradients from the GPU.
             self.transport.allreduce(buffer)
@@ -199,6 +204,6 @@ class DenseHook(Hook):
         return mean
 
     def unused(self) -> Collection[nn.Parameter]:
-        users = np.array([one.grad is not None for one in self.replica.names], np.int32)
+        users = np.array([param.grad is not None for param in self.replica.names], np.int32)
         self.transport.allreduce(users)
-        return {one for one, count in zip(self.replica.names, users, strict=True) if not count}
+        return {param for param, count in zip(self.replica.names, users, strict=True) if not count}

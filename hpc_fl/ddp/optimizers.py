@@ -36,7 +36,8 @@ def resolve_optimizers(given: OptimizerLike, names: Mapping[nn.Parameter, str]) 
         )
     listed = given if isinstance(given, Sequence) else [given]
     optimizers = list(dict.fromkeys(map(require_supported, listed)))
-    updated = {one for optimizer in optimizers for one in parameters_of(optimizer)}
+
+    updated = {param for optimizer in optimizers for param in parameters_of(optimizer)}
     missing = [name for parameter, name in names.items() if parameter not in updated]
     if len(missing) == len(names):
         raise ModelError(
@@ -66,8 +67,8 @@ class Corrections:
     ) -> None:
         self.parameters = parameters
         self._warned = False
-        self._hooks = {one: DelayCompensation.of(method, parameters) for one in optimizers}
-        self._handles = [hook.attach(one) for one, hook in self._hooks.items()]
+        self._hooks = {optimizer: DelayCompensation.of(method, parameters) for optimizer in optimizers}
+        self._handles = [hook.attach(optimizer) for optimizer, hook in self._hooks.items()]
         observe_steps(self)
 
     def exchanged(self, halvings: int) -> None:
@@ -83,7 +84,7 @@ class Corrections:
         """Warn, once, if ``optimizer`` has updated parameters whose correction is still due."""
         if self._warned or optimizer in self._hooks:
             return
-        due = {one for given, hook in self._hooks.items() if hook.due for one in parameters_of(given)}
+        due = {param for given, hook in self._hooks.items() if hook.due for param in parameters_of(given)}
         if not due.isdisjoint(parameters):
             self._warned = True
             warnings.warn(

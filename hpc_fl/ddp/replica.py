@@ -27,6 +27,7 @@ def unwrap(model: nn.Module) -> DistributedDataParallel:
             "model first and pass the wrapper, or shard it with fully_shard. Under Trainer, Lightning or "
             "Accelerate, use hpc_fl.integrations."
         )
+
     unsupported = {
         "skip_all_reduce_unused_params=True": getattr(ddp, "skip_all_reduce_unused_params", False),
         "delay_all_reduce_named_params": ddp._delay_all_reduce_params,
@@ -35,6 +36,7 @@ def unwrap(model: nn.Module) -> DistributedDataParallel:
     for option, used in unsupported.items():
         if used:
             raise ModelError(f"ddp.compress: with {option}, DDP bypasses its gradient buckets. Leave it out.")
+
     sparse = [
         name or "the module"
         for name, layer in ddp.module.named_modules()
@@ -67,6 +69,7 @@ class Replica:
             # DDP leaves this count of each parameter's users uninitialised until the first backward pass. A
             # rank that joins without a batch sends it, and a stray -1 would cancel another rank's gradient.
             self._ddp.reducer._get_local_used_map().zero_()
+
         reduced = {parameter for bucket in self._layout for parameter in bucket}
         self.names = {
             parameter: name.replace("_orig_mod.", "")
@@ -81,7 +84,9 @@ class Replica:
 
     def on_gradient(self, callback: Callable[[nn.Parameter], object]) -> list[RemovableHandle]:
         """Call ``callback`` whenever autograd has accumulated a parameter's gradient."""
-        return [one.register_post_accumulate_grad_hook(callback) for one in self.names if one.requires_grad]
+        return [
+            param.register_post_accumulate_grad_hook(callback) for param in self.names if param.requires_grad
+        ]
 
     def shapes(self) -> dict[str, list[object]]:
         """Return each parameter's shape by name, followed by its strides if it is not contiguous."""
@@ -94,13 +99,16 @@ class Replica:
         """
         if not self._rebuilds:
             return self._layout
-        most = self._ddp.bucket_bytes_cap
-        first = _DEFAULT_FIRST_BUCKET_BYTES if self._ddp.bucket_bytes_cap_default else most
+
+        max_bytes = self._ddp.bucket_bytes_cap
+        first_bytes = _DEFAULT_FIRST_BUCKET_BYTES if self._ddp.bucket_bytes_cap_default else max_bytes
         kinds: dict[object, list[list[nn.Parameter]]] = {}
         for parameter in order:
             kinds.setdefault((parameter.dtype, parameter.device), []).append([parameter])
         position = {parameter: index for index, parameter in enumerate(order)}
-        layout = [bucket for parts in kinds.values() for bucket in split_by_size(parts, first, most)]
+        layout = [
+            bucket for parts in kinds.values() for bucket in split_by_size(parts, first_bytes, max_bytes)
+        ]
         return sorted(layout, key=lambda bucket: position[bucket[-1]])
 
     @property

@@ -32,7 +32,7 @@ def check_setting(transport: GroupTransport, codec: Codec, device: torch.device)
             f"all {transport.size} ranks share one node, whose GPUs are usually connected fast enough for "
             "uncompressed gradients. Compression may then cost time, so compare a step without it."
         )
-    name = next((one for one in _BLOCKING_WAIT if one in os.environ), None)
+    name = next((variable for variable in _BLOCKING_WAIT if variable in os.environ), None)
     if transport.nccl and name and os.environ[name].lower() in ("1", "y", "yes", "t", "true"):
         _warn(
             f"with {name}=1, the host waits for each collective, so the exchange no longer overlaps with the "

@@ -117,15 +117,17 @@ class CompressionState:
         """
         if residuals != "all" and not (residuals == "mean" and gather):
             raise ConfigError(f'residuals: got {residuals!r}, expected "all", or "mean" with gather=True')
+
         loading = states_being_loaded()
         if loading == []:
             return {ABSENT: {}}
         if loading and (template := self._template(loading)) is not None:
             return template
-        own = self._hook.save(self._empty(), local=not gather)
+
+        checkpoint = self._hook.save(self._empty(), local=not gather)
         if residuals == "mean":
-            own = averaged(own, self._hook.transport, timeout)
-        return self._to_dict(own, gather=gather, timeout=timeout)
+            checkpoint = averaged(checkpoint, self._hook.transport, timeout)
+        return self._to_dict(checkpoint, gather=gather, timeout=timeout)
 
     def _template(self, loading: list[Saved]) -> dict[str, Any] | None:
         """Return the entries for ``dcp.load`` to fill in, or None for those of the present state."""
@@ -174,6 +176,7 @@ class CompressionState:
         job = replace(self._empty(), codec=repr(codec))
         feedback = codec is not None and codec.needs_feedback
         part = saved.part_for(hook.transport.rank, job, parameters, feedback=feedback)
+
         if method is not None and isinstance(hook, CompressedHook):
             hook.use(method, optimizers)
         elif self._ratio is None and isinstance(hook, CompressedHook):
@@ -189,13 +192,17 @@ class CompressionState:
         method = Method.resumed(saved.method or saved.codec, self._ratio)
         if saved.codec == repr(method.evenly_spaced().codec) != repr(method.codec):
             method = replace(method.evenly_spaced(), follows_optimizer=False)  # The script named that codec.
+
         if method.corrects and method != self._hook.method:
             try:
                 return method, resolve_optimizers(self._optimizer, self._hook.replica.names)
             except ModelError:  # The saved method does not fit the optimiser.
                 method = Method.within(self._ratio)
+
         is_in_use = method.corrects and method == self._hook.method
-        return None if is_in_use else method.for_optimizer(self._optimizer), []
+        if is_in_use:
+            return None, []
+        return method.for_optimizer(self._optimizer), []
 
     def _empty(self) -> Checkpoint:
         hook = self._hook

@@ -74,18 +74,20 @@ class StepReductions(BucketReductions):
 
     def exchange(self, bucket: Bucket) -> Phases[None]:
         """See BucketReductions. From its second exchange on, a bucket on a GPU usually has a prepared one."""
-        known = self._prepared.get(bucket.number)
-        if self._may_prepare and (known is None or known[0] is not bucket.flat):
-            known = self._prepare(bucket)
-        if known is None:
+        cached = self._prepared.get(bucket.number)  # (buffer, exchange)
+        if self._may_prepare and (cached is None or cached[0] is not bucket.flat):
+            cached = self._prepare(bucket)
+        if cached is None:
             if not self.disposable:
                 self._roll_backs.append(self.of(bucket).savepoint())
             return super().exchange(bucket)
+
+        prepared = cached[1]
         if (norm := self._begin_damping(bucket)) is not None:
-            self._undelivered[bucket.number] = Undelivered(norm, None, False)
-        self._delivery += known[1].delivery
+            self._undelivered[bucket.number] = Undelivered(norm, small_result=None, failed=False)
+        self._delivery += prepared.delivery
         assert self._call.checks is not None
-        return known[1].run(self._call.checks)
+        return prepared.run(self._call.checks)
 
     def _prepare(self, bucket: Bucket) -> tuple[Tensor, Prepared] | None:
         if not self.disposable and type(self.of(bucket).codec) not in (OneBit, TopK):
@@ -131,7 +133,7 @@ class StepReductions(BucketReductions):
 
     def require_agreement(self, facts: Mapping[str, object]) -> None:
         """Raise TransportError on all ranks if their ``facts`` differ, or if some call :meth:`begin`."""
-        self._handshake(CallSignature(facts), 0.0, b"", 0)
+        self._handshake(CallSignature(facts), number=0.0, note=b"", round_=0)
 
     def conclude(self, note: bytes) -> tuple[bytes, ...]:
         """End a step's exchange: set :attr:`overflowed` on all ranks alike, and gather the notes.
@@ -141,15 +143,20 @@ class StepReductions(BucketReductions):
         checks = self._call.checks
         assert checks is not None
         device = self._buckets[0].flat.device
-        checks.flags += [self._workspace.kernels.flag] if self._workspace else []
+        if self._workspace:
+            checks.flags += [self._workspace.kernels.flag]
         norms = [self._undelivered[number].own_norm for number in sorted(self._undelivered)]
-        measured = torch.stack([one.to(device) for one in (checks.flag(device), *norms) if one is not None])
+        measured = torch.stack(
+            [value.to(device) for value in (checks.flag(device), *norms) if value is not None]
+        )
+        # A row for each rank: its non-finite flag, and then the norms of its local gradients, if any.
         table = np.empty((self._transport.size, len(measured)), np.float32)
 
         def gather(record: NDArray[np.uint8], records: NDArray[np.uint8]) -> None:
-            own = torch.from_numpy(record.copy())
-            own = own.pin_memory().to(device, non_blocking=True) if measured.is_cuda else own
-            row = torch.cat([own, measured.view(torch.uint8)])
+            own_record = torch.from_numpy(record.copy())
+            if measured.is_cuda:
+                own_record = own_record.pin_memory().to(device, non_blocking=True)
+            row = torch.cat([own_record, measured.view(torch.uint8)])
             rows = np.empty((len(table), len(row)), np.uint8)
             self._transport.allgather(row, rows)
             records[:] = rows[:, : len(record)].reshape(-1)
@@ -159,6 +166,7 @@ class StepReductions(BucketReductions):
         self._charge_headers(measured.nbytes)
         if len(table) == 1:
             table[0] = measured.tolist()
+
         self.overflowed = any(agreement.numbers) or bool(table[:, 0].any())
         self._own_norms = table[:, 1:]
         if self.overflowed:
@@ -187,6 +195,7 @@ class StepReductions(BucketReductions):
             torch.cuda.current_stream(stream.device).wait_stream(stream)
         self._roll_backs = []
         self._delivery = []
+
         norms = [self._deliver(bucket) for bucket in self._buckets if bucket.number in self._undelivered]
         results = [pair[1].to(self._buckets[0].flat.device) for pair in norms if pair is not None]
         if (values := self._with_sketch(results, self._buckets)) is not None:
@@ -202,14 +211,17 @@ class StepReductions(BucketReductions):
             return
         if norms.copied is not None and not norms.copied.query():  # type: ignore[no-untyped-call]
             norms.copied.synchronize()
-        if count := len(self._buckets) * self._damps:
-            self._compare_norms(self._buckets, self._own_norms, norms.values[:count].tolist())
+
+        # The values are the norms of the results, if the method damps, and then the sketch.
+        num_norms = len(self._buckets) if self._damps else 0
+        if num_norms:
+            self._compare_norms(self._buckets, self._own_norms, norms.values[:num_norms].tolist())
         self._damp(self._buckets)
-        self.guard.sketch = norms.values[count:] if self.guard.is_active else None
+        self.guard.sketch = norms.values[num_norms:] if self.guard.is_active else None
         self.guard.settle()
         for bucket in self._buckets:
             if bucket.damping < 1:
-                bucket.carry = {parameter: one * bucket.damping for parameter, one in bucket.carry.items()}
+                bucket.carry = {param: carry * bucket.damping for param, carry in bucket.carry.items()}
 
     def close(self) -> None:
         self._result_norms = self._workspace = None

@@ -45,16 +45,16 @@ def observe_steps(observer: StepObserver) -> None:
 
 def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
     """Return the parameters of all groups."""
-    return [one for group in optimizer.param_groups for one in group["params"]]
+    return [param for group in optimizer.param_groups for param in group["params"]]
 
 
 def _concerned(optimizer: Optimizer) -> Iterator[tuple[StepObserver, list[nn.Parameter]]]:
     with _LOCK:
         observers = list(_OBSERVERS)
     # Some wrappers subclass Optimizer without its attributes.
-    theirs = parameters_of(optimizer) if observers and hasattr(optimizer, "param_groups") else []
+    stepped = parameters_of(optimizer) if observers and hasattr(optimizer, "param_groups") else []
     for observer in observers:
-        if shared := list(filter(observer.parameters.__contains__, theirs)):
+        if shared := list(filter(observer.parameters.__contains__, stepped)):
             yield observer, shared
 
 

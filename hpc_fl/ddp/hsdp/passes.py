@@ -92,7 +92,8 @@ def _tensors_in(value: Any) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, Mapping | list | tuple):
-        for part in value.values() if isinstance(value, Mapping) else value:
+        parts = value.values() if isinstance(value, Mapping) else value
+        for part in parts:
             yield from _tensors_in(part)
     elif is_dataclass(value):
         yield from _tensors_in([getattr(value, field.name, None) for field in fields(value)])

@@ -124,12 +124,14 @@ class Reducer:
             self._continue_on(torch.cuda.current_stream(gradients.device))
         if self._usual is not None and self._reduced[unit] >= max(1, self._usual[unit]):
             self._stop_overlap()
+
         if self._last is None:
             self.follow()
             self._hook.before_gradients()
             self._buckets = self._buckets or self._allocate(self._hook.buffer_dtype or gradients.dtype)
         else:
             self._ready.update(self._replica.units[self._last])
+
         self._reduced[unit] += 1
         self._last = unit
         self._from_autograd = False
@@ -172,11 +174,14 @@ class Reducer:
                 f"ddp.compress: the gradient of {self.parameters.get(parameter, 'a parameter')} has bypassed "
                 "the exchange. Do not call set_all_reduce_hook, and put tied parameters in one FSDP module."
             )
-        self._overlaps &= parameter not in self._ready
+
+        if parameter in self._ready:
+            self._overlaps = False
         self._arrived.add(parameter)
         self._ready.add(parameter)
         if self._usual is None or not self._overlaps:
             return
+
         # The last bucket waits for the end of the pass, because the hook then waits for all buckets.
         for bucket in self._buckets[len(self._means) : -1]:
             if not self._ready.issuperset(bucket.parameters):
@@ -215,10 +220,12 @@ class Reducer:
         if self._usual is None:
             self._usual = self._reduced
             self._compare_weights()
+
         for bucket in self._buckets[len(self._means) :]:
             self._send(bucket)
         for mean in self._means:
             mean.wait()
+
         unused = self._hook.unused()
         for parameter, view in self._views.items():
             if parameter not in unused:
@@ -229,9 +236,10 @@ class Reducer:
 
     def _compare_weights(self) -> None:
         """Warn if the replicas' weights differ, because unlike DDP, FSDP2 broadcasts none (collective)."""
-        bits = [local_part(one).float().view(torch.int32).sum() for one in self.parameters]
+        bits = [local_part(param).float().view(torch.int32).sum() for param in self.parameters]
         checksum = int(torch.stack(bits).sum()) % 2**53  # The handshake sends a float.
-        if len(set(handshake(self._hook.transport, {"ddp.compress": "weights"}, checksum).numbers)) > 1:
+        checksums = handshake(self._hook.transport, {"ddp.compress": "weights"}, checksum).numbers
+        if len(set(checksums)) > 1:
             warnings.warn(
                 "ddp.compress: the replicas have different weights, and FSDP2 does not synchronise them. "
                 "Build the model with the same seed in all replicas, or load the same checkpoint.",
@@ -241,7 +249,7 @@ class Reducer:
 
     def before_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:
         """Raise ModelError if an optimiser is about to apply gradients of this replica alone."""
-        if self._reduced and any(one.grad is not None for one in parameters):
+        if self._reduced and any(param.grad is not None for param in parameters):
             raise ModelError(_TOO_EARLY)
 
     def after_step(self, optimizer: Optimizer, parameters: list[nn.Parameter]) -> None:

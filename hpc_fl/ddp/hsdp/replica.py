@@ -52,21 +52,24 @@ class ShardedReplica:
         self.units: dict[FSDPModule, list[nn.Parameter]] = {unit: [] for unit in fsdp_units(model)}
         for unit in self.units:
             unit.reshard()  # After a forward pass without a backward pass, a root holds whole parameters.
+
         self._sharded: dict[Any, str] = {
             parameter: name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")
             for name, parameter in model.named_parameters()
             if is_dtensor(parameter)  # FSDP2 leaves the other parameters to the script.
         }
         self.names: dict[nn.Parameter, str] = {
-            one: name for one, name in self._sharded.items() if one.requires_grad
+            param: name for param, name in self._sharded.items() if param.requires_grad
         }
         self.mesh = _common_mesh(self._sharded)
-        self.group, self.shards = _replica_group(self.mesh, replicas), self.mesh.get_group(self.mesh.ndim - 1)
+        self.group = _replica_group(self.mesh, replicas)
+        self.shards = self.mesh.get_group(self.mesh.ndim - 1)
         self.roots: list[nn.Module] = []
         self._assign(model, None, set(self._sharded))
+
         if not self.names:
             raise ModelError("ddp.compress: all sharded parameters are frozen, so no gradients are sent.")
-        if empty := [name for one, name in self._sharded.items() if local_part(one).is_meta]:
+        if empty := [name for param, name in self._sharded.items() if local_part(param).is_meta]:
             raise ModelError(
                 f"ddp.compress: {few(empty)} is on the meta device. Call compress after to_empty() or after "
                 "loading the weights."
@@ -94,7 +97,7 @@ class ShardedReplica:
         before = len(self.names)
         if before < len(self._sharded):
             self.names |= {
-                one: name for one, name in self._sharded.items() if one.requires_grad or name in also
+                param: name for param, name in self._sharded.items() if param.requires_grad or name in also
             }
         return len(self.names) > before
 
@@ -110,7 +113,8 @@ class ShardedReplica:
             trainable = parameter.requires_grad
             hooked: Any = parameter.requires_grad_()  # torch refuses to hook a frozen tensor.
             handles.append(hooked.register_post_accumulate_grad_hook(callback))
-            handles += [hooked.register_hook(before)] if before else []
+            if before:
+                handles.append(hooked.register_hook(before))
             parameter.requires_grad_(trainable)
         return handles
 
@@ -120,9 +124,9 @@ class ShardedReplica:
 
     def final_layout(self, order: Sequence[nn.Parameter] = ()) -> Layout:
         """Return a bucket for each FSDP module, the last module first. The layout needs no ``order``."""
-        parts = [[one for one in parameters if one in self.names] for parameters in self.units.values()]
+        parts = [[param for param in parameters if param in self.names] for parameters in self.units.values()]
         least = _LEAST_BYTES * self.shards.size()  # A DTensor's size is that of all its shards.
-        return split_by_size([part for part in reversed(parts) if part], least, least)
+        return split_by_size([part for part in reversed(parts) if part], first=least, most=least)
 
 
 def _common_mesh(names: dict[Any, str]) -> DeviceMesh:
@@ -137,7 +141,7 @@ def _common_mesh(names: dict[Any, str]) -> DeviceMesh:
         *outer, inner = parameter.placements
         if parameter.device_mesh != mesh:
             fault = f"{name} is on {parameter.device_mesh}, but {names[first]} is on {mesh}"
-        elif len(outer) > 1 or not inner.is_shard() or not all(one.is_replicate() for one in outer):
+        elif len(outer) > 1 or not inner.is_shard() or not all(placed.is_replicate() for placed in outer):
             fault = f"{name} has the placements {parameter.placements}"
         else:
             continue
@@ -157,6 +161,7 @@ def _replica_group(mesh: DeviceMesh, replicas: Replicas) -> dist.ProcessGroup:
         group = mesh.get_group(0)
     elif isinstance(replicas, type(mesh)) and replicas.ndim == 1:
         group = replicas.get_group()
+
     if group is not None and not isinstance(group, dist.ProcessGroup):
         raise ModelError(
             f"ddp.compress: replicas is {replicas!r:.80}, expected a process group or a 1-D mesh of the "

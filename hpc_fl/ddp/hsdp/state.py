@@ -72,6 +72,7 @@ class ShardedCompressionState(CompressionState):
             # A state without steps is about to be loaded, and may ask only for keys that every job saves.
             keys = max(_LEAST_KEYS, _GROWTH * ranks if own.steps else 0)
             residuals |= {_key(spare): () for spare in range(rank + ranks, keys, ranks)}
+
         summary = replace(own, shapes={}, buckets=[], shared={}, ranks={})
         return {"mesh": self._mesh, "summary": (summary.to_dict(),), "residuals": residuals}
 
@@ -80,8 +81,8 @@ class ShardedCompressionState(CompressionState):
         for transport in (self._hook.transport, self._shards):
             message = io.BytesIO()
             torch.save(residuals if transport.rank else {}, message)
-            for theirs in gather_bytes(transport, message.getbuffer(), timeout):
-                residuals |= torch.load(io.BytesIO(theirs), weights_only=True)
+            for received in gather_bytes(transport, message.getbuffer(), timeout):
+                residuals |= torch.load(io.BytesIO(received), weights_only=True)
             if transport.rank:
                 break
         return residuals
@@ -91,6 +92,7 @@ class ShardedCompressionState(CompressionState):
         state_dict = states[0]
         for state in states:
             _require_form(state)
+
         replicas, shards = self._mesh
         residuals = {key: part for state in states for key, part in state["residuals"].items() if part}
         keys = [_key(replica * shards + self._shard) for replica in range(replicas)]
@@ -100,10 +102,12 @@ class ShardedCompressionState(CompressionState):
             self._reducer.follow(saved.shapes)
             self._load(saved)
             return
+
         summary = Checkpoint.from_dicts(state_dict["summary"])
         self._load(replace(summary, world_size=replicas, shapes=self._empty().shapes))
         if not summary.steps or self.codec is None or not self.codec.needs_feedback:
             return
+
         cause = "holds nothing of this rank's shard, because not every rank has saved its own"
         if state_dict["mesh"] != self._mesh:
             saved_mesh = " x ".join(map(str, state_dict["mesh"]))
@@ -133,8 +137,8 @@ def _require_form(state: Any) -> None:
         and len(state["summary"]) == 1
         and all(isinstance(part, tuple) for part in state["residuals"].values())
     ):
-        found = few(list(state)) if isinstance(state, Mapping) else type(state).__name__
+        got = few(list(state)) if isinstance(state, Mapping) else type(state).__name__
         raise CheckpointError(
             f"ddp.compress: load_state_dict needs the state_dict() of a sharded model, with "
-            f"{few(list(_KINDS))}, but got {found}. Skip load_state_dict to start without residuals."
+            f"{few(list(_KINDS))}, but got {got}. Skip load_state_dict to start without residuals."
         )

@@ -54,6 +54,7 @@ class Takeover:
             raise ModelError(
                 "ddp.compress was already called on this module. Keep the state of the first call."
             )
+
         try:
             self._groups = {unit: _parameter_groups(unit, replica) for unit in replica.units}
         except AttributeError as error:
