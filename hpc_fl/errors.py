@@ -27,7 +27,8 @@ def escape_controls(text: str) -> str:
 def listed(items: Iterable[object], most: int = 8) -> str:
     """Join the first ``most`` items with commas and count the rest, as in "3, 5, 7 and 2 more"."""
     texts = list(map(str, items))
-    return ", ".join(texts[:most]) + (f" and {len(texts) - most} more" if len(texts) > most else "")
+    more = f" and {len(texts) - most} more" if len(texts) > most else ""
+    return ", ".join(texts[:most]) + more
 
 
 class HpcFlError(Exception):

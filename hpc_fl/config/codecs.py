@@ -54,9 +54,9 @@ class CodecSection(Named):
 
     @model_validator(mode="after")
     def _check_options(self) -> Self:
-        if any(isinstance(one, CodecSection) and one.own_elements for one in self.options().values()):
+        if any(isinstance(part, CodecSection) and part.own_elements for part in self.options().values()):
             raise ValueError("personal: set it on the chain itself, not on the chain's sparsifier")
-        if any(isinstance(one, CodecSection) and one.rotates for one in self.options().values()):
+        if any(isinstance(part, CodecSection) and part.rotates for part in self.options().values()):
             raise ValueError("values.block: got 'auto', but a chain does not rotate. Give a number or null.")
         try:
             _ = self.spec  # refuses options that do not go together
@@ -104,7 +104,9 @@ class CodecSection(Named):
                 return option.make(kinds, segments, **run)
             if isinstance(option, WarmUp):
                 return limits.WarmUp(**option.model_dump())
-            return (segments if option else None) if key == "segments" else option
+            if key == "segments":
+                return segments if option else None
+            return option
 
         kind = kinds[self.name]
         if self.rotates:
@@ -112,9 +114,11 @@ class CodecSection(Named):
                 raise CodecError("onebit: give either segments or block")
             one_bit = cast(type[specs.OneBitSpec], kind)
             return cast(S, one_bit.rotated())
-        known = {option.name for option in fields(kind)}
-        given = {key: convert(key, option) for key, option in self.options().items()}
-        return kind(**given, **{key: value for key, value in run.items() if key in known})
+
+        field_names = {option.name for option in fields(kind)}
+        arguments = {key: convert(key, option) for key, option in self.options().items()}
+        run_arguments = {key: value for key, value in run.items() if key in field_names}
+        return kind(**arguments, **run_arguments)
 
 
 class CustomCodec(Custom, CodecSection):
@@ -151,7 +155,8 @@ def _section_class(kind: type[Spec]) -> type[CodecSection]:
     if kind.selects and not kind.linear:  # selects by magnitude, not at random
         keys[_PERSONAL] = bool, False
     if kind.has_rotated_form:
-        keys["block"] = keys["block"][0] | Literal["auto"], None
+        block_type = keys["block"][0]
+        keys["block"] = block_type | Literal["auto"], None
     keys = {"name": (Literal[kind.name], kind.name), **keys}
     return create_model(kind.__name__, __base__=CodecSection, __doc__=kind.__doc__, **keys)
 
@@ -164,7 +169,8 @@ def _key_definition(option: Field[Any]) -> tuple[Any, Any]:
         if specs.QsgdSpec in get_args(option.type):
             choices.append(FourBit)
         return _one_of_codecs(default_name, *choices), SECTIONS[default_name]()
-    return option.type, ... if option.default is MISSING else option.default
+    default = ... if option.default is MISSING else option.default  # To pydantic, ... means required.
+    return option.type, default
 
 
 _warm_up: dict[str, Any] = {option.name: (option.type, option.default) for option in fields(limits.WarmUp)}

@@ -81,8 +81,10 @@ class Synthetic(DataSection):
     @model_validator(mode="before")
     @classmethod
     def _default_classes(cls, given: Any) -> Any:
-        regression = isinstance(given, dict) and given.get("task") == "regression"
-        return {"classes": 10, **given} if isinstance(given, dict) and not regression else given
+        is_regression = isinstance(given, dict) and given.get("task") == "regression"
+        if isinstance(given, dict) and not is_regression:
+            return {"classes": 10, **given}
+        return given
 
 
 class Npz(DataSection):
@@ -330,8 +332,9 @@ DIVISION: Final = ("partition", "parties")
 def unset_division(config: Section) -> tuple[str, ...]:
     """Return the keys of :data:`DIVISION` that the user has not set, and that the data may decide."""
     run: Any = config
-    named = config.model_fields_set - ({"partition"} if run.partition is _PRIVATE_DEFAULT else set())
-    return tuple(key for key in DIVISION if key not in named)
+    # The partition that with_private_partition has filled in is not the user's choice.
+    set_by_user = config.model_fields_set - ({"partition"} if run.partition is _PRIVATE_DEFAULT else set())
+    return tuple(key for key in DIVISION if key not in set_by_user)
 
 
 def with_private_partition(config: _Run, *, own_data: bool = False) -> _Run:
@@ -346,19 +349,15 @@ def with_private_partition(config: _Run, *, own_data: bool = False) -> _Run:
     run: Any = config
     if "partition" in config.model_fields_set or run.training.dp is None or run.data.local:
         return config
-    return (
-        config
-        if _is_public(run.data) and not own_data
-        else config.model_copy(update={"partition": _PRIVATE_DEFAULT})
-    )
+    if _is_public(run.data) and not own_data:
+        return config
+    return config.model_copy(update={"partition": _PRIVATE_DEFAULT})
 
 
 def _is_public(data: DataSection) -> bool:
     """Return whether the section names a built-in, published data set."""
     if isinstance(data, _Published):
         return data.verify
-    return (
-        data.train is None
-        if isinstance(data, TextData)
-        else isinstance(data, Digits | BreastCancer | Synthetic)
-    )
+    if isinstance(data, TextData):
+        return data.train is None
+    return isinstance(data, Digits | BreastCancer | Synthetic)

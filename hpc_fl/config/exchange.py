@@ -230,13 +230,15 @@ class ExchangeSection(Section):
         codec = expand(given.get("codec"))
         if not isinstance(codec, dict):
             return given
-        return given | {"codec": GOSSIP.options(str(codec.get("name")), codec) | codec}
+        defaults = GOSSIP.options(str(codec.get("name")), codec)
+        return given | {"codec": defaults | codec}
 
     @field_validator("codec")
     @classmethod
     def _codec_defaults(cls, codec: Codec) -> Codec:
         """Add the defaults that a section lacks on its own, as inside a chain: the block of 1-bit."""
-        return codec.model_copy(update=TRAIN.options(codec.name, codec.model_dump(exclude_unset=True)))
+        defaults = TRAIN.options(codec.name, codec.model_dump(exclude_unset=True))
+        return codec.model_copy(update=defaults)
 
     def unrotated(self) -> Self:
         """Return this section with plain blocks in place of rotated 1-bit."""
@@ -247,7 +249,7 @@ class ExchangeSection(Section):
     @property
     def noise(self) -> NoiseSection | None:
         """The transform that adds differential-privacy noise to updates, if there is one."""
-        return next((one for one in self.transforms if isinstance(one, NoiseSection)), None)
+        return next((transform for transform in self.transforms if isinstance(transform, NoiseSection)), None)
 
     @property
     def compresses(self) -> bool:

@@ -32,9 +32,9 @@ def import_function(name: str, key_path: str) -> Callable[..., Any]:
     """
     search_working_directory()
     try:
-        found = resolve_name(name)
+        function = resolve_name(name)
     except (ImportError, AttributeError, ValueError) as error:
         raise ConfigError(f"{key_path}: {name!r} cannot be loaded: {error}") from error
-    if not callable(found):
-        raise ConfigError(f"{key_path}: {name!r} is a {type(found).__name__}, expected a function")
-    return found  # type: ignore[no-any-return]
+    if not callable(function):
+        raise ConfigError(f"{key_path}: {name!r} is a {type(function).__name__}, expected a function")
+    return function  # type: ignore[no-any-return]

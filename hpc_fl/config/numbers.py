@@ -54,9 +54,9 @@ class _Loader(yaml.SafeLoader):
         for key, _ in node.value:
             if isinstance(key, yaml.ScalarNode) and not key.tag.endswith(":merge"):
                 line = key.start_mark.line + 1
-                if first := lines.get((key.tag, key.value)):
+                if earlier_line := lines.get((key.tag, key.value)):
                     self._repeated_key(
-                        f"the key {key.value[:80]!r} is in line {first} and again in line {line}"
+                        f"the key {key.value[:80]!r} is in line {earlier_line} and again in line {line}"
                     )
                 lines[key.tag, key.value] = line
         return node

@@ -183,7 +183,8 @@ class Parallel(Section):
     def total(self) -> int:
         """The number of pipeline stages."""
         devices = self.party_ranks * max(1, len(self.devices or "1") // self.shards)
-        return self.stages or (len(self.cuts) + 1 if self.cuts else devices)
+        default_stages = len(self.cuts) + 1 if self.cuts else devices
+        return self.stages or default_stages
 
     @property
     def splits(self) -> bool:
@@ -234,7 +235,9 @@ class RunSchema(Section):
         """Give 1-bit plain blocks under gossip, for rules that compare elements, and for pruned zeros."""
         training = info.data.get("training")  # None if it is invalid
         is_mean = exchange.topology is None and exchange.aggregator.name == "mean"
-        return exchange.unrotated() if not is_mean or (training and training.prune) else exchange
+        if not is_mean or (training and training.prune):
+            return exchange.unrotated()
+        return exchange
 
     @property
     def mode(self) -> Mode:
@@ -259,8 +262,8 @@ class RunSchema(Section):
     @property
     def timing(self) -> Simulate | None:
         """The virtual-time settings, or None if the run is in real time."""
-        alone = self.attack is not None and self.simulate == Simulate(attack=self.attack)
-        return None if alone else self.simulate
+        only_attack = self.attack is not None and self.simulate == Simulate(attack=self.attack)
+        return None if only_attack else self.simulate
 
     @property
     def attack(self) -> Attack | None:
@@ -313,7 +316,7 @@ class RunSchema(Section):
         """Whether several ranks score a compressed estimate of gossip's mean model between checkpoints."""
         exchange = self.exchange
         evaluate = self.evaluate
-        asks_for_exact = any(one is not None for one in (self.stop, evaluate.monitor, evaluate.every))
+        asks_for_exact = any(value is not None for value in (self.stop, evaluate.monitor, evaluate.every))
         # A robust mean is not a sum, and sites send only the messages that they have reviewed. An elastic run
         # learns that it has to stop only after the round's record, which must then be exact.
         needs_exact = exchange.gossip.radius is not None or self.data.local or self.elastic.enabled
@@ -324,16 +327,17 @@ class RunSchema(Section):
     @property
     def dense_algorithm(self) -> str:
         """The dense allreduce algorithm. Under Horovod, ``auto`` means Horovod's own."""
-        named = self.exchange.dense.algorithm
-        return "mpi" if named == "auto" and self.comm.transport == "horovod" else named
+        algorithm = self.exchange.dense.algorithm
+        return "mpi" if algorithm == "auto" and self.comm.transport == "horovod" else algorithm
 
     @property
     def expected_updates(self) -> int:
         """The expected number of updates that one round aggregates."""
         if self.keeps_pace != "synchronous":
             return int(self.strategy.options().get("buffer", 1))
-        drawn: int = getattr(self.cohort, "size", int(getattr(self.cohort, "rate", 1.0) * self.parties))
-        return min(drawn, self.cohort.first or self.parties)
+        sampling_rate = getattr(self.cohort, "rate", 1.0)
+        cohort_size: int = getattr(self.cohort, "size", int(sampling_rate * self.parties))
+        return min(cohort_size, self.cohort.first or self.parties)
 
     @property
     def single_update(self) -> bool:

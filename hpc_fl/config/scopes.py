@@ -27,8 +27,8 @@ class Scope(Enum):
 
 
 _MODEL: Final = "name args hidden channels kernel padding dropout norm width depth heads tied top embedding"
-_CODEC: Final = {one.name for spec in CODECS.values() for one in fields(spec)}
-_STRATEGY: Final = {one.name: one.type for spec in STRATEGIES.values() for one in fields(spec)}
+_CODEC: Final = {option.name for spec in CODECS.values() for option in fields(spec)}
+_STRATEGY: Final = {option.name: option.type for spec in STRATEGIES.values() for option in fields(spec)}
 _STRATEGY_FILES: Final = {f"strategy.{name}" for name, kind in _STRATEGY.items() if kind in (str, str | None)}
 """An option of free text may name something to open."""
 _SPARSIFIER: Final = "name ratio k segments schedule.rounds schedule.start personal eps"
@@ -118,21 +118,22 @@ def scope_of(key: str) -> Scope:
 
 def leaves(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return the values of a nested configuration by dotted key. Each entry of ``args`` is a key."""
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for name, value in tree.items():
         key = f"{prefix}{name}"
         is_value = prefix.endswith(".args.") or (key in SCOPES and name != "args")
         if isinstance(value, dict) and not is_value:
-            found |= leaves(value, f"{key}.")
+            values |= leaves(value, f"{key}.")
         else:
-            found[key] = value
-    return found
+            values[key] = value
+    return values
 
 
 def put(tree: dict[str, Any], key: str, value: Any) -> None:
     """Set a key that :func:`leaves` found in ``tree``."""
-    section, args, argument = key.partition(".args.")  # An argument's name may contain dots.
-    *path, last = [*section.split("."), *(["args", argument] if args else [])]
+    section, has_args, argument = key.partition(".args.")  # An argument's name may contain dots.
+    argument_path = ["args", argument] if has_args else []
+    *path, last = [*section.split("."), *argument_path]
     for part in path:
         tree = tree[part]
     tree[last] = value

@@ -38,9 +38,8 @@ class Named(Section):
 
     def options(self) -> dict[str, Any]:
         """Return the component's arguments: every key but the name."""
-        return {k: getattr(self, k) for k in type(self).model_fields if k != "name"} | (
-            self.model_extra or {}
-        )
+        declared = {key: getattr(self, key) for key in type(self).model_fields if key != "name"}
+        return declared | (self.model_extra or {})
 
     @classmethod
     def plain(cls, name: str, doc: str, made_by: str = "") -> Any:
@@ -79,14 +78,16 @@ def one_of(default: str, *sections: type[Named]) -> Any:
         name = value.get("name", default) if isinstance(value, dict) else getattr(value, "name", None)
         return "custom" if isinstance(name, str) and ":" in name else str(name)
 
-    members = tuple(Annotated[one, Tag(name_of(one))] for one in sections)
+    members = tuple(Annotated[section, Tag(name_of(section))] for section in sections)
     return Annotated[(Union[(*members,)], Discriminator(tag), BeforeValidator(expand))]
 
 
 def name_of(section: type[BaseModel]) -> str:
     """Return the name that selects a section: "custom" for user code, or "" if it is not a choice."""
-    named = section.model_fields.get("name")
-    return "custom" if issubclass(section, Custom) else "" if named is None else str(named.default)
+    name_field = section.model_fields.get("name")
+    if issubclass(section, Custom):
+        return "custom"
+    return "" if name_field is None else str(name_field.default)
 
 
 def sections_in(annotation: Any) -> Iterator[type[BaseModel]]:

@@ -29,8 +29,10 @@ class CustomStrategy(Custom, StrategySection):
 
 def _section(kind: type[Any]) -> Any:
     """Build the section class whose keys are a strategy's options, with their limits and defaults."""
-    types: dict[Any, Any] = {str | None: Text | None}
-    keys: dict[str, Any] = {one.name: (types.get(one.type, one.type), one.default) for one in fields(kind)}
+    replaced_types: dict[Any, Any] = {str | None: Text | None}
+    keys: dict[str, Any] = {
+        option.name: (replaced_types.get(option.type, option.type), option.default) for option in fields(kind)
+    }
     keys = {"name": (Literal[kind.name], kind.name), **keys}
     section = create_model(kind.name, __base__=StrategySection, __doc__=kind.__doc__, **keys)
     section.spec = kind

@@ -70,27 +70,33 @@ def default_rate(name: str) -> float:
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
     """Return the hint ``; did you mean 'x'?`` for the closest known name, or "" if none is close."""
-    folded = {k.casefold(): k for k in known}
-    match = difflib.get_close_matches(name.casefold(), list(folded), 1, 0.6)
+    folded = {known_name.casefold(): known_name for known_name in known}
+    match = difflib.get_close_matches(name.casefold(), list(folded), n=1, cutoff=0.6)
     return f"; did you mean {folded[match[0]]!r}?" if match else ""
 
 
 @cache
 def _optimizers() -> dict[str, _Arguments]:
-    found = {name: optimizer_arguments(name) for name in _OPTIMIZERS}
-    return {name: arguments for name, arguments in found.items() if arguments}
+    optimizers = {name: optimizer_arguments(name) for name in _OPTIMIZERS}
+    return {name: arguments for name, arguments in optimizers.items() if arguments}
 
 
 def optimizer_arguments(name: str) -> _Arguments:
     """Return the arguments of a torch.optim class, or none if the installed torch lacks it."""
     files = [file for file in (name.lower(), f"_{name.lower()}") if (_optim_folder() / f"{file}.py").exists()]
-    return _constructor_arguments(files[0]).get(name, {}) if files and name in _OPTIMIZERS else {}
+    if files and name in _OPTIMIZERS:
+        return _constructor_arguments(files[0]).get(name, {})
+    return {}
 
 
 @cache
 def _schedules() -> dict[str, _Arguments]:
-    found = _constructor_arguments("lr_scheduler")
-    usable = {k: v for k, v in found.items() if not k.startswith("_") and k not in _NO_SCHEDULE and v}
+    classes = _constructor_arguments("lr_scheduler")
+    usable = {
+        name: arguments
+        for name, arguments in classes.items()
+        if not name.startswith("_") and name not in _NO_SCHEDULE and arguments
+    }
     return usable | {WARMUP_COSINE: {"warmup": "0", "total_steps": "", "floor": "0.0"}}
 
 
@@ -107,18 +113,20 @@ def _constructor_arguments(file: str) -> dict[str, _Arguments]:
     """Map each class in a file of torch/optim to its constructor's arguments after the first."""
     with _PARSING:
         tree = ast.parse((_optim_folder() / f"{file}.py").read_text())
-    found = {}
+
+    classes = {}
     for node in tree.body:
         if not isinstance(node, ast.ClassDef):
             continue
         for item in node.body:
             if isinstance(item, ast.FunctionDef) and item.name == "__init__":
-                found[node.name] = _with_defaults(item.args)
-    return found
+                classes[node.name] = _with_defaults(item.args)
+    return classes
 
 
 def _with_defaults(signature: ast.arguments) -> _Arguments:
     required = [None] * (len(signature.args) - len(signature.defaults))
     defaults = [*required, *signature.defaults, *signature.kw_defaults]
     pairs = list(zip([*signature.args, *signature.kwonlyargs], defaults, strict=True))
-    return {one.arg: "" if default is None else ast.unparse(default) for one, default in pairs[2:]}
+    # The first two are self, and the parameters or the optimiser.
+    return {argument.arg: "" if default is None else ast.unparse(default) for argument, default in pairs[2:]}

@@ -255,7 +255,9 @@ class Training(Section):
     @property
     def rest(self) -> Optimizer | None:
         """The optimiser of all but the hidden matrices if ``optimizer`` is Muon, otherwise None."""
-        return (self.optimizer_rest or OptimizerRest()) if self.optimizer.name == "Muon" else None
+        if self.optimizer.name == "Muon":
+            return self.optimizer_rest or OptimizerRest()
+        return None
 
     @property
     def step_size(self) -> int | None:
@@ -266,4 +268,4 @@ class Training(Section):
     def rates(self) -> int:
         """The number of times that the learning-rate schedule advances in one round."""
         per_step = self.schedule is not None and self.schedule.per == "step"
-        return self.steps or 1 if per_step else 1
+        return (self.steps or 1) if per_step else 1

@@ -53,16 +53,17 @@ def cnn(
             "padding >= 0 and a dropout in [0, 1), or two"
         )
     height, width = (_pooled(size, len(channels), kernel, padding) for size in input_shape[1:])
+
     layers: list[nn.Module] = []
     for inputs, outputs in pairwise((input_shape[0], *channels)):
         layers += [nn.Conv2d(inputs, outputs, kernel, padding=padding), nn.ReLU()]
-    first, second = ([nn.Dropout(rate)] if rate else [] for rate in rates)
+    # Pool before the last ReLU. The two commute, and the ReLU then has a quarter of the work.
+    layers.insert(-1, nn.MaxPool2d(2))
+
+    hidden_dropout, output_dropout = ([nn.Dropout(rate)] if rate else [] for rate in rates)
     features = channels[-1] * height * width
-    layers.insert(
-        -1, nn.MaxPool2d(2)
-    )  # Pooling commutes with the ReLU, which then has a quarter of the work.
-    layers += [nn.Flatten(), *first, nn.Linear(features, hidden), nn.ReLU()]
-    return _ChannelsLastSequential(*layers, *second, nn.Linear(hidden, classes))
+    layers += [nn.Flatten(), *hidden_dropout, nn.Linear(features, hidden), nn.ReLU()]
+    return _ChannelsLastSequential(*layers, *output_dropout, nn.Linear(hidden, classes))
 
 
 def _pooled(size: int, convolutions: int, kernel: int, padding: int) -> int:
@@ -132,7 +133,8 @@ def lenet(
     """
     check_image("lenet", input_shape)
     check_widths("channels, kernel", (*channels, kernel))
-    (inputs, height, width) = input_shape
+
+    inputs, height, width = input_shape
     layers = list[nn.Module]()
     for outputs in channels:
         # Pooling commutes with the ReLU, which then has a quarter of the work.
