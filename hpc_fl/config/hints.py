@@ -29,18 +29,19 @@ class _Key(NamedTuple):
 
 
 def _keys(section: type[BaseModel], prefix: str = "", needs: str = "") -> Iterator[_Key]:
-    docs = "\n".join(one.__doc__ or "" for one in section.__mro__)
+    docs = "\n".join(base.__doc__ or "" for base in section.__mro__)
     for name, field in section.model_fields.items():
         line = re.search(rf"^ *{name}: .*", docs, re.MULTILINE)
         terms = _TERM.findall(line[0] if line else "")
         default = getattr(field.default, "name", "null")
         path = prefix + name
-        members = {name_of(one): one for one in sections_in(field.annotation)}
-        values = dict.fromkeys(terms + ["None"] * (field.default is None), default)
+        members = {name_of(member): member for member in sections_in(field.annotation)}
+        words_for_default = [*terms, "None"] if field.default is None else terms
+        values = dict.fromkeys(words_for_default, default)
         for value, member in members.items():
             values |= dict.fromkeys([value, *_TERM.findall(member.__doc__ or "")], value)
-            chosen = needs if len(members) == 1 or value == default else f"{path}={value}"
-            yield from _keys(member, f"{path}.", chosen)
+            member_needs = needs if len(members) == 1 or value == default else f"{path}={value}"
+            yield from _keys(member, f"{path}.", member_needs)
         yield _Key(path, [name, *terms], values, needs)
     if section is Optimizer:
         yield from (_Key(prefix + name, [name], {}, needs) for name in optimizer_arguments(Optimizer().name))
@@ -51,27 +52,35 @@ def key_hint(root: type[BaseModel], path: str, known: Collection[str] = ()) -> s
     name = path.rpartition(".")[2].casefold()
     keys = list(_keys(root))
     words = {word for key in keys for word in key.words if not key.needs or word == name}
+    matches = get_close_matches(name, {*words, *known}, n=1, cutoff=_ONE_TYPO)
     # The last word of a name such as local_epochs says what it is.
-    word = [*get_close_matches(name, {*words, *known}, 1, _ONE_TYPO), name.rpartition("_")[2]][0]
+    word = matches[0] if matches else name.rpartition("_")[2]
 
     def distance(key: _Key) -> tuple[bool, bool, bool]:
-        return key.path != path, bool(key.needs), not key.path.startswith(path.partition(".")[0] + ".")
+        top_section = path.partition(".")[0]
+        return key.path != path, bool(key.needs), not key.path.startswith(top_section + ".")
 
-    found: dict[str, str] = {}
+    suggestions: dict[str, str] = {}
     if word not in known:
         for key in sorted(keys, key=distance):
             if word in key.words and (key.needs or key.path != path):
-                found.setdefault(key.path, repr(key.path) + f" (with {key.needs})" * bool(key.needs))
-    if not found:
+                condition = f" (with {key.needs})" if key.needs else ""
+                suggestions.setdefault(key.path, repr(key.path) + condition)
+    if not suggestions:
         return did_you_mean(word if word in known else name, known)
-    return f"; did you mean {' or '.join([*found.values()][:3])}?"
+    return f"; did you mean {' or '.join([*suggestions.values()][:3])}?"
 
 
 def value_hint(root: type[BaseModel], path: str, given: str, known: list[str]) -> str:
     """Return a hint for a value of ``path`` that is not ``known``: the one meant, or the key that has it."""
     keys = list(_keys(root))
-    values = {word.casefold(): one for key in keys if key.path == path for word, one in key.values.items()}
-    if close := get_close_matches(given.casefold(), values, 1, _ONE_TYPO):
-        return f"; did you mean {values[close[0]]!r}?"
+    values: dict[str, str] = {}
+    for key in keys:
+        if key.path == path:
+            values |= {word.casefold(): value for word, value in key.values.items()}
+    if matches := get_close_matches(given.casefold(), values, n=1, cutoff=_ONE_TYPO):
+        return f"; did you mean {values[matches[0]]!r}?"
+
     owner = next((key.path for key in keys if given and given in key.values.values()), "")
-    return did_you_mean(given, known) + f" ({given!r} is a value of {owner})" * bool(owner)
+    owner_hint = f" ({given!r} is a value of {owner})" if owner else ""
+    return did_you_mean(given, known) + owner_hint

@@ -56,12 +56,13 @@ def load_config(path: Path | str | None = None, overrides: Sequence[str] = ()) -
         ```
     """
     file = None if path is None else Path(path)
-    return apply_overrides({} if file is None else upgrade_config(read_yaml(file), file), overrides)
+    tree = {} if file is None else upgrade_config(read_yaml(file), file)
+    return apply_overrides(tree, overrides)
 
 
 def apply_overrides(tree: dict[str, Any], overrides: Sequence[str]) -> Config:
     """Validate a copy of ``tree`` with ``key.sub=value`` overrides, as :func:`load_config` does."""
-    tree, origin = overridden(tree, [parse_override(one) for one in overrides], _on_digits)
+    tree, origin = overridden(tree, [parse_override(override) for override in overrides], _on_digits)
     return _on_digits(tree).with_origin(origin)
 
 
@@ -111,7 +112,7 @@ def make_config(tree: Mapping[str, Any], overrides: Sequence[str] = ()) -> Confi
         ```
     """
     if overrides:
-        tree, origin = overridden(tree, [parse_override(one) for one in overrides], make_config)
+        tree, origin = overridden(tree, [parse_override(override) for override in overrides], make_config)
         return make_config(tree).with_origin(origin)
     return with_private_partition(make_section(Config, upgrade_config(tree)))
 
@@ -244,8 +245,10 @@ def _shortened(text: str) -> str:
 
 
 def _explain_one(item: Any, root: type[BaseModel]) -> str:
-    (path, section) = _locate_key(item["loc"], root)
+    path, section = _locate_key(item["loc"], root)
     kind = item["type"]
+
+    # An unknown key, an unknown component or a missing key.
     if kind == "extra_forbidden":
         known = list(section.model_fields)
         hint = key_hint(root, path, known)
@@ -257,16 +260,21 @@ def _explain_one(item: Any, root: type[BaseModel]) -> str:
         return f"{path}.name: got {_shortened(repr(given))}, expected one of {', '.join(known)}{hint}"
     if kind == "missing":
         return f"{path}: missing; this key is needed"
+
+    # A validator's own message.
     message = str(item["msg"]).removeprefix("Value error, ")
     if not path:
         return message  # a compatibility check: the message names the keys itself
     if kind == "value_error":
         return f"{path}: {message}"
+
+    # A value of the wrong type or range: pydantic's message says what is expected.
     expected = re.sub(
         "^Input should be (a valid )?|, unable to parse string as an? (integer|number)", "", message
     )
     if kind == "string_pattern_mismatch":  # The last part of a list's entry is its index.
-        field = section.model_fields.get(path.rstrip(".0123456789").rpartition(".")[2])
+        field_name = path.rstrip(".0123456789").rpartition(".")[2]
+        field = section.model_fields.get(field_name)
         expected = (field and field.description) or expected
     elif kind in ("literal_error", "model_type") and isinstance(item["input"], str):
         expected += value_hint(root, path, _shortened(item["input"]), re.findall("'(.+?)'", expected))
@@ -289,6 +297,7 @@ def _locate_key(loc: Sequence[str | int], root: type[BaseModel]) -> tuple[str, t
             path.append(part)
             holder = section
             if part in section.model_fields:
-                members = {name_of(one): one for one in sections_in(section.model_fields[part].annotation)}
+                annotation = section.model_fields[part].annotation
+                members = {name_of(member): member for member in sections_in(annotation)}
                 section = next(iter(members.values()), section)
     return _shortened(".".join(path)), holder

@@ -41,8 +41,10 @@ def set_key(tree: Tree, path: Sequence[str], value: Any) -> None:
         inner = tree.get(section)
         if isinstance(inner, str):
             inner = {"name": inner}
-        tree[section] = inner = dict(inner) if isinstance(inner, dict) else {}
+        inner = dict(inner) if isinstance(inner, dict) else {}
+        tree[section] = inner
         tree = inner
+
     if last == "name" and value == FOUR_BITS and is_four_bits(tree):  # It is the same component.
         return
     if last == "name" and sections and tree.get("name") not in (None, value):
@@ -69,6 +71,7 @@ def overridden(
 
     result, warnings = _apply(tree, overrides)
     bare = {key: value for key, value in overrides if is_bare_name(key, value)}
+    # Fall back to replacing sections only if the result is invalid and replacing all of them cures it.
     if bare and (why := problem(result)) and not problem(_apply(tree, overrides, bare)[0]):
         for key in list(bare):  # Only the sections that are in the way are replaced.
             if not problem(_apply(tree, overrides, bare.keys() - {key})[0]):
@@ -84,19 +87,21 @@ def _apply(
 ) -> tuple[Tree, list[str]]:
     """Return the new tree and its warnings. A bare name replaces a section that is among ``replaced``."""
     tree = deepcopy(dict(original))
-    earlier = dict[str, Tree]()
+    removed_by_override = dict[str, Tree]()
     for key, value in overrides:
         is_bare = is_bare_name(key, value)
         before = leaves(tree) if is_bare or key.endswith(".name") else {}
-        set_key(tree, (f"{key}.name" if is_bare and key not in replaced else key).split("."), value)
+        target = f"{key}.name" if is_bare and key not in replaced else key
+        set_key(tree, target.split("."), value)
         if before:
             after = leaves(tree)
-            earlier.setdefault(f"{key}={value}", {}).update(
-                {k: v for k, v in before.items() if k not in after}
-            )
+            removed = {leaf: old_value for leaf, old_value in before.items() if leaf not in after}
+            removed_by_override.setdefault(f"{key}={value}", {}).update(removed)
+
+    # Warn only of the keys that no later override has set again.
     final = leaves(tree)
     warnings = []
-    for override, values in earlier.items():
+    for override, values in removed_by_override.items():
         section = override.partition("=")[0].removesuffix(".name")
         dropped = [
             f"{key}={value}"

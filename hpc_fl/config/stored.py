@@ -51,6 +51,7 @@ def upgrade_config(tree: Mapping[str, Any], source: object = "format", since: in
         _name_gossip_method(upgraded)
     if tree.get("format", since) > _LAST_FORMAT_WITHOUT_DECLARED_SUPPORT:
         return upgraded
+
     try:
         config = RunSchema.model_validate(upgraded)
     except ValidationError:
@@ -81,9 +82,11 @@ def keep_earlier_defaults(requested: dict[str, Any], stored: Mapping[str, Any]) 
     """
     if (requested["gossip"]["method"], stored["gossip"]["method"]) == ("auto", "choco"):
         requested["gossip"]["method"] = "choco"
+
     codec = stored["codec"]
     if is_four_bits(codec) and is_four_bits(requested["codec"]):  # The long spelling may state its block.
         requested["codec"] = dict(codec)
+
     defaults = [codec | {"block": block} for block in (AUTO_BLOCK, SIGN_BLOCK)]
     had_earlier_block = codec["name"] == "onebit" and codec["block"] in (None, SIGN_BLOCK)
     if had_earlier_block and requested["codec"] in defaults:
@@ -92,6 +95,7 @@ def keep_earlier_defaults(requested: dict[str, Any], stored: Mapping[str, Any]) 
             logger.warning(
                 "exchange.codec: the run began with one scale for all signs, and continues with it"
             )
+
     had_usual_ratio = (
         stored["topology"] is not None and codec["name"] == "topk" and codec["ratio"] == USUAL_RATIO
     )
@@ -108,20 +112,26 @@ def earlier_reading(config: Config, stored: Config, first_format: int) -> dict[s
     """
     if first_format > _LAST_FORMAT_WITH_RESETTING_NAMES:
         return {}
-    found: dict[str, Any] = {}
+
+    readings: dict[str, Any] = {}
     for key, value in config.origin.overrides:
-        was, now = (_section(one, key) for one in (stored, config))
+        was = _section(stored, key)
+        now = _section(config, key)
         if is_bare_name(key, value) and isinstance(was, Named) and was.name == value and was != now:
-            found = {
-                earlier: one for earlier, one in found.items() if not f"{earlier}.".startswith(f"{key}.")
+            # The name reset its section, and with it the earlier overrides inside that section.
+            readings = {
+                earlier_key: reading
+                for earlier_key, reading in readings.items()
+                if not f"{earlier_key}.".startswith(f"{key}.")
             }
-            found[key] = was.model_dump(mode="json")
-        elif any(f"{key}.".startswith(f"{section}.") for section in found):
-            found[key] = value  # A key after the name counted then, too.
+            readings[key] = was.model_dump(mode="json")
+        elif any(f"{key}.".startswith(f"{section}.") for section in readings):
+            readings[key] = value  # A key after the name counted then, too.
+
     schedule = config.training.schedule
     if schedule is not None and schedule.cycles_momentum:
-        found["training.schedule.cycle_momentum"] = False
-    return found
+        readings["training.schedule.cycle_momentum"] = False
+    return readings
 
 
 def _section(config: Config, key: str) -> object:
@@ -149,8 +159,9 @@ def _resets(config: RunSchema) -> Iterator[tuple[str, object]]:
         yield "exchange.aggregator", {"name": "mean"}
         yield "exchange.collective", "allgather"  # The rule implied it, and checkpoints hold its state.
     elif isinstance(rule, Counting) and config.keeps_pace != "synchronous":
-        most = rule.most_attackers(config.expected_updates)
-        yield from [("exchange.aggregator.attackers", most)] if rule.attackers > most else []
+        most_attackers = rule.most_attackers(config.expected_updates)
+        if rule.attackers > most_attackers:
+            yield "exchange.aggregator.attackers", most_attackers
     if votes_over_tracked_updates(config):
         yield "exchange.collective", "allgather"
     if ignores_global_k(config):

@@ -38,16 +38,21 @@ def surprising_rates(config: Config) -> dict[str, Optimizer]:
     is_replaced = training.schedule is not None and "max_lr" in training.schedule.options()
     if config.strategy.spec.gradient_only or (is_replaced and not _other_rates(training)):
         return {}
-    return {
-        key: one
-        for key, one in (("optimizer", training.optimizer), ("optimizer_rest", training.optimizer_rest))
-        if one and one.name != "SGD" and "lr" not in one.model_fields_set and one.lr != default_rate(one.name)
-    }
+
+    surprising: dict[str, Optimizer] = {}
+    for key, optimizer in (("optimizer", training.optimizer), ("optimizer_rest", training.optimizer_rest)):
+        if not optimizer or optimizer.name == "SGD" or "lr" in optimizer.model_fields_set:
+            continue
+        if optimizer.lr != default_rate(optimizer.name):
+            surprising[key] = optimizer
+    return surprising
 
 
 def _other_rates(training: Training) -> dict[str, float]:
     """Return the rates that differ from ``training.optimizer.lr``, by the group that has them."""
-    rates = {f"the group {pattern!r}": one.get("lr") for pattern, one in training.optimizer_groups.items()}
+    rates = {
+        f"the group {pattern!r}": options.get("lr") for pattern, options in training.optimizer_groups.items()
+    }
     if training.rest is not None:
         rates["training.optimizer_rest"] = training.rest.lr
     return {

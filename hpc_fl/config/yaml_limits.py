@@ -52,15 +52,19 @@ def check_tree(tree: object) -> None:
     level = [tree]
     values = 0
     for _ in range(MAX_DEPTH + 1):
-        if (values := values + len(level)) > MAX_VALUES:
+        values += len(level)
+        if values > MAX_VALUES:
             raise YamlLimitError(f"it has more than {MAX_VALUES:,} values")
-        if not (collections := [one for one in level if isinstance(one, dict | list)]):
+        collections = [value for value in level if isinstance(value, dict | list)]
+        if not collections:
             return
-        level = [
-            inner
-            for one in collections
-            for inner in ([*one, *one.values()] if isinstance(one, dict) else one)
-        ]
+
+        # The next level holds the lists' items, and the mappings' keys and values.
+        level = []
+        for collection in collections:
+            level.extend(collection)
+            if isinstance(collection, dict):
+                level.extend(collection.values())
     raise YamlLimitError(f"it is nested more deeply than the limit of {MAX_DEPTH} levels")
 
 
@@ -71,10 +75,10 @@ def _checked(events: Iterable[yaml.Event]) -> Iterator[yaml.Event]:
     for event in events:
         depth = 0
         if isinstance(event, yaml.ScalarEvent):
-            values = values + 1
-            characters = characters + len(event.value)
+            values += 1
+            characters += len(event.value)
             if event.anchor:
-                anchors[event.anchor] = _Extent(1, len(event.value))
+                anchors[event.anchor] = _Extent(values=1, characters=len(event.value))
         elif isinstance(event, yaml.CollectionStartEvent):
             parents.append((event.anchor, _Extent(values, characters)))
             values += 1
@@ -87,11 +91,13 @@ def _checked(events: Iterable[yaml.Event]) -> Iterator[yaml.Event]:
             extent = anchors.get(event.anchor, _Extent())  # The composer reports an unknown alias.
             if extent is None:
                 raise _over_limit(event, "an alias refers to a value that contains it")
-            values = values + extent.values
-            characters = characters + extent.characters
+            values += extent.values
+            characters += extent.characters
             depth = extent.depth
         if depth and parents:
-            parents[-1][1].depth = max(parents[-1][1].depth, depth)
+            _, parent = parents[-1]
+            parent.depth = max(parent.depth, depth)
+
         if len(parents) + depth > MAX_DEPTH:
             raise _over_limit(event, f"it is nested more deeply than the limit of {MAX_DEPTH} levels")
         if values > MAX_VALUES:

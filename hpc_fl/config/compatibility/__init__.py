@@ -75,12 +75,12 @@ def check_config(config: RunSchema, *, counted: bool = False) -> Iterator[str]:
 
     If the data name the parties, the checks that need their number wait until they are ``counted``.
     """
-    waits = counts_parties(config) and not counted
+    awaits_count = counts_parties(config) and not counted
     yield from check_support(config)
     for check in _VALUE_CHECKS:
-        if not (waits and check in _READ_PARTIES):
+        if not (awaits_count and check in _READ_PARTIES):
             yield from check(config)
-    if not (config.data.local or waits):
+    if not (config.data.local or awaits_count):
         yield from check_party_counts(config)
 
 

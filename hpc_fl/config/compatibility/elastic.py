@@ -33,10 +33,10 @@ def require_no_elastic_settings(config: RunSchema) -> None:
 
 def _problems(config: RunSchema, *, ulfm: bool) -> Iterator[str]:
     transport = config.comm.transport
-    own = "mpi" if ulfm else "torch"
-    if transport not in ("auto", own):
+    required = "mpi" if ulfm else "torch"
+    if transport not in ("auto", required):
         backend = "ULFM" if ulfm else "store"
-        yield f"comm.transport is {transport}, but the {backend} backend needs {own}. Set it to auto."
+        yield f"comm.transport is {transport}, but the {backend} backend needs {required}. Set it to auto."
     if config.exchange.topology is not None and config.strategy.spec.pairwise:
         yield rank_per_party_problem(config)
     if config.data.local and config.mode not in (Mode.SYNCHRONOUS, Mode.DEADLINE):

@@ -91,8 +91,9 @@ def _check_levels(config: RunSchema) -> Iterator[str]:
         "comm.servers, which sum each rank's own message": comm.servers,
         "comm.balance, which can leave a rank without a party to save its residual with": comm.balance,
     }
-    for obstacle in (obstacle for obstacle, given in obstacles.items() if given and exchange.levels == 2):
-        yield f"exchange.levels: got 2 with {obstacle}. Remove exchange.levels."
+    for obstacle, applies in obstacles.items():
+        if applies and exchange.levels == 2:
+            yield f"exchange.levels: got 2 with {obstacle}. Remove exchange.levels."
 
 
 def ignores_global_k(config: RunSchema) -> bool:

@@ -26,7 +26,8 @@ def check_mixing(config: RunSchema) -> Iterator[str]:
         return
     method = exchange.method
     name = method if gossip.method == "auto" else gossip.method
-    methods += ("lookahead",) if "choco" in methods else ()
+    if "choco" in methods:
+        methods += ("lookahead",)
     if method not in methods:
         yield (
             f"exchange.gossip.method: got {gossip.method!r} with exchange.codec: {short_name(codec)}, "
@@ -90,8 +91,8 @@ def check_gossip_strategy(config: RunSchema) -> Iterator[str]:
             f"exchange.gossip.radius: got {exchange.gossip.radius} with strategy: {strategy}, whose "
             "pairwise averaging does not clip. Use dpsgd, or remove exchange.gossip.radius."
         )
-    pairwise = topology not in (*DIRECTED, *CHANGING, "hierarchical") and config.cohort.name == "all"
-    if spec.pairwise and not (pairwise and exchange.method == "dense"):
+    allows_pairs = topology not in (*DIRECTED, *CHANGING, "hierarchical") and config.cohort.name == "all"
+    if spec.pairwise and not (allows_pairs and exchange.method == "dense"):
         yield (
             f"strategy.name: got {strategy!r} with exchange.topology: {topology}, exchange.codec: "
             f"{short_name(exchange.codec)} and cohort: {config.cohort.name}. Use a static undirected "

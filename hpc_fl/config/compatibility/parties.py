@@ -28,7 +28,9 @@ def check_cohort_size(config: RunSchema) -> Iterator[str]:
         yield f"cohort.size: got {size}, expected at most {candidates} ({limit})"
     if cohort.first is not None and cohort.first > (size or parties):
         yield f"cohort.first: got {cohort.first}, expected at most {size or parties} (the size of the cohort)"
-    for number, ids in enumerate(cohort.rounds if isinstance(cohort, FixedRounds) else ()):
+    if not isinstance(cohort, FixedRounds):
+        return
+    for number, ids in enumerate(cohort.rounds):
         if not ids or len(set(ids)) < len(ids) or min(ids) < 0 or max(ids) >= parties:
             yield f"cohort.rounds.{number}: got {list(ids)}, expected distinct party ids below {parties}"
 
@@ -38,10 +40,12 @@ def check_attack(config: RunSchema) -> Iterator[str]:
     attack = config.attack
     if attack is None:
         return
-    if attack.parties > (most := config.parties - (attack.name != "label_flip")):
+    fewest_honest = 0 if attack.name == "label_flip" else 1
+    most_attackers = config.parties - fewest_honest
+    if attack.parties > most_attackers:
         yield (
             f"simulate.attack.parties: got {attack.parties} of {config.parties} parties, which leaves no "
-            f"honest party. Use at most {most}."
+            f"honest party. Use at most {most_attackers}."
         )
     if attack.name == "a_little" and config.single_update:
         yield (
@@ -54,16 +58,16 @@ def check_data_source(config: RunSchema) -> Iterator[str]:
     """Yield an error if the way in which parties get their samples does not fit the partition."""
     data = config.data
     partition = config.partition.name
-    party_id = config.data.options().get("id")
+    id_column = config.data.options().get("id")
     aligned = data.local and config.mode is Mode.VERTICAL
-    if data.local and partition in _BY_COLUMNS and not (aligned and party_id is not None):
+    if data.local and partition in _BY_COLUMNS and not (aligned and id_column is not None):
         yield (
             f"partition: got {partition!r} with data.local: true; expected vertical, with data.id set to the "
             "column by which the sites align their rows"
         )
-    if party_id is not None and not aligned:
+    if id_column is not None and not aligned:
         yield (
-            f"data.id: got {party_id!r}, but rows are aligned by id only with partition: vertical and "
+            f"data.id: got {id_column!r}, but rows are aligned by id only with partition: vertical and "
             "data.local: true. Set both, or remove data.id."
         )
     if data.local and config.evaluate.holdout is not None:
@@ -72,12 +76,13 @@ def check_data_source(config: RunSchema) -> Iterator[str]:
             "its own test set. Use data.holdout instead."
         )
     if partition == "features":
-        given = {"data.online": data.online, "data.augment": data.augment, "student": config.student}
-        for key in (key for key, value in given.items() if value is not None):
-            yield (
-                f"{key}: given with partition: features, where every party has only some columns of the same "
-                f"rows. Remove {key}, or use another partition."
-            )
+        conflicts = {"data.online": data.online, "data.augment": data.augment, "student": config.student}
+        for key, value in conflicts.items():
+            if value is not None:
+                yield (
+                    f"{key}: given with partition: features, where every party has only some columns of the "
+                    f"same rows. Remove {key}, or use another partition."
+                )
 
 
 def check_vertical(config: RunSchema) -> Iterator[str]:
@@ -101,7 +106,8 @@ def check_vertical(config: RunSchema) -> Iterator[str]:
             f"exchange.codec: got {short_name(codec)} with partition: vertical, where every batch has other "
             "samples and error feedback cannot work. Use a codec that needs none, such as bf16 or qsgd."
         )
-    if any(isinstance(one, ClipSection) and one.per_segment for one in config.exchange.transforms):
+    transforms = config.exchange.transforms
+    if any(isinstance(transform, ClipSection) and transform.per_segment for transform in transforms):
         yield (
             "exchange.transforms: got clip.per_segment with partition: vertical, but activations have no "
             "segments. Remove per_segment."

@@ -89,13 +89,13 @@ def check_noise(config: RunSchema) -> Iterator[str]:
 
 def _check_clip(exchange: ExchangeSection, noise: NoiseSection) -> Iterator[str]:
     got = "exchange.transforms: got noise"
-    place = exchange.transforms.index(noise)
-    clip = exchange.transforms[place - 1] if place else None
+    noise_index = exchange.transforms.index(noise)
+    clip = exchange.transforms[noise_index - 1] if noise_index else None
     if not isinstance(clip, ClipSection | AdaptiveClipSection):
         yield f"{got} without a clip right before it, so the sensitivity is unbounded. Add clip before noise."
     elif noise.where == "local" and isinstance(clip, AdaptiveClipSection):
         yield f"{got} (where: local) after adaptive_clip, which counts over all parties. Use clip."
-    if len(exchange.transforms) > place + 1:
+    if len(exchange.transforms) > noise_index + 1:
         yield f"{got} before other transforms. Put noise last."
 
 
@@ -105,8 +105,9 @@ def _too_few_parties_is_likely(config: RunSchema) -> bool:
         return False
     rate = config.cohort.rate
     parties = config.parties
-    sizes = range(min(_FEWEST_IN_A_SUM, parties + 1))
-    per_round = sum(comb(parties, n) * rate**n * (1 - rate) ** (parties - n) for n in sizes)
+    # A cohort's size is binomial. The union bound extends one round's probability to the whole run.
+    small_sizes = range(min(_FEWEST_IN_A_SUM, parties + 1))
+    per_round = sum(comb(parties, n) * rate**n * (1 - rate) ** (parties - n) for n in small_sizes)
     return per_round * config.rounds > config.privacy.delta
 
 

@@ -41,14 +41,16 @@ def show(value: object) -> str:
 
 def restricted_settings(config: RunSchema) -> list[Setting]:
     """Return the settings of ``config`` that its mode and its privacy features have to support."""
-    # `simulate` with only an attack leaves the clock alone, and several keys can imply pipeline stages.
-    inactive = UNRESTRICTED | {"parallel.stages"} | ({"simulate"} if config.timing is None else set())
+    inactive = UNRESTRICTED | {"parallel.stages"}  # Several keys can imply stages, so they are added below.
+    if config.timing is None:  # `simulate` with only an attack leaves the clock alone.
+        inactive |= {"simulate"}
     if not config.exchange.exact:  # An empty list only switches the default off.
         inactive |= EXACT
-    found = [setting for setting in _walk(config, "") if setting.option not in inactive]
+
+    settings = [setting for setting in _walk(config, "") if setting.option not in inactive]
     if config.parallel.total > 1:
-        found.append(Setting("parallel.stages", "parallel.stages", config.parallel.total))
-    return found
+        settings.append(Setting("parallel.stages", "parallel.stages", config.parallel.total))
+    return settings
 
 
 def _walk(section: Section, prefix: str) -> Iterator[Setting]:
@@ -57,13 +59,15 @@ def _walk(section: Section, prefix: str) -> Iterator[Setting]:
         value = getattr(section, name)
         if isinstance(section, Named) and key not in _CLASSIFIED:
             continue  # An argument of a component belongs to the component.
-        default = (
-            field.default if field.default_factory is None else field.get_default(call_default_factory=True)
-        )
+
+        if field.default_factory is None:
+            default = field.default
+        else:
+            default = field.get_default(call_default_factory=True)
         only_groups_keys = isinstance(default, Section) and not isinstance(default, Named)
         if key in CHOICES:
             chosen = value if isinstance(value, tuple) else (value,)
-            yield from (_choice(key, one) for one in chosen if one is not None)
+            yield from (_choice(key, choice) for choice in chosen if choice is not None)
         elif value != default and not only_groups_keys:
             yield Setting(_OWNERS.get(key, key), key, value)
         if isinstance(value, Section):
@@ -71,5 +75,11 @@ def _walk(section: Section, prefix: str) -> Iterator[Setting]:
 
 
 def _choice(key: str, value: Named | str) -> Setting:
-    name = value if isinstance(value, str) else "custom" if isinstance(value, Custom) else value.name
-    return Setting(f"{key}={name}", f"{key}.name" if key in ("strategy", "cohort") else key, value)
+    if isinstance(value, str):
+        name = value
+    elif isinstance(value, Custom):
+        name = "custom"
+    else:
+        name = value.name
+    shown_key = f"{key}.name" if key in ("strategy", "cohort") else key
+    return Setting(f"{key}={name}", shown_key, value)

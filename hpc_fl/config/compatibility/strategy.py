@@ -24,11 +24,11 @@ def check_local_optimizer(config: RunSchema) -> Iterator[str]:
             f"strategy.option: got 2 with training.optimizer.name: {optimizer.name}, whose steps are not "
             "proportional to the gradient. Use option 1, or SGD."
         )
-    at_once = getattr(config.cohort, "size", config.parties)
-    if strategy.spec.pulls_by_rho and options["rho"] > (most := 1 / (at_once * optimizer.lr)):
+    cohort_size = getattr(config.cohort, "size", config.parties)
+    if strategy.spec.pulls_by_rho and options["rho"] > (largest_rho := 1 / (cohort_size * optimizer.lr)):
         yield (
-            f"strategy.rho: got {options['rho']:g} with {at_once} parties and training.optimizer.lr: "
-            f"{optimizer.lr:g}, so the global model would overshoot them. Use at most {most:.3g}."
+            f"strategy.rho: got {options['rho']:g} with {cohort_size} parties and training.optimizer.lr: "
+            f"{optimizer.lr:g}, so the global model would overshoot them. Use at most {largest_rho:.3g}."
         )
     if strategy.spec.family == "distillation" and optimizer.name == "LBFGS":
         yield (

@@ -21,8 +21,11 @@ def check_support(config: RunSchema) -> Iterator[str]:
                 f"{setting} with {_selection(config)}, but {mode} mode does not implement it: "
                 f"{DECLARATIONS[mode].summary}. {_remedy(setting, mode.options)}{_other_modes(setting)}."
             )
+
     in_use = {setting.option for setting in settings}
-    for protection in (one for one in PROTECTIONS if one.option in in_use):
+    for protection in PROTECTIONS:
+        if protection.option not in in_use:
+            continue
         for setting in settings:
             if setting.option not in protection.options and setting.option != protection.option:
                 key = protection.option.replace("=", ": ")
@@ -55,11 +58,13 @@ def _selection(config: RunSchema) -> str:
 def _remedy(setting: Setting, allowed: Options) -> str:
     """Say how to take back ``setting``, naming the other values of its key that are allowed."""
     key, is_choice, _ = setting.option.partition("=")
-    values = [one.partition("=")[2] for one in sorted(allowed | UNRESTRICTED) if one.startswith(f"{key}=")]
+    options = sorted(allowed | UNRESTRICTED)
+    values = [option.partition("=")[2] for option in options if option.startswith(f"{key}=")]
     others = [value for value in values if value != "custom"]
     if not (is_choice and others):
         return f"Remove {setting.key}"
-    return f"Set {key} to {'one of ' * (len(others) > 1)}{', '.join(others)}"
+    one_of = "one of " if len(others) > 1 else ""
+    return f"Set {key} to {one_of}{', '.join(others)}"
 
 
 def _other_modes(setting: Setting) -> str:

@@ -40,11 +40,12 @@ def check_push_pull(config: RunSchema) -> Iterator[str]:
         "parallel.stages": config.parallel.total > 1,
         "training.executor": training.executor not in ("auto", "loop"),
     }
-    for key in (key for key, given in conflicts.items() if given):
-        yield (
-            f"{got} {key}, but between two sends a party runs a plain loop that keeps only its model. Remove "
-            f"{key}, or set both to 1."
-        )
+    for key, is_set in conflicts.items():
+        if is_set:
+            yield (
+                f"{got} {key}, but between two sends a party runs a plain loop that keeps only its model. "
+                f"Remove {key}, or set both to 1."
+            )
 
 
 def check_fragments(config: RunSchema) -> Iterator[str]:

@@ -52,9 +52,9 @@ def check_schedule(config: RunSchema) -> Iterator[str]:
 def check_executor(config: RunSchema) -> Iterator[str]:
     """Yield an error if ``vmap`` or ``hogwild`` cannot train this model with these settings."""
     executor = config.training.executor
-    obstacles = {"vmap": _vmap_obstacles, "hogwild": _hogwild_obstacles}.get(executor)
-    if obstacles:
-        for obstacle in obstacles(config):
+    find_obstacles = {"vmap": _vmap_obstacles, "hogwild": _hogwild_obstacles}.get(executor)
+    if find_obstacles:
+        for obstacle in find_obstacles(config):
             yield f"training.executor: got {executor!r}, which cannot be used: {obstacle}. Use loop or auto."
 
 
@@ -66,7 +66,9 @@ def _vmap_obstacles(config: RunSchema) -> Iterator[str]:
         "keep_optimizer": config.keeps_optimizer,
         "solver": training.solver,
     }
-    yield from (f"training.{key} gives each party its own state" for key, on in own_state.items() if on)
+    for key, is_set in own_state.items():
+        if is_set:
+            yield f"training.{key} gives each party its own state"
     if isinstance(model, ResNet18) and model.norm == "batch":
         yield "model.norm: batch updates its statistics during training (model.norm: group does not)"
     if training.optimizer.name in MATRIX_WISE:
@@ -158,8 +160,9 @@ def check_solver(config: RunSchema) -> Iterator[str]:
         "training.optimizer: LBFGS": training.optimizer.name == "LBFGS",
         f"strategy: {strategy.name}": strategy.spec.gradient_only,
     }
-    for setting in (setting for setting, given in conflicts.items() if given):
-        yield f"{got} {setting}, but both decide how local steps are taken. Remove one of them."
+    for setting, is_set in conflicts.items():
+        if is_set:
+            yield f"{got} {setting}, but both decide how local steps are taken. Remove one of them."
     if training.solver.name == "cocoa":
         yield from (f"{got} {conflict}." for conflict in _cocoa_conflicts(config))
 
@@ -231,8 +234,9 @@ def check_party_ranks(config: RunSchema) -> Iterator[str]:
         "comm.servers": config.comm.servers,
         "comm.balance": config.comm.balance,
     }
-    for setting in (setting for setting, given in conflicts.items() if given):
-        yield (
-            f"{setting} cannot be used with parallel.party_ranks: {ranks}, because it needs each party on a "
-            "single rank. Remove it, or set parallel.party_ranks to 1."
-        )
+    for setting, is_set in conflicts.items():
+        if is_set:
+            yield (
+                f"{setting} cannot be used with parallel.party_ranks: {ranks}, because it needs each party "
+                "on a single rank. Remove it, or set parallel.party_ranks to 1."
+            )
