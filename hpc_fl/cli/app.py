@@ -80,7 +80,9 @@ def split_settings(settings: list[str]) -> tuple[Path | None, list[str]]:
     files = [word for word in settings if "=" not in word]
     if len(files) > 1:
         raise ConfigError(f"{files[1]!r}: give only one configuration file; write overrides as key.sub=value")
-    return Path(files[0]) if files else None, [word for word in settings if "=" in word]
+    path = Path(files[0]) if files else None
+    overrides = [word for word in settings if "=" in word]
+    return path, overrides
 
 
 def with_elastic(settings: list[str]) -> list[str]:
@@ -124,7 +126,9 @@ def for_later_jobs(runs: Mapping[str, Config], resumed: Path | None) -> dict[str
     from hpc_fl.engine.rundir import RunDir, as_begun
 
     warn_of_settings(*runs.values())
-    return {name: as_begun(RunDir(resumed / name), one) if resumed else one for name, one in runs.items()}
+    if resumed:
+        return {name: as_begun(RunDir(resumed / name), config) for name, config in runs.items()}
+    return dict(runs)
 
 
 def warn_of_settings(*configs: Config) -> None:

@@ -81,29 +81,34 @@ def submit(
     from hpc_fl.cluster.slurm.submission import noting_rejection, remember
     from hpc_fl.cluster.slurm.sweep import SINGLE_RUN, read_sweep
 
-    given = {
+    sbatch_options = {
         "nodes": nodes, "ntasks-per-node": ntasks_per_node, "cpus-per-task": cpus_per_task,
         "gpus-per-node": gpus_per_node, "time": time, "partition": partition,
     }  # fmt: skip
     with nullcontext() if dry_run else noting_rejection(RUNS):
         request, site = resolve_request(
-            read_cluster_defaults(), [*map(_option, option or []), *given.items()]
+            read_cluster_defaults(), [*map(_option, option or []), *sbatch_options.items()]
         )
         sweep = SINGLE_RUN if array is None else read_sweep(array)
+
         if doctor:
-            of_training = {
+            training_options = {
                 "--array": array,
                 "--resume": resume,
                 "--elastic": elastic,
                 "--spares": spares or None,
             }
-            reject(of_training | dict.fromkeys(settings or (), True), "--doctor trains nothing; remove this")
+            training_settings = dict.fromkeys(settings or (), True)
+            reject(training_options | training_settings, "--doctor trains nothing; remove this")
             runs: dict[str, Config] = {}
             folder = run_dir or RUNS / strftime("doctor-%Y%m%d-%H%M%S")
             submission, script = batch.prepare_doctor(request, site, folder, dry_run=dry_run)
         else:
-            run_dir = newest_run(settings or []) if resume and run_dir is None else run_dir
-            words = with_elastic(settings or []) if elastic else settings or []
+            words = settings or []
+            if resume and run_dir is None:
+                run_dir = newest_run(words)
+            if elastic:
+                words = with_elastic(words)
             runs = _configurations(sweep, words, run_dir if resume else None)
             if array is not None and request.ranks == 1:
                 warn_of_idle_codecs(runs, "--ntasks-per-node 2")
@@ -111,14 +116,15 @@ def submit(
                 runs, request, site,
                 run_dir=run_dir, resume=resume, at_once=sweep.at_once, dry_run=dry_run, spares=spares,
             )  # fmt: skip
+
         if dry_run:
             typer.echo(script, nl=False)
             batch.warn_if_unschedulable(script)
         else:
             description = f"{request}" if sweep is SINGLE_RUN else f"{len(runs)} runs, each with {request}"
-            number = batch.submit_job(submission, script, runs)
+            job_id = batch.submit_job(submission, script, runs)
             remember(submission, RUNS)
-            _announce(number, description, submission.folder)
+            _announce(job_id, description, submission.folder)
 
 
 NEXT = {
@@ -131,7 +137,8 @@ NEXT = {
 def _announce(number: str, description: str, folder: Path) -> None:
     typer.echo(f"job {number}: {description}, in {_short(folder)}")
     for command, meaning in NEXT.items():
-        typer.echo(f"  hpc-fl {f'{command} {number}':<16} {meaning}")
+        arguments = f"{command} {number}"
+        typer.echo(f"  hpc-fl {arguments:<16} {meaning}")
 
 
 def _configurations(sweep: Sweep, settings: list[str], resumed: Path | None) -> dict[str, Config]:
@@ -220,6 +227,7 @@ def cancel(
     runs = job.runs()
     finishes_round = cancel_job(job.number, now=now, trains=partial(is_training, runs))
     typer.echo(f"job {job.number} {'stops after its round' if finishes_round else 'is cancelled'}")
+
     if isinstance(job, Submission):
         task = f"--array={job.task} " if job.task else ""
         typer.echo(f"to resume later: sbatch {task}{shlex.quote(str(_short(job.script)))}")

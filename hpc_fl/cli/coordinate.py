@@ -77,11 +77,13 @@ class StoreJob:
 
     def describe(self) -> str:
         """Return a comment line for each worker, and then the workers' command."""
-        lines = [
-            f"# worker{slot}{' (spare)' if slot >= self.ranks else ''} on {place.host.name}"
-            + ("" if place.host.via == "local" else f": {shlex.join(agent_command(place.host, self.ssh))}")
-            for slot, place in enumerate(self.places)
-        ]
+        lines = []
+        for slot, place in enumerate(self.places):
+            role = " (spare)" if slot >= self.ranks else ""
+            line = f"# worker{slot}{role} on {place.host.name}"
+            if place.host.via != "local":
+                line += f": {shlex.join(agent_command(place.host, self.ssh))}"
+            lines.append(line)
         return "\n".join([*lines, shlex.join(self.program)])
 
 
@@ -94,7 +96,7 @@ def coordinator_address(places: Sequence[Place], interface: str | None) -> str:
     remote = list(dict.fromkeys(place.host.address for place in places if place.host.via != "local"))
     if not remote and interface is None:
         return addresses.LOOPBACK
-    routed = next((found for found in map(_route, remote) if not addresses.is_loopback(found)), None)
+    routed = next((address for address in map(_route, remote) if not addresses.is_loopback(address)), None)
     chosen = addresses.chosen_address(interface)
     if chosen and routed and addresses.is_loopback(chosen):
         raise ConfigError(
@@ -106,8 +108,8 @@ def coordinator_address(places: Sequence[Place], interface: str | None) -> str:
 
 def _route(host: str) -> str:
     with suppress(ConfigError):  # Only ssh may know the name.
-        if found := addresses.address_towards(addresses.resolve(host)):
-            return found
+        if address := addresses.address_towards(addresses.resolve(host)):
+            return address
     return addresses.outward_address()
 
 
@@ -117,7 +119,7 @@ def run_job(job: StoreJob) -> int:
     No worker is left when this returns, as far as its host can be reached.
     """
     address = coordinator_address(job.places, job.interface)
-    # A pipe to its agent, and its connections to the coordinator and to two stores.
+    # Each worker needs a pipe to its agent, and connections to the coordinator and to two stores.
     reserve_open_files(4 * len(job.places), f"the launcher of {len(job.places):,} workers")
     signals: list[signal.Signals] = []
 
@@ -221,12 +223,13 @@ class _Watch:
     def _end_of_plain_script(self, exits: Mapping[int, int]) -> int | None:
         """Return the exit code of a program that has not used the coordinator, if it has failed or ended."""
         for slot, code in exits.items():
-            if 0 < code != _REPLACED:
+            if code > 0 and code != _REPLACED:
                 _say(f"worker{slot} exited with code {code} before the run began")
                 self._workers.end(signal.SIGTERM, _TERMINATE_WITHIN)
                 return code
         if self._workers.running:
             return None
+        # The code -N means that signal N ended the worker, which a shell reports as 128 + N.
         return next((128 - code for code in exits.values() if code < 0), EXIT_OK)
 
     def _interrupted(self) -> int | None:
@@ -246,9 +249,9 @@ class _Watch:
         while any(time.monotonic() - began < self._patience(slot, code) for slot in self._workers.running):
             if (interrupted := self._interrupted()) is not None:
                 return interrupted
-            for slot, own in self._workers.exits():
-                if code == EXIT_OK and slot in present and 0 < own != SSH_FAILED:
-                    code = own
+            for slot, worker_code in self._workers.exits():
+                if code == EXIT_OK and slot in present and worker_code > 0 and worker_code != SSH_FAILED:
+                    code = worker_code
             time.sleep(_POLL_SECONDS)
         return code
 

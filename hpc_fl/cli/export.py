@@ -61,20 +61,22 @@ def export(
         raise ConfigError(f"--format: got {kind!r}, expected safetensors, pt or csv")
     if small and not lazy:
         raise ConfigError("--small quantises weights, and --format csv writes coefficients; remove --small")
+
     if party is None:
-        found = read_model(checkpoint, lazy=lazy)
+        stored_state = read_model(checkpoint, lazy=lazy)
         name = checkpoint.name
-        if found == {}:
+        if stored_state == {}:
             raise ConfigError(
                 f"{run_dir}: no site has the whole model; use --party NAME for this site's layers"
             )
-        state = _rebuild_state_dict(run, checkpoint) if found is None else found
+        state = _rebuild_state_dict(run, checkpoint) if stored_state is None else stored_state
     else:
         state = read_party(checkpoint, party, lazy=lazy)
         name = f"{checkpoint.name}-{party.replace('/', '-')}"
     if small:
         state = quantize_lazily(state)
         name = f"{name}-small"
+
     output = output or run.output(f"{name}.{kind}")
     if kind == "csv":
         from hpc_fl.sites.export.coefficients import write_coefficients
@@ -83,6 +85,7 @@ def export(
     else:
         written = write_export(state, output, kind)
     typer.echo(written)
+
     if lacks_frozen_weights(checkpoint):
         typer.echo(
             f"note: {written} has no frozen weights (checkpoint.frozen=false). Load it into your own model "
@@ -90,13 +93,13 @@ def export(
             err=True,
         )
     if run.recipe.exists():
-        recipe = written.with_name(f"{written.stem}-preparation.json")
-        recipe.write_text(run.recipe.read_text())
-        typer.echo(recipe)
+        preprocessing_file = written.with_name(f"{written.stem}-preparation.json")
+        preprocessing_file.write_text(run.recipe.read_text())
+        typer.echo(preprocessing_file)
         if _fitted_despite_noise(run):
             typer.echo(
-                f"warning: {recipe} holds exact statistics of the training data, and no epsilon covers it or "
-                "the model. For a guarantee, train with data.ranges and data.categories.",
+                f"warning: {preprocessing_file} holds exact statistics of the training data, and no epsilon "
+                "covers it or the model. For a guarantee, train with data.ranges and data.categories.",
                 err=True,
             )
 
@@ -150,15 +153,18 @@ def _rebuild_state_dict(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
             f"{run.path}: this older checkpoint has no state dict, and the run was given its own "
             f"{' and '.join(given)} from Python: resume it there with hpc_fl.train(..., resume=True)"
         )
+
     config = run.kept_config()
     transport = solo()
     dataset = assemble.make_dataset(config)
     device = assemble.pick_device("cpu", 0)
     model, _ = assemble.make_model(config, dataset, transport, device, None)
+
     round_ = int(checkpoint.name.removeprefix("round-"))
     snapshot = CheckpointStore(run.checkpoints).read(transport, range(config.parties), round=round_)
     assert snapshot is not None
     migrate_checkpoint(snapshot, model)
+
     buffers = LocalBuffers(model)
     buffers.restore(party_substates(snapshot.parties, "buffer"))
     model.load(snapshot.tensors["params"])

@@ -26,8 +26,9 @@ class GroupedCommands(TyperGroup):
         width = max(map(len, self.commands))
         for heading, names in GROUPS.items():
             summaries = [(self.commands[name].help or "").partition("\n")[0] for name in names]
+            padded_names = [name.ljust(width) for name in names]
             with formatter.section(heading):
-                formatter.write_dl(list(zip((name.ljust(width) for name in names), summaries, strict=True)))
+                formatter.write_dl(list(zip(padded_names, summaries, strict=True)))
 
 
 def examples(*arguments: str) -> str:

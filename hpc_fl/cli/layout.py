@@ -86,8 +86,14 @@ class Layout:
 
     def words(self) -> list[str]:
         """Return the options that were given, as on a command line. ``-x`` alone starts no ranks."""
-        words = [str(word) for pair in self.options.items() if pair[1] is not None for word in pair]
-        return words and [*words, *(word for name in self.exports for word in ("-x", name))]
+        words: list[str] = []
+        for option, value in self.options.items():
+            if value is not None:
+                words += [option, str(value)]
+        if words:
+            for name in self.exports:
+                words += ["-x", name]
+        return words
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables that ``-x`` names."""
@@ -139,13 +145,13 @@ class Layout:
 
         workers = self.ranks and self.ranks + self.spares
         if self.hosts is not None:
-            found = hosts.parse_hosts(self.hosts)
+            host_list = hosts.parse_hosts(self.hosts)
         elif self.hostfile is not None:
-            found = hosts.read_hostfile(self.hostfile)
+            host_list = hosts.read_hostfile(self.hostfile)
         elif hosts.slurm_nodes():
-            found = hosts.slurm_hosts(workers)
+            host_list = hosts.slurm_hosts(workers)
         elif workers is not None:
-            found = [hosts.this_host(workers)]
+            host_list = [hosts.this_host(workers)]
         else:
             raise ConfigError("-n: give the number of ranks, or the hosts that they are to run on")
-        return hosts.place_workers(found, self.ranks, self.spares)
+        return hosts.place_workers(host_list, self.ranks, self.spares)

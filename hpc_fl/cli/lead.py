@@ -64,19 +64,22 @@ def lead(
     names = [name.strip() for name in sites.split(",") if name.strip()]
     _check_run(config, names, None if resume else run_dir)
     require_packages()
+
     # Replacing a key file revokes the old key, which must not happen in the middle of a run.
     if RESTARTED not in os.environ and (new_keys := make_keys(keys, names)):
         typer.echo(
             f"written: {', '.join(map(str, new_keys))}. Send each site its own key, privately. Any earlier "
             "key of these names is revoked."
         )
+
     address = parse_address(listen, "--listen")
     if run_dir is None and (earlier := unfinished_run(config)):
         command = shlex.join(["hpc-fl", *sys.argv[1:], "--resume", "--run-dir", str(earlier.path)])
         typer.echo(f"starting a new run, but {earlier.path} is unfinished. To resume that instead: {command}")
     folder = run_dir or new_folder(config).path
+
     signals = StopSignals()
-    fewest = max(2 if config.exchange.secure is None else _MIN_SECURE_SITES, sites_needed())
+    fewest_sites = max(2 if config.exchange.secure is None else _MIN_SECURE_SITES, sites_needed())
     hub = LeadHub(
         address,
         keys / "lead.key",
@@ -85,7 +88,7 @@ def lead(
         report_connection,
         config.comm.timeout,
         within=config.cohort.within,
-        fewest=min(len(names), fewest),
+        fewest=min(len(names), fewest_sites),
         returned=lambda name: signals.ask(f"the return of {name}"),
     )
     typer.echo(
@@ -93,8 +96,9 @@ def lead(
         f"{names[0]}.key --data '/data/*.csv'\nthe run's folder: {folder}"
     )
     hub.wait_for_sites()
-    again = ["--resume", "--run-dir", str(folder), "--listen", f"{address[0]}:{hub.port}"]
-    train_over(hub, config, rules, signals, run_dir=folder, resume=resume, restart_args=again)
+
+    restart_args = ["--resume", "--run-dir", str(folder), "--listen", f"{address[0]}:{hub.port}"]
+    train_over(hub, config, rules, signals, run_dir=folder, resume=resume, restart_args=restart_args)
 
 
 def _check_run(config: Config, names: list[str], new_folder: Path | None) -> None:

@@ -96,17 +96,20 @@ def predict(
     from hpc_fl.cluster.prediction.answer import answer
     from hpc_fl.cluster.prediction.machine import ASSUMED, Machine
 
-    for option, given in {"gbit": gbit, "parameters": parameters, "step-seconds": step_seconds}.items():
-        if given is not None and not 0 < given < float("inf"):
-            raise ConfigError(f"--{option}: got {given:g}, expected more than 0")
+    for option, value in {"gbit": gbit, "parameters": parameters, "step-seconds": step_seconds}.items():
+        if value is not None and not 0 < value < float("inf"):
+            raise ConfigError(f"--{option}: got {value:g}, expected more than 0")
     if latency_us is not None and not 0 <= latency_us < float("inf"):
         raise ConfigError(f"--latency-us: got {latency_us:g}, expected 0 or more")
+
     size = None if parameters is None else int(parameters)
-    read = ASSUMED if machine is None else Machine.load(machine)
-    read = read.model_copy(update={"kernels": ASSUMED.kernels | read.kernels})  # Fill in missing codecs.
-    known = read.with_link(gbit, latency_us, step_seconds)
+    speeds = ASSUMED if machine is None else Machine.load(machine)
+    # Fill in missing codecs.
+    speeds = speeds.model_copy(update={"kernels": ASSUMED.kernels | speeds.kernels})
+    speeds = speeds.with_link(gbit, latency_us, step_seconds)
+
     console = wide_terminal()
     for part in answer(
-        load(settings), known, ranks, nodes, parameters=size, simulated=simulate, plot=plot, buckets=buckets
+        load(settings), speeds, ranks, nodes, parameters=size, simulated=simulate, plot=plot, buckets=buckets
     ):
         console.print(part, soft_wrap=isinstance(part, str))

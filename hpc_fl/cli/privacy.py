@@ -59,7 +59,9 @@ def epsilon(
         raise ConfigError(f"hpc-fl epsilon: got --noise {noise:g}; expected more than 0")
     if not 0 < delta < 1:
         raise ConfigError(f"hpc-fl epsilon: got --delta {delta:g}; expected a probability between 0 and 1")
-    if sampling in _DP_SGD_SAMPLINGS or (samples, batch_size, epochs, steps) != (None,) * 4:
+
+    has_dp_sgd_option = any(option is not None for option in (samples, batch_size, epochs, steps))
+    if sampling in _DP_SGD_SAMPLINGS or has_dp_sgd_option:
         if samples is None or batch_size is None or fixed or (epochs and steps):
             raise ConfigError(
                 "hpc-fl epsilon: DP-SGD needs --samples and --batch-size, takes either --epochs or --steps, "
@@ -69,21 +71,23 @@ def epsilon(
         replaces = sampling != "poisson"
         # Replacing a sample moves the sum by twice the norm, which is as if the noise were halved.
         sensitivity = 2 if replaces else 1
-        count = rounds * per_round
+        release_count = rounds * per_round
         release = _release((noise or 1.0) / sensitivity, rate, fixed=False)
         relation = f"one sample {RELATIONS['replace_one' if replaces else 'add_or_remove']}"
     else:
         sensitivity = 1
-        count = rounds
+        release_count = rounds
         release = _release(noise or 1.0, _probability(sampling), fixed)
         relation = f"one party {RELATIONS[release.relation]}"
+
     if wanted is not None:
-        found = sensitivity * noise_for(release, wanted, count, delta)
-        rounded_up = Context(prec=4, rounding=ROUND_CEILING).create_decimal(found)
+        multiplier = sensitivity * noise_for(release, wanted, release_count, delta)
+        rounded_up = Context(prec=4, rounding=ROUND_CEILING).create_decimal(multiplier)
         typer.echo(f"noise {float(rounded_up):.4g}")
     else:
-        typer.echo(f"epsilon {release.epsilon(count, delta):.4g}  by Rényi divergences, as runs report it")
-        tight = release.tight_epsilon(count, delta)
+        renyi = release.epsilon(release_count, delta)
+        typer.echo(f"epsilon {renyi:.4g}  by Rényi divergences, as runs report it")
+        tight = release.tight_epsilon(release_count, delta)
         text = "not known for these numbers, or rounds of a fixed size" if tight is None else f"{tight:.4g}"
         typer.echo(f"epsilon {text}  by the privacy loss distribution")
     typer.echo(f"neighbouring relation: {relation}; delta {delta:g}")

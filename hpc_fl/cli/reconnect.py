@@ -59,9 +59,11 @@ def sites_needed() -> int:
 
 def arguments_with(options: Sequence[str]) -> list[str]:
     """Return this process's arguments, in which ``options`` and their values replace those of their names."""
-    valued = {option for option, value in pairwise(options) if not value.startswith("--")}
+    takes_value = {option for option, value in pairwise(options) if not value.startswith("--")}
     names = {option for option in options if option.startswith("--")}
-    kept = (word for before, word in pairwise(sys.argv) if before not in names & valued)
+
+    # Drop the old values, and then the old options, which may be written --name=value.
+    kept = (word for previous, word in pairwise(sys.argv) if previous not in names & takes_value)
     return [*(word for word in kept if word.partition("=")[0] not in names), *options]
 
 
@@ -98,11 +100,13 @@ def train_over(
             needed = hub.size  # One more site than now, because the size includes the lead.
         elif not hub.lost:
             raise
+
     if result is None or (hub.again and result.outcome.stopped):
         report_connection("the run resumes once all sites have reconnected")
         sys.stdout.flush()
         os.environ[RESTARTED] = str(needed)
         os.execv(sys.executable, [*module_command(), *arguments_with(restart_args)])
+
     if hub.rank:  # The lead has printed its own summary.
         why = f" ({result.outcome.reached})" if result.outcome.reached else ""
         typer.echo(

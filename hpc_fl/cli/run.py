@@ -38,10 +38,9 @@ class AsHorovodrun(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         from hpc_fl.comm.launch.horovodrun import extract_horovodrun_options
 
-        valued = {
-            name for option in self.params if not getattr(option, "is_flag", True) for name in option.opts
-        }
-        ctx.obj, rest = extract_horovodrun_options(args, valued)
+        options_with_values = [option for option in self.params if not getattr(option, "is_flag", True)]
+        names_with_values = {name for option in options_with_values for name in option.opts}
+        ctx.obj, rest = extract_horovodrun_options(args, names_with_values)
         return super().parse_args(ctx, rest)
 
 
@@ -84,26 +83,30 @@ def run(
     from hpc_fl.comm.launch.mpirun import run_program
 
     layout = Layout(ranks, hosts, hostfile, spares, backend, export(exports or ()))
-    given: HorovodrunOptions = context.obj
+    horovodrun: HorovodrunOptions = context.obj
     limits = {"--silence": silence, "--wait": wait, "--round-timeout": round_timeout}
     needs_store = {"--min-np": min_np, **limits, "--ticket": ticket}
+
     if join is not None:
         reject(layout.options | needs_store, "--join adds one worker to a running job; remove this option")
-        _join(program, join, given, as_horovod=as_horovod, spare=spare)
+        _join(program, join, horovodrun, as_horovod=as_horovod, spare=spare)
     reject({"--spare": spare}, "needs --join; to start a job with spares, use --spares")
+
     if elastic or min_np is not None:
         layout = layout.resolve(needs_store)
     else:
         reject(layout.elastic_options | needs_store, "needs --elastic; add that, or remove this option")
+
     if layout.backend is Backend.STORE:
-        code = _run_over_store(program, layout, _rules(limits, min_np), ticket, given, as_horovod=as_horovod)
+        rules = _rules(limits, min_np)
+        code = _run_over_store(program, layout, rules, ticket, horovodrun, as_horovod=as_horovod)
     else:
-        _mention_unused(given.unused)
+        _mention_unused(horovodrun.unused)
         code = run_program(
             layout.ranks,
             program,
             layout.mpirun_hosts(),
-            given,
+            horovodrun,
             as_horovod=as_horovod,
             elastic=elastic,
             exports=layout.exports,
@@ -121,9 +124,10 @@ def _rules(limits: dict[str, float | None], min_ranks: int | None) -> Rules:
     from hpc_fl.config.elastic import Elastic
     from hpc_fl.config.load import make_section
 
-    given = {name[2:].replace("-", "_"): value for name, value in limits.items() if value is not None}
+    # The option --round-timeout is the key round_timeout.
+    settings = {name[2:].replace("-", "_"): value for name, value in limits.items() if value is not None}
     try:
-        return make_section(Elastic, {**given, "min_ranks": min_ranks or 1}).rules()
+        return make_section(Elastic, {**settings, "min_ranks": min_ranks or 1}).rules()
     except ConfigError as error:
         key, _, problem = str(error).splitlines()[0].partition(":")
         raise ConfigError(f"--{key.replace('_', '-')}:{problem}") from error
@@ -153,15 +157,17 @@ def _run_over_store(
     places = layout.places()
     ranks = len(places) - layout.spares
     layout.require_ranks("--min-np", rules.min_ranks)
-    variables = _worker_variables(given, as_horovod=as_horovod)
-    interface = variables.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or None
-    variables = (user_variables() if layout.mpirun_hosts() else {}) | layout.variables() | variables
+
+    worker_variables = _worker_variables(given, as_horovod=as_horovod)
+    interface = worker_variables.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or None
+    forwarded_variables = user_variables() if layout.mpirun_hosts() else {}
+    variables = forwarded_variables | layout.variables() | worker_variables
+
     ssh = shlex.split(" ".join(given.ssh))
-    return run_job(
-        StoreJob(
-            program, places, ranks, rules, interface, script=True, variables=variables, ssh=ssh, ticket=ticket
-        )
+    job = StoreJob(
+        program, places, ranks, rules, interface, script=True, variables=variables, ssh=ssh, ticket=ticket
     )
+    return run_job(job)
 
 
 def _join(

@@ -86,6 +86,7 @@ def compare(
     groups = read_groups(runs, by or [])
     if baseline is not None:
         requirements.append(comparison.baseline_requirement(read_groups([baseline], by or []), tolerance))
+
     console = terminal()
     console.print(comparison.table(groups, to, console))
     if mixed := sorted({key for group in groups for key in group.mixed}):
@@ -94,7 +95,8 @@ def compare(
         comparison.write_csv(groups, to, csv)
     if output is not None:
         comparison.draw(groups, output)
-    failures = [line for one in requirements for line in one.failures(groups)]
+
+    failures = [line for requirement in requirements for line in requirement.failures(groups)]
     incomplete = [f"left out: {path} has not finished a round" for path in without_rounds(runs)]
     incomplete += unfinished(groups)
     if lines := [*failures, *incomplete]:
@@ -128,6 +130,7 @@ def data(
         typer.echo(note)
     if columns := next((party.columns for party in local.parties.values()), ()):
         typer.echo(f"features: {listed(columns, 40)}")
+
     if config.data.local or getattr(loaded, "named", None) is not None:
         dataset = as_dataset(local)
         typer.echo(f"parties here: {listed(f'{number} {name}' for number, name in enumerate(local.parties))}")
@@ -135,6 +138,7 @@ def data(
     else:
         dataset = as_dataset(opened)
         division = assemble.make_partition(config, dataset)
+
     typer.echo(f"held out for testing, and not counted below: {len(dataset.test):,} samples")
     if dataset.train.labels is None:
         typer.echo(f"samples: {listed(division.sizes.tolist(), 40)}; the data have no class labels to show")
@@ -165,12 +169,14 @@ def plan(
     typer.echo(f"\npeak of the whole run (ranks: {memory.ranks}, parties per rank: {memory.buffers.hosted})")
     console.print(memory.peak_table())
     typer.echo(f"\n{memory.describe_checkpoints()}")
+
     try:
         memory.require_fit()
     except ModelError as error:
         if memory.is_split:  # The cuts depend on this machine's memory, so there is no plan to show.
             raise
         typer.echo(f"warning: on this machine, {error}", err=True)
+
     if memory.is_split:
         stages = memory.stages
         options = memory.stages.options

@@ -54,10 +54,12 @@ def site(
         matching_files(data, None)
         for conflict in forbidden_files({"data.train": data}, conditions.files if conditions else None):
             raise ConfigError(f"--data: {conflict.reason}")
+
     hub = SiteHub(parse_address(lead, "--lead"), key, report_connection)
     resume, timeout = _read_greeting(hub.told)
     hub.timeout = config.comm.timeout if "comm.timeout" in settings.values else timeout
     report_connection("all sites connected")
+
     signals = StopSignals(hub.announce_stop)
     train_over(hub, config, SiteRules(conditions, settings), signals, run_dir=run_dir, resume=resume)
 

@@ -79,16 +79,22 @@ def train(
     """
     layout = Layout(ranks, hosts, hostfile, spares, backend, export(exports or ()))
     words = settings or []
+
     if join is not None:
         others = {**layout.options, "--resume": resume, "--no-ulfm": no_ulfm, "--array": array}
         reject(others, "--join adds one worker to a running job; remove this option")
-        request = _Request(_joiner_config(words, join), words, run_dir, False, policy, dry_run, join, spare)
+        config = _joiner_config(words, join)
+        request = _Request(
+            config, words, run_dir, resume=False, policy=policy, dry_run=dry_run, join=join, spare=spare
+        )
         raise typer.Exit(_train_here(request))
     reject({"--spare": spare}, "needs --join; to start a job with spares, use --spares")
+
     if array is not None:
         reject({"--policy": policy, "--no-ulfm": no_ulfm}, "cannot be combined with --array; remove it")
         words = with_elastic(words) if elastic else words
         raise typer.Exit(_sweep(array, words, layout, run_dir, resume=resume, dry_run=dry_run))
+
     if resume and run_dir is None and all("=" in word for word in words):
         run_dir = newest_run(words)
     config = load(with_elastic(words) if elastic else words, run_dir if resume else None)
@@ -114,9 +120,12 @@ class _Request:
     def program(self) -> list[str]:
         """Return the command of one rank."""
         options = [] if self.run_dir is None else ["--run-dir", str(self.run_dir)]
-        options += ["--resume"] if self.resume else []
-        options += [] if self.join is None else ["--join", str(self.join)]
-        options += ["--spare"] if self.spare else []
+        if self.resume:
+            options += ["--resume"]
+        if self.join is not None:
+            options += ["--join", str(self.join)]
+        if self.spare:
+            options += ["--spare"]
         return [*module_command(), "train", *self.settings, *options, *self.lasting_options()]
 
     def lasting_options(self) -> list[str]:
@@ -184,11 +193,14 @@ def _start(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
         require_torch_support(config)
     if request.policy is not None:
         load_policy(request.policy)
+
     launch = runtime.launched()
-    by = "hpc-fl" if Ticket.from_environment() is not None else launch and launch.by
-    if by is not None and not request.dry_run:
-        reject(layout.options, f"{by} started this process already; leave this out, or start hpc-fl alone")
-    fills_allocation = config.elastic.enabled and by is None and slurm_nodes() > 0
+    launcher = "hpc-fl" if Ticket.from_environment() is not None else launch and launch.by
+    if launcher is not None and not request.dry_run:
+        problem = f"{launcher} started this process already; leave this out, or start hpc-fl alone"
+        reject(layout.options, problem)
+
+    fills_allocation = config.elastic.enabled and launcher is None and slurm_nodes() > 0
     if not layout.words() and not fills_allocation:
         return _train_here(request)
     if not config.elastic.enabled:
@@ -230,6 +242,7 @@ def _over_store(request: _Request, layout: Layout) -> int:
     job = StoreJob(request.program(), places, ranks, rules, interface, variables=layout.variables())
     if request.dry_run:
         return request.show(job.describe())
+
     began = time.time()
     words = [*layout.words(), *request.lasting_options()]
     code = run_job(job)
@@ -248,12 +261,19 @@ def _under_mpirun(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
     options = layout.mpirun_hosts()
     # cohort.first counts arrivals in an MPI window, which Open MPI warns may hang after a rank dies.
     supports_ulfm = config.comm.transport in runtime.FAULT_TOLERANT_TRANSPORTS and config.cohort.first is None
-    ulfm = elastic or (None if supports_ulfm and not no_ulfm and not options else False)
+    ulfm: bool | None
+    if elastic:
+        ulfm = True
+    elif supports_ulfm and not no_ulfm and not options:
+        ulfm = None  # Use ULFM if it is available and costs no support for CUDA.
+    else:
+        ulfm = False
     if options or layout.exports:
         options += mpirun.remote_options(portable_variables() | layout.variables())
     if request.dry_run:
         command = mpirun.mpirun_command(layout.ranks, request.program(), ulfm=ulfm, options=options)
         return request.show(shlex.join(command))
+
     runtime.check_installed(config.comm.transport)
     began = time.time()
     words = [*layout.words(), *request.lasting_options()]
@@ -285,6 +305,7 @@ def _train_here(request: _Request) -> int:
         join=request.join,
         spare=request.spare,
     )
+
     launcher_advises = request.join is not None or REPORT_FILE in os.environ or TICKET_VARIABLE in os.environ
     if result.outcome.stopped and result.rank == 0 and result.run_dir is not None and not launcher_advises:
         command = resume_command(RunDir(result.run_dir), request.lasting_options())

@@ -42,6 +42,7 @@ def load_runs(
     """Return each run's configuration by the name of its folder. Raises ConfigError for a bad one."""
     if resume and folder is None:
         raise ConfigError("--resume: give the sweep's folder with --run-dir")
+
     runs = {}
     has_file = split_settings(list(settings))[0] is not None
     for task in sweep.tasks:
@@ -49,6 +50,7 @@ def load_runs(
         if stored and not Path(stored[0]).exists():
             raise ConfigError(f"--resume: {folder} has no run {task.name}; repeat the sweep's --array")
         runs[task.name] = load([*stored, *settings, *task.settings])
+
     runs = for_later_jobs(runs, folder if resume else None)
     if folder is not None:
         for name, config in runs.items():
@@ -87,32 +89,41 @@ def run_sweep(
     waiting = deque(folder / name for name, config in runs.items() if _submit(folder / name, config))
     typer.echo(f"{len(runs)} runs in {folder}, of which {len(runs) - len(waiting)} are done")
     threads = {"OMP_NUM_THREADS": str(max(1, available_cores() // (at_once * ranks)))} if at_once > 1 else {}
+
     running: dict[Path, subprocess.Popen[bytes]] = {}
-    signals, forwarded, failed, shown = list[int](), 0, 0, time.monotonic()
+    signals = list[int]()
+    forwarded_signals = 0
+    failed_runs = 0
+    shown_at = time.monotonic()
     with handling_signals(lambda signum, _: signals.append(signum)):
         while running or (waiting and not signals):
             if waiting and not signals and len(running) < at_once:
                 run = waiting.popleft()
                 running[run] = _start(run, options, threads)
             time.sleep(0.05)
-            new = signals[forwarded:]
-            is_due = time.monotonic() - shown > _PROGRESS_SECONDS
-            forwarded = forwarded + len(new)
-            shown = time.monotonic() if is_due else shown
+
+            new_signals = signals[forwarded_signals:]
+            forwarded_signals += len(new_signals)
+            progress_is_due = time.monotonic() - shown_at > _PROGRESS_SECONDS
+            if progress_is_due:
+                shown_at = time.monotonic()
+
             for run, process in list(running.items()):
-                for signum in new:
+                for signum in new_signals:
                     process.send_signal(signum)
                 state = _state(run, process.poll(), signalled=bool(signals))
                 if process.returncode is not None:
                     del running[run]
-                    failed += state.startswith("failed")
-                if is_due or run not in running:
-                    _show(f"[{len(runs) - len(waiting) - len(running)}/{len(runs)}]", run, state)
+                    failed_runs += state.startswith("failed")
+                if progress_is_due or run not in running:
+                    ended_runs = len(runs) - len(waiting) - len(running)
+                    _show(f"[{ended_runs}/{len(runs)}]", run, state)
+
     if all((folder / name / _DONE).exists() for name in runs):
         typer.echo(f"to see the results: hpc-fl compare {folder}")
         return EXIT_OK
     typer.echo(f"to continue, repeat the command with --run-dir {folder} --resume")
-    return EXIT_FAILURE if failed else EXIT_RESUME
+    return EXIT_FAILURE if failed_runs else EXIT_RESUME
 
 
 def _submit(run: Path, config: Config) -> bool:
@@ -131,7 +142,8 @@ def _submit(run: Path, config: Config) -> bool:
 
 def _start(run: Path, options: Sequence[str], defaults: Mapping[str, str]) -> subprocess.Popen[bytes]:
     command = [*module_command(), "train", str(run / SETTINGS), "--run-dir", str(run), *options]
-    command += ["--resume"] if RunDir(run).holds_run() else []
+    if RunDir(run).holds_run():
+        command += ["--resume"]
     with (run / _LOG).open("ab") as log:
         # In a group of its own, the run gets Ctrl-C only once. It also stops if this process is killed.
         return subprocess.Popen(
@@ -148,7 +160,9 @@ def _state(run: Path, code: int | None, *, signalled: bool) -> str:
     if code == EXIT_OK:
         (run / _DONE).touch()
         return "done"
-    return "stopped" if signalled or code == EXIT_RESUME else f"failed with code {code} (see {run / _LOG})"
+    if signalled or code == EXIT_RESUME:
+        return "stopped"
+    return f"failed with code {code} (see {run / _LOG})"
 
 
 def _show(count: str, run: Path, state: str) -> None:
