@@ -185,25 +185,27 @@ _FORMER_METHODS: Final[dict[str, dict[str, dict[str, str]]]] = {
 
 def restore(package: ModuleType) -> None:
     """Add the old names, removed modules and obsolete keywords to a package that has just been loaded."""
-    name, own = package.__name__, getattr(package, "__getattr__", None)
-    gone = {file.rpartition(".")[2]: file for file in _FORMER_FILES.get(name, ())}
+    name = package.__name__
+    original_getattr = getattr(package, "__getattr__", None)
+    removed_modules = {file.rpartition(".")[2]: file for file in _FORMER_FILES.get(name, ())}
     moved = _MOVED_MEMBERS.get(name, {})
     path = name.removeprefix("hpc_fl.")
-    names = {
-        old: (place, new or old)
-        for place, listed in [*_NAMES.get(name, {}).items(), (path, RENAMED.get(path, ""))]
-        for old, _, new in (word.partition("=") for word in listed.split())
-    }
+
+    # For each old name: the module that holds the object now, and its name there.
+    old_names: dict[str, tuple[str, str]] = {}
+    for home, entries in [*_NAMES.get(name, {}).items(), (path, RENAMED.get(path, ""))]:
+        pairs = (entry.partition("=") for entry in entries.split())
+        old_names |= {old: (home, new or old) for old, _, new in pairs}
 
     def find(wanted: str) -> Any:
-        if wanted in names:
-            place, new = names[wanted]
+        if wanted in old_names:
+            place, new = old_names[wanted]
             return getattr(import_module(f"hpc_fl.{place}"), new)
-        if own is not None:
+        if original_getattr is not None:
             with suppress(AttributeError):
-                return own(wanted)
-        if wanted in gone:
-            return sys.modules[gone[wanted]]
+                return original_getattr(wanted)
+        if wanted in removed_modules:
+            return sys.modules[removed_modules[wanted]]
         if wanted in moved:
             return import_module(moved[wanted])
         raise AttributeError(f"module {name!r} has no attribute {wanted!r}")
@@ -212,11 +214,13 @@ def restore(package: ModuleType) -> None:
     if name in _STAR_IMPORTED:
         package.__all__.extend(_STAR_IMPORTED[name].split())
         vars(package).update({old: find(old) for old in _STAR_IMPORTED[name].split()})
+
     # A real import would replace the package's attribute of the same name, such as data.digits.
-    for file in gone.values():
+    for file in removed_modules.values():
         sys.modules[file] = _file(file, name)
     for member in _SHADOWED.get(name, "").split():
         sys.modules[f"{name}.{member}"] = _file(f"{name}.{member}", moved[member])
+
     for class_name, keywords in _OBSOLETE_ARGUMENTS.get(name, {}).items():
         _accept_keywords(getattr(package, class_name), keywords.split())
     for class_name, methods in _FORMER_METHODS.get(name, {}).items():
@@ -233,11 +237,16 @@ def _accepting_site(function: Any) -> Any:
 
     @wraps(function)
     def accepting(*args: Any, **kwargs: Any) -> Any:
-        return function(*args, **{"context" if key == "site" else key: one for key, one in kwargs.items()})
+        return function(
+            *args, **{"context" if key == "site" else key: value for key, value in kwargs.items()}
+        )
 
-    own = signature(function)
-    named = [one.replace(name="site") if one.name == "context" else one for one in own.parameters.values()]
-    vars(accepting)["__signature__"] = own.replace(parameters=named)
+    current_signature = signature(function)
+    parameters = [
+        parameter.replace(name="site") if parameter.name == "context" else parameter
+        for parameter in current_signature.parameters.values()
+    ]
+    vars(accepting)["__signature__"] = current_signature.replace(parameters=parameters)
     return accepting
 
 

@@ -33,11 +33,11 @@ TOPOLOGIES: Final = _named(
     "one_peer_hypercube random_matching random_regular erdos_renyi small_world expander",
 )
 STRATEGIES: Final = {
-    one.lower(): getattr(strategies, one)
-    for one in ("FedAvg", "FedAvgM", "FedSGD", "FedAdagrad", "FedAdam", "FedYogi")
+    name.lower(): getattr(strategies, name)
+    for name in ("FedAvg", "FedAvgM", "FedSGD", "FedAdagrad", "FedAdam", "FedYogi")
 }
 _GOSSIP: Final = _named(strategies, "DPSGD SGP D2 GradientTracking QuasiGlobal ADPSGD").values()
-GOSSIP: Final = {"fedavg": lambda **_: strategies.DPSGD(), **{one.name: one for one in _GOSSIP}}
+GOSSIP: Final = {"fedavg": lambda **_: strategies.DPSGD(), **{kind.name: kind for kind in _GOSSIP}}
 
 
 def make_cohort(config: Config, partition: data.Partition) -> Cohort:
@@ -69,10 +69,10 @@ def settle_codec(config: Config, model: FlatModel, transport: Transport) -> tupl
     if config.exchange.codec.name != "auto":
         return config, None
     shapes = tuple(segment.shape for segment in model.segments)
-    found = choose_codec(measure_world(transport), model.trainable, shapes)
+    choice = choose_codec(measure_world(transport), model.trainable, shapes)
     tree = config.model_dump(mode="json")
-    tree["exchange"]["codec"] = {"name": found.codec, **found.options}
-    return make_config(tree), found.why
+    tree["exchange"]["codec"] = {"name": choice.codec, **choice.options}
+    return make_config(tree), choice.why
 
 
 def _of_the_round_loop(*_: object, **__: object) -> NoReturn:

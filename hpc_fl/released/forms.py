@@ -68,10 +68,11 @@ class Totals(totals.Totals):
             super()._add_score(key, score)
 
     def __getattr__(self, name: str) -> totals.Score | None:
-        known, key = (self.best, name[5:]) if name.startswith("best_") else (self.last, name)
+        scores = self.best if name.startswith("best_") else self.last
+        key = name.removeprefix("best_")
         if key not in totals.SCORES:
             raise AttributeError(f"Totals has no {name!r}")
-        return known.get(key)
+        return scores.get(key)
 
 
 def endless(name: str, size: int, graph: Callable[[int], Graph], window: int | None = None) -> Topology:
@@ -95,11 +96,18 @@ def twolevel_bytes(n: int, nodes: Sequence[int], rank: int, *, shared: bool) -> 
     ``nodes`` gives each rank's machine. Without ``shared`` memory, the ranks of a machine exchange messages.
     """
     slices = cut(n, min(Counter(nodes).values()))
-    places = [sum(other == node for other in nodes[:r]) for r, node in enumerate(nodes)]
-    ring = [r for r, place in enumerate(places) if place == places[rank]]
-    mine = length(slices[places[rank]]) if places[rank] < len(slices) else 0
-    inside = 0 if shared else 4 * (n - mine + mine * (nodes.count(nodes[rank]) - 1))
-    return inside + (ring_bytes(mine, len(ring), ring.index(rank)) if mine else 0)
+    local_ranks = [sum(other == node for other in nodes[:peer]) for peer, node in enumerate(nodes)]
+    local_rank = local_ranks[rank]
+
+    # The ranks with the same local rank reduce one slice in a ring across the machines.
+    ring = [peer for peer, peer_local_rank in enumerate(local_ranks) if peer_local_rank == local_rank]
+    slice_length = length(slices[local_rank]) if local_rank < len(slices) else 0
+
+    # Within its machine, a rank sends the other slices to their owners, and its own slice to every peer.
+    local_peers = nodes.count(nodes[rank]) - 1
+    intra_node_bytes = 0 if shared else 4 * (n - slice_length + slice_length * local_peers)
+    inter_node_bytes = ring_bytes(slice_length, len(ring), ring.index(rank)) if slice_length else 0
+    return intra_node_bytes + inter_node_bytes
 
 
 def as_csv(path: Path, target: str) -> tuple[str, str]:

@@ -149,9 +149,9 @@ class FormerPaths:
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         current = current_path(fullname)
-        if current == fullname or (found := find_spec(current)) is None:
+        if current == fullname or (spec := find_spec(current)) is None:
             return None
-        return ModuleSpec(fullname, self, is_package=found.submodule_search_locations is not None)  # type: ignore[arg-type]
+        return ModuleSpec(fullname, self, is_package=spec.submodule_search_locations is not None)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Let Python create an empty module."""

@@ -48,13 +48,13 @@ class PrivacyBudget:
             )
 
     def count(self) -> None:
-        """One more, from before it begins: nobody knows how far a round came that was cut off."""
+        """Count a round before it begins, because an interrupted round may have released its result."""
         self.released += 1
         self.keep(self.released)
 
     @property
     def spent(self) -> str | None:
-        """Why there can be no further round; None where there can."""
+        """The reason why the budget allows no further round, or None if it allows one."""
         if self.epsilon is None or self._after(self.released + 1) <= self.epsilon:
             return None
         return f"privacy budget spent: epsilon {self._told(self.outside):.3g} of {self.epsilon:g}"
@@ -66,7 +66,7 @@ class PrivacyBudget:
         return self.outside.epsilon(rounds * self.times, self.delta)
 
     def __str__(self) -> str:
-        """For people: what the run has said."""
+        """Describe the privacy loss so far."""
         inside = "no epsilon" if self.inside is None else f"{self._told(self.inside):.3g}"
         return (
             f"epsilon {self._told(self.outside):.3g} of a {self.of} at delta {self.delta:g}; against "
@@ -74,7 +74,7 @@ class PrivacyBudget:
         )
 
     def record(self) -> dict[str, Any]:
-        """After a round, for its record. Participants: None where they see updates without noise."""
+        """Return a round's privacy keys. ``epsilon_participants`` is None if parties see the updates."""
         inside = None if self.inside is None else self._told(self.inside)
         return {
             "epsilon": self._told(self.outside),
