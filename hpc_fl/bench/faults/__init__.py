@@ -54,16 +54,16 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of each selected case."""
     opts = BenchmarkOptions("faults", options, torchft=str(Path(sys.prefix, "torchft")))
     plan = _Plan(
-        opts.names("workload", WORKLOADS),
-        opts.names("kind", KINDS),
-        opts.number("faults"),
-        opts.number("seed", 0),
-        opts.number("silence", 200) / 1000,
-        opts.number("times"),
-        opts.number("calm"),
-        opts.number("turns"),
-        opts["rate"],
-        Path(opts["torchft"]),
+        workloads=opts.names("workload", WORKLOADS),
+        kinds=opts.names("kind", KINDS),
+        faults=opts.number("faults"),
+        seed=opts.number("seed", 0),
+        silence=opts.number("silence", 200) / 1000,
+        times=opts.number("times"),
+        calm=opts.number("calm"),
+        turns=opts.number("turns"),
+        rate=opts["rate"],
+        torchft=Path(opts["torchft"]),
     )
     if not plan.workloads or not plan.kinds:
         raise ConfigError("bench faults: workload and kind each need at least one value")
@@ -74,14 +74,15 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 def _schedule(plan: _Plan) -> Iterator[list[Record]]:
     injected = Counter[str]()
     seconds = 0.0
-    each = -(-plan.faults // len(plan.workloads))
+    per_workload = -(-plan.faults // len(plan.workloads))  # rounded up
     for workload in track({name: name for name in plan.workloads}):
-        found = plan.call(campaign.run_schedule, workload, plan.kinds, each, plan.seed, plan.silence)
-        if found["failure"]:
-            say(f"{workload}: {found['failure']}")
-        injected.update(found["injected"])
-        seconds += found["seconds"]
-        yield [Record(**record) for record in found["records"]]
+        result = plan.call(campaign.run_schedule, workload, plan.kinds, per_workload, plan.seed, plan.silence)
+        if result["failure"]:
+            say(f"{workload}: {result['failure']}")
+        injected.update(result["injected"])
+        seconds += result["seconds"]
+        yield [Record(**record) for record in result["records"]]
+
     say(f"injected in {seconds:.0f} s: {', '.join(f'{injected[kind]} {kind}' for kind in plan.kinds)}")
     yield [Record.at_least("faults injected", injected.total(), plan.faults, "", ranks=HOSTS)]
 
@@ -91,22 +92,23 @@ def _fallback(plan: _Plan) -> Iterator[list[Record]]:
 
 
 def _recovery(plan: _Plan) -> Iterator[list[Record]]:
-    found = plan.call(recovery.time_recoveries, plan.times, plan.seed, plan.silence)
+    seconds = plan.call(recovery.time_recoveries, plan.times, plan.seed, plan.silence)
     targets = {
         "kill": ("kill to next commit", 1.0),
         "freeze": ("freeze to next commit", plan.silence + 1.0),
         "spare": ("kill to a warm spare's commit", 2.0),
     }
     yield [
-        Record.at_most(f"{case}, worst of {plan.times}", max(found[key]), allowed, "s", ranks=HOSTS)
+        Record.at_most(f"{case}, worst of {plan.times}", max(seconds[key]), allowed, "s", ranks=HOSTS)
         for key, (case, allowed) in targets.items()
     ]
-    lost = median(found["lost"])
+
+    lost = median(seconds["lost"])
     case = "lost per kill"
     yield [_against_torchft(plan, case, lost)]
     for forked, name in ((False, "torchrun restart"), (True, "torchrun restart by fork")):
-        theirs = median(plan.call(torchrun_baseline.lost_per_kill, forked, plan.times, plan.seed))
-        yield [Record.of(case, lost, name, theirs, 0.1, ranks=HOSTS)]
+        torchrun_lost = median(plan.call(torchrun_baseline.lost_per_kill, forked, plan.times, plan.seed))
+        yield [Record.of(case, lost, name, torchrun_lost, 0.1, ranks=HOSTS)]
 
 
 def _against_torchft(plan: _Plan, case: str, lost: float) -> Record:
@@ -115,8 +117,9 @@ def _against_torchft(plan: _Plan, case: str, lost: float) -> Record:
     if not python.exists():
         missing = "torchft is not installed: bash scripts/install_torchft.sh"
         return Record(case, 0, HOSTS, 1, lost, missing, None, None, 0, 1.0, None)
-    found = plan.call(torchft_baseline.search, plan.times, plan.calm, plan.seed, python=str(python))
-    medians = {timeout: median(seconds) for timeout, seconds in found.items()}
+
+    by_timeout = plan.call(torchft_baseline.search, plan.times, plan.calm, plan.seed, python=str(python))
+    medians = {timeout: median(seconds) for timeout, seconds in by_timeout.items()}
     say("torchft lost, by stable timeout: " + ", ".join(f"{key} s: {s:.3f} s" for key, s in medians.items()))
     best = min(medians, key=medians.__getitem__)
     return Record.of(case, lost, f"torchft, timeout {best} s", medians[best], 1.0, ranks=HOSTS)
@@ -124,10 +127,10 @@ def _against_torchft(plan: _Plan, case: str, lost: float) -> Record:
 
 def _overhead(plan: _Plan) -> Iterator[list[Record]]:
     for strategy, target in (("fedavg", 1.03), ("scaffold", None)):
-        found = plan.call(overhead.time_rounds, strategy, plan.turns)
-        case = f"{strategy} round, {found['replication'] / 1e6:.1f} MB replicated"
-        fields = {"ranks": HOSTS, "bytes": found["replication"]}
-        yield [Record.of(case, found["elastic"], "without --elastic", found["plain"], target, **fields)]
+        measured = plan.call(overhead.time_rounds, strategy, plan.turns)
+        case = f"{strategy} round, {measured['replication'] / 1e6:.1f} MB replicated"
+        fields = {"ranks": HOSTS, "bytes": measured["replication"]}
+        yield [Record.of(case, measured["elastic"], "without --elastic", measured["plain"], target, **fields)]
 
 
 _CASES: Final[Mapping[str, Callable[[_Plan], Iterator[list[Record]]]]] = {

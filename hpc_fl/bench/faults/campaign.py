@@ -51,7 +51,8 @@ def run_schedule(
         injector = Injector(run, Links(lab), disk)
         began = time.monotonic()
         try:
-            grown = _growth_during([one for one in schedule if one.kind not in ENDS_THE_RUN], injector, run)
+            survivable = [fault for fault in schedule if fault.kind not in ENDS_THE_RUN]
+            grown = _growth_during(survivable, injector, run)
             for fault in schedule:
                 if fault.kind in ENDS_THE_RUN:
                     injector.inject(fault)
@@ -59,6 +60,7 @@ def run_schedule(
         except StalledError as error:
             failure = str(error)
         seconds = time.monotonic() - began
+
         total = injector.injected.total()
         records = [_none(f"{workload}: hangs or exits in {total} faults", bool(failure), "")]
         if not failure:
@@ -69,8 +71,9 @@ def run_schedule(
                 for who, usage in grown.items()
                 for limit in zip(usage, checks.ALLOWED_GROWTH, ("fds", "threads", "MB"), strict=True)
             ]
-    found = {"injected": dict(injector.injected), "seconds": seconds, "failure": failure}
-    return found | {"records": list(map(asdict, records))}
+
+    summary = {"injected": dict(injector.injected), "seconds": seconds, "failure": failure}
+    return summary | {"records": list(map(asdict, records))}
 
 
 def run_fallback(lab_name: str, silence: float) -> list[dict[str, Any]]:
@@ -81,6 +84,7 @@ def run_fallback(lab_name: str, silence: float) -> list[dict[str, Any]]:
         run.next_commit(
             lambda one: one.round > middle and one.round % CHECKPOINT_EVERY == middle, "a checkpoint"
         )
+
         victims = run.by_rank()[1:3]
         for victim in victims:
             victim.send(signal.SIGSTOP)  # Neither may hand its state on while the other is being killed.
@@ -89,8 +93,10 @@ def run_fallback(lab_name: str, silence: float) -> list[dict[str, Any]]:
         run.commit_without(victims)
         run.settle()
         run.stop()
-        recoveries = [one["recovery"] for one in read_jsonl(RunDir(run.folder).metrics) if "recovery" in one]
-        from_disk = [one["lost_rounds"] for one in recoveries if one["source"] == "disk"]
+
+        recorded = read_jsonl(RunDir(run.folder).metrics)
+        recoveries = [record["recovery"] for record in recorded if "recovery" in record]
+        from_disk = [recovery["lost_rounds"] for recovery in recoveries if recovery["source"] == "disk"]
         repeated = len(checks.repeated_rounds(run.commits))
         records = [
             Record.at_least(f"{case}: recoveries from disk", len(from_disk), 1, "", ranks=HOSTS),
@@ -122,6 +128,7 @@ def _outcome(case: str, run: ElasticRun) -> list[Record]:
     recorded = read_jsonl(RunDir(run.folder).metrics)
     segments = segments_of(commits, recorded)
     error = checks.model_error(commits, recompute(run.config, segments))
+
     compared = f"{case}: error in {len(recorded)} rounds, of a step"
     records = [
         Record.at_most(compared, 1e6 * error, 1e6 * checks.TOLERANCE, "ppm", ranks=HOSTS),
@@ -134,7 +141,8 @@ def _outcome(case: str, run: ElasticRun) -> list[Record]:
         needless = checks.needless_drops(segments, recorded)
         records.append(_none(f"{case}: residuals dropped needlessly", len(needless)))
     if run.config.elastic.residuals == "replicate":
-        records.append(_none(f"{case}: dropped residuals", sum(len(one.dropped) for one in segments), ""))
+        dropped = sum(len(segment.dropped) for segment in segments)
+        records.append(_none(f"{case}: dropped residuals", dropped, ""))
     return records
 
 
@@ -151,7 +159,9 @@ def _growth_during(faults: Sequence[Fault], injector: Injector, run: ElasticRun)
         return {who: checks.growth([*samples[who], process.usage()]) for who, process in processes.items()}
 
     # An attempt to connect to a lost worker keeps its thread and sockets until its own timeout.
-    run.forks.wait(lambda: all(all(map(le, one, checks.ALLOWED_GROWTH)) for one in grown().values()), _LINGER)
+    run.forks.wait(
+        lambda: all(all(map(le, usage, checks.ALLOWED_GROWTH)) for usage in grown().values()), _LINGER
+    )
     return grown()
 
 

@@ -23,10 +23,11 @@ def model_error(commits: Sequence[Commit], expected: Trajectory) -> float:
 
     The result is infinite if a model is not finite, or belongs to a round that ``expected`` lacks.
     """
-    step = median(
+    median_change = median(
         _distance(expected[after], expected[before]) for before, after in pairwise(sorted(expected))
     )
-    return max(_distance(one.models, expected.get(one.round, {})) for one in commits) / step
+    largest_error = max(_distance(commit.models, expected.get(commit.round, {})) for commit in commits)
+    return largest_error / median_change
 
 
 def _distance(models: Models, others: Models) -> float:
@@ -37,30 +38,33 @@ def _distance(models: Models, others: Models) -> float:
 def disagreements(commits: Sequence[Commit]) -> set[int]:
     """Return the rounds for which the ranks of one group committed models that differ in any bit."""
     copies = defaultdict[tuple[int, object, str], set[bytes]](set)
-    for one in commits:
-        for name, model in one.models.items():
-            copies[one.round, one.group, name].add(model.tobytes())
+    for commit in commits:
+        for name, model in commit.models.items():
+            copies[commit.round, commit.group, name].add(model.tobytes())
     return {round_ for (round_, _, _), different in copies.items() if len(different) > 1}
 
 
 def repeated_rounds(commits: Sequence[Commit]) -> set[int]:
     """Return the rounds that were trained and committed more than once, which a lost round always is."""
     by_round = defaultdict[int, list[Commit]](list)
-    for one in commits:
-        if not one.restored:
-            by_round[one.round].append(one)
+    for commit in commits:
+        if not commit.restored:
+            by_round[commit.round].append(commit)
+
+    # A round was repeated if several groups committed it, or if a rank committed it twice.
     return {
         round_
         for round_, seen in by_round.items()
-        if len({one.group for one in seen}) > 1 or len({one.rank for one in seen}) < len(seen)
+        if len({commit.group for commit in seen}) > 1 or len({commit.rank for commit in seen}) < len(seen)
     }
 
 
 def misrecorded_rounds(commits: Sequence[Commit], records: Sequence[Mapping[str, Any]]) -> set[int]:
     """Return the rounds that lack exactly one record, in order, with the members that last committed them."""
-    members = {
-        one.round: one.members for one in sorted(commits, key=lambda one: one.group) if not one.restored
-    }
+    oldest_first = sorted(commits, key=lambda one: one.group)
+    members = {commit.round: commit.members for commit in oldest_first if not commit.restored}
+
+    # The rounds after the last record have none.
     wrong = set(range(len(records) + 1, max(members) + 1))
     for round_, record in enumerate(records, 1):
         recorded = tuple(record["members"])
@@ -71,7 +75,7 @@ def misrecorded_rounds(commits: Sequence[Commit], records: Sequence[Mapping[str,
 
 def minority_generations(commits: Sequence[Commit]) -> set[tuple[int, int]]:
     """Return the (launch, generation) of each group that committed with under half of the group before it."""
-    groups = sorted({(one.group, one.members) for one in commits})
+    groups = sorted({(commit.group, commit.members) for commit in commits})
     return {
         group
         for (earlier, before), (group, members) in pairwise(groups)

@@ -18,8 +18,9 @@ Models = Mapping[str, NDArray[np.float32]]
 
 def models_of(shared: Mapping[str, Tensor], parties: Mapping[str, Tensor]) -> Models:
     """Return a copy of the models in a rank's state. The tensors of ``parties`` are named ``PARTY/NAME``."""
-    own = {name: tensor for name, tensor in parties.items() if name.endswith("/own.model")}
-    return {name: tensor.numpy().copy() for name, tensor in (own or {"global": shared["params"]}).items()}
+    party_models = {name: tensor for name, tensor in parties.items() if name.endswith("/own.model")}
+    models = party_models or {"global": shared["params"]}
+    return {name: tensor.numpy().copy() for name, tensor in models.items()}
 
 
 @dataclass(frozen=True)

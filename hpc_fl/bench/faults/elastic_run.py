@@ -117,8 +117,13 @@ class ElasticRun:
 
         def together() -> bool:
             latest = [self._latest.get(worker.pid) for worker in self.workers.values()]
-            new = [one for one in latest if one is not None and one.time > began and not one.restored]
-            return len(new) == HOSTS and len({one.group for one in new}) == 1 and len(new[0].members) == HOSTS
+            new = [
+                commit
+                for commit in latest
+                if commit is not None and commit.time > began and not commit.restored
+            ]
+            groups = {commit.group for commit in new}
+            return len(new) == HOSTS and len(groups) == 1 and len(new[0].members) == HOSTS
 
         self.wait(together, "a commit of all workers")
         wanted = self.commits[-1].round + 1
@@ -134,16 +139,19 @@ class ElasticRun:
 
     def next_commit(self, accepts: Callable[[Commit], bool], what: str) -> Commit:
         """Wait for the first commit that ``accepts`` takes, among those that have not been received yet."""
-        seen, found = len(self.commits), list[Commit]()
+        seen = len(self.commits)
+        accepted = list[Commit]()
 
         def arrived() -> bool:
             nonlocal seen
-            found.extend(one for one in self.commits[seen:] if not one.restored and accepts(one))
+            accepted.extend(
+                commit for commit in self.commits[seen:] if not commit.restored and accepts(commit)
+            )
             seen = len(self.commits)
-            return bool(found)
+            return bool(accepted)
 
         self.wait(arrived, what)
-        return found[0]
+        return accepted[0]
 
     def commit_without(self, *sides: Collection[Process]) -> Commit:
         """Wait for a commit in which all workers of one of ``sides`` are missing."""
@@ -154,8 +162,8 @@ class ElasticRun:
     def wait(self, holds: Callable[[], object], what: str) -> None:
         """Wait until ``holds()``. Raises :class:`StalledError` after a limit, or if a process exits."""
         watched = [self.coordinator, *self.workers.values()]
-        self.forks.wait(lambda: holds() or any(one.code is not None for one in watched), LIMIT)
-        if ended := [one for one in watched if one.code is not None]:
+        self.forks.wait(lambda: holds() or any(process.code is not None for process in watched), LIMIT)
+        if ended := [process for process in watched if process.code is not None]:
             raise self.forks.stalled(
                 f"the process on host {ended[0].host} exited with {ended[0].code} before {what}"
             )
@@ -165,7 +173,7 @@ class ElasticRun:
     def await_exits(self, code: int = EXIT_RESUME) -> None:
         """Wait for all processes to exit. Raises :class:`StalledError` unless each worker gives ``code``."""
         processes = [*self.workers.values(), self.coordinator]
-        self.forks.wait(lambda: all(one.code is not None for one in processes), LIMIT)
+        self.forks.wait(lambda: all(process.code is not None for process in processes), LIMIT)
         if (codes := {worker.code for worker in self.workers.values()}) != {code}:
             raise self.forks.stalled(f"the workers' exit codes are {codes}, expected {code}")
 

@@ -94,6 +94,8 @@ class Forks:
         if pid := os.fork():
             self._running.append(Process(pid, host))
             return self._running[-1]
+
+        # Only the child gets here, and it never returns to the caller.
         code = EXIT_FAILURE
         try:
             with self._log.open("a") as log:
@@ -137,7 +139,7 @@ class Forks:
         return StalledError(f"{text}. The last output was:\n{output}")
 
     def orphans(self) -> set[int]:
-        """Return the processes that were started since this object was, and live. Call this after the run.
+        """Return the living processes that are younger than this object. Call this after the run.
 
         The result is meaningful only in a PID namespace of the caller's own.
         """

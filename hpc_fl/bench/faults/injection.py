@@ -42,6 +42,7 @@ class Injector:
         if fault.kind == "kill_rank0" and run.by_rank()[0] is self.veteran:
             # A worker that wakes up gets the last rank.
             self.inject(Fault("freeze", tuple(range(HOSTS)), fault.phase, fault.gap))
+
         workers = run.by_rank()
         run.forks.pause(fault.phase * run.timeline.round_seconds())
         run.forks.note(f"{fault.kind}, ranks {fault.ranks}, after round {run.timeline.round}")
@@ -127,7 +128,7 @@ class Injector:
 
         def paused() -> bool:
             self._disk.fill()
-            trained = next(one for one in reversed(run.commits) if not one.restored)
+            trained = next(commit for commit in reversed(run.commits) if not commit.restored)
             return time.monotonic() - trained.time > _PAUSED + 3 * gap * run.config.elastic.silence
 
         run.wait(paused, "a pause on the full disk")

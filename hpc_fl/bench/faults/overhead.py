@@ -48,6 +48,7 @@ def time_rounds(lab_name: str, strategy: str, turns: int) -> dict[str, float]:
         warm_up(long_rounds(strategy, 1, 1), Path(name))
     while (seconds := _time_pair(lab, strategy, steps, 1)["plain"]) < _WANTED_SECONDS:
         steps = math.ceil(1.1 * steps * _WANTED_SECONDS / seconds)
+
     pairs = [_time_pair(lab, strategy, steps, _ROUNDS) for _ in range(turns)]
     means = {key: fmean(pair[key] for pair in pairs) for key in ("elastic", "plain")}
     return means | {"replication": max(pair["replication"] for pair in pairs)}
@@ -63,7 +64,8 @@ class _Side:
 
     def time_round(self) -> float:
         """Let the run continue until its next record, suspend it, and return the seconds in between."""
-        size, began = self._size(), time.monotonic()
+        size = self._size()
+        began = time.monotonic()
         for process in self.processes:
             process.send(signal.SIGCONT)
         if not self.forks.wait(lambda: self._size() > size, LIMIT):
@@ -85,15 +87,19 @@ def _time_pair(lab: NetLab, strategy: str, steps: int, rounds: int) -> dict[str,
         run.start()
         elastic = _Side(run.forks, [*run.workers.values(), run.coordinator], RunDir(run.folder).metrics)
         elastic.time_round()
+
         ranks = [
             run.forks.start(rank + 1, partial(_plain_rank, config, Path(name), rank)) for rank in range(HOSTS)
         ]
         plain = _Side(run.forks, ranks, RunDir(Path(name, "plain")).metrics)
         plain.time_round()
+
+        # The first pair of rounds is still part of the warm-up.
         _, *seconds = [(elastic.time_round(), plain.time_round()) for _ in range(1 + rounds)]
         replication = max(read_jsonl(elastic.metrics)[-1]["bytes_sent"]["replication"])
-    ours, theirs = map(fmean, zip(*seconds, strict=True))
-    return {"elastic": ours, "plain": theirs, "replication": replication}
+
+    elastic_seconds, plain_seconds = map(fmean, zip(*seconds, strict=True))
+    return {"elastic": elastic_seconds, "plain": plain_seconds, "replication": replication}
 
 
 def _plain_rank(config: Config, folder: Path, rank: int) -> int:

@@ -45,18 +45,19 @@ def segments_of(commits: Sequence[Commit], records: Sequence[Mapping[str, Any]])
     A group that trained no round has no record, but it regroups the residuals. The members are therefore
     taken from the commits. A residual counts as dropped only if the next record of metrics.jsonl says so.
     """
-    openings: list[Commit] = []
-    for one in sorted(commits, key=lambda one: (one.group, one.round)):
-        if not openings or one.group != openings[-1].group:
+    openings: list[Commit] = []  # the first commit of each group
+    for commit in sorted(commits, key=lambda one: (one.group, one.round)):
+        if not openings or commit.group != openings[-1].group:
             # A fallback to disk undoes the groups that began after its checkpoint.
-            openings = [*(earlier for earlier in openings if earlier.round <= one.round), one]
+            openings = [*(earlier for earlier in openings if earlier.round <= commit.round), commit]
+
     segments = []
-    ends = [*(one.round for one in openings[1:]), len(records)]
-    for before, one, end in zip([openings[0], *openings], openings, ends, strict=False):
-        recovery = records[one.round].get("recovery", {}) if one.round < len(records) else {}
-        stayed = one.members if one.launch == before.launch else ()  # A new launch reuses the names.
+    ends = [*(opening.round for opening in openings[1:]), len(records)]
+    for before, opening, end in zip([openings[0], *openings], openings, ends, strict=False):
+        recovery = records[opening.round].get("recovery", {}) if opening.round < len(records) else {}
+        stayed = opening.members if opening.launch == before.launch else ()  # A new launch reuses the names.
         dropped = set(recovery.get("dropped_residuals", ())).intersection(before.members).difference(stayed)
-        segments.append(Segment(one.members, range(one.round, end), tuple(dropped)))
+        segments.append(Segment(opening.members, range(opening.round, end), tuple(dropped)))
     return segments
 
 
@@ -66,6 +67,7 @@ def recompute(config: Config, segments: Sequence[Segment]) -> Trajectory:
     models, state = _compute(config, None, range(0), solo())
     if config.exchange.codec.name == "identity":
         return models | _compute(config, state, range(segments[-1].rounds.stop), solo())[0]
+
     states = {"": state}
     for segment in segments:
         compute = partial(_compute, config, _united(states, segment.dropped), segment.rounds)
@@ -79,10 +81,12 @@ def _united(states: Mapping[str, RoundState], dropped: Sequence[str]) -> RoundSt
     """Return the state of all parties, without the residuals of the ``dropped`` workers."""
     parties = {
         party: {
-            key: value for key, value in own.items() if not (name in dropped and key.startswith(_RESIDUALS))
+            key: value
+            for key, value in tensors.items()
+            if not (name in dropped and key.startswith(_RESIDUALS))
         }
         for name, state in states.items()
-        for party, own in state.parties.items()
+        for party, tensors in state.parties.items()
     }
     return RoundState(next(iter(states.values())).shared, parties)
 
@@ -104,17 +108,18 @@ def _compute(
 
 
 def _models(state: RoundState) -> Models:
-    parties = state.parties.items()
-    return models_of(
-        state.shared, {f"{party}/{key}": one for party, own in parties for key, one in own.items()}
-    )
+    party_tensors = {}
+    for party, tensors in state.parties.items():
+        for key, tensor in tensors.items():
+            party_tensors[f"{party}/{key}"] = tensor
+    return models_of(state.shared, party_tensors)
 
 
 def _copy(state: RoundState, hosted: Sequence[int]) -> RoundState:
     """Return a copy of the shared state and that of the ``hosted`` parties."""
     parties = {
-        party: {key: value.clone() for key, value in own.items()}
-        for party, own in state.parties.items()
+        party: {key: value.clone() for key, value in tensors.items()}
+        for party, tensors in state.parties.items()
         if party in hosted
     }
     return RoundState({key: value.clone() for key, value in state.shared.items()}, parties)

@@ -28,22 +28,22 @@ def time_recoveries(lab_name: str, times: int, seed: int, silence: float) -> dic
         of a ``spare``, and those that each kill has ``lost``.
     """
     rng = random.Random(seed)
-    found = defaultdict[str, list[float]](list)
+    seconds = defaultdict[str, list[float]](list)
     config = make_config(merged(timed_run(), {"elastic": {"silence": silence}}))
     with tempfile.TemporaryDirectory() as name:
         warm_up(timed_run(), Path(name, "warm-up"))
         with ElasticRun(NetLab.attach(lab_name), config, Path(name, "run"), Path(name)) as run:
             run.launch()
             for _ in range(times):
-                strike = partial(_time_kill, run, rng.choice(run.by_rank()), found["kill"])
-                found["lost"].append(time_lost(run.forks, run.timeline, strike, rng.random()))
+                strike = partial(_time_kill, run, rng.choice(run.by_rank()), seconds["kill"])
+                seconds["lost"].append(time_lost(run.forks, run.timeline, strike, rng.random()))
                 run.settle()
-                found["freeze"].append(_time_freeze(run, rng.choice(run.by_rank())))
+                seconds["freeze"].append(_time_freeze(run, rng.choice(run.by_rank())))
                 run.settle()
-                found["spare"].append(_time_spare(run, rng.choice(run.by_rank())))
+                seconds["spare"].append(_time_spare(run, rng.choice(run.by_rank())))
                 run.settle()
             run.stop()
-    return found
+    return seconds
 
 
 def _time_kill(run: ElasticRun, victim: Process, seconds: list[float]) -> None:

@@ -38,8 +38,9 @@ class Timeline:
 
     def lost_since(self, round_: int) -> float:
         """Return how much longer the rounds after ``round_`` took than as many median rounds."""
-        (first, start), *_, (last, end) = (point for point in self._points if point[0] >= round_)
-        return end - start - (last - first) * self.round_seconds()
+        points_since = (point for point in self._points if point[0] >= round_)
+        (first_round, start), *_, (last_round, end) = points_since
+        return end - start - (last_round - first_round) * self.round_seconds()
 
 
 def time_lost(

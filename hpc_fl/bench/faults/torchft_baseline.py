@@ -45,15 +45,16 @@ def search(lab_name: str, kills: int, calm: float, seed: int) -> dict[str, list[
     import_module("torchft")
     _Trainer().update(range(1))  # Forked replicas then find everything imported.
     gc.freeze()
-    found = {}
+
+    lost = {}
     for timeout in TIMEOUTS:
         try:
-            found[f"{timeout:g}"] = _lost_per_kill(NetLab.attach(lab_name), timeout, kills, calm, seed)
+            lost[f"{timeout:g}"] = _lost_per_kill(NetLab.attach(lab_name), timeout, kills, calm, seed)
         except StalledError:
-            if found:
+            if lost:
                 break
             raise
-    return found
+    return lost
 
 
 @dataclass
@@ -85,7 +86,9 @@ def _lost_per_kill(lab: NetLab, timeout: float, kills: int, calm: float, seed: i
         replicas = {host: forks.start(host, main) for host in range(1, HOSTS + 1)}
 
         def settle() -> None:
-            if not forks.wait(lambda: steps.complete >= {one.pid for one in replicas.values()}, _JOIN_LIMIT):
+            if not forks.wait(
+                lambda: steps.complete >= {replica.pid for replica in replicas.values()}, _JOIN_LIMIT
+            ):
                 raise forks.stalled(f"torchft with a timeout of {timeout:g} s did not admit all replicas")
             forks.pause(_SETTLE)
 
@@ -137,7 +140,9 @@ class _Trainer:
 
 
 def _replica(forks: Forks, lighthouse: str, timeout: float) -> NoReturn:
-    torchft, trainer, host = import_module("torchft"), _Trainer(), socket.gethostname()
+    torchft = import_module("torchft")
+    trainer = _Trainer()
+    host = socket.gethostname()
     store = TCPStore(host, 0, is_master=True, wait_for_workers=False)
     limit = timedelta(seconds=timeout)
     manager = torchft.Manager(
@@ -157,6 +162,7 @@ def _replica(forks: Forks, lighthouse: str, timeout: float) -> NoReturn:
         heartbeat_interval=limit / 5,
         init_sync=False,
     )
+
     while True:
         manager.start_quorum()
         rank = manager.participating_rank()

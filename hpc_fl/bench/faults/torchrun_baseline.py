@@ -70,7 +70,8 @@ def _kill_a_rank(agent: Process, rng: random.Random) -> None:
 
 def _read_last_record(metrics: Path, timeline: Timeline) -> None:
     with suppress(FileNotFoundError), metrics.open("rb") as file:
-        file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL))
+        size = file.seek(0, os.SEEK_END)
+        file.seek(max(0, size - _TAIL))
         for line in file.read().split(b"\n")[1:-1]:  # The first and the last piece may be incomplete.
             record = json.loads(line)
             timeline.add(record["round"], record["time"])

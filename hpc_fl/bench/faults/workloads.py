@@ -64,8 +64,8 @@ def long_rounds(strategy: str, steps: int, rounds: int) -> dict[str, Any]:
 
 def merged(settings: Mapping[str, Any], more: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``settings`` with the entries of ``more``. Sections that both have are merged."""
-    both = {key: {**settings[key], **value} for key, value in more.items() if _is_section(settings, key)}
-    return {**settings, **more, **both}
+    sections = {key: {**settings[key], **value} for key, value in more.items() if _is_section(settings, key)}
+    return {**settings, **more, **sections}
 
 
 def _is_section(settings: Mapping[str, Any], key: str) -> bool:
