@@ -38,7 +38,7 @@ class HostRoundedCoder(RoundedCoder):
     def __post_init__(self) -> None:
         super().__post_init__()
         assert isinstance(self.codec, QSGD | RotatedOneBit)
-        self._form = self.codec.at(self.job.call.number, 0).nearest
+        self._form = self.codec.at(self.sharded_call.call.number, 0).nearest
         self._kernels = backend_of(self.x)
         self._array = self.x.numpy()
         self._sums = self.sums.numpy()
@@ -51,12 +51,12 @@ class HostRoundedCoder(RoundedCoder):
         return PendingPayload.expect_frame(self.transport, source, frame)
 
     def encode(self, piece: Piece) -> Payload | None:
-        return self._compress(self._array, piece, self.job.residual, self._frame(piece))
+        return self._compress(self._array, piece, self.sharded_call.residual, self._frame(piece))
 
     def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
         form = self._form
         share = shares[self.transport.rank]
-        residual = self.job.sums_residual
+        residual = self.sharded_call.sums_residual
         terms = [
             (rank, term) for rank, term in sorted(found.items()) if term is not None and shares[rank] > 0
         ]

@@ -22,21 +22,21 @@ class PieceCoder:
     """Computes the messages of one call of a sharded reduction. Pieces are ranges of ``x``.
 
     Attributes:
-        job: The call, whose buffer :meth:`decode` overwrites.
+        sharded_call: The call, whose buffer :meth:`decode` overwrites.
         codec: The codec.
         add_up: Sums a piece.
     """
 
-    job: ShardedCall
+    sharded_call: ShardedCall
     codec: Codec
     add_up: AddUp
 
     def __post_init__(self) -> None:
-        self.x = self.job.x
-        self.transport = self.job.transport
-        self.sums = self.job.begin_sums()
+        self.x = self.sharded_call.x
+        self.transport = self.sharded_call.transport
+        self.sums = self.sharded_call.begin_sums()
         """The memory for the sums of the own shard."""
-        self.first = self.job.shards.start(self.transport.rank)
+        self.first = self.sharded_call.shards.start(self.transport.rank)
         """The position of the own shard in ``x``."""
 
     def expect(self, source: int, piece: Piece) -> PendingPayload:
@@ -45,7 +45,7 @@ class PieceCoder:
 
     def encode(self, piece: Piece) -> Payload | None:
         """Return the payload of a piece of the buffer, or None if the piece is not finite."""
-        return self._encode(self.job.residual, self.x, piece, phase=0)
+        return self._encode(self.sharded_call.residual, self.x, piece, phase=0)
 
     def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
         """Return the payload of the weighted sum of an own piece, or None if the sum is not finite.
@@ -54,7 +54,7 @@ class PieceCoder:
         """
         local = piece.shifted(-self.first)
         self.add_up(self.codec, piece.of(self.x), found, shares, local.of(self.sums))
-        return self._encode(self.job.sums_residual, self.sums, local, phase=1)
+        return self._encode(self.sharded_call.sums_residual, self.sums, local, phase=1)
 
     def decode(self, payload: Payload, piece: Piece) -> None:
         """Overwrite a piece of the buffer with its decoded sum."""
@@ -63,7 +63,7 @@ class PieceCoder:
     def _encode(self, residual: Residual | None, x: Tensor, piece: Piece, phase: int) -> Payload | None:
         # Each rank, phase and piece needs its own random stream.
         stream = (2 * self.transport.rank + phase) * x.numel() + piece.start
-        codec = self.codec.at(self.job.call.number, stream)
+        codec = self.codec.at(self.sharded_call.call.number, stream)
         try:
             return codec.encode(piece.of(x)) if residual is None else residual.encode(codec, x, piece)
         except NotFiniteError:

@@ -32,7 +32,7 @@ class RoundedCoder(PieceCoder):
         parts = []
         own_term = as_array(piece.of(self.x))
         sums = as_array(local.of(self.sums))
-        form = self.codec.at(self.job.call.number, 0).nearest
+        form = self.codec.at(self.sharded_call.call.number, 0).nearest
         for rank, payload in terms:
             with sent_by(rank):
                 require_id(payload, self.codec.id, self.codec.name)
@@ -45,4 +45,4 @@ class RoundedCoder(PieceCoder):
         base = own_term if share else None
         factor = 1.0
         backend_of(sums).sum_rounded(codes, scales, weights, form.width, factor, base, share, sums, form.key)
-        return self._encode(self.job.sums_residual, self.sums, local, phase=1)
+        return self._encode(self.sharded_call.sums_residual, self.sums, local, phase=1)

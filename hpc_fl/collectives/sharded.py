@@ -68,9 +68,9 @@ class Sharded(ShardedState):
         if type(self.codec) is OneBit:
             self._messages = SignMessages(self.codec)
         self._frames = lru_cache(1)(lambda _length: Frames())
-        self._rounds = type(self.codec) in (QSGD, RotatedOneBit) and self.codec.rounds_to_nearest
+        self._rounds_to_nearest = type(self.codec) in (QSGD, RotatedOneBit) and self.codec.rounds_to_nearest
         # The kept messages of 4 bits take up to a byte for each element. Wider codes keep none.
-        is_four_bits = self._rounds and isinstance(self.codec, QSGD) and self.codec.width == 4
+        is_four_bits = self._rounds_to_nearest and isinstance(self.codec, QSGD) and self.codec.width == 4
         self._keeps_frames = is_four_bits or type(self.codec) is RotatedOneBit
         # A rank begins with its neighbour, or all would send to rank 0 first.
         self._turns = lru_cache(1)(lambda n: self._cut(n).turns(self._transport.rank + 1))
@@ -94,8 +94,8 @@ class Sharded(ShardedState):
         can overlap several buckets.
         """
         self._begin_call(x)
-        job = self._job(x, call)
-        path = self._path(job)
+        sharded_call = self._sharded_call(x, call)
+        path = self._path(sharded_call)
 
         # 1. Each rank adds its residual to its buffer, encodes that with the codec, and sends each shard to
         # its owner. What the encoding has lost is the next residual.
@@ -110,7 +110,7 @@ class Sharded(ShardedState):
         left_out = path.non_finite_ranks()
         if left_out:
             yield from path.sum_own_shard(call.shares(left_out))
-        if self._residual is not None and job.takes_part and self._transport.rank not in left_out:
+        if self._residual is not None and sharded_call.takes_part and self._transport.rank not in left_out:
             self._residual.commit()
 
         # 4. All ranks decode all sums. With its own exact sum, an owner would differ from the other ranks.
@@ -120,12 +120,16 @@ class Sharded(ShardedState):
         self._commit_sums()
         return left_out
 
-    def _path(self, job: ShardedCall) -> ShardedPath:
-        n = job.x.numel()
-        if self._suits_rows(n, job.call):
-            return RowPath(job, self._row_coder(self.codec.at(job.call.number, 0), n), self._contributions)
+    def _path(self, sharded_call: ShardedCall) -> ShardedPath:
+        n = sharded_call.x.numel()
+        if self._suits_rows(n, sharded_call.call):
+            return RowPath(
+                sharded_call,
+                self._row_coder(self.codec.at(sharded_call.call.number, 0), n),
+                self._contributions,
+            )
         compare = partial(self._not_finite, commit=False)
-        return MessagePath(job, self._piece_coder(job), self._turns(n), compare)
+        return MessagePath(sharded_call, self._piece_coder(sharded_call), self._turns(n), compare)
 
     def prepare(self, x: Tensor, call: CollectiveCall, workspace: Workspace) -> Prepared | None:
         if self.codec.rotates_by_round:  # The arguments of a prepared launch cannot change.
@@ -133,7 +137,7 @@ class Sharded(ShardedState):
         if min(call.weights) <= 0 or self._transport.size == 1 or not self._suits_rows(x.numel(), call):
             return None
         coder = self._row_coder(self.codec, x.numel())
-        return prepare_rows(self._job(x, call), coder, workspace, deferred=self._in_place)
+        return prepare_rows(self._sharded_call(x, call), coder, workspace, deferred=self._in_place)
 
     @classmethod
     def carries(cls, codec: Codec) -> bool:
@@ -153,22 +157,24 @@ class Sharded(ShardedState):
         return plan_reduction(self.codec, n, Network.of(self._transport, call.placement), Sharded.name).rows
 
     def _make_row_coder(self, codec: Any, n: int) -> RowCoder:
-        if self._rounds:
+        if self._rounds_to_nearest:
             return RoundedRows(codec.nearest, self._cut(n))
         if type(codec) is Chunks:
             return ChunkRows(codec, self._cut(n))
         return self.sign_rows(codec, self._cut(n))
 
-    def _piece_coder(self, job: ShardedCall) -> PieceCoder:
+    def _piece_coder(self, sharded_call: ShardedCall) -> PieceCoder:
         """Return the fastest coder for the codec and the device."""
-        is_on_host = job.x.is_cpu and not isinstance(job.x, MultiDeviceTensor)
+        is_on_host = sharded_call.x.is_cpu and not isinstance(sharded_call.x, MultiDeviceTensor)
         if is_on_host and self._keeps_frames:
-            return HostRoundedCoder(job, self.codec, self._add_up, self._frames(job.x.numel()))
+            return HostRoundedCoder(
+                sharded_call, self.codec, self._add_up, self._frames(sharded_call.x.numel())
+            )
         if is_on_host and self._messages is not None:
-            return SignCoder(job, self.codec, self._add_up, self._messages)
-        if self._rounds:
-            return RoundedCoder(job, self.codec, self._add_up)
-        return PieceCoder(job, self.codec, self._add_up)
+            return SignCoder(sharded_call, self.codec, self._add_up, self._messages)
+        if self._rounds_to_nearest:
+            return RoundedCoder(sharded_call, self.codec, self._add_up)
+        return PieceCoder(sharded_call, self.codec, self._add_up)
 
     def _add_up(self, codec: Codec, own: Tensor, found: Found, shares: Sequence[float], out: Tensor) -> None:
         """Write the weighted sum of the ranks' pieces to ``out``: ``own`` first, then the others by rank."""

@@ -27,7 +27,7 @@ class MessagePath(ShardedPath):
     """Sends each piece as soon as it is encoded. An empty message stands for a piece that does not count.
 
     Args:
-        job: The call.
+        sharded_call: The call.
         coder: Encodes, sums and decodes single pieces.
         turns: All pieces with their owners, in the order in which this rank sends them.
         compare: Returns the ranks that are not finite, given whether this one is (collective).
@@ -35,18 +35,18 @@ class MessagePath(ShardedPath):
 
     def __init__(
         self,
-        job: ShardedCall,
+        sharded_call: ShardedCall,
         coder: PieceCoder,
         turns: Sequence[tuple[int, Piece]],
         compare: Callable[[bool], tuple[int, ...]],
     ) -> None:
-        self._job = job
+        self._sharded_call = sharded_call
         self._coder = coder
         self._turns = turns
         self._compare = compare
-        self._rank = job.transport.rank
-        self._peers = other_ranks(job.transport)
-        self._own_pieces = job.shards.of[self._rank]
+        self._rank = sharded_call.transport.rank
+        self._peers = other_ranks(sharded_call.transport)
+        self._own_pieces = sharded_call.shards.of[self._rank]
         self._is_finite = True
         self._sends: list[Request] = []
         self._arrivals: dict[Piece, list[PendingPayload]] = {}
@@ -54,70 +54,72 @@ class MessagePath(ShardedPath):
         self._sums: list[Payload | None] = []
 
     def scatter(self) -> Phases[None]:
-        job = self._job
+        sharded_call = self._sharded_call
         # The receives are posted first, so that no early message needs a copy inside MPI.
         for piece in self._own_pieces:
             self._arrivals[piece] = [self._coder.expect(source, piece) for source in self._peers]
         for owner, piece in self._turns:
             if owner != self._rank:
                 self._send(self._encode(piece), [owner])
-            elif job.encodes_own:
+            elif sharded_call.encodes_own:
                 self._terms[piece][owner] = self._encode(piece)
-        yield from fence(job.transport, job.ledger)
+        yield from fence(sharded_call.transport, sharded_call.ledger)
 
     def sum_own_shard(self, shares: list[float]) -> Phases[None]:
         self._sums = []
         for piece, terms in self._terms.items():
             for arrival in self._arrivals.pop(piece, ()):
-                terms[arrival.source] = arrival.payload(rows_device(self._job.x))
+                terms[arrival.source] = arrival.payload(rows_device(self._sharded_call.x))
             self._sums.append(self._coder.encode_sum(piece, terms, shares))
             progress(self._sends)
         self._finish_sends()
         yield from ()  # Nothing is sent, so there is no phase to wait for.
 
     def non_finite_ranks(self) -> tuple[int, ...]:
-        job = self._job
+        sharded_call = self._sharded_call
         # A finite sum shows that the own term was finite, so that term rarely needs a pass of its own.
-        if self._is_finite and job.takes_part and None in self._sums:
-            self._is_finite = all_finite(job.shards.shard(self._rank).of(job.x))
-        if job.call.checks is None:
+        if self._is_finite and sharded_call.takes_part and None in self._sums:
+            self._is_finite = all_finite(sharded_call.shards.shard(self._rank).of(sharded_call.x))
+        if sharded_call.call.checks is None:
             return self._compare(self._is_finite)
         # The caller of an optimistic call compares the ranks' findings once for all its buffers.
         return () if self._is_finite else (self._rank,)
 
     def gather(self) -> Phases[None]:
-        job = self._job
+        sharded_call = self._sharded_call
         foreign = [(owner, piece) for owner, piece in self._turns if owner != self._rank]
         arrivals = [(self._coder.expect(owner, piece), piece) for owner, piece in foreign]
         for payload in self._sums:
             self._send(payload, self._peers)
-        yield from fence(job.transport, job.ledger)
+        yield from fence(sharded_call.transport, sharded_call.ledger)
 
         overflowed = None in self._sums
         for piece, payload in zip(self._own_pieces, self._sums, strict=True):
             if payload is not None:
-                job.write(partial(self._coder.decode, payload, piece))
+                sharded_call.write(partial(self._coder.decode, payload, piece))
             progress(self._sends)
         for arrival, piece in arrivals:
-            payload = arrival.payload(rows_device(job.x))
+            payload = arrival.payload(rows_device(sharded_call.x))
             if payload is None:
                 overflowed = True
             else:
-                job.write(partial(_decode, self._coder, arrival.source, payload, piece))
+                sharded_call.write(partial(_decode, self._coder, arrival.source, payload, piece))
         self._finish_sends()
         if overflowed:
             raise sum_overflow_error()
 
     def _encode(self, piece: Piece) -> Payload | None:
         """Return a piece's payload, or None with a weight of 0 and from the first non-finite piece on."""
-        if not (self._job.takes_part and self._is_finite):
+        if not (self._sharded_call.takes_part and self._is_finite):
             return None
         payload = self._coder.encode(piece)
         self._is_finite = payload is not None
         return payload
 
     def _send(self, payload: Payload | None, ranks: Sequence[int]) -> None:
-        self._sends += send_payload(self._job.transport, self._job.ledger, payload, ranks, "allreduce")
+        self._sends += send_payload(
+            self._sharded_call.transport, self._sharded_call.ledger, payload, ranks, "allreduce"
+        )
         progress(self._sends)
 
     def _finish_sends(self) -> None:

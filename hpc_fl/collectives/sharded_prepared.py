@@ -11,22 +11,22 @@ from hpc_fl.compression.backends.prepared import Launch
 
 
 def prepare_rows(
-    job: ShardedCall, coder: RowCoder, workspace: Workspace, *, deferred: bool
+    sharded_call: ShardedCall, coder: RowCoder, workspace: Workspace, *, deferred: bool
 ) -> Prepared | None:
     """Return the launches of an optimistic call, or None if its residuals have no fixed memory yet."""
-    transport = job.transport
-    x = job.x
+    transport = sharded_call.transport
+    x = sharded_call.x
     if not isinstance(transport, GroupTransport) or not isinstance(coder, RoundedRows | SignRows):
         return None
-    if job.residual is None or job.sums_residual is None:
+    if sharded_call.residual is None or sharded_call.sums_residual is None:
         return None
 
     own_shard, runs = own_and_others(transport.rank, coder.width, x.numel())
     runs = list(filter(len, runs))
-    residuals = [fixed for run in runs if (fixed := job.residual.fixed(x, run)) is not None]
+    residuals = [fixed for run in runs if (fixed := sharded_call.residual.fixed(x, run)) is not None]
     if not len(own_shard):
         return None
-    sums_residual = job.sums_residual.fixed(own_shard.of(x), Piece(0, len(own_shard)))
+    sums_residual = sharded_call.sums_residual.fixed(own_shard.of(x), Piece(0, len(own_shard)))
     if sums_residual is None or len(residuals) < len(runs):
         return None
 
@@ -40,7 +40,7 @@ def prepare_rows(
         encode += coder.prepare_encode(kernels, run.of(x), residual, coder.rows_of(run, sent))
     scatter = Phase(encode, "alltoall", sent, received)
 
-    shares = job.call.shares()
+    shares = sharded_call.call.shares()
     others = Contributions().of(Rows(received, kernels.flag), shares, transport.rank)
     terms = Terms(own_shard.of(x), shares[transport.rank], *others)
     # The received rows are dead once they are summed, so they then take the sums of all shards.
@@ -48,5 +48,10 @@ def prepare_rows(
 
     decode = coder.prepare_decode(kernels, received, x)
     return prepare_phases(
-        transport, job.ledger, [scatter, gather], [*residuals, sums_residual], write=decode, deferred=deferred
+        transport,
+        sharded_call.ledger,
+        [scatter, gather],
+        [*residuals, sums_residual],
+        write=decode,
+        deferred=deferred,
     )

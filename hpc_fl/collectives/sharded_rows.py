@@ -21,7 +21,7 @@ class RowPath(ShardedPath):
     The sums are sent before the host reads these flags, so that it waits for the GPU only once.
 
     Args:
-        job: The call.
+        sharded_call: The call.
         coder: Encodes, sums and decodes whole rows.
         contributions: Chooses the rows of a sum, and keeps their shares on the device between calls.
     """
@@ -31,47 +31,51 @@ class RowPath(ShardedPath):
     _sums: Rows
     """Each owner's encoded sum."""
 
-    def __init__(self, job: ShardedCall, coder: RowCoder, contributions: Contributions) -> None:
-        self._job = job
+    def __init__(self, sharded_call: ShardedCall, coder: RowCoder, contributions: Contributions) -> None:
+        self._sharded_call = sharded_call
         self._coder = coder
         self._contributions = contributions
-        self._link = RowLink(job.transport, job.ledger, job.call)
-        self._device = rows_device(job.x)
-        self._own, self._others = own_and_others(self._link.rank, coder.width, job.x.numel())
+        self._link = RowLink(sharded_call.transport, sharded_call.ledger, sharded_call.call)
+        self._device = rows_device(sharded_call.x)
+        self._own, self._others = own_and_others(self._link.rank, coder.width, sharded_call.x.numel())
         # One allocation serves both phases: P rows to send, and one more for the encoded sum.
         self._memory = coder.blank(self._link.size + 1, self._device)
         self._has_summed = False
 
     def scatter(self) -> Phases[None]:
-        job = self._job
-        if not job.takes_part:
+        sharded_call = self._sharded_call
+        if not sharded_call.takes_part:
             runs = []
-        elif job.encodes_own:
-            runs = [Piece(0, job.x.numel())]
+        elif sharded_call.encodes_own:
+            runs = [Piece(0, sharded_call.x.numel())]
         else:
             runs = self._others
         rows = [part[:-1] for part in self._memory]
-        failed = attempt(job.x, partial(self._coder.encode, job.x, runs, job.residual, rows))
+        failed = attempt(
+            sharded_call.x, partial(self._coder.encode, sharded_call.x, runs, sharded_call.residual, rows)
+        )
         # An optimistic call sees a NaN of the own shard in its sum.
-        if job.takes_part and not job.encodes_own and job.call.checks is None:
-            failed = failed | not_finite(self._own.of(job.x)).to(self._device)
+        if sharded_call.takes_part and not sharded_call.encodes_own and sharded_call.call.checks is None:
+            failed = failed | not_finite(self._own.of(sharded_call.x)).to(self._device)
         self._terms = yield from self._link.exchange("alltoall", Rows(rows, failed))
 
     def sum_own_shard(self, shares: list[float]) -> Phases[None]:
-        job = self._job
-        own_term = self._own.of(job.x)
-        if job.encodes_own:  # The own term is among the rows, so its memory can take the sum.
+        sharded_call = self._sharded_call
+        own_term = self._own.of(sharded_call.x)
+        if sharded_call.encodes_own:  # The own term is among the rows, so its memory can take the sum.
             sums = own_term
             others = self._contributions.of(self._terms, shares, skipped=-1)
         else:
-            sums = job.begin_sums()
+            sums = sharded_call.begin_sums()
             others = self._contributions.of(self._terms, shares, skipped=self._link.rank)
         terms = Terms(own_term, shares[self._link.rank], *others)
 
         if self._has_summed:
             self._memory = self._coder.blank(1, self._device)
         row = [part[-1:] for part in self._memory]
-        overflowed = attempt(job.x, partial(self._coder.encode_sum, terms, sums, job.sums_residual, row))
+        overflowed = attempt(
+            sharded_call.x, partial(self._coder.encode_sum, terms, sums, sharded_call.sums_residual, row)
+        )
         self._sums = yield from self._link.exchange("allgather", Rows(row, overflowed))
         if self._has_summed:  # non_finite_ranks has checked only the first sums.
             self._link.require_no_overflow(self._sums.failed)
@@ -81,5 +85,5 @@ class RowPath(ShardedPath):
         return self._link.excluded(self._terms.failed, self._sums.failed)
 
     def gather(self) -> Phases[None]:
-        self._job.write(partial(self._coder.decode, self._sums.parts, self._job.x))
+        self._sharded_call.write(partial(self._coder.decode, self._sums.parts, self._sharded_call.x))
         yield from ()  # The sums have arrived already.

@@ -64,7 +64,7 @@ class ShardedState(Compressed):
         if not self.encodes_own:
             self._residual.reclaim(own_shard)
 
-    def _job(self, x: Tensor, call: CollectiveCall) -> ShardedCall:
+    def _sharded_call(self, x: Tensor, call: CollectiveCall) -> ShardedCall:
         """Return what a path needs of this state for one call."""
         return ShardedCall(
             transport=self._transport,

@@ -64,11 +64,11 @@ class SignCoder(PieceCoder):
         return PendingPayload.expect_frame(self.transport, source, frame)
 
     def encode(self, piece: Piece) -> Payload | None:
-        return self._compress(self.job.residual, piece, stored=piece, terms=())
+        return self._compress(self.sharded_call.residual, piece, stored=piece, terms=())
 
     def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
         share = shares[self.transport.rank]
-        residual = self.job.sums_residual
+        residual = self.sharded_call.sums_residual
         terms = [
             (rank, term) for rank, term in sorted(found.items()) if term is not None and shares[rank] > 0
         ]

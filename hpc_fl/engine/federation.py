@@ -98,6 +98,7 @@ class Federation:
         self.barrier: str | None = ""
         if isinstance(rounds, GossipRounds) and context.transport.size > 1:
             self.barrier = why_barrier(context, self.callbacks.members)
+        self._ranks_meet_every_round = self.barrier is not None
         self._clock = RoundClock(context.world, context.config.checkpoint.seconds)
         self._checkpoints = RoundCheckpoints(
             context, self.checkpointer, self.callbacks, self.records, recorder, monitor, self._clock
@@ -190,7 +191,7 @@ class Federation:
     @contextmanager
     def _training(self, signals: StopSignals) -> Iterator[Callable[[], TrainedRound]]:
         """Yield the loop's training step. Only gossip without a barrier trains several rounds in it."""
-        if self.barrier is not None:
+        if self._ranks_meet_every_round:
             yield self._train_timed_round
             return
         meetings = Meetings(self._transport, signals, self.round, self._config.comm.timeout, self._clock)
