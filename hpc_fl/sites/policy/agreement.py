@@ -60,7 +60,7 @@ class Agreement(base.Agreement):
     @property
     def min_sites(self) -> int:
         """The largest ``min_sites`` of any rank's policy, or 0."""
-        return max(int(one.get("min_sites", 0)) for one in self.limits)
+        return max(int(limits.get("min_sites", 0)) for limits in self.limits)
 
     def open_data(self, read: Callable[[], Opened]) -> Opened:
         """Read this rank's data within the policies' limits. Every rank must call this, also for a reload.
@@ -69,24 +69,27 @@ class Agreement(base.Agreement):
             ConfigError: On every rank, if a site has a forbidden file or too few people, or too few sites
                 have data. Nothing that is derived from the data has been sent.
         """
-        if not self.min_sites and not any("data" in one for one in self.limits):
+        if not self.min_sites and not any("data" in limits for limits in self.limits):
             return read()
         # A pattern may match more files than when the run was reviewed.
         require_consent(self.transport, self.site, [*forbidden_files(self.values, self.policy.files)])
         opened = read()
-        fewest = self.policy.min_people
+
+        min_people = self.policy.min_people
         local = as_local(opened)
         conflicts = []
         has_data = bool(local.parties) or local.waits
-        if has_data and fewest is not None and training_people(local) < fewest:
-            conflicts.append(Conflict("min_people", f"the training rows are of fewer than {fewest} people"))
+        if has_data and min_people is not None and training_people(local) < min_people:
+            conflicts.append(
+                Conflict("min_people", f"the training rows are of fewer than {min_people} people")
+            )
         answers = require_consent(self.transport, self.site, conflicts, has_data=has_data)
         self.require_sites(answers)
         return opened
 
     def require_sites(self, answers: Sequence[Mapping[str, Any]]) -> None:
         """Raise ConfigError if fewer ranks answer that they have data than a policy requires."""
-        if (sites := sum(bool(one.get("has_data")) for one in answers)) < self.min_sites:
+        if (sites := sum(bool(answer.get("has_data")) for answer in answers)) < self.min_sites:
             raise ConfigError(
                 f"min_sites: {sites} sites with data take part, but a site's policy requires {self.min_sites}"
             )
@@ -99,7 +102,7 @@ class Agreement(base.Agreement):
         Raises:
             ConfigError: On every rank, if a site's budget does not allow a round.
         """
-        any_budget = any("budget" in one for one in self.limits)
+        any_budget = any("budget" in rank_limits for rank_limits in self.limits)
         if not (any_budget or self.min_sites):
             return None
         ledger = _ledger_of(self.policy, self.config) if len(context.parties.store.party_ids) else None
@@ -135,6 +138,7 @@ def agree_as_site(application: Application, rules: object, proposal: Proposal | 
     folder = None
     if policy.refuse_undeclared_messages and (gate := gate_of(transport)) is not None:
         gate.refuse_undeclared = True
+
     # Only the first rank 0 of an elastic run was chosen to lead, so a later one discloses nothing of its own.
     withholds = (worker := worker_of(transport)) is not None and worker.generation > 1
     if proposal is None:
@@ -142,24 +146,37 @@ def agree_as_site(application: Application, rules: object, proposal: Proposal | 
             application = replace(application, config=_with_policy(application.config, rules.policy))
         folder, proposal = _share(application, withholds=withholds)
     reviewed = review(proposal.offered, proposal.requested, application.config, rules, application.given)
-    own = application.own_folder(proposal, reviewed.config)
-    first = (folder or RunDir(own)) if withholds else RunDir(Path(proposal.path))
+
+    own_path = application.own_folder(proposal, reviewed.config)
+    first_folder = (folder or RunDir(own_path)) if withholds else RunDir(Path(proposal.path))
     site = rules.settings.name if rules.settings else application.name
-    if rules.settings is not None and not (first.sent(0).exists() and first.sent(transport.rank).exists()):
-        first = RunDir(own)  # The lead's path is used only if this site has shared that folder before.
-    if resume and reviewed.config.data.local and _holds_every_sites_state(first):
-        own = first.path
+    # The lead's path is used only if this site has shared that folder before.
+    if rules.settings is not None and not (
+        first_folder.sent(0).exists() and first_folder.sent(transport.rank).exists()
+    ):
+        first_folder = RunDir(own_path)
+    if resume and reviewed.config.data.local and _holds_every_sites_state(first_folder):
+        own_path = first_folder.path
+
     conflicts = [*reviewed.conflicts, *_exhausted(policy, reviewed.config)]
-    if rules.settings is not None and application.run_dir is None and not resume and RunDir(own).holds_run():
+    if (
+        rules.settings is not None
+        and application.run_dir is None
+        and not resume
+        and RunDir(own_path).holds_run()
+    ):
         conflicts.append(
-            Conflict("name", f"the lead's new run would overwrite {own}; give another --run-dir")
+            Conflict("name", f"the lead's new run would overwrite {own_path}; give another --run-dir")
         )
     if not conflicts:
         if application.resolved is None:  # Otherwise this site has seen the plan in an earlier generation.
-            _announce(site, reviewed, rules, own)
+            _announce(site, reviewed, rules, own_path)
         conflicts += refused_objects(reviewed.unchecked)
+
     limits = require_consent(transport, site, conflicts, **_facts(policy, reviewed.config, application.given))
-    agreement = Agreement(reviewed.config, first, own, transport, site, policy, reviewed.values or {}, limits)
+    agreement = Agreement(
+        reviewed.config, first_folder, own_path, transport, site, policy, reviewed.values or {}, limits
+    )
     agreement.require_sites(limits)
     return agreement
 
@@ -170,18 +187,19 @@ def _share(application: Application, *, withholds: bool) -> tuple[RunDir | None,
     folder = None
     message = None
     if application.transport.rank == 0:
-        folder, made = application.propose(any_data=withholds)
+        folder, proposed = application.propose(any_data=withholds)
         if withholds:  # A spare names its own folder after this one, if that name is not the site's choice.
-            name = made.offered["name"]
+            name = proposed.offered["name"]
             path = folder.path.name if folder.path.name.startswith(f"{name}-") else name
-            made = Proposal(path, withhold(made.offered), withhold(made.requested))
-        message = made.encode()
+            proposed = Proposal(path, withhold(proposed.offered), withhold(proposed.requested))
+        message = proposed.encode()
     proposal = share_proposal(application.transport, message, limited=config.data.local)
     if not withholds:
         return folder, proposal
     tree = config.model_dump(mode="json")
     return folder, Proposal(
-        proposal.path, *(complete(**one, own=tree) for one in (proposal.offered, proposal.requested))
+        proposal.path,
+        *(complete(**partial_config, own=tree) for partial_config in (proposal.offered, proposal.requested)),
     )
 
 

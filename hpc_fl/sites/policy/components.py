@@ -105,7 +105,8 @@ def is_extension_component(section: str, found: Any) -> bool:
     if libraries is _MODELS:
         return _has_argument(0, "input_shape")(found) or _refers_to_modules(inspect.unwrap(found))
     # A loss or a metric gets outputs and targets, and no argument from the configuration.
-    return sum(one.default is one.empty for one in inspect.signature(found).parameters.values()) == 2
+    parameters = inspect.signature(found).parameters.values()
+    return sum(parameter.default is parameter.empty for parameter in parameters) == 2
 
 
 def _refers_to_modules(function: Any) -> bool:
@@ -117,8 +118,8 @@ def _refers_to_modules(function: Any) -> bool:
 def is_component(section: str, found: Any, *, imported_by_site: bool) -> bool:
     """Return whether a library's function or class is a component of the kind that ``section`` needs.
 
-    ``imported_by_site`` says that the site's own module, or an extension, exports it.
-     Any ``nn.Module`` class then counts.
+    ``imported_by_site`` says that the site's own module, or an extension, exports it. Any ``nn.Module``
+    class then counts.
     """
     libraries = _LIBRARIES.get(section, ())
     module = getattr(found, "__module__", None) or ""

@@ -56,14 +56,14 @@ def violations(policy: Policy, config: Config, chosen: Collection[str]) -> Itera
 def _partial_cohort(config: Config, *, deadlines: bool) -> str | None:
     """Return the key by which a round can combine the updates of only some of the sites, if any."""
     cohort = config.cohort
-    partial = {
+    is_partial = {
         "cohort.name": cohort.name != "all",
         "cohort.first": cohort.first is not None,
         "cohort.within": deadlines and cohort.within is not None,
         "pace" if config.pace else "strategy.name": config.keeps_pace != "synchronous",
         "exchange.topology": config.exchange.topology is not None,
     }
-    return next((key for key, applies in partial.items() if applies), None)
+    return next((key for key, applies in is_partial.items() if applies), None)
 
 
 def _too_few_sites(fewest: int, config: Config) -> Iterator[Conflict]:

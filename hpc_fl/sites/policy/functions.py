@@ -52,20 +52,24 @@ class Reference:
 
 def references_in(values: Mapping[str, Any]) -> list[Reference]:
     """Return the functions that the leaves of a configuration name, including those in arguments."""
-    found = []
+    references = []
     for key, value in values.items():
         section, args, _ = key.partition(".args.")
         names = []
         if key == "exchange.transforms":
-            names = [one["name"] for one in value]
+            names = [transform["name"] for transform in value]
         elif key == "evaluate.metrics":
             names = list(value.values())
         elif (key in _FUNCTION_KEYS and value) or (key.endswith(".name") and not args):
             section = key.removesuffix(".name")
             names = [value]
-        found += [Reference(section, name) for name in names if ":" in name]
-        found += [Reference(section, text, True) for text in arguments_in(key, value) if _names_code(text)]
-    return list(dict.fromkeys(found))
+        references += [Reference(section, name) for name in names if ":" in name]
+        references += [
+            Reference(section, text, in_arguments=True)
+            for text in arguments_in(key, value)
+            if _names_code(text)
+        ]
+    return list(dict.fromkeys(references))
 
 
 def _names_code(text: str) -> bool:
@@ -79,43 +83,48 @@ def _names_code(text: str) -> bool:
 def unlisted(references: Iterable[Reference], patterns: Sequence[str] | None) -> Iterator[Conflict]:
     """Yield a conflict for each function that a policy's ``functions`` do not include."""
     if patterns is not None:
-        for one in references:
-            if not any(fnmatchcase(one.name, pattern) for pattern in patterns or ()):
-                yield Conflict(one.section, f"the policy's functions do not include {one.name}")
+        for reference in references:
+            if not any(fnmatchcase(reference.name, pattern) for pattern in patterns or ()):
+                yield Conflict(reference.section, f"the policy's functions do not include {reference.name}")
 
 
 def untrusted(
     references: Iterable[Reference], own: Collection[Reference], listed: Collection[str]
 ) -> list[Reference]:
     """Return the references that the site has named neither in its settings nor, exactly, in its policy."""
-    return [one for one in references if one not in own and one.name not in listed]
+    return [reference for reference in references if reference not in own and reference.name not in listed]
 
 
 def refused_names(references: Iterable[Reference]) -> Iterator[Conflict]:
     """Yield a conflict for each function that can be refused without importing anything."""
-    for one in references:
+    for reference in references:
         search_working_directory()
-        origin = origin_of(one.module)
+        origin = origin_of(reference.module)
+        is_extension = origin == "extension"
         if origin == "missing":
-            yield Conflict(one.section, f"this site has no module {one.module}, which {one.name} needs")
-        elif origin != "own" and not may_import(one.section, one.module, extension=origin == "extension"):
-            yield _not_a_component(one)
+            reason = f"this site has no module {reference.module}, which {reference.name} needs"
+            yield Conflict(reference.section, reason)
+        elif origin != "own" and not may_import(reference.section, reference.module, extension=is_extension):
+            yield _not_a_component(reference)
 
 
 def refused_objects(references: Iterable[Reference]) -> Iterator[Conflict]:
     """Import functions that :func:`refused_names` has passed, and yield a conflict for each non-component."""
-    for one in references:
+    for reference in references:
         try:
-            found = _definition(import_function(one.name, one.section))
+            definition = _definition(import_function(reference.name, reference.section))
         except ConfigError as error:
-            yield Conflict(one.section, str(error).removeprefix(f"{one.section}: "))
+            yield Conflict(reference.section, str(error).removeprefix(f"{reference.section}: "))
             continue
-        module = getattr(found, "__module__", None)
+        module = getattr(definition, "__module__", None)
         origin = origin_of(module) if module else "library"
-        if origin == "own" or (origin == "extension" and is_extension_component(one.section, found)):
+        if origin == "own":
             continue
-        if not is_component(one.section, found, imported_by_site=origin_of(one.module) != "library"):
-            yield _not_a_component(one)
+        if origin == "extension" and is_extension_component(reference.section, definition):
+            continue
+        imported_by_site = origin_of(reference.module) != "library"
+        if not is_component(reference.section, definition, imported_by_site=imported_by_site):
+            yield _not_a_component(reference)
 
 
 def _definition(found: Any) -> Any:

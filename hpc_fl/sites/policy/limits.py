@@ -73,11 +73,12 @@ class SiteLimits(Callback):
 
     def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         world = self._context.world
-        fewest = self._context.min_sites
-        if 0 < (sites := len({self._hosts.get(party) for party in result.counted})) < fewest:
+        min_sites = self._context.min_sites
+        sites = len({self._hosts.get(party) for party in result.counted})
+        if 0 < sites < min_sites:
             self._failure = (
                 f"only {sites} sites contributed to round {round_ + 1}, but a site's policy has min_sites: "
-                f"{fewest}. Resume when more can take part."
+                f"{min_sites}. Resume when more can take part."
             )
         if self._budget is not None and any(self._hosts.get(party) == world.rank for party in cohort):
             self._budget.count_update()

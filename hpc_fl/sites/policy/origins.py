@@ -62,13 +62,13 @@ def _find_spec(name: str, folders: list[str] | None) -> ModuleSpec | None:
     if folders is not None:
         # As a top-level name, a namespace package does not look for its parent in sys.modules.
         return PathFinder.find_spec(name.rpartition(".")[2], folders)
-    return next(filter(None, (finder.find_spec(name, None) for finder in sys.meta_path)), None)
+    specs = (finder.find_spec(name, None) for finder in sys.meta_path)
+    return next(filter(None, specs), None)
 
 
 def _origin_at(path: Path, top: str) -> Origin:
-    root = next(
-        (folder.parent for folder in (path, *path.parents) if folder.name.partition(".")[0] == top), path
-    )
+    roots = (folder.parent for folder in (path, *path.parents) if folder.name.partition(".")[0] == top)
+    root = next(roots, path)
     if {"site-packages", "dist-packages"} & set(path.parts) or any(root.glob("*.dist-info")):
         return _installed_origin(path, top)
     if top in sys.stdlib_module_names:
@@ -78,13 +78,15 @@ def _origin_at(path: Path, top: str) -> Origin:
 
 def _installed_origin(path: Path, top: str) -> Origin:
     """Classify an installed module by its distributions or, as these may declare nothing, by its imports."""
-    found = [metadata.distribution(name) for name in _distributions_by_module(_search_path()).get(top, [])]
-    if any(_normalised(one.name) in _dependencies() for one in found):
+    distributions = [
+        metadata.distribution(name) for name in _distributions_by_module(_search_path()).get(top, [])
+    ]
+    if any(_normalised(distribution.name) in _dependencies() for distribution in distributions):
         return "library"
     imports = set(_IMPORT.findall(path.read_text(errors="replace"))) if path.suffix == ".py" else set()
-    if _PACKAGE in imports or (found and all(map(_is_own_distribution, found))):
+    if _PACKAGE in imports or (distributions and all(map(_is_own_distribution, distributions))):
         return "own"
-    return "extension" if "torch" in imports.union(*map(_required_by, found)) else "library"
+    return "extension" if "torch" in imports.union(*map(_required_by, distributions)) else "library"
 
 
 def _search_path() -> tuple[tuple[str, int], ...]:

@@ -31,7 +31,7 @@ def strings_in(value: Any) -> Iterator[str]:
 def arguments_in(key: str, value: Any) -> Iterator[str]:
     """Yield the strings that a key's value passes to a function that the configuration names."""
     if key == "exchange.transforms":
-        yield from strings_in([list(one.get("args", {}).values()) for one in value])
+        yield from strings_in([list(transform.get("args", {}).values()) for transform in value])
     elif ".args." in key:
         yield from strings_in(value)
 
@@ -43,7 +43,8 @@ def locations_in(key: str, value: Any) -> list[str]:
     a URL, or matches a file here.
     """
     if key == "data.train" or scope_of(key) is Scope.FILE:
-        return [] if value is None or (key, value) == ("data.tokenizer", "bytes") else [value]
+        names_no_file = value is None or (key, value) == ("data.tokenizer", "bytes")
+        return [] if names_no_file else [value]
     return [text for text in arguments_in(key, value) if _LOCATION.search(text) or _matches_file(text)]
 
 
@@ -54,13 +55,15 @@ def _matches_file(text: str) -> bool:
 
 def files_to_open(values: Mapping[str, Any]) -> dict[str, list[str]]:
     """Return, by key, the files and folders that match the locations in a configuration's leaves."""
-    found = {key: locations_in(key, value) for key, value in values.items()}
+    locations = {key: locations_in(key, value) for key, value in values.items()}
     return {
         key: [
-            path for text in texts for path in _expand(text, folders=key not in ("data.train", "data.test"))
+            path
+            for pattern in patterns
+            for path in _expand(pattern, folders=key not in ("data.train", "data.test"))
         ]
-        for key, texts in found.items()
-        if texts
+        for key, patterns in locations.items()
+        if patterns
     }
 
 
@@ -77,14 +80,14 @@ def forbidden_files(values: Mapping[str, Any], patterns: Sequence[str] | None) -
         return
     allowed = {path for pattern in patterns for path in _allowed_by(pattern)}
     for key, paths in files_to_open(values).items():
-        if outside := [real for path in paths if (real := os.path.realpath(path)) not in allowed]:
+        if outside := [real_path for path in paths if (real_path := os.path.realpath(path)) not in allowed]:
             yield Conflict(key, f"the policy's files do not include {few(outside, 3)}")
 
 
 def _allowed_by(pattern: str) -> Iterator[str]:
     """Yield the real paths that match. Links are followed only in the folders before the first wildcard."""
     parts = Path(pattern).absolute().parts
-    fixed = len(list(takewhile(lambda part: not _WILDCARD.search(part.replace("[[]", "")), parts)))
-    for start in glob.glob(str(Path(*parts[:fixed]))):  # noqa: PTH207 - absolute, too
-        real = Path(glob.escape(os.path.realpath(start)), *parts[fixed:])
-        yield from glob.glob(str(real), recursive=True)  # noqa: PTH207 - absolute, too
+    n_fixed_parts = len(list(takewhile(lambda part: not _WILDCARD.search(part.replace("[[]", "")), parts)))
+    for start in glob.glob(str(Path(*parts[:n_fixed_parts]))):  # noqa: PTH207 - absolute, too
+        real_pattern = Path(glob.escape(os.path.realpath(start)), *parts[n_fixed_parts:])
+        yield from glob.glob(str(real_pattern), recursive=True)  # noqa: PTH207 - absolute, too

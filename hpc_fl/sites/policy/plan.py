@@ -28,13 +28,14 @@ def describe_plan(
         f"{few(paths or locations_in(key, values[key]))} ({key})"
         for key, paths in files_to_open(values).items()
     ]
-    if any(one.section == "data" for one in references) or "data.name" not in values:
+    if any(reference.section == "data" for reference in references) or "data.name" not in values:
         opened.append("whatever this site's own data function opens")
     conditions = {} if policy is None else policy.model_dump(mode="json", exclude_defaults=True)
+    imports = [f"{reference.name} ({reference.section})" for reference in references]
     rows = {
         "opens": opened or ["no file"],
         "columns": [*_columns(config.data)] if isinstance(config.data, Files) else [],
-        "imports": [f"{one.name} ({one.section})" for one in references] or ["no code that the run names"],
+        "imports": imports or ["no code that the run names"],
         "sends": [*_messages(config)],
         "noise": [_noise(config)],
         "writes": [
@@ -42,11 +43,12 @@ def describe_plan(
         ],
         "policy": [f"{key}: {value}" for key, value in conditions.items()] or ["none; see --policy"],
     }
-    lines = [
-        f"  {'' if place else name:8} {text}"
-        for name, texts in rows.items()
-        for place, text in enumerate(texts)
-    ]
+
+    lines = []
+    for name, texts in rows.items():
+        for index, text in enumerate(texts):
+            label = name if index == 0 else ""
+            lines.append(f"  {label:8} {text}")
     title = f"the plan at {site}: run {config.name}, {config.rounds} rounds"
     # A line feed in one of the lead's names must not begin a forged line of the plan.
     return "\n".join(line.replace("\n", r"\n") for line in (title, *lines))
@@ -56,26 +58,31 @@ def _columns(data: Files) -> Iterator[str]:
     targets = [data.target] if isinstance(data.target, str) else data.target
     excluded = f" except {few(data.exclude)}" if data.exclude else ""
     yield f"target {few(targets)}; features: {few(data.features) or 'all other columns'}{excluded}"
-    yield (
-        f"people are counted by {data.subject}"
-        if data.subject
-        else "no data.subject says which rows are one person's"
-    )
+    if data.subject:
+        yield f"people are counted by {data.subject}"
+    else:
+        yield "no data.subject says which rows are one person's"
 
 
 def _messages(config: Config) -> Iterator[str]:
     secure = config.exchange.secure
     data = config.data
-    form = "UNMASKED" if secure is None else "masked" if secure.by == "masks" else f"encrypted ({secure.by})"
-    sums = "UNMASKED" if secure is None else "masked"
+    if secure is None:
+        update_protection = "UNMASKED"
+    elif secure.by == "masks":
+        update_protection = "masked"
+    else:
+        update_protection = f"encrypted ({secure.by})"
+    sum_protection = "UNMASKED" if secure is None else "masked"
+
     yield "the names of parties and columns, and the numbers of samples: unmasked"
     if isinstance(data, Files) and data.prepare != "none" and not (data.ranges or data.categories):
-        yield f"classes, categories that {data.least} or more people have, and column sums: {sums}"
+        yield f"classes, categories that {data.least} or more people have, and column sums: {sum_protection}"
     if config.mode is Mode.VERTICAL:
         yield "blinded ids, and in each step the activations or gradients of single rows: UNMASKED"
     else:
-        yield f"the model update of each round: {form}"
-    yield f"sums of losses and scores in each evaluation: {sums}"
+        yield f"the model update of each round: {update_protection}"
+    yield f"sums of losses and scores in each evaluation: {sum_protection}"
     yield "this site's scores after the last round, if enough people are held out: unmasked"
     yield "the manual's page sites/disclosure.md lists every kind of message"
 
@@ -84,11 +91,10 @@ def _noise(config: Config) -> str:
     dp = config.training.dp
     noise = config.exchange.noise
     budget = config.privacy
-    limit = (
-        ""
-        if budget.epsilon is None
-        else f"; the run stops at epsilon {budget.epsilon:g}, delta {budget.delta:g}"
-    )
+    limit = ""
+    if budget.epsilon is not None:
+        limit = f"; the run stops at epsilon {budget.epsilon:g}, delta {budget.delta:g}"
+
     if dp is not None:
         return f"DP-SGD at this site, multiplier {dp.multiplier or 'calibrated'}{limit}"
     if noise is not None:

@@ -27,8 +27,8 @@ _COLUMN_CHOICES: Final = ("data.subject", "data.exclude", "data.features", "data
 def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
     """Apply a site's settings to its lead's configuration. Each takes effect, or is a conflict."""
     tree = offered.model_dump(mode="json")
-    values = leaves(tree)
-    for key in values:
+    lead_values = leaves(tree)
+    for key in lead_values:
         if scope_of(key) is Scope.OWN:
             put(tree, key, _DEFAULTS.get(key))
     try:
@@ -36,15 +36,16 @@ def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
     except ConfigError as error:
         conflicts = [Conflict(_own_key(line, site), _misfit(line)) for line in str(error).splitlines()]
         return Reconciled(tree, {}, conflicts)
+
     chosen = site.chosen(wanted)
-    own = wanted.model_dump(mode="json")
-    result = Reconciled(tree | {"data": own["data"]}, chosen, [*weakened_requests(wanted, offered)])
-    for key, value in leaves(own).items():
+    site_tree = wanted.model_dump(mode="json")
+    result = Reconciled(tree | {"data": site_tree["data"]}, chosen, [*weakened_requests(wanted, offered)])
+    for key, value in leaves(site_tree).items():
         if scope_of(key) in (Scope.LOCAL, Scope.OWN):
             put(result.tree, key, value)
-    _compare_shared(result, values, use_own_locations(result, values))
+    _compare_shared(result, lead_values, use_own_locations(result, lead_values))
     result.conflicts += _data_conflicts(result.tree["data"], site)
-    _protect_table(result, values)
+    _protect_table(result, lead_values)
     return result
 
 
@@ -53,31 +54,33 @@ def _compare_shared(result: Reconciled, offered: Mapping[str, Any], replaced: Co
     weakened = bool(result.conflicts)
     for key in differing_keys(result.chosen, offered):
         scope = scope_of(key)
-        own = result.chosen[key]
-        if key in replaced or own == "auto":
+        site_value = result.chosen[key]
+        if key in replaced or site_value == "auto":
             continue
-        if scope is Scope.SHARED or (scope is Scope.PRIVACY and own in (None, [])):
-            theirs = repr(offered[key]) if key in offered else "another setting"
+        if scope is Scope.SHARED or (scope is Scope.PRIVACY and site_value in (None, [])):
+            lead_value = repr(offered[key]) if key in offered else "another setting"
             reason = (
-                f"this site has {own!r}, but the lead has {theirs}, and all sites need the same value. "
-                "Remove the setting here, or have the lead change it."
+                f"this site has {site_value!r}, but the lead has {lead_value}, and all sites need the same "
+                "value. Remove the setting here, or have the lead change it."
             )
             result.conflicts.append(Conflict(key, reason))
         elif scope is Scope.PRIVACY and not weakened:
-            result.warnings.append(f"{key}: the run has {offered.get(key)}, which protects better than {own}")
+            result.warnings.append(
+                f"{key}: the run has {offered.get(key)}, which protects better than {site_value}"
+            )
 
 
 def use_own_locations(result: Reconciled, offered: Mapping[str, Any]) -> set[str]:
     """Replace each file that rank 0 names by the site's own, or add a conflict. Return the replaced keys."""
     replaced = set()
     for key, value in leaves(result.tree).items():
-        own = result.chosen.get(key, _ABSENT)
-        if own == value and (key.startswith("data.") or own == offered.get(key)):
+        site_value = result.chosen.get(key, _ABSENT)
+        if site_value == value and (key.startswith("data.") or site_value == offered.get(key)):
             continue
         if not (locations := locations_in(key, value)):
             continue
-        if own is not _ABSENT and own is not None and key != "exchange.transforms":
-            put(result.tree, key, own)
+        if site_value is not _ABSENT and site_value is not None and key != "exchange.transforms":
+            put(result.tree, key, site_value)
             replaced.add(key)
         else:
             result.conflicts.append(
@@ -126,7 +129,7 @@ def _own_key(line: str, site: SiteSettings) -> str:
     """Return the site's key that a line of a validation error is about."""
     key = line.partition(":")[0]
     section = key.partition(".")[0]
-    related = [own for own in site.values if own.partition(".")[0] == section]
+    related = [site_key for site_key in site.values if site_key.partition(".")[0] == section]
     return key if key in related or not related else related[0]
 
 

@@ -68,34 +68,39 @@ def review(
     """
     policy = rules.policy
     try:
-        theirs = make_config(offered)
-        result = (
-            with_lead(theirs, rules.settings) if rules.settings else with_rank_zero(theirs, requested, own)
-        )
-        warnings = [*result.warnings, *(impose(policy, result.tree) if policy else ())]
-        config = make_config(result.tree)
+        offered_config = make_config(offered)
+        if rules.settings:
+            reconciled = with_lead(offered_config, rules.settings)
+        else:
+            reconciled = with_rank_zero(offered_config, requested, own)
+        warnings = [*reconciled.warnings, *(impose(policy, reconciled.tree) if policy else ())]
+        config = make_config(reconciled.tree)
     except ConfigError as error:
         return Review(own, tuple(conflicts_of(error)))
+
     values = {
         key: value
         for key, value in leaves(config.model_dump(mode="json")).items()
         if key.partition(".")[0] not in given
     }
-    conflicts = result.conflicts
+    conflicts = reconciled.conflicts
     unchecked = []
     if config.data.local:
         references = functions.references_in(values)
         patterns = None if policy is None else policy.functions
-        unchecked = functions.untrusted(references, functions.references_in(result.chosen), patterns or ())
+        unchecked = functions.untrusted(
+            references, functions.references_in(reconciled.chosen), patterns or ()
+        )
         conflicts += [*functions.unlisted(references, patterns)] or functions.refused_names(unchecked)
+
     if policy is not None and not own.data.local:
         reason = "a policy protects data that stay at their site; set data.local=true"
         conflicts.append(Conflict("data.local", reason))
     elif policy is not None:
         # Only the site's own patterns are expanded: one of rank 0's could search the whole file system.
-        offered_files = {key: value for key, value in values.items() if result.chosen.get(key) == value}
+        offered_files = {key: value for key, value in values.items() if reconciled.chosen.get(key) == value}
         conflicts += [
-            *violations(policy, config, result.chosen),
+            *violations(policy, config, reconciled.chosen),
             *forbidden_files(offered_files, policy.files),
         ]
     return Review(config, tuple(conflicts), tuple(warnings), values, tuple(unchecked))

@@ -101,8 +101,8 @@ def load_policy(path: Path | str) -> Policy:
         policy = make_section(Policy, tree)
     except ConfigError as error:
         raise ConfigError("\n".join(f"{path}: {line}" for line in str(error).splitlines())) from error
+
     base = Path(glob.escape(str(folder)))
     files = policy.files and tuple(str(base / expand_home(pattern)) for pattern in policy.files)
-    return policy.model_copy(
-        update={"files": files, "ledger": policy.ledger and folder / expand_home(policy.ledger)}
-    )
+    ledger = policy.ledger and folder / expand_home(policy.ledger)
+    return policy.model_copy(update={"files": files, "ledger": ledger})

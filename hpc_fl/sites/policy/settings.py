@@ -45,9 +45,9 @@ class SiteSettings:
             ConfigError: If a key is unknown, or a setting cannot take effect at a site.
         """
         values = dict(pair for text in overrides for pair in _single_keys(*parse_override(text)))
-        settings = cls(
-            name, data, dict(sorted(values.items(), key=lambda pair: not pair[0].endswith(".name")))
-        )
+        names_first = dict(sorted(values.items(), key=lambda pair: not pair[0].endswith(".name")))
+        settings = cls(name, data, names_first)
+
         for key, value in values.items():
             _require_known(key)
             if key == "data" or key.endswith(".args"):
@@ -63,11 +63,11 @@ class SiteSettings:
 
     def _check_data_keys(self) -> None:
         """Raise ConfigError if the ``data`` settings fit no data set that the lead may name."""
-        own = {key: value for key, value in self.values.items() if key.startswith("data.")}
+        data_settings = {key: value for key, value in self.values.items() if key.startswith("data.")}
         errors = []
         for kind in (*FILE_DATA, *([] if self.data else ["own:function"])):
             try:
-                tree = SiteSettings(self.name, self.data, own).applied_to({"data": {"name": kind}})
+                tree = SiteSettings(self.name, self.data, data_settings).applied_to({"data": {"name": kind}})
                 make_section(RunSchema, tree)
             except ConfigError as error:
                 errors.append(error)
@@ -77,12 +77,14 @@ class SiteSettings:
 
     def start_config(self) -> Config:
         """Return the configuration under which the site connects, before it has the lead's."""
-        own = {
+        local_settings = {
             key: value
             for key, value in self.values.items()
             if scope_of(key) in (Scope.LOCAL, Scope.OWN) and not key.startswith("data.")
         }
-        return make_config(SiteSettings(self.name, None, own).applied_to({"data": {"name": "files"}}))
+        return make_config(
+            SiteSettings(self.name, None, local_settings).applied_to({"data": {"name": "files"}})
+        )
 
     def applied_to(self, offered: Mapping[str, Any]) -> dict[str, Any]:
         """Return a copy of a nested configuration with these settings."""
@@ -90,7 +92,7 @@ class SiteSettings:
         for key in leaves(tree):
             # The site vouches for the functions and files in a value that it sets, so it sets all of it.
             names_code = ".args." in key or key == "evaluate.metrics"
-            if names_code and any(own.startswith(f"{key}.") for own in self.values):
+            if names_code and any(site_key.startswith(f"{key}.") for site_key in self.values):
                 put(tree, key, {})
         for key, value in self.values.items():
             if value != {} or not _has_section(tree, key):
@@ -104,14 +106,12 @@ class SiteSettings:
 
     def chosen(self, wanted: RunSchema) -> dict[str, Any]:
         """Return the leaves of ``wanted``, the result of :meth:`applied_to`, that these settings decide."""
-        named = [f"{key}." for key, value in self.values.items() if value != {} or not _is_section(key)] + [
-            "data.train.",
-            "data.site.",
-        ]
+        prefixes = [f"{key}." for key, value in self.values.items() if value != {} or not _is_section(key)]
+        prefixes += ["data.train.", "data.site."]
         return {
             key: value
             for key, value in leaves(wanted.model_dump(mode="json")).items()
-            if any(f"{key}.".startswith(one) or one.startswith(f"{key}.") for one in named)
+            if any(f"{key}.".startswith(prefix) or prefix.startswith(f"{key}.") for prefix in prefixes)
         }
 
 
@@ -120,7 +120,7 @@ def _is_section(key: str) -> bool:
 
 
 def _has_section(tree: Mapping[str, Any], key: str) -> bool:
-    return any(found.startswith(f"{key}.") for found in leaves(tree))
+    return any(leaf_key.startswith(f"{key}.") for leaf_key in leaves(tree))
 
 
 def _single_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
