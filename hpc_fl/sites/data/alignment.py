@@ -67,17 +67,15 @@ class AlignedTables:
 
     def unlabelled_rows(self) -> torch.Tensor:
         """Return this rank's features of the rows without a target."""
-        return (
-            torch.zeros(0, 0, dtype=torch.float32)
-            if self.own is None
-            else torch.from_numpy(self.own.x[ASKED])
-        )
+        if self.own is None:
+            return torch.zeros(0, 0, dtype=torch.float32)
+        return torch.from_numpy(self.own.x[ASKED])
 
     def write_unlabelled_scores(self, id_: str, outputs: torch.Tensor, folder: Path) -> str:
         """Write the scores of the rows without a target into ``folder``, and return a line that says so."""
         assert self.own is not None
-        found = replace(to_predictions(outputs.cpu(), self.own.recipe), ids=tuple(self.asked))
-        write_scores(found, folder / SCORES, id_)
+        predictions = replace(to_predictions(outputs.cpu(), self.own.recipe), ids=tuple(self.asked))
+        write_scores(predictions, folder / SCORES, id_)
         return f"{folder / SCORES}: {len(outputs)} rows without a target"
 
 
@@ -102,36 +100,38 @@ def align_tables(made: object, transport: Transport, before: ResumeInfo) -> Alig
             "partition: vertical with data.local needs data.name=files and, as data.id, the column that "
             "identifies each row"
         )
+
     transport = declare(transport, VERTICAL_METADATA)
     with_tables = transport.split(int(table is None))  # Other ranks see no ids, not even blinded ones.
-    own = None
-    asked = list[str]()
+    local_rows = None
+    unlabelled_ids = list[str]()
     metadata = dict[str, Any]()
     if table is not None:
-        rows, sides = _common_rows(table, with_tables)
-        own = table.made(rows, sides, as_preprocessor(before.own(table.name)))
-        asked = [table.ids[row] for row in rows[sides == ASKED]]
-        metadata = _site_metadata(table, own)
+        rows, split = _common_rows(table, with_tables)
+        local_rows = table.made(rows, split, as_preprocessor(before.own(table.name)))
+        unlabelled_ids = [table.ids[row] for row in rows[split == ASKED]]
+        metadata = _site_metadata(table, local_rows)
+
     sites = allgather_json(transport, metadata)
     ranks = sorted(
         (rank for rank, site in enumerate(sites) if site), key=lambda rank: (sites[rank]["name"], rank)
     )
     if not ranks:
         raise DataError("no site has a table to learn from")
-    ends = np.cumsum([sites[rank]["features"] for rank in ranks])
+    column_ends = np.cumsum([sites[rank]["features"] for rank in ranks])
     label_owner = next(rank for rank in ranks if sites[rank]["judges"])
     return AlignedTables(
-        [sites[rank]["name"] for rank in ranks],
-        ranks,
-        np.split(np.arange(ends[-1]), ends[:-1]),
-        label_owner,
-        sites[label_owner]["samples"],
-        sites[label_owner]["classes"],
-        own,
-        asked,
-        (
+        names=[sites[rank]["name"] for rank in ranks],
+        ranks=ranks,
+        columns=np.split(np.arange(column_ends[-1]), column_ends[:-1]),
+        judge=label_owner,
+        samples=sites[label_owner]["samples"],
+        classes=sites[label_owner]["classes"],
+        own=local_rows,
+        asked=unlabelled_ids,
+        notes=(
             *_overlap_notes([sites[rank] for rank in ranks], table.wanted if table else "target"),
-            *(own.notes if own else ()),
+            *(local_rows.notes if local_rows else ()),
             *site_warning_notices(sites, transport.rank),
         ),
     )
@@ -155,11 +155,11 @@ def _site_metadata(table: VerticalTable, own: AlignedRows) -> dict[str, Any]:
 def _overlap_notes(sites: Sequence[dict[str, Any]], target: str) -> Iterator[str]:
     """Yield the numbers of rows that the sites have in common, and a warning if they are few."""
     common = sites[0]["common"]
-    least = min(site["rows"] for site in sites)
-    if common < _LOW_OVERLAP * least:
+    fewest_rows = min(site["rows"] for site in sites)
+    if common < _LOW_OVERLAP * fewest_rows:
         yield (
-            f"warning: only {common} rows are at all sites, and each has {least} or more. Check that the "
-            "sites write their ids in the same format."
+            f"warning: only {common} rows are at all sites, and each has {fewest_rows} or more. Check that "
+            "the sites write their ids in the same format."
         )
     for site in sites:
         yield f"{site['name']}: {common} of {site['rows']} rows are at all sites"
@@ -174,24 +174,25 @@ def _common_rows(table: VerticalTable, transport: Transport) -> tuple[Int64Array
     require_packages()
     from hpc_fl.privacy.psi import intersect
 
-    ids = [normalise_id(one) for one in table.ids]
+    ids = [normalise_id(row_id) for row_id in table.ids]
     metadata = {"name": table.name, "rows": len(ids), "target": table.target is not None}
     sites = allgather_json(transport, metadata)
     label_owners = [rank for rank, site in enumerate(sites) if site["target"]]
     if len(label_owners) != 1:
         names = few([sites[rank]["name"] for rank in label_owners]) or "none"
         raise DataError(f"expected the target {table.wanted!r} at one site; those that have it: {names}")
+
     shared = np.flatnonzero(intersect(declare(transport, BLINDED_IDS), ids, label_owners[0]))
     rows = shared[np.argsort(np.array([_sort_key(ids[int(row)]) for row in shared]))]
-    sides = table.sides(rows)
-    declare(transport, VERTICAL_SPLIT).broadcast(sides, label_owners[0])  # The label owner decides.
-    if min((sides == TRAINED).sum(), (sides == HELD_OUT).sum()) < 1:
+    split = table.sides(rows)
+    declare(transport, VERTICAL_SPLIT).broadcast(split, label_owners[0])  # The label owner decides.
+    if min((split == TRAINED).sum(), (split == HELD_OUT).sum()) < 1:
         counts = few([f"{site['name']} {site['rows']}" for site in sites])
         raise DataError(
             f"{len(rows)} ids are at all sites (rows: {counts}), too few for a train/test split. Check that "
             "data.id names the right column, and that the sites write their ids in the same format."
         )
-    return rows, sides
+    return rows, split
 
 
 def _sort_key(one: str) -> bytes:

@@ -53,9 +53,11 @@ def site_parties(
             )
         return _vertical_parties(aligned, made.name, transport, stores.device)
     made, recipe = preprocess_tables(config, made, transport, before)
-    mine = replace(data.as_local(made), recipe=recipe)
-    checks = SiteComparison(config, mine, transport, before)
-    return replace(gather_parties(config, mine, transport, stores, before, checks=checks), recipe=recipe)
+    local_data = replace(data.as_local(made), recipe=recipe)
+    checks = SiteComparison(config, local_data, transport, before)
+    return replace(
+        gather_parties(config, local_data, transport, stores, before, checks=checks), recipe=recipe
+    )
 
 
 def preprocess_tables(
@@ -79,26 +81,28 @@ def _vertical_parties(found: AlignedTables, name: str, transport: Transport, dev
     """Build parties that have different features of the same samples, at most one on each rank."""
     width = sum(map(len, found.columns))
     regression = found.classes is None
-    kind = np.float32 if regression else np.int64
-    sample = data.ArraySource(np.zeros((1, width), np.float32), np.zeros(1, kind))
+    target_dtype = np.float32 if regression else np.int64
+    sample = data.ArraySource(np.zeros((1, width), np.float32), np.zeros(1, target_dtype))
     hosted = [party for party, rank in enumerate(found.ranks) if rank == transport.rank]
+
     x = np.zeros((0, width), np.float32)
-    y = np.zeros(0, kind)
+    y = np.zeros(0, target_dtype)
     held_out: data.Source = sample
     if found.own is not None:
-        x, rest, _ = found.own.x
-        y, of_rest = found.own.y
+        x, held_out_x, _ = found.own.x
+        y, held_out_y = found.own.y
         if transport.rank != found.judge:  # Only the label owner knows the targets.
-            y = np.full(len(x), IGNORED, kind)
-            of_rest = np.zeros(len(rest), kind)
-        held_out = data.ArraySource(rest, of_rest, people=found.own.held_out_people)
+            y = np.full(len(x), IGNORED, target_dtype)
+            held_out_y = np.zeros(len(held_out_x), target_dtype)
+        held_out = data.ArraySource(held_out_x, held_out_y, people=found.own.held_out_people)
+
     samples = torch.from_numpy(x).to(device), torch.from_numpy(y[:, None] if regression else y).to(device)
     store = data.PartyStore(*samples, hosted, [len(x)] * len(hosted), found.names)
     return Parties(
         dataset=data.Dataset(name, sample, sample, found.classes, columns=found.columns),
         sizes=np.full(len(found.names), found.samples, np.int64),
         placement=tuple(
-            tuple(party for party, at in enumerate(found.ranks) if at == rank)
+            tuple(party for party, host_rank in enumerate(found.ranks) if host_rank == rank)
             for rank in range(transport.size)
         ),
         store=store,

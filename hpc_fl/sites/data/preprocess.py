@@ -55,14 +55,21 @@ def preprocess(
     """
     waits = recipe is not None or (isinstance(made, data.LocalData) and made.waits)
     declared = as_preprocessor(made.recipe) if isinstance(made, data.LocalData) else None
-    need = _DECLARED if declared is not None else _TO_FIT if waits else _AS_READ
+    if declared is not None:
+        need = _DECLARED
+    elif waits:
+        need = _TO_FIT
+    else:
+        need = _AS_READ
+
     if config.data.local:
         width = _comparable_width(made) if new_run and not is_private(config) else 0
-        found = allgather_json(declare(transport, PREPROCESSING_NEED), [need, width])
-        need = max(one for one, _ in found)
-        widths = [one for _, one in found if one is not None]
+        answers = allgather_json(declare(transport, PREPROCESSING_NEED), [need, width])
+        need = max(rank_need for rank_need, _ in answers)
+        widths = [rank_width for _, rank_width in answers if rank_width is not None]
         if need == _AS_READ and len(widths) > 1 and min(widths) == max(widths) > 0:
             made = _compare_numbers(config, made, transport, widths[0])
+
     if need == _AS_READ:
         return made, None
     if need == _TO_FIT:
@@ -79,8 +86,8 @@ def require_declared_columns(
     config: Config, transport: Transport, rules: ColumnRules, names: Sequence[str]
 ) -> None:
     """Raise DataError if ``rules`` name a column that no rank has among its ``names`` (collective)."""
-    found = _sites(config, transport).union((key,) for key in rules.columns_among(names))
-    rules.require_columns({str(key) for (key,) in found}, names)
+    present = _sites(config, transport).union((key,) for key in rules.columns_among(names))
+    rules.require_columns({str(key) for (key,) in present}, names)
 
 
 def _sites(config: Config, transport: Transport) -> Sites:
@@ -116,34 +123,38 @@ def _compare_numbers(config: Config, made: Loaded, transport: Transport, width: 
     """Add warnings about tables of numbers that differ from the other sites' tables (collective)."""
     assert isinstance(made, data.LocalData)
     _require_safe_sums(config, transport, [*made.parties])
-    own = next((party.columns for party in made.parties.values()), ())
-    columns = next(one for one in allgather_json(declare(transport, COLUMN_NAMES), own) if len(one) == width)
-    tables = {name: one.train.rows(np.arange(len(one.train))) for name, one in made.parties.items()}
+    local_columns = next((party.columns for party in made.parties.values()), ())
+    columns_by_rank = allgather_json(declare(transport, COLUMN_NAMES), local_columns)
+    columns = next(names for names in columns_by_rank if len(names) == width)
+    tables = {name: party.train.rows(np.arange(len(party.train))) for name, party in made.parties.items()}
     target = config.data.options().get("target", "y")
     name = target if isinstance(target, str) else target[0]
-    warnings = numeric_warnings(own or columns, tables, name, _sites(config, transport))
+    warnings = numeric_warnings(local_columns or columns, tables, name, _sites(config, transport))
     return replace(made, notes=tuple(dict.fromkeys((*made.notes, *warnings))))
 
 
 def _declared_preprocessing(config: Config, made: Loaded, transport: Transport) -> Preprocessor:
     """Return the declared preprocessing, which every site with data must share (collective)."""
-    own = as_preprocessor(made.recipe) if isinstance(made, data.LocalData) else None
-    if own is None:
+    declared = as_preprocessor(made.recipe) if isinstance(made, data.LocalData) else None
+    if declared is None:
         sent = "" if _brings_data(made) else None
     else:
-        sent = replace(own, rules=ColumnRules(positive=own.rules.positive)).dumps()
+        sent = replace(declared, rules=ColumnRules(positive=declared.rules.positive)).dumps()
     texts = allgather_json(declare(transport, DECLARED_COLUMNS), sent)
+
     ranks = [rank for rank, text in enumerate(texts) if text]
-    recipes = dict(
-        zip(ranks, common_declaration([Preprocessor.loads(texts[rank]) for rank in ranks]), strict=True)
-    )
-    first = recipes[ranks[0]]
-    if others := [rank for rank, text in enumerate(texts) if text is not None and recipes.get(rank) != first]:
+    declarations = common_declaration([Preprocessor.loads(texts[rank]) for rank in ranks])
+    declared_by_rank = dict(zip(ranks, declarations, strict=True))
+    first = declared_by_rank[ranks[0]]
+    differing = [
+        rank for rank, text in enumerate(texts) if text is not None and declared_by_rank.get(rank) != first
+    ]
+    if differing:
         raise DataError(
-            f"data.ranges, data.categories: rank {others[0]} declares other columns than rank {ranks[0]}; "
-            "give all sites the same declaration"
+            f"data.ranges, data.categories: rank {differing[0]} declares other columns than rank "
+            f"{ranks[0]}; give all sites the same declaration"
         )
-    return replace(first, rules=_configured_rules(config) if own is None else own.rules)
+    return replace(first, rules=_configured_rules(config) if declared is None else declared.rules)
 
 
 def _configured_rules(config: Config) -> ColumnRules:
@@ -169,12 +180,13 @@ def _preprocess_fitted(
         task = options.get("task", "classification")
         least = options.get("least", 1)
         tables = RawSiteTables(made.name, {}, task=task, least=least)
+
     if recipe is not None:
         prepared = tables.prepared(recipe)
     elif not config.data.local:  # Every rank has all tables.
         prepared, recipe = tables.alone(complete=True)
     else:
         _require_safe_sums(config, transport, [*tables.tables])
-        tell = partial(allgather_json, declare(transport, COLUMN_NAMES))
-        prepared, recipe = fit_preprocessing(tables, tell, _sites(config, transport).sum)
+        allgather = partial(allgather_json, declare(transport, COLUMN_NAMES))
+        prepared, recipe = fit_preprocessing(tables, allgather, _sites(config, transport).sum)
     return prepared, replace(recipe, rules=tables.rules if tables.tables else _configured_rules(config))

@@ -48,17 +48,18 @@ class AnySite:
 
     def __call__(self, flags: Sequence[bool] | NDArray[np.bool_]) -> NDArray[np.bool_]:
         """Return where any rank's flag is set. Every rank must call this with as many flags."""
-        words = np.frombuffer(secrets.token_bytes(8 * len(flags)), np.int64) if self.secure else 1
-        found: NDArray[np.bool_] = self._sum(np.asarray(flags, np.int64) * words) != 0
-        return found
+        # Random factors keep the sum from showing how many sites have set a flag.
+        factors = np.frombuffer(secrets.token_bytes(8 * len(flags)), np.int64) if self.secure else 1
+        is_set: NDArray[np.bool_] = self._sum(np.asarray(flags, np.int64) * factors) != 0
+        return is_set
 
     def maximum(self, number: int) -> int:
         """Return the largest of the ranks' numbers, found digit by digit. Every rank must call this."""
-        found = 0
+        largest = 0
         digits = np.arange(1, 1 << _DIGIT_BITS)
         for shift in range(_COUNT_BITS - _DIGIT_BITS, -1, -_DIGIT_BITS):
-            found += int(self(number >= found + (digits << shift)).sum()) << shift
-        return found
+            largest += int(self(number >= largest + (digits << shift)).sum()) << shift
+        return largest
 
 
 class SiteComparison:
@@ -97,10 +98,11 @@ def label_offset_notes(mine: data.LocalData, classes: int, any_site: AnySite) ->
         return []
     labels = {name: data.labels_of(party) for name, party in mine.parties.items()}
     from_0, from_1 = (
-        [name for name, found in labels.items() if found == [*range(start, start + top)]] for start in (0, 1)
+        [name for name, party_labels in labels.items() if party_labels == [*range(start, start + top)]]
+        for start in (0, 1)
     )
-    spans = any({0, top} <= {*found} for found in labels.values())
-    if any_site([bool(from_0), bool(from_1), spans]).tolist() != [True, True, False]:
+    has_both_ends = any({0, top} <= {*party_labels} for party_labels in labels.values())
+    if any_site([bool(from_0), bool(from_1), has_both_ends]).tolist() != [True, True, False]:
         return []
     low, high = (few(names, 4) or "another site" for names in (from_0, from_1))
     return [label_offset_warning(top, low, high)]
@@ -130,27 +132,37 @@ def compare_data(
         DataError: If two parties have the same training samples, or the ranks have different test sets.
     """
     sources = [party.held_out if private else party.train for party in mine.parties.values()]
-    values = [((digest(one) if one else None) or secrets.token_hex()).encode() for one in sources]
-    values.append(json.dumps(None if mine.test is None else rounded_content(mine.test)).encode())
+    fingerprints = [
+        ((digest(source) if source else None) or secrets.token_hex()).encode() for source in sources
+    ]
+    fingerprints.append(json.dumps(None if mine.test is None else rounded_content(mine.test)).encode())
+
     warnings = []
     if transport.size > 1 and all(site["compares"] for site in sites):
         from hpc_fl.privacy.equality import first_equal
 
-        first = first_equal(declare(transport, BLINDED_FINGERPRINTS), values)
-        if other := next((rank for rank, places in enumerate(first) if places[-1] != first[0][-1]), 0):
+        first = first_equal(declare(transport, BLINDED_FINGERPRINTS), fingerprints)
+        # Each rank's last fingerprint is that of its test set.
+        differing_rank = next((rank for rank, places in enumerate(first) if places[-1] != first[0][-1]), 0)
+        if differing_rank:
             raise DataError(
                 f"{mine.name}: the held-out set for all is not the same on all ranks: the labels or values "
-                f"of rank {other} differ from those of rank 0"
+                f"of rank {differing_rank} differ from those of rank 0"
             )
-        keys: dict[str, object] = {one["name"]: first[one["rank"]][one["place"]] for one in parties}
+        keys: dict[str, object] = {party["name"]: first[party["rank"]][party["place"]] for party in parties}
     else:
-        keys = {one["name"]: values[one["place"]] for one in parties if one["rank"] == transport.rank}
-        warnings = [_NOT_COMPARED] * (transport.size > 1)
-    names: dict[object, list[str]] = {}
+        keys = {
+            party["name"]: fingerprints[party["place"]]
+            for party in parties
+            if party["rank"] == transport.rank
+        }
+        warnings = [_NOT_COMPARED] if transport.size > 1 else []
+
+    names_by_content: dict[object, list[str]] = {}
     for party in parties:
         if party["name"] in keys:
-            names.setdefault((party["samples"], keys[party["name"]]), []).append(party["name"])
-    equal = [alike for alike in names.values() if len(alike) > 1]
+            names_by_content.setdefault((party["samples"], keys[party["name"]]), []).append(party["name"])
+    equal = [alike for alike in names_by_content.values() if len(alike) > 1]
     if equal and not private:
         raise DataError(
             f"{mine.name}: {equal[0][0]} and {equal[0][1]} are the same data. Under data.local each rank "
@@ -165,10 +177,9 @@ def compare_data(
 
 def site_warning_notices(sites: Sequence[Metadata], rank: int) -> list[str]:
     """Name the other sites that have warnings about their data, whose text stays with them."""
-    names = [site["warns"] for at, site in enumerate(sites) if site.get("warns") and at != rank]
-    return [f"warning: {few(names, 8)}: see the warnings in the site's own output and run folder"] * bool(
-        names
-    )
+    names = [site["warns"] for site_rank, site in enumerate(sites) if site.get("warns") and site_rank != rank]
+    notice = f"warning: {few(names, 8)}: see the warnings in the site's own output and run folder"
+    return [notice] if names else []
 
 
 def _with_pooled_classes(metadata: Metadata, classes: int, any_site: AnySite) -> Metadata:

@@ -21,18 +21,19 @@ def require_same_reading(first: RunDir, own: RunDir, config: Config) -> None:
         own: This rank's run folder. Nothing is checked if it holds no run, as when a site joins late.
         config: This site's configuration.
     """
-    if not (isinstance(now := config.data, Files) and now.local and own.holds_run()):
+    current = config.data
+    if not (isinstance(current, Files) and current.local and own.holds_run()):
         return
-    began = own.kept_config().data
+    original = own.kept_config().data
     # Ranks that share a folder find rank 0's configuration in it.
-    if not isinstance(began, Files) or (
-        own.path.resolve() == first.path.resolve() and began.train != now.train
+    if not isinstance(original, Files) or (
+        own.path.resolve() == first.path.resolve() and original.train != current.train
     ):
         return
-    was = began.model_dump(mode="json")
-    new = now.model_dump(mode="json")
-    if key := next((key for key in _FIXED if was[key] != new[key]), None):
+    original_values = original.model_dump(mode="json")
+    current_values = current.model_dump(mode="json")
+    if key := next((key for key in _FIXED if original_values[key] != current_values[key]), None):
         raise ConfigError(
-            f"data.{key}: got {new[key]!r}, but this site began the run in {own.path} with {was[key]!r}; "
-            "restore it, or start a new run"
+            f"data.{key}: got {current_values[key]!r}, but this site began the run in {own.path} with "
+            f"{original_values[key]!r}; restore it, or start a new run"
         )

@@ -86,30 +86,34 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
             f"{run.path}: its model was not learned from tables by data.prepare=auto alone; use hpc-fl "
             "export, and make its inputs as the training's were made"
         )
-    recipe = Preprocessor.loads(run.recipe.read_text())
+
+    preprocessor = Preprocessor.loads(run.recipe.read_text())
     config = run.kept_config()
-    options = replace(
-        recipe.rules.options(id_, legacy=run.facts().get("format", 3) < _READS_AS_TODAY), exclude=()
+    legacy = run.facts().get("format", 3) < _READS_AS_TODAY
+    options = replace(preprocessor.rules.options(id_, legacy=legacy), exclude=())
+    raw, ids = _read(
+        table, preprocessor, config.data.options().get("decimal"), replace(options, header="optional")
     )
-    raw, ids = _read(table, recipe, config.data.options().get("decimal"), replace(options, header="optional"))
-    module = _load_model(run, config, recipe, round_)
+    module = _load_model(run, config, preprocessor, round_)
+
     rows = np.arange(len(raw.target.values))
-    step = max(1, _ENCODED_CELLS // len(recipe.columns))
-    parts = []
+    rows_at_once = max(1, _ENCODED_CELLS // len(preprocessor.columns))
+    outputs = []
     with torch.no_grad():
-        for start in range(0, len(rows), step):
-            x = torch.from_numpy(recipe.x(raw, rows[start : start + step]))
-            parts += [module(batch) for batch in torch.split(x, _BATCH_SIZE)]
-    found = to_predictions(torch.cat(parts), recipe)
-    found.values[np.all([column.gaps for column in raw.features], 0)] = np.nan
-    return replace(found, remarks=(*raw.remarks, *_warnings(table, raw, recipe)), ids=ids)
+        for start in range(0, len(rows), rows_at_once):
+            x = torch.from_numpy(preprocessor.x(raw, rows[start : start + rows_at_once]))
+            outputs += [module(batch) for batch in torch.split(x, _BATCH_SIZE)]
+    predictions = to_predictions(torch.cat(outputs), preprocessor)
+    is_empty_row = np.all([column.gaps for column in raw.features], 0)
+    predictions.values[is_empty_row] = np.nan
+    return replace(predictions, remarks=(*raw.remarks, *_warnings(table, raw, preprocessor)), ids=ids)
 
 
 def _read(
     path: Path, recipe: Preprocessor, decimal: str | None, options: ReadOptions
 ) -> tuple[RawTable, tuple[str, ...]]:
     """Read a new table's features and ids. A file without a header may lack the target's column."""
-    known = {one.name: one.known for one in recipe.features}
+    known = {feature.name: feature.known for feature in recipe.features}
     names = [*known]
 
     def read(options: ReadOptions) -> tuple[RawTable, tuple[str, ...]]:
@@ -119,7 +123,7 @@ def _read(
     try:
         return read(options)
     except DataError:
-        targets = {column_key(one.name) for one in recipe.targets}
+        targets = {column_key(target.name) for target in recipe.targets}
         if columns := [name for name in options.columns if column_key(name) not in targets]:
             with suppress(DataError):
                 return read(replace(options, columns=columns))
@@ -133,16 +137,17 @@ def _written_ids(path: Path, ids: RawColumn, decimal: str | None, options: ReadO
         columns, _ = open_columns(path, ids.name, [ids.name], decimal, options, blank_rows=True)
         cells = columns.content.column(0).to_pylist()
         written = [
-            one or (cell if isinstance(cell, str) else "") for one, cell in zip(written, cells, strict=True)
+            row_id or (cell if isinstance(cell, str) else "")
+            for row_id, cell in zip(written, cells, strict=True)
         ]
     return tuple(written)
 
 
 def _warnings(path: Path, raw: RawTable, recipe: Preprocessor) -> list[str]:
     """Return the warnings about a new table whose values differ from those of the training."""
-    numbers = [one.values if one.kind == "number" else None for one in raw.features]
+    numbers = [column.values if column.kind == "number" else None for column in raw.features]
     profile = Profile.of(numbers, np.arange(len(raw.target.values)))
-    codes = missing_codes([one.name for one in raw.features], numbers, profile)
+    codes = missing_codes([column.name for column in raw.features], numbers, profile)
     return [*abridged([*recipe.strange(raw)]), *warning_lines(path.stem, codes)]
 
 
@@ -162,18 +167,16 @@ def to_predictions(outputs: Tensor, recipe: Preprocessor) -> Predictions:
     targets = recipe.targets
     outputs = outputs.double()
     if recipe.task == "regression":
-        mean, deviation = (
-            torch.tensor([getattr(one, of) for one in targets], dtype=torch.float64)
-            for of in ("mean", "deviation")
-        )
-        values = outputs.reshape(len(outputs), -1) * deviation + mean
-        return Predictions(tuple(one.name for one in targets), values.numpy())
+        mean = torch.tensor([target.mean for target in targets], dtype=torch.float64)
+        std = torch.tensor([target.deviation for target in targets], dtype=torch.float64)
+        values = outputs.reshape(len(outputs), -1) * std + mean
+        return Predictions(tuple(target.name for target in targets), values.numpy())
     if recipe.more:
         return Predictions(
-            tuple(f"p({one.name}: {one.words[1]})" for one in targets), outputs.sigmoid().numpy()
+            tuple(f"p({target.name}: {target.words[1]})" for target in targets), outputs.sigmoid().numpy()
         )
-    words = recipe.target.words
-    return Predictions(tuple(f"p({word})" for word in words), outputs.softmax(1).numpy(), words)
+    classes = recipe.target.words
+    return Predictions(tuple(f"p({name})" for name in classes), outputs.softmax(1).numpy(), classes)
 
 
 def write_scores(scores: Predictions, output: Path, id_: str | None = None) -> None:
@@ -190,10 +193,12 @@ def write_scores(scores: Predictions, output: Path, id_: str | None = None) -> N
     classes = scores.classes
 
     def line(row: str, values: Array) -> list[str]:
-        empty = np.isnan(values[0])
-        likeliest = ["" if empty else escape_formula(classes[int(values.argmax())])] if classes else []
+        is_empty = np.isnan(values[0])
+        likeliest: list[str] = []
+        if classes:
+            likeliest = ["" if is_empty else escape_formula(classes[int(values.argmax())])]
         name = row if _PLAIN_ID.fullmatch(row) else escape_formula(row)
-        return [name, *likeliest, *("" if empty else f"{value:.6g}" for value in values)]
+        return [name, *likeliest, *("" if is_empty else f"{value:.6g}" for value in values)]
 
     header = [id_ or "row", *(["prediction"] if classes else []), *scores.names]
     ids = scores.ids or map(str, range(1, len(scores.values) + 1))

@@ -37,19 +37,22 @@ def write_coefficients(run: RunDir, state: Mapping[str, Tensor], output: Path) -
             f"--format csv: {run.path} has no named coefficients, which need model=logistic on tables with "
             "data.prepare=auto or data.ranges; export the weights as safetensors"
         )
-    recipe = Preprocessor.loads(run.recipe.read_text())
+    preprocessor = Preprocessor.loads(run.recipe.read_text())
     by_kind = {name.rpartition(".")[2]: tensor.double().numpy() for name, tensor in state.items()}
-    outcomes, weights = _by_outcome(recipe, np.column_stack([by_kind["bias"], by_kind["weight"]]))
+    outcomes, weights = _by_outcome(preprocessor, np.column_stack([by_kind["bias"], by_kind["weight"]]))
+
+    # The (mean, divisor) of the intercept and of each input. A feature's further columns are indicators.
     scaling = [(0.0, 1.0)]
-    for one in recipe.features:
-        scaling += [(one.mean, one.deviation), *[(0.0, 1.0)] * (len(one.columns) - 1)]
+    for feature in preprocessor.features:
+        scaling += [(feature.mean, feature.deviation), *[(0.0, 1.0)] * (len(feature.columns) - 1)]
     means, divisors = np.array(scaling).T
     per_unit = weights / divisors
     per_unit[:, 0] -= per_unit @ means
+
     lines = (
         [escape_formula(outcome), escape_formula(name), f"{scaled:.6g}", f"{unscaled:.6g}"]
         for outcome, *rows in zip(outcomes, weights, per_unit, strict=True)
-        for name, scaled, unscaled in zip(("(intercept)", *recipe.columns), *rows, strict=True)
+        for name, scaled, unscaled in zip(("(intercept)", *preprocessor.columns), *rows, strict=True)
     )
     write_csv(output, ["outcome", "input", "standardised", "per_unit"], lines)
     return output
@@ -59,9 +62,9 @@ def _by_outcome(recipe: Preprocessor, weights: Floats) -> tuple[list[str], Float
     """Name the rows of ``weights`` (outputs, 1 + inputs), and convert them to log odds or targets' units."""
     targets = recipe.targets
     if recipe.task == "regression":
-        weights = weights * [[one.deviation] for one in targets]
-        weights[:, 0] += [one.mean for one in targets]
-        return [one.name for one in targets], weights
+        weights = weights * [[target.deviation] for target in targets]
+        weights[:, 0] += [target.mean for target in targets]
+        return [target.name for target in targets], weights
     if recipe.more:
-        return [f"{one.name}: {one.words[1]}" for one in targets], weights
+        return [f"{target.name}: {target.words[1]}" for target in targets], weights
     return [f"{recipe.target.name}: {word}" for word in recipe.target.words[1:]], weights[1:] - weights[0]

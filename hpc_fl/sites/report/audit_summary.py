@@ -22,32 +22,32 @@ def read_audit_logs(folders: list[Path]) -> dict[int, list[dict[str, Any]]]:
     Raises:
         ConfigError: If there is no audit log, or one is damaged.
     """
-    found: dict[int, list[dict[str, Any]]] = {}
+    logs: dict[int, list[dict[str, Any]]] = {}
     for folder in folders:
         files = RunDir(folder).sent(0).parent.glob("*.jsonl")
         for rank in sorted({int(path.stem.partition("-")[0]) for path in files}):
             log = RunDir(folder).sent(rank)
             paths = [path for path in (outside_rounds(log), log) if path.exists()]
             if entries := [entry for path in paths for entry in _read_audit_log(path)]:
-                found[rank] = entries
-    if not found:
+                logs[rank] = entries
+    if not logs:
         raise ConfigError(
             f"{folders[0]}: no site has an audit log in this folder: telemetry.audit=true writes one, as "
             "does data.local=true"
         )
-    return found
+    return logs
 
 
 def _read_audit_log(path: Path) -> list[dict[str, Any]]:
     """Read one audit log. Raise :class:`ConfigError` if a line is damaged."""
-    rounds = []
+    entries = []
     for number, line in enumerate(path.read_text().splitlines(), 1):
         try:
-            one = json.loads(line)
-            rounds.append({**one, "bytes": one["bytes"], "round": one["round"]})
+            entry = json.loads(line)
+            entries.append({**entry, "bytes": entry["bytes"], "round": entry["round"]})
         except (ValueError, KeyError, TypeError) as error:
             raise ConfigError(f"{path}, line {number}: damaged audit log entry ({error!r})") from error
-    return rounds
+    return entries
 
 
 def lines(folders: list[Path]) -> tuple[list[str], bool]:
@@ -59,17 +59,18 @@ def lines(folders: list[Path]) -> tuple[list[str], bool]:
     sent = {site: rounds for (site, is_worker), rounds in recorded.items() if is_worker == by_worker}
     absent = sorted(sent.keys() - logs.keys())
     agrees = not absent
-    named = ", ".join(f"worker{one}" for one in absent) if by_worker else format_ranks(absent)
-    texts = [f"{named}: no audit log in these folders"] * bool(absent)
+    absent_names = ", ".join(f"worker{number}" for number in absent) if by_worker else format_ranks(absent)
+    texts = [f"{absent_names}: no audit log in these folders"] if absent else []
+
     missing_noise = next(filter(None, (RunDir(folder).missing_noise() for folder in folders)), None)
     for site, entries in logs.items():
         rounds = [entry for entry in entries if entry["round"]]  # The set-up and the end are round 0.
-        last = {entry["round"]: entry for entry in rounds}  # a round that was repeated counts once there
+        last_entries = {entry["round"]: entry for entry in rounds}  # A repeated round counts once.
         mismatched_rounds = [
             round_
             for round_, by_kind in sent.get(site, {}).items()
-            if round_ not in last
-            or any(last[round_]["bytes"].get(kind, 0) != nbytes for kind, nbytes in by_kind.items())
+            if round_ not in last_entries
+            or any(last_entries[round_]["bytes"].get(kind, 0) != nbytes for kind, nbytes in by_kind.items())
         ]
         agrees = agrees and not mismatched_rounds
         texts.append(
@@ -89,14 +90,16 @@ def _recorded_bytes(folders: list[Path]) -> dict[tuple[int, bool], dict[int, dic
     Of several copies of a round's record, that of the longest file counts. A lost site's may be outdated.
     """
     copies = sorted(map(_records, folders), key=len)
-    found: dict[tuple[int, bool], dict[int, dict[str, int]]] = {}
-    for round_, record in {one["round"]: one for records in copies for one in records}.items():
+    recorded: dict[tuple[int, bool], dict[int, dict[str, int]]] = {}
+    record_by_round = {record["round"]: record for records in copies for record in records}
+    for round_, record in record_by_round.items():
         members = record.get("members")
         for kind, by_rank in record["bytes_sent"].items():
             for rank, nbytes in enumerate(by_rank):
-                for key in ((rank, False), (worker_number(members[rank]) if members else rank, True)):
-                    found.setdefault(key, {}).setdefault(round_, {})[kind] = nbytes
-    return found
+                worker = worker_number(members[rank]) if members else rank
+                for key in ((rank, False), (worker, True)):
+                    recorded.setdefault(key, {}).setdefault(round_, {})[kind] = nbytes
+    return recorded
 
 
 def _rounds_summary(rounds: list[dict[str, Any]], *, with_epsilon: bool) -> str:
@@ -117,10 +120,12 @@ def _rounds_summary(rounds: list[dict[str, Any]], *, with_epsilon: bool) -> str:
 def _messages_summary(entries: list[dict[str, Any]]) -> list[str]:
     """Return a row for each kind and form of message that the gate has admitted, in order of first use."""
     total = Counter[tuple[str, str]]()
-    for message in (message for entry in entries for message in entry.get("messages", ())):
-        total[message["kind"], message["form"] + (", with noise" if message["noise"] else "")] += message[
-            "bytes"
-        ]
+    for entry in entries:
+        for message in entry.get("messages", ()):
+            kind = message["kind"]
+            form = message["form"] + (", with noise" if message["noise"] else "")
+            total[kind, form] += message["bytes"]
+
     width = max((len(kind) for kind, _ in total), default=0)
     return [f"{kind:<{width}}  {format_bytes(nbytes):>9}  {form}" for (kind, form), nbytes in total.items()]
 

@@ -30,12 +30,16 @@ def read_site(folder: Path) -> RunRecords:
 def own_scores(site: RunRecords) -> Figure | None:
     """Plot the scores of the site's parties and of all sites against rounds, or return None without any."""
     names = dict.fromkeys(name for record in site.records for name in record["parties"])
-    lines = {name: [(one["round"], one["parties"].get(name, {})) for one in site.records] for name in names}
-    overall = [(one["round"], one["all_sites"]) for one in site.records]
-    found = [scores for line in (*lines.values(), overall) for _, scores in line]
-    keys = [key for key in _PANELS if any(scores.get(key) is not None for scores in found)]
+    lines = {
+        name: [(record["round"], record["parties"].get(name, {})) for record in site.records]
+        for name in names
+    }
+    overall = [(record["round"], record["all_sites"]) for record in site.records]
+    all_scores = [scores for line in (*lines.values(), overall) for _, scores in line]
+    keys = [key for key in _PANELS if any(scores.get(key) is not None for scores in all_scores)]
     if not keys:
         return None
+
     figure, [axes] = grid(1, len(keys), height=3.2)
     for axis, key in zip(axes, keys, strict=True):
         for (name, line), colour in zip(lines.items(), canvas.STACK, strict=False):
@@ -49,12 +53,19 @@ def own_scores(site: RunRecords) -> Figure | None:
 
 def _draw(axis: Axes, line: list[tuple[int, Any]], key: str, label: str, colour: str, style: str) -> None:
     """Plot one score, with a band if it has an interval."""
-    known = [(at, scores) for at, scores in line if scores.get(key) is not None]
-    if not known:
+    points = [(round_, scores) for round_, scores in line if scores.get(key) is not None]
+    if not points:
         return
     curve(
-        axis, [at for at, _ in known], [scores[key] for _, scores in known], style, color=colour, label=label
+        axis,
+        [round_ for round_, _ in points],
+        [scores[key] for _, scores in points],
+        style,
+        color=colour,
+        label=label,
     )
-    if bands := [(at, *scores[f"{key}_interval"]) for at, scores in known if scores.get(f"{key}_interval")]:
+    if bands := [
+        (round_, *scores[f"{key}_interval"]) for round_, scores in points if scores.get(f"{key}_interval")
+    ]:
         rounds, low, high = canvas.downsample(*zip(*bands, strict=True))
         axis.fill_between(rounds, low, high, color=colour, alpha=0.12, linewidth=0)

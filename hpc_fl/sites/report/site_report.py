@@ -63,8 +63,8 @@ class SiteReport(OwnReport):
         """Return the scores of this site's parties by name. Gossip and ensembles have only one for each."""
         if scores.local is None:
             key = "loss" if scores.accuracy is None else "accuracy"
-            found = scores.by_party or {}
-            return {name: {key: found[name]} for name in self._names if name in found}
+            by_party = scores.by_party or {}
+            return {name: {key: by_party[name]} for name in self._names if name in by_party}
         return {
             party.name: {"people": len(party.people), "loss": party.loss}
             | ({} if party.accuracy is None else {"accuracy": party.accuracy})
@@ -100,5 +100,5 @@ def make_site_report(
     name = site_file_name(context) if context.config.data.local else None
     if name is None or (context.party is not None and context.party.rank > 0):
         return None
-    alone = keeps_files and context.world.rank > 0 and not context.config.elastic.enabled
-    return SiteReport(folder.path if alone else folder.path / "sites" / name, context, after_round)
+    has_own_folder = keeps_files and context.world.rank > 0 and not context.config.elastic.enabled
+    return SiteReport(folder.path if has_own_folder else folder.path / "sites" / name, context, after_round)

@@ -64,27 +64,31 @@ def coarse_scores(
         The scores. ``estimated`` lists those that are not exact.
     """
     ranges = _divide(rows, census, add, max(least, census.people // _FINEST_SHARE))
-    widths = [one.stop - one.start for one in ranges]
-    spread = np.repeat([one.rows / width for one, width in zip(ranges, widths, strict=True)], widths)
-    density = spread if histogram is None else histogram.astype(np.float64)
+    widths = [range_.stop - range_.start for range_ in ranges]
+    uniform_density = np.repeat(
+        [range_.rows / width for range_, width in zip(ranges, widths, strict=True)], widths
+    )
+    density = uniform_density if histogram is None else histogram.astype(np.float64)
     group_of_bin = np.repeat(_merge(ranges, least), widths)
-    sizes = np.bincount(group_of_bin, density).round().astype(np.float64)
+    group_sizes = np.bincount(group_of_bin, density).round().astype(np.float64)
+
     positives, probabilities, matrix, rank_sums = _outcome_sums(rows, group_of_bin, density, add)
-    classes = matrix.sum(1)
-    mean_ranks = rank_sums / classes
-    area = float(np.clip(0.5 + (mean_ranks[1] - mean_ranks[0]) / census.rows, 0, 1).round(12))
-    share = (positives / sizes)[group_of_bin]
-    counts = density * np.stack([1 - share, share])
+    class_sizes = matrix.sum(1)
+    mean_ranks = rank_sums / class_sizes
+    auroc = float(np.clip(0.5 + (mean_ranks[1] - mean_ranks[0]) / census.rows, 0, 1).round(12))
+
+    positive_share = (positives / group_sizes)[group_of_bin]
+    counts = density * np.stack([1 - positive_share, positive_share])
     if census.clustered:
-        sums = add(rows.cluster_sums(counts, area))
-        interval = person_interval(area, sums.tolist(), classes.tolist(), census)
+        sums = add(rows.cluster_sums(counts, auroc))
+        interval = person_interval(auroc, sums.tolist(), class_sizes.tolist(), census)
     else:
-        interval = row_interval(area, *classes.tolist())
+        interval = row_interval(auroc, *class_sizes.tolist())
     return {
-        "auroc": area,
+        "auroc": auroc,
         "auroc_interval": interval,
         "average_precision": average_precision(counts),
-        "calibration_error": calibration_error(probabilities / sizes, sizes, positives),
+        "calibration_error": calibration_error(probabilities / group_sizes, group_sizes, positives),
         "confusion": confusion(matrix),
         "estimated": [*(["auroc"] if histogram is None else []), "average_precision", "calibration_error"],
     }
@@ -95,20 +99,23 @@ def _divide(rows: BinaryRows, census: Census, add: Sum, quota: int) -> list[_Ran
 
     A person is counted at their first row only, so that a range has at least as many people as it counts.
     """
-    first = np.unique(rows.people, return_index=True)[1]
-    counts = np.stack([np.bincount(bins, minlength=BINS) for bins in (rows.bins[first], rows.bins)], 1)
+    first_rows = np.unique(rows.people, return_index=True)[1]
+    counts = np.stack([np.bincount(bins, minlength=BINS) for bins in (rows.bins[first_rows], rows.bins)], 1)
+    # (BINS + 1, 2): this rank's people and rows below each bin.
     below = np.concatenate([np.zeros((1, 2), np.int64), counts.cumsum(0)])
+
     pending = [_Range(0, BINS, census.people, census.rows)]
     done = []
     while pending:
         parts: list[tuple[int, int]] = []
-        for one in pending:
-            most = min(_MOST_PARTS, one.stop - one.start, one.people // quota)
-            if most < 2:
-                done.append(one)
+        for range_ in pending:
+            most_parts = min(_MOST_PARTS, range_.stop - range_.start, range_.people // quota)
+            if most_parts < 2:
+                done.append(range_)
                 continue
-            width = (one.stop - one.start) >> (most.bit_length() - 1)
-            parts += [(start, start + width) for start in range(one.start, one.stop, width)]
+            # The number of parts is rounded down to a power of two.
+            width = (range_.stop - range_.start) >> (most_parts.bit_length() - 1)
+            parts += [(start, start + width) for start in range(range_.start, range_.stop, width)]
         totals = (
             add(np.array([below[stop] - below[start] for start, stop in parts])).tolist() if parts else []
         )
@@ -121,9 +128,9 @@ def _merge(ranges: list[_Range], least: int) -> Integers:
     groups = []
     group = 0
     people = 0
-    for one in ranges:
+    for range_ in ranges:
         groups.append(group)
-        people += one.people
+        people += range_.people
         if people >= least:
             group = group + 1
             people = 0

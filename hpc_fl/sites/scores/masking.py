@@ -39,7 +39,11 @@ class Masking:
         too_few = f"all sites together hold out fewer than {self.least} people"
         if self.hides_all(census):
             return f"all scores: {too_few} (data.least)"
-        names = [one.name for one, of in zip(targets, censuses, strict=True) if self.hides(one, of)]
+        names = [
+            target.name
+            for target, target_census in zip(targets, censuses, strict=True)
+            if self.hides(target, target_census)
+        ]
         if not names:
             return None
         return (
@@ -53,7 +57,7 @@ class Masking:
         """Return a target's scores over all ranks' rows (collective). See :func:`coarse_scores`."""
         if not isinstance(rows, BinaryRows) or not self.least:
             return exact_scores(target, rows, census, self.add)
-        found = (
-            {} if self.hides(target, census) else coarse_scores(rows, census, self.add, self.least, histogram)
-        )
-        return found | {"positive": target.positive}
+        scores: dict[str, Any] = {}
+        if not self.hides(target, census):
+            scores = coarse_scores(rows, census, self.add, self.least, histogram)
+        return scores | {"positive": target.positive}

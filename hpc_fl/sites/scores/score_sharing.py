@@ -60,27 +60,36 @@ class ScoreSharing(Callback):
             reason = "all scores: the round was first evaluated with other sites, whose totals are shown"
             self._withheld = dict.fromkeys(self.sizes if self.by_party else (), reason)
             return replace(scores, withheld_by_party=self._withheld or None)
+
         local = scores.local
         assert local is not None, "a run with data.local keeps local scores"
         parties = local.parties if self.by_party else ()
         allowed = self._count_end(local)
-        sites = self._allgather([allowed, {one.name: self._refusal(one, allowed) for one in parties}])
-        refusals = self._by_name([of_site for _, of_site in sites])
-        found = scores_by_target(local.targets, scores.told) if scores.told else [{} for _ in local.targets]
+        sites = self._allgather([allowed, {party.name: self._refusal(party, allowed) for party in parties}])
+        refusals = self._by_name([site_refusals for _, site_refusals in sites])
+
+        if scores.told:
+            target_scores = scores_by_target(local.targets, scores.told)
+        else:
+            target_scores = [{} for _ in local.targets]
         if all(allowed for allowed, _ in sites):
-            self._make_exact(found, local)
+            self._make_exact(target_scores, local)
+
         hidden = self._hidden_by_subtraction(refusals, parties)
-        mine = {one.name: self._shared(one, local, hidden) for one in parties if not refusals[one.name]}
-        shared = self._by_name(self._allgather(mine))
-        add_party_areas(found, {name: one["areas"] for name, one in shared.items()})
-        by_party = {name: one["score"] for name, one in shared.items() if one["score"] is not None}
+        local_entries = {
+            party.name: self._shared(party, local, hidden) for party in parties if not refusals[party.name]
+        }
+        shared = self._by_name(self._allgather(local_entries))
+
+        add_party_areas(target_scores, {name: entry["areas"] for name, entry in shared.items()})
+        by_party = {name: entry["score"] for name, entry in shared.items() if entry["score"] is not None}
         reasons = {name: refusal or shared[name]["withheld"] for name, refusal in refusals.items()}
         self._withheld = {name: reason for name, reason in reasons.items() if reason}
         return replace(
             scores,
             party_accuracy=spread_of(np.array([*by_party.values()])) if self.classifies else None,
             by_party=by_party or None,
-            told=target_record(local.targets, found) or None,
+            told=target_record(local.targets, target_scores) or None,
             withheld_by_party=self._withheld or None,
         )
 
@@ -92,8 +101,8 @@ class ScoreSharing(Callback):
 
     def _by_name(self, sites: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         """Join the sites' entries for their parties, in the order of the parties' ids."""
-        found = {name: entry for site in sites for name, entry in site.items()}
-        return {name: found[name] for name in self.sizes if name in found}
+        entries = {name: entry for site in sites for name, entry in site.items()}
+        return {name: entries[name] for name in self.sizes if name in entries}
 
     def _count_end(self, local: LocalScores) -> bool:
         """Note this end before anything is sent, and return whether the site may still share its scores.
@@ -102,7 +111,8 @@ class ScoreSharing(Callback):
         """
         if self.history is None:
             return True
-        digest = blake2b(repr([(one.loss, one.accuracy, one.targets) for one in local.parties]).encode())
+        party_scores = [(party.loss, party.accuracy, party.targets) for party in local.parties]
+        digest = blake2b(repr(party_scores).encode())
         for rows in local.rows:
             digest.update((rows.bins if isinstance(rows, BinaryRows) else rows).tobytes())
         ends = self.history.read_text(errors="replace").split() if self.history.exists() else []
@@ -121,15 +131,16 @@ class ScoreSharing(Callback):
         """Return why a party shares no score at all, or an empty string."""
         if not allowed:
             return f"all scores: its site has already shared them at {MOST_ENDS} earlier ends of this run"
-        too_few = len(party.people) < self.least
-        return f"all scores: it is scored on fewer than {self.least} people (data.least)" * too_few
+        if len(party.people) < self.least:
+            return f"all scores: it is scored on fewer than {self.least} people (data.least)"
+        return ""
 
     def _make_exact(self, found: list[dict[str, Any]], local: LocalScores) -> None:
         """Replace each estimated AUROC by the exact one (collective)."""
-        for place, (target, rows) in enumerate(zip(local.targets, local.rows, strict=True)):
-            if isinstance(rows, BinaryRows) and "estimated" in found[place]:
+        for index, (target, rows) in enumerate(zip(local.targets, local.rows, strict=True)):
+            if isinstance(rows, BinaryRows) and "estimated" in found[index]:
                 histogram = self.add_histogram(rows.histogram().sum(0))
-                found[place] = self.masking.scores(target, rows, local.censuses[place], histogram)
+                found[index] = self.masking.scores(target, rows, local.censuses[index], histogram)
 
     def _hidden_by_subtraction(self, refusals: Mapping[str, str], parties: Sequence[PartyScores]) -> set[str]:
         """Return the further parties that must withhold their accuracy or loss (collective).
@@ -142,7 +153,7 @@ class ScoreSharing(Callback):
         if not refusing or not self.masking.least:
             return hidden
         for name in sorted(refusals.keys() - refusing, key=lambda name: (self.sizes[name], name)):
-            codes = [one.people for one in parties if one.name in refusing | hidden]
+            codes = [party.people for party in parties if party.name in refusing | hidden]
             people = len(np.unique(np.concatenate(codes))) if codes else 0
             if self.masking.add(np.array([min(people, self.masking.least)]))[0] >= self.masking.least:
                 break
@@ -160,15 +171,17 @@ class ScoreSharing(Callback):
                 "reveal that of a party with too few people"
             )
         counted = zip(local.targets, party.censuses, strict=True)
-        short = [one.name for one, census in counted if one.positive and census.rarer_class < self.least]
-        if short:
+        withheld_targets = [
+            target.name for target, census in counted if target.positive and census.rarer_class < self.least
+        ]
+        if withheld_targets:
             reasons.append(
-                f"the AUROC: it has fewer than {self.least} people in one class of {', '.join(short)} "
-                "(data.least)"
+                f"the AUROC: it has fewer than {self.least} people in one class of "
+                f"{', '.join(withheld_targets)} (data.least)"
             )
         areas = zip(local.targets, areas_of(party.targets), strict=True)
         return {
             "score": score,
-            "areas": [None if target.name in short else area for target, area in areas],
+            "areas": [None if target.name in withheld_targets else area for target, area in areas],
             "withheld": "; ".join(reasons),
         }

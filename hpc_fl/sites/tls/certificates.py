@@ -102,11 +102,11 @@ def _describe(certificate: x509.Certificate) -> Certificate:
     subject = {attribute.oid: str(attribute.value) for attribute in certificate.subject}
     generation = subject.get(NameOID.GENERATION_QUALIFIER, "")  # Earlier releases wrote none.
     return Certificate(
-        subject.get(NameOID.COMMON_NAME, ""),
-        f"{certificate.serial_number:x}",
-        certificate.not_valid_before_utc,
-        certificate.not_valid_after_utc,
-        int(generation) if generation.isdecimal() else 0,
+        name=subject.get(NameOID.COMMON_NAME, ""),
+        serial=f"{certificate.serial_number:x}",
+        begins=certificate.not_valid_before_utc,
+        expires=certificate.not_valid_after_utc,
+        lead_generation=int(generation) if generation.isdecimal() else 0,
     )
 
 
@@ -121,6 +121,7 @@ def new_key_file(name: str, authority: Path | None, valid: timedelta, lead_gener
     subject = [x509.NameAttribute(x509.NameOID.COMMON_NAME, name)]
     if lead_generation:
         subject.append(x509.NameAttribute(x509.NameOID.GENERATION_QUALIFIER, str(lead_generation)))
+
     signing_key: Any = key
     issuers: list[x509.Certificate] = []
     if authority is not None:
@@ -129,6 +130,7 @@ def new_key_file(name: str, authority: Path | None, valid: timedelta, lead_gener
             signing_key = serialization.load_pem_private_key(content, None)
         except (ValueError, TypeError) as error:
             raise ConfigError(f"{authority} holds no usable private key; restore it from a copy") from error
+
     certificate = (
         x509.CertificateBuilder()
         .subject_name(x509.Name(subject))
@@ -141,10 +143,11 @@ def new_key_file(name: str, authority: Path | None, valid: timedelta, lead_gener
         .add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
         .sign(signing_key, hashes.SHA256())
     )
-    private = key.private_bytes(
+    private_pem = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    return private + b"".join(one.public_bytes(serialization.Encoding.PEM) for one in (certificate, *issuers))
+    chain = (certificate, *issuers)
+    return private_pem + b"".join(link.public_bytes(serialization.Encoding.PEM) for link in chain)
 
 
 def write_private(path: Path, content: bytes) -> None:

@@ -78,8 +78,8 @@ async def read_message(
         head = int.from_bytes(await reader.readexactly(_LENGTH_BYTES))
         continues = head >= _CONTINUES
         size = head % _CONTINUES
-        if size > (most := min(MAX_FRAME, limit)):
-            raise ProtocolError(f"a frame of {size:,} bytes, above the limit of {most:,}")
+        if size > (frame_limit := min(MAX_FRAME, limit)):
+            raise ProtocolError(f"a frame of {size:,} bytes, above the limit of {frame_limit:,}")
         if len(message) + size > limit:
             raise ProtocolError(f"a message above the limit of {limit:,} bytes")
         if not size:
@@ -141,9 +141,9 @@ class Connection:
         """
         self.send(last)
         self.closing = True
-        frames = -1
-        while frames != self._frames_sent and not self._ended.is_set():
-            frames = self._frames_sent
+        frames_before_wait = -1
+        while frames_before_wait != self._frames_sent and not self._ended.is_set():
+            frames_before_wait = self._frames_sent
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._ended.wait(), patience)
         self.abort()

@@ -166,7 +166,8 @@ class RemoteHub(Hub, ABC):
     def _fail_here(self, why: str, *, lost: bool = False) -> bool:
         """Fail this rank's waits without telling the others. Returns whether this is the first failure."""
         with self.changed:
-            if first := self.failure is None and not self.closed:
+            first = self.failure is None and not self.closed
+            if first:
                 self.lost = lost
                 super().fail(why)
             return first
@@ -229,4 +230,6 @@ class RemoteHub(Hub, ABC):
 
 def describe_break(error: BaseException) -> str:
     """Say in a few words why a connection ended."""
-    return "closed by the other end" if isinstance(error, EOFError) else str(error) or type(error).__name__
+    if isinstance(error, EOFError):
+        return "closed by the other end"
+    return str(error) or type(error).__name__

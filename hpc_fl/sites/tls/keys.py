@@ -60,9 +60,8 @@ def make_keys(folder: Path, sites: Sequence[str]) -> list[Path]:
 def replace_keys(folder: Path, names: Sequence[str]) -> list[Path]:
     """Issue new key files for sites or the lead, revoke their earlier keys, and return the files."""
     with _locked(folder):
-        return _issue(
-            folder, sorted(set(names), key=lambda name: (name != LEAD, name)), known_keys(folder, names)
-        )
+        lead_first = sorted(set(names), key=lambda name: (name != LEAD, name))
+        return _issue(folder, lead_first, known_keys(folder, names))
 
 
 def revoke_keys(folder: Path, names: Sequence[str]) -> None:
@@ -132,7 +131,9 @@ def _locked(folder: Path) -> Iterator[None]:
 def _issue(folder: Path, names: Sequence[str], keys: dict[str, IssuedKey]) -> list[Path]:
     """Write and record new keys. If the lead is among ``names``, it must be the first."""
     for name in names:
-        if name not in keys and (other := next((one for one in keys if one.lower() == name.lower()), None)):
+        if name not in keys and (
+            other := next((issued for issued in keys if issued.lower() == name.lower()), None)
+        ):
             raise ConfigError(
                 f"--sites: {name!r} differs only in case from {other!r}, which has a key in {folder}; "
                 f"write {other}, or choose another name"

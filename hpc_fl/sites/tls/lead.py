@@ -156,6 +156,7 @@ class LeadHub(RemoteHub):
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._site_connected.wait(), self._within if enough else None)
             timed_out = not self._site_connected.is_set()
+
         if self._absent:
             self._say(f"beginning without {few(self._absent)}, who may come later")
         self.names = [LEAD, *(name for name in self._sites if name in self._connected)]
@@ -220,7 +221,8 @@ class LeadHub(RemoteHub):
             self._refuse(connection, refusal)
             return
         site = _Site(connection.peer.name, connection)
-        if abs(ahead := clock - time.time()) > _MAX_CLOCK_SKEW:
+        ahead = clock - time.time()
+        if abs(ahead) > _MAX_CLOCK_SKEW:
             direction = "ahead" if ahead > 0 else "behind"
             self._say(f"warning: the clock of {site.name} is {abs(ahead):.0f} s {direction}")
         self._admit(site)
@@ -281,9 +283,8 @@ class LeadHub(RemoteHub):
             case [("over", True)]:
                 if site.rank is not None:
                     self._mark_left(site.name, [site.rank])
-                    self._write(
-                        [rank for rank in self._ranked if rank != site.rank], pack_fields(left=site.rank)
-                    )
+                    other_ranks = [rank for rank in self._ranked if rank != site.rank]
+                    self._write(other_ranks, pack_fields(left=site.rank))
                 return False
             case [("alive", True)]:
                 site.answered.set()

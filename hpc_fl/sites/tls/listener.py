@@ -48,7 +48,7 @@ class Listener:
         self._sockets = _listen(*address)
         self.port: int = self._sockets[0].getsockname()[1]
         self._handshakes: dict[asyncio.Task[None], None] = {}  # An ordered set.
-        self._accepting = [asyncio.create_task(self._accept(one)) for one in self._sockets]
+        self._accepting = [asyncio.create_task(self._accept(listening)) for listening in self._sockets]
 
     async def _accept(self, listening: socket.socket) -> None:
         while True:
@@ -93,29 +93,29 @@ class Listener:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for one in self._sockets:
-            one.close()
+        for listening in self._sockets:
+            listening.close()
 
 
 def _listen(host: str, port: int) -> list[socket.socket]:
     """Return a listening socket for each address of ``host``, all on one port."""
     sockets: list[socket.socket] = []
     try:
-        found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        for family, _, _, _, address in dict.fromkeys(found):
-            bound = sockets[0].getsockname()[1] if sockets else port
+        addresses = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        for family, _, _, _, address in dict.fromkeys(addresses):
+            bound_port = sockets[0].getsockname()[1] if sockets else port
             try:
-                sockets.append(socket.create_server((address[0], bound, *address[2:]), family=family))
+                sockets.append(socket.create_server((address[0], bound_port, *address[2:]), family=family))
             except OSError as error:  # A machine may have an IPv6 name or stack, but no such address.
                 if error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
                     raise
         if not sockets:
             raise OSError(errno.EADDRNOTAVAIL, "it is not an address of this machine")
     except (OSError, UnicodeError) as error:
-        for one in sockets:
-            one.close()
+        for listening in sockets:
+            listening.close()
         reason = getattr(error, "strerror", error)
         raise ConfigError(f"--listen: {host}:{port} cannot be used ({reason})") from error
-    for one in sockets:
-        one.setblocking(False)
+    for listening in sockets:
+        listening.setblocking(False)
     return sockets

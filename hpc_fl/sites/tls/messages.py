@@ -51,14 +51,14 @@ def printable(text: str) -> str:
 
 def parse_greeting(message: bytes | bytearray) -> tuple[str, float]:
     """Return a site's release and its clock. Every release greets in this form. Raises ProtocolError."""
-    found = _GREETING.fullmatch(message)
+    greeting = _GREETING.fullmatch(message)
     try:
-        clock = float(found[2]) if found else math.nan
+        clock = float(greeting[2]) if greeting else math.nan
     except ValueError:
         clock = math.nan
-    if not found or not math.isfinite(clock):
+    if not greeting or not math.isfinite(clock):
         raise ProtocolError("a malformed greeting")
-    return found[1].decode(), clock
+    return greeting[1].decode(), clock
 
 
 def parse_welcome(fields: dict[str, Any], own_name: str) -> tuple[int, list[str], str]:

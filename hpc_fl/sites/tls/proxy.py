@@ -54,9 +54,9 @@ def proxy_for(host: str, port: int) -> Proxy | None:
     variable, url = _variable("https_proxy")
     if not url or any(_matches(entry, host, port) for entry in re.split(r"[,\s]+", _variable("no_proxy")[1])):
         return None
-    scheme, credentials, place = _URL.fullmatch(url).groups()  # type: ignore[union-attr]  # All text matches.
+    scheme, credentials, host_part = _URL.fullmatch(url).groups()  # type: ignore[union-attr]  # All text matches.
     try:
-        parts = urlsplit(f"//{place}")
+        parts = urlsplit(f"//{host_part}")
         proxy_host = _ascii_host(parts.hostname or "")
         proxy_port = parts.port or 80
     except ValueError:
@@ -122,17 +122,17 @@ def connect(address: tuple[str, int], proxy: Proxy | None, timeout: float) -> so
     except ValueError as error:
         raise ConfigError(f"--lead: {address[0]!r} is not a host name; expected HOST:PORT") from error
     try:
-        line = socket.create_connection((proxy.host, proxy.port) if proxy else address, timeout)
+        connection = socket.create_connection((proxy.host, proxy.port) if proxy else address, timeout)
     except socket.gaierror as error:
         option, host = (proxy.variable, proxy.host) if proxy else ("--lead", address[0])
         raise ConfigError(f"{option}: cannot resolve host {host!r} ({error.strerror})") from error
     try:
         if proxy is not None:
-            _open_tunnel(line, proxy, target)
+            _open_tunnel(connection, proxy, target)
     except BaseException:
-        line.close()
+        connection.close()
         raise
-    return line
+    return connection
 
 
 def _open_tunnel(line: socket.socket, proxy: Proxy, target: str) -> None:
@@ -167,6 +167,6 @@ def _read_status(line: socket.socket, proxy: Proxy) -> int:
         head += byte
     if not head:
         raise ConnectionResetError("the proxy closed the connection")
-    if len(head) == _LONGEST_ANSWER or not (found := _STATUS.match(head)):
+    if len(head) == _LONGEST_ANSWER or not (status_line := _STATUS.match(head)):
         raise ConfigError(f"{proxy} does not answer as an HTTP proxy; check its address and port")
-    return int(found[1])
+    return int(status_line[1])

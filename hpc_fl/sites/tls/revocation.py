@@ -69,8 +69,8 @@ def key_problem(folder: Path, certificate: Certificate) -> str | None:
     if newest is None:
         newest = IssuedKey.of(read_certificate(file) if file.exists() else certificate)
     if newest.serial != certificate.serial:
-        then = "start the lead again with" if name == LEAD else "that site needs"
-        return f"this key of {name} was revoked when it was replaced: {then} the newest {name}.key"
+        remedy = "start the lead again with" if name == LEAD else "that site needs"
+        return f"this key of {name} was revoked when it was replaced: {remedy} the newest {name}.key"
     if newest.revoked:
         return f"the key of {name} was revoked on {newest.revoked}. For a new one: {replacement_hint(name)}"
     return certificate.date_problem()

@@ -41,7 +41,7 @@ def _encode(value: object, buffers: list[bytes]) -> object:
         buffers.append(value)
         return {"bytes": len(value)}
     if isinstance(value, tuple | list):
-        return {type(value).__name__: [_encode(one, buffers) for one in value]}
+        return {type(value).__name__: [_encode(element, buffers) for element in value]}
     if value is None or isinstance(value, str | int | float):
         return value
     raise TransportError(f"cannot send a {type(value).__name__} over TLS")

@@ -53,7 +53,10 @@ class SiteHub(RemoteHub):
         self._tls = tls_context(key, leads=False, checks_dates=False)
         self._own = read_certificate(key)
         self._proxy = proxy_for(*address)
-        self._address, self._say, self.who, self.told = address, say, self._own.name, ""
+        self._address = address
+        self._say = say
+        self.who = self._own.name
+        self.told = ""
         self._where = host_and_port(*address) + (f" through {self._proxy}" if self._proxy else "")
         self._connection: Connection | None = None
         if warning := self._own.expiry_warning():
@@ -81,7 +84,7 @@ class SiteHub(RemoteHub):
                     blocked = not self._proxy and not isinstance(error, ConnectionRefusedError | EOFError)
                     hint = _FIREWALL_HINT.format(self._where) if blocked else ""
                     self._say(f"no lead at {self._where} yet ({describe_break(error)}); trying again{hint}")
-                    began = float("inf")
+                    began = float("inf")  # The notice is printed only once.
                 time.sleep(RETRY_SECONDS)
 
     async def _join(self, line: socket.socket) -> None:
