@@ -75,14 +75,17 @@ def _mpi() -> Iterator[Finding]:
     standard = ".".join(map(str, MPI.Get_version()))
     ulfm = MPI.ERR_PROC_FAILED != MPI.UNDEFINED and vendor == "Open MPI" and version[0] >= 5
     obstacle = ulfm_obstacle(version[0] if vendor == "Open MPI" else None)
-    used = "yes; hpc-fl train -n uses it" if obstacle is None else f"yes; not with -n here: {obstacle}"
-    if cuda := mpi_takes_device_memory():
-        used = "yes; only with --elastic, because it turns off the CUDA-aware collectives"
+    ulfm_use = "yes; hpc-fl train -n uses it" if obstacle is None else f"yes; not with -n here: {obstacle}"
+    if takes_gpus := mpi_takes_device_memory():
+        ulfm_use = "yes; only with --elastic, because it turns off the CUDA-aware collectives"
+
     yield Finding("MPI", f"{vendor} {'.'.join(map(str, version))}, standard {standard}", hidden_mpi_warning())
     yield Finding("MPI threads", levels[MPI.Query_thread()])
-    yield Finding("ULFM", used if ulfm else "no", "" if ulfm else "install Open MPI 5 to detect failed ranks")
-    aware = "yes" if cuda else "no: GPU tensors are staged in pinned host memory"
-    yield Finding("CUDA-aware MPI", aware, host_copy_warning() if usable_gpus() else "")
+    yield Finding(
+        "ULFM", ulfm_use if ulfm else "no", "" if ulfm else "install Open MPI 5 to detect failed ranks"
+    )
+    cuda_awareness = "yes" if takes_gpus else "no: GPU tensors are staged in pinned host memory"
+    yield Finding("CUDA-aware MPI", cuda_awareness, host_copy_warning() if usable_gpus() else "")
 
 
 def _mpirun() -> Iterator[Finding]:
@@ -98,15 +101,16 @@ def _mpirun() -> Iterator[Finding]:
 def _cores() -> Iterator[Finding]:
     launch = launched()
     cores = available_cores()
-    started = (
-        f"started by {launch.by} as rank {launch.rank} of {launch.size}" if launch else "not under a launcher"
-    )
+    if launch:
+        started = f"started by {launch.by} as rank {launch.rank} of {launch.size}"
+    else:
+        started = "not under a launcher"
     yield Finding("cores", f"{cores} for this process, {os.cpu_count()} on the machine; {started}")
 
 
 def _cpu() -> Iterator[Finding]:
-    listed = Path("/proc/cpuinfo")
-    words = listed.read_text().split() if listed.exists() else []
+    cpuinfo = Path("/proc/cpuinfo")
+    words = cpuinfo.read_text().split() if cpuinfo.exists() else []
     known = [name for name in _INSTRUCTION_SETS if name in words]
     yield Finding("CPU instruction sets", ", ".join(known) or "none of those known")
 
@@ -168,9 +172,9 @@ def _gpu_kernels() -> Iterator[Finding]:
         expected = torch.empty_like(x)
         codec.decode(codec.encode(x), expected)
         try:
-            found = x.cuda(index)
-            codec.decode(codec.encode(found), found)
-            matches = torch.allclose(found.cpu(), expected)
+            on_gpu = x.cuda(index)
+            codec.decode(codec.encode(on_gpu), on_gpu)
+            matches = torch.allclose(on_gpu.cpu(), expected)
         except Exception as error:  # The driver, NVRTC and CuPy have no common base class for their errors.
             yield Finding(topic, f"{case} failed: {error}", f"check the driver, and CuPy: {INSTALL}")
             return
@@ -198,7 +202,7 @@ def _frameworks() -> Iterator[Finding]:
     from hpc_fl.compression.backends.cupy_launcher import INSTALL
 
     names = "cupy", "cupy-cuda12x", "cupy-cuda13x"
-    cupy = next((f"{name} {found}" for name in names if (found := version_of(name))), None)
+    cupy = next((f"{name} {version}" for name in names if (version := version_of(name))), None)
     yield Finding("CuPy", cupy or f"none (the compression kernels on a GPU need it: {INSTALL})")
     horovod = version_of("horovod")
     yield Finding("Horovod", horovod or "none (comm.transport=horovod: bash scripts/install_horovod.sh)")
@@ -213,8 +217,8 @@ def _slurm() -> Iterator[Finding]:
 
 def _ssh() -> Iterator[Finding]:
     """Report the command that starts ranks on the hosts of ``-H``."""
-    found = os.environ.get(SSH_VARIABLE) or shutil.which("ssh")
-    yield Finding("ssh", found or f"none (-H and --hostfile need it, or a command in {SSH_VARIABLE})")
+    command = os.environ.get(SSH_VARIABLE) or shutil.which("ssh")
+    yield Finding("ssh", command or f"none (-H and --hostfile need it, or a command in {SSH_VARIABLE})")
 
 
 def _packages() -> Iterator[Finding]:

@@ -43,7 +43,7 @@ def _process_group(transport: TorchTransport, device: torch.device, name: str) -
     """Create torch's default group. An error leaves it to the next check, since destroying it may hang."""
     if dist.is_initialized():
         dist.destroy_process_group()
-    (store, address) = transport.rendezvous()
+    store, address = transport.rendezvous()
     rank = transport.rank
     size = transport.size
     os.environ["GLOO_SOCKET_IFNAME"] = interface_of(address)
@@ -76,8 +76,8 @@ def check_codecs(transport: TorchTransport, device: torch.device) -> None:
             model((pattern * (transport.rank + 1)).to(device)).backward()
             state.close()
             results.append((module.weight.grad, pattern * ((transport.size + 1) / 2)))
-    for found, expected in results:
-        require_close(found, expected)
+    for gradient, expected in results:
+        require_close(gradient, expected)
 
 
 class _MeanOverRanks(torch.autograd.Function):
@@ -128,7 +128,7 @@ def _gradient(model: nn.Module, x: Tensor, y: Tensor) -> Tensor:
     """Run a backward pass, and return a flat copy of all gradients on the host."""
     model.zero_grad()
     torch.autograd.backward(nn.functional.mse_loss(model(x), y))
-    return torch.cat([one.grad.flatten() for one in model.parameters() if one.grad is not None]).cpu()
+    return torch.cat([param.grad.flatten() for param in model.parameters() if param.grad is not None]).cpu()
 
 
 def check_sync_batch_norm(transport: TorchTransport, device: torch.device) -> dict[str, Any]:
@@ -140,49 +140,55 @@ def check_sync_batch_norm(transport: TorchTransport, device: torch.device) -> di
     Raises:
         HpcFlError: If the gradients differ between ranks, or from those of the whole batch on the CPU.
     """
+    # (inputs and targets, ranks, batch, width)
     batches = torch.randn(
         2, transport.size, _BATCH, _WIDTH, dtype=torch.float32, generator=torch.Generator().manual_seed(0)
     )
     expected = _gradient(_network(nn.BatchNorm1d), *batches.flatten(1, 2))
     module = _network(nn.SyncBatchNorm if device.type == "cuda" else _CpuSyncBatchNorm).to(device)
-    found = torch.zeros_like(expected)
-    steps = []
+    mean_gradient = torch.zeros_like(expected)
+    hook_seconds = []
     with _process_group(transport, device, "norm"):
         model = _TimedDDP(module, bucket_cap_mb=_BUCKET_BYTES / 2**20)
         optimizer = torch.optim.AdamW(module.parameters(), lr=0.0)  # All steps have the same true gradient.
         state = compress(model, optimizer=optimizer)
         for _ in range(_STEPS):
-            found += _gradient(model, *batches[:, transport.rank].to(device)) / _STEPS
+            mean_gradient += _gradient(model, *batches[:, transport.rank].to(device)) / _STEPS
             optimizer.step()
-            steps.append(model.seconds.copy())
+            hook_seconds.append(model.seconds.copy())
             model.seconds.clear()
         algorithm = state.algorithm
         state.close()
+
     # The first bucket also waits for the other ranks, and the last one for all exchanges.
-    first, *middle, last = map(median, zip(*steps[_WARM_UP:], strict=True))
+    first, *middle, last = map(median, zip(*hook_seconds[_WARM_UP:], strict=True))
     seconds = {"per_bucket": median(middle), "first_bucket": first, "last_bucket": last}
-    ranks = allgather_json(transport, {**seconds, "digest": blake2b(found.numpy().tobytes()).hexdigest()})
-    if not (error := float(torch.dist(found, expected) / expected.square().sum().sqrt())) < _TOLERANCE:
+    rank_results = allgather_json(
+        transport, {**seconds, "digest": blake2b(mean_gradient.numpy().tobytes()).hexdigest()}
+    )
+
+    error = float(torch.dist(mean_gradient, expected) / expected.square().sum().sqrt())
+    if not error < _TOLERANCE:  # NaN fails too.
         raise HpcFlError(f"the gradients are {error:.0%} off those of the whole batch on the CPU")
-    if len({one["digest"] for one in ranks}) > 1:
+    if len({rank_result["digest"] for rank_result in rank_results}) > 1:
         raise HpcFlError("the gradients differ between the ranks")
     return {
         "device": device.type,
         "algorithm": algorithm,
-        "buckets": len(steps[-1]),
+        "buckets": len(hook_seconds[-1]),
         "bucket_bytes": _BUCKET_BYTES,
         "gradient_error": error,
-        "host_seconds": {name: max(one[name] for one in ranks) for name in seconds},
+        "host_seconds": {name: max(rank_result[name] for rank_result in rank_results) for name in seconds},
     }
 
 
 def bucket_lines(found: dict[str, Any]) -> list[str]:
     """Describe a result of :func:`check_sync_batch_norm`."""
-    took = {name: format_seconds(seconds) for name, seconds in found["host_seconds"].items()}
+    times = {name: format_seconds(seconds) for name, seconds in found["host_seconds"].items()}
     buckets = f"{found['buckets']} buckets of {format_bytes(found['bucket_bytes'])}"
     on_cpu = "on the CPU, the times include encoding and sending, and our own layer replaces SyncBatchNorm"
     return [
-        f"host time per bucket: {took['per_bucket']} ({buckets}, {found['algorithm']})",
-        f"with their waits, the first takes {took['first_bucket']} and the last {took['last_bucket']}",
+        f"host time per bucket: {times['per_bucket']} ({buckets}, {found['algorithm']})",
+        f"with their waits, the first takes {times['first_bucket']} and the last {times['last_bucket']}",
         *([on_cpu] if found["device"] == "cpu" else []),
     ]

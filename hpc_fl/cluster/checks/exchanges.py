@@ -38,10 +38,10 @@ def check_reduction(codec: Codec, transport: Transport, device: torch.device) ->
     """Check two means in a row, of which the second uses the buffers and the residual of the first."""
     pattern = lossless_pattern(codec)
     buffers = [(pattern * (transport.rank + turn)).to(device) for turn in (1, 2)]
-    mean = reduction(transport, codec)
+    collective = reduction(transport, codec)
     for buffer in buffers:
-        mean.allreduce(buffer)
-    mean.close()
+        collective.allreduce(buffer)
+    collective.close()
     for turn, buffer in enumerate(buffers, 1):
         require_close(buffer, pattern * ((transport.size - 1) / 2 + turn))
 
@@ -54,20 +54,23 @@ def check_gossip(transport: Transport, device: torch.device) -> None:
     mixer = mixing(transport)
     mixer.mix(row[None], matrix, 0)
     mixer.close()
-    require_close(row, pattern * sum(weight * (j + 1) for j, weight in matrix.rows[transport.rank].items()))
+    factor = sum(weight * (peer + 1) for peer, weight in matrix.rows[transport.rank].items())
+    require_close(row, pattern * factor)
 
 
 def check_pipeline(transport: Transport, device: torch.device) -> None:
     """Check the gradients of a model in two stages, on pairs of ranks that are far apart."""
     torch.manual_seed(0)
-    whole = nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 4))
-    module = deepcopy(whole).to(device)
+    reference = nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 4))
+    module = deepcopy(reference).to(device)
     x = torch.randn(16, 32, dtype=torch.float32)
     y = torch.randn(16, 4, dtype=torch.float32)
-    torch.autograd.backward(nn.functional.mse_loss(whole(x), y))
-    with closing(transport.split(transport.rank % -(-transport.size // 2))) as pair:
+    torch.autograd.backward(nn.functional.mse_loss(reference(x), y))
+
+    n_pairs = -(-transport.size // 2)  # rounded up
+    with closing(transport.split(transport.rank % n_pairs)) as pair:
         model = split(module, x.to(device), devices=[device] * (2 // pair.size), balance="layers", party=pair)
         model.backward(x.to(device), y, nn.functional.mse_loss)
     for name, parameter in module.named_parameters():
         if model.holds(name):  # A GPU may multiply in TF32.
-            require_close(parameter.grad, whole.get_parameter(name).grad, 1e-3)
+            require_close(parameter.grad, reference.get_parameter(name).grad, tolerance=1e-3)

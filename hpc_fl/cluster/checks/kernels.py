@@ -42,17 +42,17 @@ def _sparse_calls(g: Any, e: Any) -> Iterator[Call]:
     yield "decode_gaps", gaps[: Backend().encode_gaps(indices, gaps)], _N, _zeros(_K, "int32")
     yield "encode_mask", indices, mask
     yield "decode_mask", mask, _N, _zeros(_K, "int32")
-    form = (1024, 16, 2)
+    chunk_format = (1024, 16, 2)
     count = selected_count(_N, 1024, 16)
-    chunks = (_zeros(code_bytes(_N, *form), "uint8"), _zeros(-(-_N // 1024)))
+    chunks = (_zeros(code_bytes(_N, *chunk_format), "uint8"), _zeros(-(-_N // 1024)))
     steps = _zeros(count, "int32")
-    yield "add_chunks", g, e, _zeros(_N), *form, *chunks, steps
+    yield "add_chunks", g, e, _zeros(_N), *chunk_format, *chunks, steps
     yield (
         "decode_chunks",
         *chunks,
         steps.cumsum(dtype="int32") - 1,
         _N,
-        *form,
+        *chunk_format,
         _zeros(count, "int32"),
         _zeros(count),
     )
@@ -119,14 +119,14 @@ def _dense_calls(g: Any, e: Any) -> Iterator[Call]:
 @cache
 def reference_calls() -> list[tuple[str, list[Any], list[Any], Any]]:
     """Return each call's kernel, its arguments before and after the reference has run, and its result."""
-    (g, e) = np.random.default_rng(0).standard_normal((2, _N), np.float32)
-    found = []
+    g, e = np.random.default_rng(0).standard_normal((2, _N), np.float32)
+    records = []
     for calls in (_sparse_calls, _bit_calls, _gossip_calls, _dense_calls):
         for name, *arguments in calls(g, e):  # A call's inputs may be the outputs of the calls before it.
             before = deepcopy(arguments)
             result = getattr(Backend(), name)(*arguments)
-            found.append((name, before, deepcopy(arguments), result))
-    return found
+            records.append((name, before, deepcopy(arguments), result))
+    return records
 
 
 def kernel_names() -> list[str]:
@@ -136,27 +136,30 @@ def kernel_names() -> list[str]:
 
 def check_kernel(name: str, device: torch.device) -> None:
     """Raise AssertionError unless a kernel gives the reference's results on the CPU and on ``device``."""
-    for place in dict.fromkeys((torch.device("cpu"), device)):
-        backend = backend_of(torch.empty(0, dtype=torch.float32, device=place))
+    for test_device in dict.fromkeys((torch.device("cpu"), device)):
+        backend = backend_of(torch.empty(0, dtype=torch.float32, device=test_device))
         if not isinstance(backend, TorchBackend) or name in KERNELS:
             for call in reference_calls():
                 if call[0] == name:
-                    _compare(backend, place, *call)
+                    _compare(backend, test_device, *call)
 
 
 def _compare(
     backend: Backend, place: torch.device, name: str, before: list[Any], after: list[Any], result: Any
 ) -> None:
     where = f"{name} of the {backend.name} backend on {place}"
-    arguments = [upload([one.copy()], place)[0] if isinstance(one, np.ndarray) else one for one in before]
+    arguments = [
+        upload([argument.copy()], place)[0] if isinstance(argument, np.ndarray) else argument
+        for argument in before
+    ]
     returned = getattr(backend, name)(*arguments)
     backend.check()
     if result is not None:
         np.testing.assert_equal(float(returned), result, where)
-    for from_end, (found, expected) in enumerate(zip(arguments[::-1], after[::-1], strict=True)):
+    for from_end, (actual, expected) in enumerate(zip(arguments[::-1], after[::-1], strict=True)):
         if isinstance(expected, np.ndarray):
             defined = slice(result if from_end < _COUNTED.get(name, 0) else None)
             tolerance = 1e-6 if name in _WITH_MEANS and not from_end else 0
             np.testing.assert_allclose(
-                download([found])[0][defined], expected[defined], tolerance, err_msg=where
+                download([actual])[0][defined], expected[defined], tolerance, err_msg=where
             )

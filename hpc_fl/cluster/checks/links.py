@@ -27,7 +27,7 @@ def measure_links(transport: Transport, device: torch.device) -> dict[str, Any]:
     """Return the slowest link of each kind, and the seconds of an exchange with each codec (collective)."""
     assert transport.node is not None, "the built-in transports know their node"
     is_first = transport.local_rank == 0
-    found: dict[str, Any] = {
+    links: dict[str, Any] = {
         "inside": _link(transport, transport.node),
         "between": _link(transport, 0 if is_first else 1 + transport.rank),
     }
@@ -36,42 +36,42 @@ def measure_links(transport: Transport, device: torch.device) -> dict[str, Any]:
         if max(seconds.values()) > _LONG_ENOUGH:
             break
     pays = seconds["dense"] > _PAYS_FROM * min(seconds.values())
-    return found | {"bytes": 4 * n, "seconds": seconds, "compression_pays": pays}
+    return links | {"bytes": 4 * n, "seconds": seconds, "compression_pays": pays}
 
 
 def _link(transport: Transport, color: int) -> dict[str, float] | None:
     """Time host messages around rings of the ranks with equal ``color``. Return None if all are alone."""
     with closing(transport.split(color)) as group:
-        mine = (median(latencies(group)), 1 / max(bandwidths(group))) if group.size > 1 else (0.0, 0.0)
-    latency, per_byte = (max_over_ranks(transport, one) for one in mine)
+        local_costs = (median(latencies(group)), 1 / max(bandwidths(group))) if group.size > 1 else (0.0, 0.0)
+    latency, per_byte = (max_over_ranks(transport, cost) for cost in local_costs)
     return {"latency": latency, "bytes_per_second": 1 / per_byte} if per_byte else None
 
 
 def _time_exchange(transport: Transport, codec: Codec, n: int, device: torch.device) -> float:
-    source = torch.randn(n, dtype=torch.float32, generator=torch.Generator().manual_seed(transport.rank)).to(
-        device
-    )
-    mean = reduction(transport, codec)
-    taken = []
+    generator = torch.Generator().manual_seed(transport.rank)
+    source = torch.randn(n, dtype=torch.float32, generator=generator).to(device)
+    collective = reduction(transport, codec)
+    durations = []
     for _ in range(3):
         x = source.clone()
         transport.barrier()
         began = time.perf_counter()
-        mean.allreduce(x)
+        collective.allreduce(x)
         x[-1].item()  # This waits for a GPU.
-        taken.append(max_over_ranks(transport, time.perf_counter() - began))
-    mean.close()
-    return min(taken)
+        durations.append(max_over_ranks(transport, time.perf_counter() - began))
+    collective.close()
+    return min(durations)
 
 
 def link_lines(found: dict[str, Any]) -> list[str]:
     """Describe a result of :func:`measure_links`."""
-    lines = [
-        f"{kind} nodes: {8e-9 * link['bytes_per_second']:.3g} Gbit/s, "
-        f"latency {format_seconds(link['latency'])}"
-        for kind in ("inside", "between")
-        if (link := found[kind])
-    ]
+    lines = []
+    for kind in ("inside", "between"):
+        if link := found[kind]:
+            gbit_per_second = 8e-9 * link["bytes_per_second"]
+            latency = format_seconds(link["latency"])
+            lines.append(f"{kind} nodes: {gbit_per_second:.3g} Gbit/s, latency {latency}")
+
     times = ", ".join(f"{name} {format_seconds(took)}" for name, took in found["seconds"].items())
     verdict = "compression will not pay on these ranks"
     if found["compression_pays"]:

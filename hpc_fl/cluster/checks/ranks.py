@@ -26,10 +26,13 @@ def describe_rank(device: torch.device) -> dict[str, Any]:
     mpi = sys.modules.get("mpi4py.MPI")
     on_gpu = device.type == "cuda"
     versions = {"python": platform.python_version(), "hpc_fl": release()}
-    versions |= {name: found for name in _PACKAGES if (found := version_of(name))}
-    slow = [library.hidden_mpi_warning(), on_gpu and why_no_cupy()]
-    slow += [library.host_copy_warning()] if mpi and on_gpu else []
-    slow += ["the C++ kernels are not in use: see hpc-fl doctor"] if cpu().name != "native" else []
+    versions |= {name: version for name in _PACKAGES if (version := version_of(name))}
+    warnings = [library.hidden_mpi_warning(), on_gpu and why_no_cupy()]
+    if mpi and on_gpu:
+        warnings.append(library.host_copy_warning())
+    if cpu().name != "native":
+        warnings.append("the C++ kernels are not in use: see hpc-fl doctor")
+
     return {
         **gpu_use([device]),
         "device": torch.cuda.get_device_name(device) if on_gpu else "cpu",
@@ -40,7 +43,7 @@ def describe_rank(device: torch.device) -> dict[str, Any]:
         "mpi_library": mpi and str(library.library_path()),
         "mpi_takes_gpus": mpi and library.supports_gpus(),
         "versions": versions | {"cuda": torch.version.cuda or torch.version.hip},
-        "warnings": list(filter(None, slow)),
+        "warnings": list(filter(None, warnings)),
     }
 
 
@@ -54,22 +57,23 @@ def warnings_about(ranks: Sequence[Any]) -> Iterator[str]:
     """Yield a sentence for each finding that costs speed."""
     yield from (text for text, some_idle in shared_gpus(ranks) if not some_idle)
     affected = defaultdict(list)
-    any_gpu = any(one["gpus"] for one in ranks)
-    for rank, one in enumerate(ranks):
-        found = {
+    any_gpu = any(facts["gpus"] for facts in ranks)
+    for rank, facts in enumerate(ranks):
+        bound_to_one_core = len(facts["cores"]) == 1 and facts["host_cores"] != 1
+        applies = {
             "bound to one core, which training, data loading and communication then share. Use mpirun "
-            "--bind-to none, or srun --cpus-per-task.": len(one["cores"]) == 1 != one["host_cores"],
-            "no GPU, although other ranks have one. Check the driver there.": any_gpu and not one["gpus"],
-            "other versions than rank 0. Use one installation.": one["versions"] != ranks[0]["versions"],
+            "--bind-to none, or srun --cpus-per-task.": bound_to_one_core,
+            "no GPU, although other ranks have one. Check the driver there.": any_gpu and not facts["gpus"],
+            "other versions than rank 0. Use one installation.": facts["versions"] != ranks[0]["versions"],
         }
-        for text in (*filter(found.get, found), *one["warnings"]):
+        for text in (*filter(applies.get, applies), *facts["warnings"]):
             affected[text].append(rank)
     yield from (f"{format_ranks(numbers)}: {text}" for text, numbers in affected.items())
 
 
 def require_no_idle_gpus(ranks: Sequence[Any]) -> None:
     """Raise HpcFlError if a rank cannot use its job's GPUs, or ranks share a GPU while another idles."""
-    if unused := unused_gpu_warnings([one["why_gpus_unused"] for one in ranks]):
+    if unused := unused_gpu_warnings([facts["why_gpus_unused"] for facts in ranks]):
         raise HpcFlError(" Also, ".join(unused))
     for text, some_idle in shared_gpus(ranks):
         if some_idle:

@@ -80,7 +80,7 @@ class Report:
 
     def finish(self) -> int:
         """Write and print the verdict, and return the exit code."""
-        failed = [one["name"] for one in self.content["checks"] if one["result"] != "ok"]
+        failed = [entry["name"] for entry in self.content["checks"] if entry["result"] != "ok"]
         self.content["ok"] = not failed
         self.write(is_final=True)
         self.say(f"{len(failed)} of {len(self.content['checks'])} checks failed; the report is {self._path}")
@@ -113,8 +113,10 @@ class Runner:
             self._control.barrier()  # The name is on disk before any rank can crash.
             outcomes = allgather_json(self._control, self._attempt(check))
             for key, result in (("stacks", "hung"), ("errors", "failed")):
-                if found := {str(rank): one[key] for rank, one in enumerate(outcomes) if key in one}:
-                    entry.update({"result": result, key: found})
+                if by_rank := {
+                    str(rank): outcome[key] for rank, outcome in enumerate(outcomes) if key in outcome
+                }:
+                    entry.update({"result": result, key: by_rank})
         if "stacks" in entry:
             self.report.finish()
             self._control.barrier()

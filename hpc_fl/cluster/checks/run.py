@@ -35,19 +35,21 @@ def check_cluster(path: Path, limit: float) -> int:
         runtime.set_threads(control, None)
         gpus = usable_gpus()
         device = torch.device(f"cuda:{device_rank(control.local_rank) % gpus}" if gpus else "cpu")
+
     run = Runner(report, control, device)
-    mine = dict[str, Any]()
-    if run("describe the ranks", lambda: mine.update(ranks.describe_rank(device))):
-        report.content["ranks"] = everyone = allgather_json(control, mine)
-        for rank, facts in enumerate(everyone):
+    description = dict[str, Any]()
+    if run("describe the ranks", lambda: description.update(ranks.describe_rank(device))):
+        report.content["ranks"] = descriptions = allgather_json(control, description)
+        for rank, facts in enumerate(descriptions):
             report.say(ranks.rank_line(rank, facts))
-        for text in ranks.warnings_about(everyone):
+        for text in ranks.warnings_about(descriptions):
             report.warn(text)
-        run("no idle GPUs", partial(ranks.require_no_idle_gpus, everyone))
+        run("no idle GPUs", partial(ranks.require_no_idle_gpus, descriptions))
         for name in kernels.kernel_names():
             run(f"kernel {name}", partial(kernels.check_kernel, name, device))
         for name in usable:
             _check_transport(run, name)
+
     code = report.finish()
     control.barrier()  # A launcher kills rank 0 as soon as another rank exits with an error.
     control.close()
@@ -71,7 +73,7 @@ def _connect(report: Report, launch: runtime.Launch | None) -> tuple[Transport, 
         report.warn("MPI is not checked, because it does not connect the tasks of srun.")
         return control, ["torch"]
     has_horovod = all(allgather_json(control, find_spec("horovod") is not None))
-    return control, ["mpi", *["horovod"] * has_horovod, "torch"]
+    return control, (["mpi", "horovod", "torch"] if has_horovod else ["mpi", "torch"])
 
 
 def _check_transport(run: Runner, name: str) -> None:
@@ -81,6 +83,7 @@ def _check_transport(run: Runner, name: str) -> None:
     )
     if not run(f"{name}: connect", lambda: started.append(start())):
         return
+
     (transport,) = started
     device = run.device
     content = run.report.content
@@ -93,26 +96,27 @@ def _check_transport(run: Runner, name: str) -> None:
         run(f"{name}: {kind}", partial(check, transport, device))
     if isinstance(transport, TorchTransport):  # DDP runs on no other transport.
         _check_ddp(run, transport)
-    found = dict[str, Any]()
+
+    link_speeds = dict[str, Any]()
     if transport.size > 1 and run(
-        f"{name}: links", lambda: found.update(links.measure_links(transport, device))
+        f"{name}: links", lambda: link_speeds.update(links.measure_links(transport, device))
     ):
-        content.setdefault("links", {})[name] = found
-        for line in links.link_lines(found):
+        content.setdefault("links", {})[name] = link_speeds
+        for line in links.link_lines(link_speeds):
             run.report.say(f"{'':9}{line}")
     run(f"{name}: close", transport.close)
 
 
 def _check_ddp(run: Runner, transport: TorchTransport) -> None:
     content = run.report.content
-    found = dict[str, Any]()
+    measurements = dict[str, Any]()
     has_nccl = transport.nccl and not any(shared_gpus(content["ranks"]))
     device, backend = (run.device, "NCCL") if has_nccl else (torch.device("cpu"), "gloo on the CPU")
     run(f"torch: DDP over {backend}", partial(ddp.check_codecs, transport, device))
     if run(
         f"torch: compressed DDP beside SyncBatchNorm over {backend}",
-        lambda: found.update(ddp.check_sync_batch_norm(transport, device)),
+        lambda: measurements.update(ddp.check_sync_batch_norm(transport, device)),
     ):
-        content["ddp"] = found
-        for line in ddp.bucket_lines(found):
+        content["ddp"] = measurements
+        for line in ddp.bucket_lines(measurements):
             run.report.say(f"{'':9}{line}")

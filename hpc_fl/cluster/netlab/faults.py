@@ -49,10 +49,10 @@ class Links:
             raise ConfigError(
                 f"hosts: got {named}, expected different numbers from 1 to {self._layout.hosts}"
             )
-        for one, other in combinations(sides, 2):
-            for a, b in product(one, other):
-                self._unreachable[a].add(b)
-                self._unreachable[b].add(a)
+        for side, other_side in combinations(sides, 2):
+            for host, peer in product(side, other_side):
+                self._unreachable[host].add(peer)
+                self._unreachable[peer].add(host)
         for host in named:
             self._change(host, "replace", f"lladdr {_NOBODY} nud permanent")
 

@@ -159,19 +159,19 @@ class NetLab:
         self.layout = layout = replace(self.layout, number=number)
         self.folder.mkdir()
         (self.folder / "lab.json").write_text(json.dumps(asdict(layout)))
-        words = {"folder": self.folder, "prefix": netns.namespace("")}
-        (self.folder / "enter").write_text(_ENTER.format(**words))
-        (self.folder / "agent").write_text(_AGENT.format(**words))
-        known = [f"{layout.address(n)} {host}" for n, host in enumerate(layout.host_names, 1)]
-        (self.folder / "hosts").write_text("\n".join(["127.0.0.1 localhost", *known, ""]))
+        placeholders = {"folder": self.folder, "prefix": netns.namespace("")}
+        (self.folder / "enter").write_text(_ENTER.format(**placeholders))
+        (self.folder / "agent").write_text(_AGENT.format(**placeholders))
+        host_lines = [f"{layout.address(n)} {host}" for n, host in enumerate(layout.host_names, 1)]
+        (self.folder / "hosts").write_text("\n".join(["127.0.0.1 localhost", *host_lines, ""]))
         os.mkfifo(self.folder / "gone")
 
     def _start_watch(self) -> subprocess.Popen[bytes]:
         """Start the process that removes the lab when `ttl` passes or its owner dies."""
         program = "import sys; from hpc_fl.cluster.netlab.lab import remove_lab; remove_lab(*sys.argv[1:])"
-        end = [sys.executable, "-c", program]
+        remove_command = [sys.executable, "-c", program, self.layout.name, self.layout.ident]
         return subprocess.Popen(
-            ["sh", "-c", _WATCH, f"{self.ttl:.3f}", self.folder, *end, self.layout.name, self.layout.ident],
+            ["sh", "-c", _WATCH, f"{self.ttl:.3f}", self.folder, *remove_command],
             stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
             # A new session, so that a signal to this process's group does not kill the watcher.
             start_new_session=True, cwd="/", env=os.environ | {"PYTHONPATH": str(_ROOT)},
@@ -255,10 +255,12 @@ class NetLab:
     ) -> subprocess.CompletedProcess[str]:
         """Run a command, prefixed by `launcher`, on one host (numbered from 1). See also :meth:`run`."""
         enter = ["sh", str(self.folder / "enter"), self.host_name(host)]
-        full = environment() | self._variables() | dict(env or {})
+        full_env = environment() | self._variables() | dict(env or {})
         what = f"{' '.join(command)} in lab {self.layout.name}"
-        whole = [*enter, *launcher, *command]
-        return netns.run_in_pid_namespace(whole, what=what, env=full, timeout=timeout, capture=capture)
+        full_command = [*enter, *launcher, *command]
+        return netns.run_in_pid_namespace(
+            full_command, what=what, env=full_env, timeout=timeout, capture=capture
+        )
 
     def host_name(self, host: int) -> str:
         """Return the name of a host (numbered from 1). Raises ConfigError if it does not exist or is down."""
@@ -281,8 +283,8 @@ class NetLab:
 
     def _mpirun(self, ranks: int, sessions: str, interface: str) -> list[str]:
         """Return the mpirun command for the lab. `sessions` is the folder for mpirun's session files."""
-        each, more = divmod(ranks, self.layout.hosts)
-        shares = [(host, each + (k < more)) for k, host in enumerate(self.layout.host_names)]
+        per_host, remainder = divmod(ranks, self.layout.hosts)
+        shares = [(host, per_host + (index < remainder)) for index, host in enumerate(self.layout.host_names)]
         links = "tcp,self,sm" if shares[0][1] > 1 else "tcp,self"
         network = self.layout.network
         return [

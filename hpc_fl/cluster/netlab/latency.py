@@ -38,17 +38,19 @@ def open_port(name: str) -> socket.socket:
 
 def switch(seconds: float, ports: list[socket.socket]) -> None:
     """Forward frames between `ports` after a delay of `seconds`, learning MAC addresses. Never returns."""
-    owner: dict[bytes, socket.socket] = {}
+    port_of_address: dict[bytes, socket.socket] = {}
     in_flight: deque[tuple[float, socket.socket, bytes]] = deque()
     while True:
         wait = max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else None
         for port in select(ports, [], [], wait)[0]:
             frame = port.recv(_MAX_FRAME_BYTES)
-            owner[frame[_VNET_HEADER_BYTES + 6 : _VNET_HEADER_BYTES + 12]] = port
+            # An Ethernet frame begins with the target's and the source's address, of 6 bytes each.
+            source_address = frame[_VNET_HEADER_BYTES + 6 : _VNET_HEADER_BYTES + 12]
+            port_of_address[source_address] = port
             in_flight.append((time.monotonic() + seconds, port, frame))
         while in_flight and in_flight[0][0] <= time.monotonic():
             _, source, frame = in_flight.popleft()
-            target = owner.get(frame[_VNET_HEADER_BYTES : _VNET_HEADER_BYTES + 6])
+            target = port_of_address.get(frame[_VNET_HEADER_BYTES : _VNET_HEADER_BYTES + 6])
             for port in ports if target is None else [target]:
                 if port is not source:
                     with suppress(OSError):  # the queue of that cable is full: the frame is lost

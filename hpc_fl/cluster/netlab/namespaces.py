@@ -82,8 +82,8 @@ def bits_per_second(rate: str) -> float | None:
     """
     if rate == "none":
         return None
-    found = re.fullmatch(r"(\d+(?:\.\d*)?|\.\d+)([a-z]*)", rate.lower())
-    bits = float(found[1]) * _UNITS.get(found[2] or "bit", 0) if found else 0
+    match = re.fullmatch(r"(\d+(?:\.\d*)?|\.\d+)([a-z]*)", rate.lower())
+    bits = float(match[1]) * _UNITS.get(match[2] or "bit", 0) if match else 0
     if not bits:
         raise ConfigError(f"rate: got {rate!r}, expected none or what tc takes: 1gbit, 250mbit, 100mbps, ...")
     return bits
@@ -130,9 +130,9 @@ def unavailable_reason(rate: str = "1gbit") -> str:
 
 def namespaces(name: str) -> list[str]:
     """Return the existing namespaces of the lab with this name, even if it is half-built."""
-    mine = re.compile(rf"{_PREFIX}{re.escape(name)}-(?:switch|h\d+)")
-    known = (line.split()[0] for line in call(["ip", "netns", "list"]).splitlines() if line.strip())
-    return [space for space in known if mine.fullmatch(space)]
+    lab_pattern = re.compile(rf"{_PREFIX}{re.escape(name)}-(?:switch|h\d+)")
+    existing = (line.split()[0] for line in call(["ip", "netns", "list"]).splitlines() if line.strip())
+    return [space for space in existing if lab_pattern.fullmatch(space)]
 
 
 def build(layout: LabLayout) -> None:
@@ -215,8 +215,8 @@ def counters(host_name: str) -> dict[str, int]:
 
 
 # When the first process of a PID namespace dies, the kernel kills all others, whatever their signal handlers
-# and sessions. The first process dies with the thread that called run_whole(), even on SIGKILL.
-# unshare's own stderr is dropped, because it complains about a SIGKILL that it cannot pass on.
+# and sessions. The first process dies with the thread that called run_in_pid_namespace(), even on
+# SIGKILL. unshare's own stderr is dropped, because it complains about a SIGKILL that it cannot pass on.
 _IN_PID_NAMESPACE: Final = (
     "sh", "-c", 'exec "$@" 3>&2 2>/dev/null', "whole",
     "setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc",

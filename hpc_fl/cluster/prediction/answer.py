@@ -54,9 +54,10 @@ def answer(
     scenario = None if simulated is None else scenario_of(simulated)
     job = replace(workload_of(config, parameters), buckets=buckets)
     per_node = -(-ranks // nodes)
-    doubled = [*(1 << power for power in range(ranks.bit_length()) if 1 << power < ranks), ranks]
-    growth = {count: list(rounds(machine, job, count, -(-count // per_node))) for count in doubled}
+    rank_counts = [*(1 << power for power in range(ranks.bit_length()) if 1 << power < ranks), ranks]
+    growth = {count: list(rounds(machine, job, count, -(-count // per_node))) for count in rank_counts}
     forecasts = growth[ranks]
+
     yield (
         f"{job.n:,} parameters; {ranks} ranks on {nodes} nodes; {job.cohort} parties a round, "
         f"{job.steps:g} local steps at the mean size"
@@ -70,11 +71,12 @@ def answer(
     if not job.masked:
         yield from _advice(machine, job, ranks, nodes, forecasts)
     yield f"\n{forecasts[0].codec}, {forecasts[0].how}, by number of ranks:"
-    yield growth_table({count: some[0] for count, some in growth.items()})
+    yield growth_table({count: at_count[0] for count, at_count in growth.items()})
     yield "\nInputs of the prediction:"
     yield machine_table(_without_unused_kernels(machine, forecasts))
     if machine.step is None and job.steps:
         yield f"local step: assumed, as 6 FLOP per parameter and sample at {FLOPS * 1e-9:g} GFLOP/s"
+
     if scenario is not None:
         waits = None if gossip is None else Waits(gossip.messages(ranks, per_node), gossip.meets_every)
         yield from _simulated(scenario, forecasts[0], ranks, job.steps, waits)
@@ -90,9 +92,13 @@ def _advice(
     choice = choose_codec(job.on(machine, ranks, nodes), job.n, job.shapes)
     yield f"use {choice.why}"
     allreduce = next(
-        one for one in forecasts if (one.codec.split()[0], one.how) == (choice.codec, choice.collective)
+        forecast
+        for forecast in forecasts
+        if (forecast.codec.split()[0], forecast.how) == (choice.codec, choice.collective)
     )
-    mixing = [one for one in forecasts if one.agreed_after is not None and one.how not in WORK]
+    mixing = [
+        forecast for forecast in forecasts if forecast.agreed_after is not None and forecast.how not in WORK
+    ]
     if mixing and allreduce.seconds:
         best = min(mixing, key=lambda one: one.seconds)
         yield (
@@ -103,7 +109,7 @@ def _advice(
 
 def _without_unused_kernels(machine: Machine, forecasts: list[RoundForecast]) -> Machine:
     """Return ``machine`` with only the kernels of the codecs in ``forecasts``."""
-    names = {one.codec.split()[0] for one in forecasts}
+    names = {forecast.codec.split()[0] for forecast in forecasts}
     return machine.model_copy(
         update={"kernels": {name: speed for name, speed in machine.kernels.items() if name in names}}
     )
@@ -122,13 +128,13 @@ def _simulated(
     scenario: Scenario, round_: RoundForecast, ranks: int, steps: float, waits: Waits | None
 ) -> Iterator[str]:
     outcome = simulate(scenario, round_, ranks, steps, waits)
-    done = len(outcome.ends)
-    if not done:
+    n_rounds = len(outcome.ends)
+    if not n_rounds:
         yield "\nsimulated: all ranks are dead before the first round ends"
         return
-    mean = outcome.ends[-1] / done
-    slower = mean / round_.seconds if round_.seconds else math.nan
+    mean = outcome.ends[-1] / n_rounds
+    slowdown = mean / round_.seconds if round_.seconds else math.nan
     yield (
-        f"\nsimulated: {done} rounds, {format_seconds(mean)} each, {slower:.2f} times the formula's; ranks "
-        f"wait {outcome.waited:.0%} of the time; {outcome.dead} of {ranks} died"
+        f"\nsimulated: {n_rounds} rounds, {format_seconds(mean)} each, {slowdown:.2f} times the formula's; "
+        f"ranks wait {outcome.waited:.0%} of the time; {outcome.dead} of {ranks} died"
     )

@@ -27,8 +27,10 @@ def uncounted(config: Config, *, step_is_known: bool) -> list[str]:
     given = dict(_flattened(config.model_dump(mode="json")))
     # A secure sum brings keys of its own, whose defaults are part of its cost.
     chosen: dict[str, Any] = {"secure": {} if config.exchange.secure else None}
-    usual = dict(_flattened(make_config({"exchange": chosen}).model_dump(mode="json")))
-    changed = [key for key, value in given.items() if value != usual.get(key) and (value or key in usual)]
+    defaults = dict(_flattened(make_config({"exchange": chosen}).model_dump(mode="json")))
+    changed = [
+        key for key, value in given.items() if value != defaults.get(key) and (value or key in defaults)
+    ]
     return [key for key in changed if _is_under(key, _EXCEPTIONS) or not _is_under(key, known)]
 
 

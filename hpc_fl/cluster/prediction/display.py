@@ -19,40 +19,45 @@ _SHADES: Final = "█▓░"
 def forecast_table(rounds: Sequence[RoundForecast]) -> Table:
     """Return a table with one row per forecast: its phases, total time, bytes and rounds to consensus."""
     table = plain_table("codec", "by", *PHASES, "round", "sent", "consensus", words=2)
-    for one in rounds:
-        phases = [format_seconds(getattr(one, phase)) for phase in PHASES]
-        after = {None: "", 1: "1 round"}.get(one.agreed_after, f"{one.agreed_after} rounds")
-        sent = format_bytes(one.nbytes)
-        table.add_row(one.codec, one.how, *phases, format_seconds(one.seconds), sent, after)
+    for forecast in rounds:
+        phases = [format_seconds(getattr(forecast, phase)) for phase in PHASES]
+        consensus = {None: "", 1: "1 round"}.get(forecast.agreed_after, f"{forecast.agreed_after} rounds")
+        sent = format_bytes(forecast.nbytes)
+        table.add_row(
+            forecast.codec, forecast.how, *phases, format_seconds(forecast.seconds), sent, consensus
+        )
     return table
 
 
 def growth_table(by_ranks: Mapping[int, RoundForecast]) -> Table:
     """Return a table of the round time at each rank count, with a stacked bar of its phases."""
-    longest = max(one.seconds for one in by_ranks.values()) or 1.0
+    longest = max(forecast.seconds for forecast in by_ranks.values()) or 1.0
     table = plain_table(
         "ranks", "round", f"{_SHADES[0]} compute {_SHADES[1]} encode {_SHADES[2]} exchange", words=0
     )
     table.columns[-1].justify = "left"
-    for ranks, one in by_ranks.items():
+    for ranks, forecast in by_ranks.items():
         bar = ""
         drawn = 0
-        until = 0.0
+        elapsed = 0.0
         for shade, phase in zip(_SHADES, PHASES, strict=True):
-            until += getattr(one, phase)
-            end = round(_WIDTH * until / longest)
+            elapsed += getattr(forecast, phase)
+            end = round(_WIDTH * elapsed / longest)
             bar = bar + shade * (end - drawn)
             drawn = end
-        table.add_row(str(ranks), format_seconds(one.seconds), bar)
+        table.add_row(str(ranks), format_seconds(forecast.seconds), bar)
     return table
 
 
 def machine_table(machine: Machine) -> Table:
     """Return a table of the machine's speeds, each with its interval and its source."""
     table = plain_table("", "value", "90% within", "", "")
-    for name, one, scale, unit in machine.estimates():
-        within = "" if one.low == one.high else f"{_plain(one.low * scale)} to {_plain(one.high * scale)}"
-        table.add_row(name, _plain(one.value * scale), within, unit, one.source)
+    for name, estimate, scale, unit in machine.estimates():
+        if estimate.low == estimate.high:
+            within = ""
+        else:
+            within = f"{_plain(estimate.low * scale)} to {_plain(estimate.high * scale)}"
+        table.add_row(name, _plain(estimate.value * scale), within, unit, estimate.source)
     return table
 
 
@@ -68,21 +73,23 @@ def draw(by_ranks: Mapping[int, Sequence[RoundForecast]], path: Path) -> None:
     from hpc_fl.engine.report.canvas import INK, STACK, grid, legend_beside, plotting, save_figure
 
     ranks = list(by_ranks)
-    first = [found[0] for found in by_ranks.values()]
-    others: dict[str, list[tuple[int, float]]] = {}
-    for count, found in by_ranks.items():
-        for one in found:
-            others.setdefault(f"{one.codec}, {one.how}", []).append((count, one.encode + one.exchange))
+    configured = [forecasts[0] for forecasts in by_ranks.values()]
+    curves: dict[str, list[tuple[int, float]]] = {}
+    for count, forecasts in by_ranks.items():
+        for forecast in forecasts:
+            points = curves.setdefault(f"{forecast.codec}, {forecast.how}", [])
+            points.append((count, forecast.encode + forecast.exchange))
+
     with plotting():
-        figure, ((phases, whole),) = grid(1, 2, 4.2, width=14.0)
-        parts = [[getattr(one, phase) for one in first] for phase in PHASES]
-        phases.stackplot(ranks, parts, labels=PHASES, colors=STACK)
-        phases.set(title=f"A round by phase: {first[-1].codec}, {first[-1].how}")
-        for index, (name, points) in enumerate(others.items()):
+        figure, ((phase_axis, exchange_axis),) = grid(1, 2, 4.2, width=14.0)
+        parts = [[getattr(forecast, phase) for forecast in configured] for phase in PHASES]
+        phase_axis.stackplot(ranks, parts, labels=PHASES, colors=STACK)
+        phase_axis.set(title=f"A round by phase: {configured[-1].codec}, {configured[-1].how}")
+        for index, (name, points) in enumerate(curves.items()):
             colour = (INK, *STACK)[index % (1 + len(STACK))]
-            whole.plot(*zip(*points, strict=True), "o-", color=colour, markersize=3, label=name)
-        whole.set(title="Encoding and exchange, by codec and collective", yscale="log")
-        for axis in (phases, whole):
+            exchange_axis.plot(*zip(*points, strict=True), "o-", color=colour, markersize=3, label=name)
+        exchange_axis.set(title="Encoding and exchange, by codec and collective", yscale="log")
+        for axis in (phase_axis, exchange_axis):
             axis.set(xlabel="ranks", ylabel="seconds")
             axis.set_xscale("log", base=2)
             axis.xaxis.set_major_formatter("{x:g}")

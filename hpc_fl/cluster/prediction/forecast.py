@@ -62,7 +62,8 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
         # With allgather, each party on a rank sends its own payload.
         payloads = load.parties if how == "allgather" else 1
         work = replace(work, messages=job.buckets * work.messages, handled=job.buckets * work.handled)
-        encode, exchange = world.processor(work), world.network(work)
+        encode = world.processor(work)
+        exchange = world.network(work)
         exchange += handshake_seconds(world, how) if how in WORK else 0.0
         return RoundForecast(
             _named(codec), how, compute, payloads * encode, payloads * exchange, payloads * work.nbytes, after
@@ -71,27 +72,29 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
     def gossip_forecast(codec: Codec, gossip: Gossip) -> RoundForecast:
         return forecast(codec, gossip.schedule.name, gossip.work(world, codec, n), gossip.agreed_after)
 
-    first = job.codec
-    if first is None:
+    configured = job.codec
+    if configured is None:
         chosen = choose_codec(world, n, job.shapes)
-        first = next(one.made(n, job.shapes) for one in CANDIDATES if one.codec == chosen.codec)
-    assert first is not None
+        configured = next(
+            candidate.made(n, job.shapes) for candidate in CANDIDATES if candidate.codec == chosen.codec
+        )
+    assert configured is not None
     if job.masked:  # No other codec or topology can take the place of this one.
-        yield forecast(first, SECURE, _masked(machine, world, first, n))
+        yield forecast(configured, SECURE, _masked(machine, world, configured, n))
         return
-    how = job.gossip.schedule.name if job.gossip else job.collective or first.carried_by[0]
-    yield (
-        gossip_forecast(first, job.gossip)
-        if job.gossip
-        else forecast(first, how, work_of(world, first, n, how))
-    )
+    how = job.gossip.schedule.name if job.gossip else job.collective or configured.carried_by[0]
+    if job.gossip:
+        yield gossip_forecast(configured, job.gossip)
+    else:
+        yield forecast(configured, how, work_of(world, configured, n, how))
+
     for candidate in CANDIDATES:
         codec = candidate.made(n, job.shapes)
-        if codec is not None and (codec, candidate.collective) != (first, how):
+        if codec is not None and (codec, candidate.collective) != (configured, how):
             yield forecast(codec, candidate.collective, work_of(world, codec, n))
     if ranks > 2:
         for gossip in job.compared:
-            if (gossip.schedule.name, Identity()) != (how, first):
+            if (gossip.schedule.name, Identity()) != (how, configured):
                 yield gossip_forecast(Identity(), gossip)
 
 

@@ -47,14 +47,14 @@ class Gossip:
     @cached_property
     def agreed_after(self) -> int | None:
         """The rounds until disagreement shrinks 1,000-fold, or None with absent or too many parties."""
-        known = self._present == len(self.sizes) <= MOST_PARTIES
+        known = self._present == len(self.sizes) and len(self.sizes) <= MOST_PARTIES
         return self.schedule.rounds_to_consensus() if known else None
 
     def work(self, world: ClusterModel, codec: Codec, n: int) -> Work:
         """Return the busiest rank's mean messages, bytes and kernel time per round, for ``n`` parameters."""
         messages = self.messages(world.ranks, world.per_node)
-        sent, leaving = (
-            self.buffers * fmean(_most_models_sent(one, together) for one in messages)
+        sent, sent_off_node = (
+            self.buffers * fmean(_most_models_sent(round_messages, together) for round_messages in messages)
             for together in (1, world.per_node)
         )
         kernel = world.kernels[codec.name]
@@ -66,7 +66,7 @@ class Gossip:
             sent * codec.nbytes(n),
             computing,
             handled=sent,
-            sharing=leaving / sent if sent else 0.0,
+            sharing=sent_off_node / sent if sent else 0.0,
         )
 
     def messages(self, ranks: int, per_node: int) -> list[Int64Array]:

@@ -109,18 +109,19 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
     sizes = np.ones(config.parties, np.int64)
     shapes: tuple[tuple[int, ...], ...] = ()
     names: tuple[str, ...] = ()
-    made = None
+    loaded = None
     model = None
     if parameters is None or training.steps is None:
-        config, made = read_divided(config)
-        dataset = as_dataset(made)
-        sizes, names = _sizes_and_names(config, made, dataset)
+        config, loaded = read_divided(config)
+        dataset = as_dataset(loaded)
+        sizes, names = _sizes_and_names(config, loaded, dataset)
         config = config.model_copy(update={"parties": len(sizes)})
         samples = max(1, int(sizes.mean()))
     if parameters is None:
         model, _ = make_model(config, dataset, solo(), torch.device("cpu"), None)
         parameters = model.trainable
         shapes = tuple(segment.shape for segment in model.segments)
+
     local = LocalSteps(training.step_size, training.epochs, training.steps, training.drop_last)
     cohort = _cohort(config)
     return Workload(
@@ -137,15 +138,15 @@ def workload_of(config: Config, parameters: int | None = None) -> Workload:
         masked=config.exchange.secure is not None,
         on_gpus=_on_gpus(config),
         scheme=sparse_scheme(config.exchange),
-        loads=_loads(config, sizes, made, model),
+        loads=_loads(config, sizes, loaded, model),
     )
 
 
 def _require_covered(config: Config) -> None:
-    if (several := config.parallel.party_ranks) > 1:
+    if (party_ranks := config.parallel.party_ranks) > 1:
         raise ConfigError(
-            f"parallel.party_ranks: got {several}, but predict supports only single-rank parties; "
-            f"leave it out, and divide --ranks and --parameters by {several}"
+            f"parallel.party_ranks: got {party_ranks}, but predict supports only single-rank parties; "
+            f"leave it out, and divide --ranks and --parameters by {party_ranks}"
         )
     if config.keeps_pace != "synchronous" or config.timing is not None:
         raise ConfigError("pace, simulate: predict supports only synchronous rounds; remove these keys")
@@ -192,7 +193,9 @@ def _on_gpus(config: Config) -> bool | None:
     """Return whether the configuration has payloads sent from the GPUs, or None if the machine decides."""
     if config.device == "cpu" or (config.parallel.stages or 1) > 1 or config.parallel.shards > 1:
         return False  # The payloads of a split model pass through the host.
-    return True if config.device.startswith("cuda") and config.comm.transport == "torch" else None
+    if config.device.startswith("cuda") and config.comm.transport == "torch":
+        return True
+    return None
 
 
 def _cohort(config: Config) -> int:

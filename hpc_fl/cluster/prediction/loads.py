@@ -49,6 +49,7 @@ class RankLoads:
         local = LocalSteps(training.step_size, training.epochs, training.steps, training.drop_last)
         trainers = max(1, min(ranks - self.config.comm.servers, len(sizes)))
         homes = None if self.obstacle is None else self._homes(trainers)
+
         by_round = []
         for cohort in self._cohorts():
             counts = sizes[cohort]
@@ -59,7 +60,8 @@ class RankLoads:
                 rank_of = divide(round_costs(local, counts, cohort), max(1, min(trainers, len(cohort))))
             else:
                 rank_of = homes[cohort]
-            busiest, parties = (np.bincount(rank_of, work, 1).max() for work in (steps, None))
+            busiest = np.bincount(rank_of, weights=steps, minlength=1).max()
+            parties = np.bincount(rank_of, minlength=1).max()
             by_round.append((busiest, steps.sum(), parties))
         return Load(*np.mean(by_round, axis=0).tolist())
 
@@ -79,7 +81,8 @@ class RankLoads:
         config = self.config
         rng = np.random.default_rng(0)
         draw = make_cohort(config, self.sizes)
-        for round_ in range(max(1, min(config.rounds, _MOST_ROUNDS, _MOST_DRAWS // max(1, draw.expected())))):
+        n_rounds = max(1, min(config.rounds, _MOST_ROUNDS, _MOST_DRAWS // max(1, draw.expected())))
+        for round_ in range(n_rounds):
             if config.cohort.name == "power_of_choice":  # The candidates' losses are unknown.
                 yield rng.permutation(draw(round_))[: config.cohort.options()["size"]].tolist()
             else:

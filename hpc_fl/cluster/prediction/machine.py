@@ -37,9 +37,9 @@ class Estimate(Section):
     @classmethod
     def joined(cls, several: Sequence[Estimate]) -> Self:
         """Return the mean of several estimates, with an interval that covers all of theirs."""
-        value = fmean(one.value for one in several)
-        low = min(one.low for one in several)
-        high = max(one.high for one in several)
+        value = fmean(estimate.value for estimate in several)
+        low = min(estimate.low for estimate in several)
+        high = max(estimate.high for estimate in several)
         return cls(value=value, low=low, high=high, source=several[0].source)
 
 
@@ -114,7 +114,9 @@ class Machine(Section):
             "bandwidth": None if gbit is None else Estimate.of(gbit * 1e9 / 8, "given"),
             "latency": None if latency_us is None else Estimate.of(latency_us * 1e-6, "given"),
         }
-        link = self.between.model_copy(update={key: one for key, one in given.items() if one is not None})
+        link = self.between.model_copy(
+            update={key: estimate for key, estimate in given.items() if estimate is not None}
+        )
         step = self.step if step_seconds is None else Estimate.of(step_seconds, "given")
         return self.model_copy(update={"between": link, "step": step})
 
@@ -153,13 +155,13 @@ def average_machines(machines: Sequence[Machine]) -> Machine:
     first = machines[0]
 
     def mean(speeds: Sequence[LinkSpeed | KernelSpeed]) -> LinkSpeed | KernelSpeed:
-        numbers = {key: [getattr(one, key) for one in speeds] for key in type(speeds[0]).model_fields}
+        numbers = {key: [getattr(speed, key) for speed in speeds] for key in type(speeds[0]).model_fields}
         return type(speeds[0])(**{key: Estimate.joined(several) for key, several in numbers.items()})
 
-    found = {key: mean([getattr(one, key) for one in machines]) for key in ("between", "within")}
-    everywhere = [name for name in first.kernels if all(name in one.kernels for one in machines)]
-    kernels = {name: mean([one.kernels[name] for one in machines]) for name in everywhere}
-    return first.model_copy(update={**found, "kernels": kernels})
+    links = {key: mean([getattr(machine, key) for machine in machines]) for key in ("between", "within")}
+    common_codecs = [name for name in first.kernels if all(name in machine.kernels for machine in machines)]
+    kernels = {name: mean([machine.kernels[name] for machine in machines]) for name in common_codecs}
+    return first.model_copy(update={**links, "kernels": kernels})
 
 
 def _assumed_link(latency: float, bandwidth: float) -> LinkSpeed:

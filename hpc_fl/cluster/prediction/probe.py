@@ -39,8 +39,8 @@ _EXTRA_CODECS: Final[tuple[Codec, ...]] = tuple(
     SECTIONS[name]().make(CODECS, (1,))
     for name, spec in SPECS.items()
     if spec.collectives[0] not in ("dense", "lowrank")
-    and all(one.codec != name for one in CANDIDATES)
-    and all(one.default is not MISSING for one in fields(spec))
+    and all(candidate.codec != name for candidate in CANDIDATES)
+    and all(option.default is not MISSING for option in fields(spec))
 )
 """The codecs to measure beside the candidates of ``codec: auto``: those that need no option or shapes."""
 _REDUCED_CODECS: Final = (BF16(), OneBit.rotated(), TopK(_RATIO), *_EXTRA_CODECS)
@@ -90,6 +90,7 @@ def measure_machine(
         near=within.link,
         crowding=crowding,
     )
+
     about = {
         "measured": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
         "ranks": f"{transport.size} on {len(set(hosts))} nodes, {transport.name}",
@@ -97,9 +98,11 @@ def measure_machine(
     }
     speeds = _speeds(transport, world)
     step = None if config is None else measure_step(transport, config, crowding)
-    direct = all(allgather_json(transport, torch.cuda.is_available() and takes_device_memory(transport)))
+    sends_from_gpus = all(
+        allgather_json(transport, torch.cuda.is_available() and takes_device_memory(transport))
+    )
     return links.model_copy(
-        update={"about": about, "kernels": speeds, "step": step, "sends_from_gpus": direct}
+        update={"about": about, "kernels": speeds, "step": step, "sends_from_gpus": sends_from_gpus}
     )
 
 
@@ -115,12 +118,12 @@ def measure_links(transport: Transport) -> Machine:
 
 def _places(transport: Transport, hosts: Sequence[str]) -> int:
     """Return how many ranks with this rank's thread count fit on the cores of the smallest node."""
-    bound = list(map(set, allgather_json(transport, sorted(os.sched_getaffinity(0)))))
-    if all(one == bound[0] for one in bound):
+    affinities = list(map(set, allgather_json(transport, sorted(os.sched_getaffinity(0)))))
+    if all(cpus == affinities[0] for cpus in affinities):
         cores = available_cores()
     else:  # ranks have cores of their own
         cores = min(
-            len(set().union(*(one for one, host in zip(bound, hosts, strict=True) if host == node)))
+            len(set().union(*(cpus for cpus, host in zip(affinities, hosts, strict=True) if host == node)))
             for node in set(hosts)
         )
     return max(1, cores // torch.get_num_threads())
@@ -128,33 +131,33 @@ def _places(transport: Transport, hosts: Sequence[str]) -> int:
 
 def _link(transport: Transport, group: Transport | None, default: LinkSpeed) -> LinkSpeed:
     """Measure the slowest link within any ``group``, or return ``default``. Every rank must call this."""
-    found = np.zeros((2, _REPEATS))
+    samples = np.zeros((2, _REPEATS))  # Row 0 holds latencies, and row 1 seconds per byte.
     if group is not None and group.size > 1:
-        found[0] = latencies(group, _REPEATS)
-        found[1] = 1 / np.array(bandwidths(group, _REPEATS))
-    transport.allreduce(found, "max")
-    if not found.any():
+        samples[0] = latencies(group, _REPEATS)
+        samples[1] = 1 / np.array(bandwidths(group, _REPEATS))
+    transport.allreduce(samples, "max")
+    if not samples.any():
         return default
-    speeds = (1 / found[1]).tolist()
-    return LinkSpeed(latency=estimate(found[0].tolist()), bandwidth=estimate(speeds, best=max))
+    speeds = (1 / samples[1]).tolist()
+    return LinkSpeed(latency=estimate(samples[0].tolist()), bandwidth=estimate(speeds, best=max))
 
 
 def _speeds(transport: Transport, world: ClusterModel) -> dict[str, KernelSpeed]:
     """Measure each codec's kernel speed on one core, scaled to its speed inside a whole reduction."""
-    repeated = [kernels(transport, _EXTRA_CODECS) for _ in range(_TIMES)]
+    timings = [kernels(transport, _EXTRA_CODECS) for _ in range(_TIMES)]
     speeds = {
         name: KernelSpeed(
-            encode=estimate([one[name].encode / world.crowding for one in repeated]),
-            decode=estimate([one[name].decode / world.crowding for one in repeated]),
+            encode=estimate([timing[name].encode / world.crowding for timing in timings]),
+            decode=estimate([timing[name].decode / world.crowding for timing in timings]),
         )
-        for name in repeated[0]
+        for name in timings[0]
     }
     here = replace(world, kernels={name: speed.kernel for name, speed in speeds.items()})
     for codec in _REDUCED_CODECS:
-        if slower := _slowdown_in_reduction(transport, here, codec):
+        if slowdown := _slowdown_in_reduction(transport, here, codec):
             alone = speeds[codec.name]
-            encode = _product(alone.encode, slower)
-            decode = _product(alone.decode, slower)
+            encode = _product(alone.encode, slowdown)
+            decode = _product(alone.decode, slowdown)
             speeds[codec.name] = KernelSpeed(encode=encode, decode=decode)
     return speeds
 
@@ -197,17 +200,17 @@ def _product(alone: Estimate, slower: Estimate) -> Estimate:
 def measure_step(transport: Transport, config: Config, crowding: float) -> Estimate:
     """Measure the seconds of a party's local step under ``config``, corrected for oversubscribed cores."""
     training = config.training.model_copy(update={"steps": min(_STEPS, config.training.steps or _STEPS)})
-    site = make_context(config.model_copy(update={"training": training}), transport, Spans())
-    parties = site.parties.store.party_ids[:_PARTIES]
-    received = site.model.values.clone()
-    gpus = [device for device in site.model.devices if device.type == "cuda"]
-    taken: list[float] = []
+    context = make_context(config.model_copy(update={"training": training}), transport, Spans())
+    parties = context.parties.store.party_ids[:_PARTIES]
+    received = context.model.values.clone()
+    gpus = [device for device in context.model.devices if device.type == "cuda"]
+    step_seconds: list[float] = []
     for _ in range(1 + _TIMES):
         start = time.perf_counter()
-        steps = sum(int(one.steps.sum()) for one in site.executor.train(parties, received, 0))
+        steps = sum(int(trained.steps.sum()) for trained in context.executor.train(parties, received, 0))
         for gpu in gpus:  # local steps only queue their work
             torch.cuda.synchronize(gpu)
-        taken.append(
+        step_seconds.append(
             max_over_ranks(transport, (time.perf_counter() - start) / max(1, steps) if parties else 0.0)
         )
-    return estimate([one / crowding for one in taken[1:]])
+    return estimate([seconds / crowding for seconds in step_seconds[1:]])

@@ -63,7 +63,7 @@ class RoundClock:
             result = function(*arguments, **keywords)
             self._has_background_exchange |= exchange.is_open
         if isinstance(result, Persistent | RepeatedAllreduce):
-            return type(result)(*(partial(self.call, one) for one in result))
+            return type(result)(*(partial(self.call, method) for method in result))
         is_request_or_group = hasattr(result, "wait") or hasattr(result, "isend")
         return _Timed(result, self) if is_request_or_group else result
 
@@ -94,9 +94,9 @@ def divide_round(by_rank: NDArray[np.float64]) -> dict[str, float]:
     Args:
         by_rank: Each rank's seconds for the round and its :meth:`RoundClock.read`, of shape (ranks, 3).
     """
-    whole, encoding, in_transport = by_rank.T
-    computing = float((whole - encoding - in_transport).mean())
+    round_seconds, encoding, in_transport = by_rank.T
+    computing = float((round_seconds - encoding - in_transport).mean())
     # The last rank to arrive waits for no other, so the others' extra time in the transport is waiting.
     communicating = float(in_transport.min())
-    waiting = float((in_transport - communicating).mean() + (whole.max() - whole).mean())
+    waiting = float((in_transport - communicating).mean() + (round_seconds.max() - round_seconds).mean())
     return dict(zip(PARTS, (computing, float(encoding.mean()), communicating, waiting), strict=True))

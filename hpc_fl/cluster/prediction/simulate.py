@@ -106,33 +106,36 @@ def simulate(
     ``waits`` describes a configured gossip. Without it, every round is one global exchange.
     """
     rng = np.random.default_rng(scenario.seed)
-    slow = np.where(rng.random(ranks) < scenario.stragglers, scenario.slowdown, 1.0)
-    links = np.where(rng.random(ranks) < scenario.slow_links, scenario.slower, 1.0)
-    deaths = rng.exponential(size=ranks) * (scenario.lifetime or math.inf)
+    compute_slowdown = np.where(rng.random(ranks) < scenario.stragglers, scenario.slowdown, 1.0)
+    link_slowdown = np.where(rng.random(ranks) < scenario.slow_links, scenario.slower, 1.0)
+    death_times = rng.exponential(size=ranks) * (scenario.lifetime or math.inf)
     # The mean of the steps' delays, by the central limit theorem.
     spread = rng.standard_normal((scenario.rounds, ranks)) * _STD / math.sqrt(max(1.0, steps))
-    late = 1 + scenario.jitter * np.maximum(0.0, _MEAN + spread)
-    late *= np.exp(scenario.sigma * rng.standard_normal(late.shape))
-    busy = slow * (round_.compute * late + round_.encode)
+    jitter_factor = 1 + scenario.jitter * np.maximum(0.0, _MEAN + spread)
+    jitter_factor *= np.exp(scenario.sigma * rng.standard_normal(jitter_factor.shape))
+    busy_seconds = compute_slowdown * (round_.compute * jitter_factor + round_.encode)
 
     waits = waits or (Waits.one_peer(ranks) if scenario.gossip else None)
     begin = np.zeros(ranks)
     ends = list[float]()
-    for number, seconds in enumerate(busy):
+    for round_index, seconds in enumerate(busy_seconds):
         # Nobody waits for a dead rank once its death is known.
-        ready = np.where(begin + seconds < deaths, begin + seconds, deaths + scenario.notice)
-        members = np.arange(ranks)[None] if waits is None else waits.members(number, ranks)
-        seconds_of = round_.exchange * links[members]
-        begin = _exchange_end_times(ready[members].max(1), deaths[members], seconds_of, scenario.notice)
+        ready = np.where(begin + seconds < death_times, begin + seconds, death_times + scenario.notice)
+        members = np.arange(ranks)[None] if waits is None else waits.members(round_index, ranks)
+        link_seconds = round_.exchange * link_slowdown[members]
+        begin = _exchange_end_times(
+            ready[members].max(1), death_times[members], link_seconds, scenario.notice
+        )
         ends.append(float(begin[np.isfinite(begin)].max(initial=0.0)))
-        if waits is not None and any((number + 1) % every == 0 for every in waits.meets_every):
+        if waits is not None and any((round_index + 1) % every == 0 for every in waits.meets_every):
             begin = np.where(np.isfinite(begin), ends[-1], begin)
+
     ends = [end for end in ends if end]
     total = ends[-1] if ends else 0.0
-    living = deaths > total
-    working = float(busy[:, living].sum()) / max(1, int(living.sum()))
+    survives = death_times > total
+    working = float(busy_seconds[:, survives].sum()) / max(1, int(survives.sum()))
     waited = 1 - (working + round_.exchange * len(ends)) / total if total else 0.0
-    return SimulationResult(tuple(ends), max(0.0, waited), ranks - int(living.sum()))
+    return SimulationResult(tuple(ends), max(0.0, waited), ranks - int(survives.sum()))
 
 
 def _exchange_end_times(start: _Floats, deaths: _Floats, seconds: _Floats, notice: float) -> _Floats:

@@ -30,17 +30,20 @@ class AllocationRequest:
         return self.nodes * self.ntasks_per_node
 
     def __str__(self) -> str:
-        return f"{self.ranks} rank{'s' * (self.ranks > 1)} on {self.nodes} node{'s' * (self.nodes > 1)}"
+        rank_noun = "ranks" if self.ranks > 1 else "rank"
+        node_noun = "nodes" if self.nodes > 1 else "node"
+        return f"{self.ranks} {rank_noun} on {self.nodes} {node_noun}"
 
     def check(self, cluster: Sequence[NodeGroup]) -> None:
         """Raise ConfigError if no requested partition has enough suitable nodes or allows the time."""
         known = {nodes.partition for nodes in cluster}
         # A submit filter may choose any partition, and SBATCH_PARTITION overrides the script's.
-        is_chosen = not os.environ.get("SBATCH_PARTITION")
-        asked = self.partition.split(",") if self.partition and is_chosen else known
-        if unknown := [name for name in asked if name not in known]:
+        script_chooses = not os.environ.get("SBATCH_PARTITION")
+        requested = self.partition.split(",") if self.partition and script_chooses else known
+        if unknown := [name for name in requested if name not in known]:
             raise ConfigError(f"--partition: got {unknown[0]!r}, expected one of {', '.join(sorted(known))}")
-        candidates = [nodes for nodes in cluster if nodes.partition in asked]
+
+        candidates = [nodes for nodes in cluster if nodes.partition in requested]
         cpus = self.ntasks_per_node * self.cpus_per_task
         suitable = Counter[str]()
         for nodes in candidates:
@@ -53,8 +56,9 @@ class AllocationRequest:
                 "--cpus-per-task, --gpus-per-node or --partition"
             )
         self._check_time(candidates)
+
         default = next((nodes.partition for nodes in cluster if nodes.is_default), None)
-        if default and is_chosen and not self.partition:
+        if default and script_chooses and not self.partition:
             try:
                 replace(self, partition=default).check(cluster)
             except ConfigError as error:
@@ -67,9 +71,11 @@ class AllocationRequest:
     def _check_time(self, candidates: Sequence[NodeGroup]) -> None:
         if self.time is None:
             return
-        if (asked := parse_time_limit(self.time)) is None:
+        if (requested_seconds := parse_time_limit(self.time)) is None:
             raise ConfigError(f"--time: got {self.time!r}, expected e.g. 30 (minutes), 8:00:00 or 2-12:00:00")
-        if candidates and all(asked > (parse_time_limit(nodes.limit) or math.inf) for nodes in candidates):
+        if candidates and all(
+            requested_seconds > (parse_time_limit(nodes.limit) or math.inf) for nodes in candidates
+        ):
             # Slurm would accept such a job and leave it pending for ever.
             raise ConfigError(
                 f"--time: got {self.time}, but partition {candidates[0].partition} allows "
@@ -98,8 +104,9 @@ def resolve_request(
     if "ntasks" in options:
         raise ConfigError("ntasks: ranks are requested per node; give nodes and ntasks-per-node instead")
     # A type of GPU, as in a100:4, goes to sbatch as it is.
-    typed = {key: options.pop(key) for key in ["gpus-per-node"] if ":" in str(options.get(key))}
-    asked: dict[str, Any] = {}
+    typed_gpus = {key: options.pop(key) for key in ["gpus-per-node"] if ":" in str(options.get(key))}
+
+    resources: dict[str, Any] = {}
     for field in fields(AllocationRequest):
         key = field.name.replace("_", "-")
         if (value := options.pop(key, False)) is False:
@@ -107,5 +114,5 @@ def resolve_request(
         if isinstance(field.default, int) and not str(value).isdecimal():
             with_type = ", or a type and a number as in a100:4" if key == "gpus-per-node" else ""
             raise ConfigError(f"{key}: got {value!r}, expected a whole number{with_type}")
-        asked[field.name] = int(value) if isinstance(field.default, int) else str(value)
-    return AllocationRequest(**asked), site.model_copy(update={"sbatch": options | typed})
+        resources[field.name] = int(value) if isinstance(field.default, int) else str(value)
+    return AllocationRequest(**resources), site.model_copy(update={"sbatch": options | typed_gpus})

@@ -124,11 +124,13 @@ def parse_time_limit(text: str) -> float | None:
     """
     if text.upper() in _NO_LIMIT:
         return math.inf
-    if (found := _TIME.fullmatch(text)) is None:
+    if (match := _TIME.fullmatch(text)) is None:
         return None
-    days, *parts = (int(part or 0) for part in found.groups())
-    units = (3600, 60, 1) if found[1] or found[4] else (60, 1, 0)
-    return days * 86400 + sum(part * unit for part, unit in zip(parts, units, strict=True)) or math.inf
+    days, *parts = (int(part or 0) for part in match.groups())
+    starts_with_hours = match[1] or match[4]  # d-h, d-h:m, d-h:m:s or h:m:s
+    units = (3600, 60, 1) if starts_with_hours else (60, 1, 0)
+    seconds = days * 86400 + sum(part * unit for part, unit in zip(parts, units, strict=True))
+    return seconds or math.inf
 
 
 def jobs() -> dict[str, SlurmJob]:
@@ -138,13 +140,13 @@ def jobs() -> dict[str, SlurmJob]:
     )
     if done.returncode:
         raise HpcFlError(f"cannot list Slurm's jobs: {command_message(done)}")
-    found = {}
+    listed = {}
     for line in done.stdout.splitlines():
         number, state, reason, elapsed, nodes, script = line.split("|", 5)
         # A heterogeneous job is listed as 12+0, 12+1, ... Its first component runs the script.
         number = number.removesuffix("+0")
-        found[number] = SlurmJob(number, state, reason, elapsed, nodes, Path(script).resolve())
-    return {number: job for number, job in found.items() if "+" not in number}
+        listed[number] = SlurmJob(number, state, reason, elapsed, nodes, Path(script).resolve())
+    return {number: job for number, job in listed.items() if "+" not in number}
 
 
 def active_tasks(number: str) -> list[SlurmJob]:
@@ -160,14 +162,18 @@ def batch_jobs_in(folder: Path) -> set[str]:
     done = run_slurm_command("squeue", "--all", "--noheader", "--me", "--states=all", columns)
     if done.returncode:
         raise HpcFlError(f"cannot list Slurm's jobs: {command_message(done)}")
-    found = re.findall(r"^[1-9]\d*\|(?:0|N/A)\|(\d+)\|(.+)$", done.stdout, re.MULTILINE)
-    return {number for number, place in found if Path(place).resolve() == folder.resolve()}
+    rows = re.findall(r"^[1-9]\d*\|(?:0|N/A)\|(\d+)\|(.+)$", done.stdout, re.MULTILINE)
+    return {number for number, work_dir in rows if Path(work_dir).resolve() == folder.resolve()}
 
 
 def _records(number: str) -> list[str]:
     """Return scontrol's description of a job, or of each task of an array, or [] if Slurm has none."""
     shown = run_slurm_command("scontrol", "show", "job", number).stdout if installed() else ""
-    return [one for one in shown.split("\n\n") if one.strip() and not re.search("HetJobOffset=[1-9]", one)]
+    return [
+        record
+        for record in shown.split("\n\n")
+        if record.strip() and not re.search("HetJobOffset=[1-9]", record)
+    ]
 
 
 def output_files(number: str) -> list[Path]:
@@ -185,13 +191,13 @@ def endings(number: str) -> list[tuple[str, int]]:
         HpcFlError: If neither Slurm's controller nor its accounting knows the job.
     """
     records = "\n".join(_records(number))
-    found = re.findall(r"\bJobState=(\w+).*?\sExitCode=(\d+):(\d+)", records, re.DOTALL)
-    if (not found or "ArrayJobId=" in records) and shutil.which("sacct"):
+    reported = re.findall(r"\bJobState=(\w+).*?\sExitCode=(\d+):(\d+)", records, re.DOTALL)
+    if (not reported or "ArrayJobId=" in records) and shutil.which("sacct"):
         # The controller forgets an array's early tasks while the later ones still run.
         options = "--allocations", "--noheader", "--parsable2", "--format=State,ExitCode"
         accounted = run_slurm_command("sacct", f"--jobs={number}", *options).stdout
-        found += re.findall(r"^(\w+).*\|(\d+):(\d+)$", accounted, re.MULTILINE)
-    if not (finished := [ending for ending in found if ending[0] in _FINAL_STATES]):
+        reported += re.findall(r"^(\w+).*\|(\d+):(\d+)$", accounted, re.MULTILINE)
+    if not (finished := [ending for ending in reported if ending[0] in _FINAL_STATES]):
         raise HpcFlError(
             f"job {number} has ended, but Slurm no longer knows its exit code; see hpc-fl status {number}"
         )
@@ -226,12 +232,14 @@ def cancel_job(number: str, *, now: bool, trains: Callable[[SlurmJob], bool] = l
     # Cancel by id: given one task, scancel --state=PENDING would cancel all pending tasks of the array.
     signalled = [job.number for job in active if job.state in _SIGNALLABLE_STATES and not now and trains(job)]
     cancelled = [job.number for job in active if job.number not in (*signalled, *suspended)]
+
     # In a preemption's grace time, a job cannot always tell our signal from Slurm's, and would requeue.
     if running := [job.number for job in active if job.state in _SIGNALLABLE_STATES]:
         run_slurm_command("scontrol", "update", f"JobId={','.join(running)}", "Requeue=0")
     for options, numbers in (([], cancelled), (["--signal=TERM", "--batch"], signalled)):
         if numbers and (done := run_slurm_command("scancel", *options, *numbers)).returncode:
             raise HpcFlError(f"job {number} cannot be ended: {command_message(done)}")
+
     if suspended:
         raise ConfigError(
             f"job {suspended[0]} is suspended, and cannot end its round: wait until it resumes, or end it "

@@ -54,14 +54,17 @@ def read_cluster_defaults(path: Path | None = None) -> ClusterDefaults:
     if path is None or not path.exists():
         return ClusterDefaults()
     try:
-        tree = {k: v if k in _SHELL else _expand_variables(k, v) for k, v in read_yaml(path).items()}
+        tree = {
+            key: value if key in _SHELL else _expand_variables(key, value)
+            for key, value in read_yaml(path).items()
+        }
         for key in _LISTS & tree.keys():
             if not isinstance(tree[key], list):
                 raise ConfigError(f"{key}: got {tree[key]!r}, expected a list: [{tree[key] or ''}]")
-        site = make_section(ClusterDefaults, tree)
-        if isinstance(time := site.sbatch.get("time"), int):  # YAML reads an unquoted 8:00:00 as seconds
+        defaults = make_section(ClusterDefaults, tree)
+        if isinstance(time := defaults.sbatch.get("time"), int):  # YAML reads an unquoted 8:00:00 as seconds
             raise ConfigError(f'sbatch.time: got {time}, expected a text in quotes: "8:00:00", "30"')
-        return site
+        return defaults
     except ConfigError as error:
         lines = str(error).splitlines()
         raise ConfigError(

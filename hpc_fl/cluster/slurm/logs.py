@@ -75,6 +75,7 @@ def follow_output(job: BatchJob, lines: int) -> int:
             time.sleep(_READ_SECONDS)
             tail.print_new(outputs)
     tail.print_new(job.outputs())
+
     endings = slurm.endings(job.number)
     state, code = next((ending for ending in endings if ending[1] != EXIT_OK), endings[0])
     _say(f"job {job.number} has ended: {state}, exit code {code}")

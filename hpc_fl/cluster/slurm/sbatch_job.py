@@ -38,14 +38,14 @@ class SbatchJob:
     def runs(self) -> dict[str, Path]:
         """Return the folders of the job's results by job or task id, as far as they are known yet."""
         job = self.number.partition("_")[0]
-        found: dict[str, Path] = {}
+        folders: dict[str, Path] = {}
         for kind in _TEMPLATE_FOLDERS:
             if (folder := self.runs_folder / f"{kind}-{job}").is_dir():
                 tasks = {f"{job}_{task.name}": task for task in folder.iterdir() if task.name.isdecimal()}
-                found |= tasks or {job: folder}
+                folders |= tasks or {job: folder}
         for output in self.outputs():
-            found |= _announced_run(output)
-        return {number: folder for number, folder in found.items() if self._includes(number)}
+            folders |= _announced_run(output)
+        return {number: folder for number, folder in folders.items() if self._includes(number)}
 
     def exists(self, jobs: Mapping[str, slurm.SlurmJob]) -> bool:
         """Return whether the job is among Slurm's `jobs`, or has left files here."""
@@ -73,10 +73,10 @@ def writer_of(folder: Path, runs: Path) -> SbatchJob | None:
 
 def _default_outputs() -> dict[str, Path]:
     """Return the files in the working directory that have sbatch's default name, by job or task id."""
-    return {found[1]: file for file in Path().iterdir() if (found := _DEFAULT_OUTPUT.fullmatch(file.name))}
+    return {match[1]: file for file in Path().iterdir() if (match := _DEFAULT_OUTPUT.fullmatch(file.name))}
 
 
 def _announced_run(output: Path) -> dict[str, Path]:
     with output.open(errors="replace") as lines:
         matches = map(_ANNOUNCEMENT.match, islice(lines, _ANNOUNCED_WITHIN))
-        return {found[1]: Path(found[2]) for found in matches if found}
+        return {match[1]: Path(match[2]) for match in matches if match}

@@ -49,12 +49,14 @@ def render(
     Raises:
         ConfigError: If an option's value does not fit on one line.
     """
-    where = shlex.quote(str(folder))
+    quoted_folder = shlex.quote(str(folder))
     # A bash array makes the glob expand, and $run_dir is its first element.
-    run_dir = where if array is None else f'({where}/"$SLURM_ARRAY_TASK_ID"-*)'
+    run_dir = quoted_folder if array is None else f'({quoted_folder}/"$SLURM_ARRAY_TASK_ID"-*)'
     options = {"no-kill": elastic, **_options(request, site, name, folder, array)}
-    options |= {"signal": None, "requeue": None} if doctor else {}
+    if doctor:
+        options |= {"signal": None, "requeue": None}
     arguments = (" --elastic" if elastic else "") + (f" --spares {spares}" if spares else "")
+
     lines = [
         "#!/bin/bash",
         "# Written by hpc-fl submit. `sbatch` this file again, from the same folder, to resume the run.",
@@ -62,7 +64,7 @@ def render(
         "",
         *(f"module load {shlex.quote(module)}" for module in site.modules),
         *site.prolog,
-        f'note() {{ echo "${{SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}" >>{where}/{JOB_ID_FILE}; }}',
+        f'note() {{ echo "${{SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}" >>{quoted_folder}/{JOB_ID_FILE}; }}',
         "note && trap note EXIT  # so that a job that was refused meanwhile is not the last line",
         f"run_dir={run_dir}",
         f"python=({site.python or shlex.quote(sys.executable)})",
@@ -77,8 +79,9 @@ def _options(
     request: AllocationRequest, site: ClusterDefaults, name: str, folder: Path, array: str | None
 ) -> Mapping[str, bool | int | str | None]:
     """Return sbatch's long options. The caller omits those whose value is None or False."""
+    time_limit = parse_time_limit(request.time or "0") or math.inf
+    notice = int(min(_NOTICE, time_limit / 4))
     # Each array task gets its own output file (%A_%a). A literal percent sign in the path is doubled.
-    notice = int(min(_NOTICE, (parse_time_limit(request.time or "0") or math.inf) / 4))
     output = f"{str(folder).replace('%', '%%')}/{OUTPUT}{'%j' if array is None else '%A_%a'}.out"
     return {
         "job-name": name,

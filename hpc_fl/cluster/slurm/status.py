@@ -27,8 +27,10 @@ def print_progress(batch: BatchJob) -> None:
     for column in ("job", "state", "why", "runs for", "on", "round", "score", "folder"):
         table.add_column(column, overflow="fold")
     for job, folder in _rows(batch, slurm.jobs()):
-        run = () if folder is None else (*progress_of(folder), folder.name)
-        table.add_row(job.number, job.state, job.reason.replace("None", ""), job.elapsed, job.nodes, *run)
+        run_cells = () if folder is None else (*progress_of(folder), folder.name)
+        table.add_row(
+            job.number, job.state, job.reason.replace("None", ""), job.elapsed, job.nodes, *run_cells
+        )
     terminal().print(table)
 
 
@@ -47,7 +49,7 @@ def _rows(
 
 
 def _forgotten(number: str) -> slurm.SlurmJob:
-    return slurm.SlurmJob(number, "ended", "", "", "", Path())
+    return slurm.SlurmJob(number, state="ended", reason="", elapsed="", nodes="", script=Path())
 
 
 def is_training(runs: Mapping[str, Path], job: slurm.SlurmJob) -> bool:
@@ -72,10 +74,10 @@ def progress_of(folder: Path) -> tuple[str, str]:
     run = RunDir(folder)
     if (settings := next(filter(Path.exists, (folder / SETTINGS, run.config)), None)) is None:
         return "", ""
-    last = _latest_metrics(run.metrics)
+    latest = _latest_metrics(run.metrics)
     rounds = read_yaml(settings)["rounds"]
-    scores = (f"{key} {last[key]:.3f}" for key in ("accuracy", "loss") if last.get(key) is not None)
-    return f"{last.get('round', 0)} of {rounds}", next(scores, "")
+    scores = (f"{key} {latest[key]:.3f}" for key in ("accuracy", "loss") if latest.get(key) is not None)
+    return f"{latest.get('round', 0)} of {rounds}", next(scores, "")
 
 
 def _current_job(
@@ -83,11 +85,11 @@ def _current_job(
 ) -> slurm.SlurmJob:
     """Return the job with this id or, if another job now writes to its run's folder, that job."""
     job = jobs.get(number) or _forgotten(number)
-    one = replace(submission, job=number, task=job.task)
-    if (writers := one.writers(jobs)) and job not in writers:
+    selected = replace(submission, job=number, task=job.task)
+    if (writers := selected.writers(jobs)) and job not in writers:
         return writers[0]
     # Slurm forgets a task of an array as soon as that is cancelled before its start.
-    if number in jobs or replace(one, task=None).outputs() or RunDir(folder).holds_run():
+    if number in jobs or replace(selected, task=None).outputs() or RunDir(folder).holds_run():
         return job
     return replace(job, state="CANCELLED")
 

@@ -67,14 +67,14 @@ class Submission:
     def writers(self, jobs: Mapping[str, slurm.SlurmJob]) -> list[slurm.SlurmJob]:
         """Return the active jobs, running ones first. The first holds the folder's lock, or will take it."""
         script = self.script.resolve()
-        ours = [job for job in jobs.values() if job.script == script and self.task in (None, job.task)]
-        living = [job for job in ours if job.waits_or_runs]
-        return sorted(living, key=lambda job: (job.state == "PENDING", int(job.submitted_as)))
+        matching = [job for job in jobs.values() if job.script == script and self.task in (None, job.task)]
+        active = [job for job in matching if job.waits_or_runs]
+        return sorted(active, key=lambda job: (job.state == "PENDING", int(job.submitted_as)))
 
     def current(self, jobs: Mapping[str, slurm.SlurmJob]) -> Submission:
         """Return a copy that selects the job that now writes the folder, or else the newest job."""
-        living = [job.submitted_as for job in self.writers(jobs)]
-        return replace(self, job=living[0] if living else self.numbers(jobs)[-1])
+        active = [job.submitted_as for job in self.writers(jobs)]
+        return replace(self, job=active[0] if active else self.numbers(jobs)[-1])
 
     def runs(self) -> dict[str, Path]:
         """Return the selected runs' folders by job or task id."""
@@ -128,12 +128,12 @@ def require_last_submitted(newest: BatchJob, runs: Path) -> None:
 
 def submissions(runs: Path) -> Sequence[Submission]:
     """Return the submissions in ``runs`` or registered there, ordered by their highest job id."""
-    noted = runs / _ELSEWHERE
-    elsewhere = noted.read_text().splitlines() if noted.exists() else []
+    registry = runs / _ELSEWHERE
+    elsewhere = registry.read_text().splitlines() if registry.exists() else []
     registered = [Submission(Path(line)) for line in dict.fromkeys(elsewhere)]
-    found = [Submission(file.parent) for file in runs.glob(f"*/{JOB_ID_FILE}")]
-    found += [one for one in registered if one.id_file.exists()]
-    return sorted(found, key=lambda one: max(map(int, one.numbers({}))))
+    existing = [Submission(file.parent) for file in runs.glob(f"*/{JOB_ID_FILE}")]
+    existing += [submission for submission in registered if submission.id_file.exists()]
+    return sorted(existing, key=lambda one: max(map(int, one.numbers({}))))
 
 
 def find(target: str | None, runs: Path) -> BatchJob:
@@ -145,15 +145,16 @@ def find(target: str | None, runs: Path) -> BatchJob:
     jobs = slurm.jobs() if slurm.installed() else {}
     if target is None:
         return _newest(known_submissions, runs, jobs)
+
     folder = Path(target)
     task = folder.name.partition("-")[0]
     for candidate in (Submission(folder), Submission(folder.parent, task=task)):
         if candidate.id_file.exists():
             return candidate.current(jobs)
-    if found := _NUMBER.fullmatch(target):
-        for one in known_submissions:
-            if found[1] in one.numbers(jobs):
-                return Submission(one.folder, found[1], found[2])
+    if id_match := _NUMBER.fullmatch(target):
+        for submission in known_submissions:
+            if id_match[1] in submission.numbers(jobs):
+                return Submission(submission.folder, id_match[1], id_match[2])
         if (job := SbatchJob(target, runs)).exists(jobs):
             return job
     if folder.is_dir() and (writer := writer_of(folder, runs)):
@@ -165,7 +166,7 @@ def find(target: str | None, runs: Path) -> BatchJob:
 
 
 def _newest(known: Sequence[Submission], runs: Path, jobs: Mapping[str, slurm.SlurmJob]) -> BatchJob:
-    owners = {number: one for one in known for number in one.numbers(jobs)}
+    owners = {number: submission for submission in known for number in submission.numbers(jobs)}
     if (newest := max([*owners, *submitted_here()], key=int, default=None)) is None:
         raise ConfigError("nothing was submitted from here: give a job id or the run's folder")
     return owners[newest].current(jobs) if newest in owners else SbatchJob(newest, runs)

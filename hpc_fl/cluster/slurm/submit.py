@@ -50,9 +50,12 @@ def prepare(
     _check_elastic(list(runs.values()), request, site, spares)
     if slurm.installed() or not dry_run:
         request.check(slurm.cluster())
-    first = next(iter(runs.values()))
-    array = None if "" in runs else f"0-{len(runs) - 1}" + (f"%{at_once}" if at_once else "")
-    folder = run_dir or new_folder(first).path
+
+    first_config = next(iter(runs.values()))
+    array: str | None = None
+    if "" not in runs:
+        array = f"0-{len(runs) - 1}" + (f"%{at_once}" if at_once else "")
+    folder = run_dir or new_folder(first_config).path
     submission = Submission(folder.absolute())
     try:
         _check_free(submission)
@@ -60,7 +63,13 @@ def prepare(
             _check_parties(request, config, spares)
             check_run(RunDir(folder / name), config, resume)
         script = render(
-            request, site, first.name, submission.folder, array, elastic=first.elastic.enabled, spares=spares
+            request,
+            site,
+            first_config.name,
+            submission.folder,
+            array,
+            elastic=first_config.elastic.enabled,
+            spares=spares,
         )
         _check_script(script)
     except HpcFlError:
@@ -100,7 +109,7 @@ def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) 
     """
     files = {submission.folder / name / SETTINGS: dump_settings(config) for name, config in runs.items()}
     files[submission.script] = script
-    before = {file: file.read_bytes() for file in files if file.exists()}
+    previous_contents = {file: file.read_bytes() for file in files if file.exists()}
     try:
         for file, text in files.items():
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -109,11 +118,12 @@ def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) 
         raise HpcFlError(
             f"{submission.folder}: cannot be written ({error.strerror}); choose another with --run-dir"
         ) from error
+
     done = slurm.run_slurm_command("sbatch", "--parsable", str(submission.script))
     if done.returncode:
         for file in files:
-            if file in before:
-                file.write_bytes(before[file])
+            if file in previous_contents:
+                file.write_bytes(previous_contents[file])
             else:
                 file.unlink()
                 _remove_empty(file.parent)
@@ -121,6 +131,7 @@ def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) 
         if "requeu" in f"{done.stderr}{done.stdout}".lower():
             reason += ". Add --sbatch no-requeue, and continue a stopped run with --run-dir RUN --resume."
         raise ConfigError(f"Slurm would not take this job: {reason}")
+
     number = done.stdout.strip().partition(";")[0]  # a cluster's name may follow
     with submission.id_file.open("a") as numbers:
         numbers.write(f"{number}\n")
@@ -166,7 +177,8 @@ def _check_elastic(
 
 def _check_parties(request: AllocationRequest, config: Config, spares: int) -> None:
     """Raise ConfigError if the ranks cannot be divided into parties, before the job waits in the queue."""
-    if (request.ranks - spares) % (size := config.parallel.party_ranks):
+    size = config.parallel.party_ranks
+    if (request.ranks - spares) % size:
         raise ConfigError(
             f"parallel.party_ranks: {request} cannot be divided into parties of {size}: ask for a "
             f"multiple of {size} with --nodes and --ntasks-per-node"
@@ -194,10 +206,10 @@ def warn_if_unschedulable(script: str) -> None:
 
     This is only a warning, because sbatch still queues a job that the nodes' current state holds up.
     """
-    if (
-        slurm.installed()
-        and (done := slurm.run_slurm_command("sbatch", "--test-only", text=script)).returncode
-    ):
+    if not slurm.installed():
+        return
+    done = slurm.run_slurm_command("sbatch", "--test-only", text=script)
+    if done.returncode:
         print(
             f"hpc-fl submit: Slurm could not start this job now: {slurm.command_message(done)}",
             file=sys.stderr,
@@ -206,6 +218,8 @@ def warn_if_unschedulable(script: str) -> None:
 
 def _check_script(script: str) -> None:
     """Raise ConfigError if the script has a bash syntax error."""
-    read = subprocess.run(["bash", "-n"], input=script, capture_output=True, text=True, check=False)
-    if read.returncode:
-        raise ConfigError(f"the site's prolog, launcher or python is not bash: {read.stderr.splitlines()[0]}")
+    syntax_check = subprocess.run(["bash", "-n"], input=script, capture_output=True, text=True, check=False)
+    if syntax_check.returncode:
+        raise ConfigError(
+            f"the site's prolog, launcher or python is not bash: {syntax_check.stderr.splitlines()[0]}"
+        )

@@ -54,11 +54,12 @@ def read_sweep(text: str) -> Sweep:
         words = shlex.split(text)
     except ValueError as error:
         raise ConfigError(f"--array: got {text!r} ({error}); {_EXAMPLE}") from error
-    limits = [found[1] for word in words if (found := _AT_ONCE.fullmatch(word))]
+    limits = [match[1] for word in words if (match := _AT_ONCE.fullmatch(word))]
     axes = dict(_parse_axis(word) for word in words if not _AT_ONCE.fullmatch(word))
     if not axes or len(axes) + len(limits) != len(words) or len(limits) > 1:
         raise ConfigError(f"--array: got {text!r}; {_EXAMPLE}, each key once")
     _require_few_runs(math.prod(map(len, axes.values())))
+
     tasks = []
     for number, values in enumerate(itertools.product(*axes.values())):
         pairs = list(zip(axes, values, strict=True))
@@ -79,9 +80,9 @@ def _parse_axis(word: str) -> tuple[str, list[Any]]:
     key, sign, text = word.partition("=")
     if not (key and sign and text):
         raise ConfigError(f"--array: got {word!r}; {_EXAMPLE}")
-    if found := _RANGE.fullmatch(text):
-        first = int(found[1])
-        last = int(found[2])
+    if bounds := _RANGE.fullmatch(text):
+        first = int(bounds[1])
+        last = int(bounds[2])
         _require_few_runs(last + 1 - first)
         values: list[Any] = list(range(first, last + 1))
     else:
